@@ -7,6 +7,7 @@ Servers give asyncio a `Connection` for each that comes; it takes a place (see
 from __future__ import annotations
 
 import asyncio
+import select
 import socket
 from collections.abc import Callable
 from contextlib import suppress
@@ -95,3 +96,15 @@ class Connection(asyncio.Protocol):
         if self.deadline is not None:
             self.deadline.cancel()
         self._protocol.connection_lost(exc)
+
+
+async def wait_until_hung_up(unix: socket.socket) -> None:
+    """Return when a unix stream socket is shut down in both directions; reads nothing of it."""
+    loop, hung_up = asyncio.get_running_loop(), asyncio.Event()
+    with select.epoll() as poll:
+        poll.register(unix, select.EPOLLHUP)
+        loop.add_reader(poll, hung_up.set)
+        try:
+            await hung_up.wait()
+        finally:
+            loop.remove_reader(poll)

@@ -5,6 +5,7 @@ request (untrusted), asks for a fresh snapshot, checks the wish against it, prop
 validation happens here, once; what is behind trusts the types.
 
 Modules:
+    access: what an administrator and a read-only user may call
     attachments: `docker attach`, what a container writes and reads
     backend: what the API needs of its node
     backups: `/hivewire/backup`, all of a cluster in one file, and back
@@ -33,6 +34,8 @@ Modules:
     lookup: finding an object by id, name or prefix
     metrics: `/metrics`
     networks: overlay networks
+    node_client: one HTTP exchange with the API of another node
+    node_proxy: managers pass requests on to the node that can answer them
     nodes: members of the cluster
     patterns: regular expressions of clients, matched in linear time
     processes: what runs in a container, and what it uses

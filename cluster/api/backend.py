@@ -10,6 +10,7 @@ Invariants: no method blocks the event loop; every failure that a user can meet 
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass, field
@@ -314,6 +315,14 @@ class Backend(Protocol):
         Raises:
             Forbidden: no task of this node has the engine's socket.
             Unavailable: no manager answers.
+        """
+        ...
+
+    async def connect_node(self, node: NodeId) -> socket.socket:
+        """Return a socket that leads to the API of any node; `node_client` speaks HTTP over it.
+
+        Raises:
+            ClusterError: this node is no manager, or no manager reaches that one.
         """
         ...
 

@@ -10,6 +10,7 @@ Invariant: at most `EXECS_MAX` are remembered; the oldest that does not run is f
 from __future__ import annotations
 
 from dataclasses import dataclass
+from hashlib import sha256
 
 from aiohttp import web
 
@@ -69,7 +70,7 @@ class Execs:
         if container_state(task) is not ContainerState.RUNNING:
             raise Conflict(f"container {container_id(task.id)} is not running")
         self._make_room()
-        exec_id = f"{self._backend.rng.getrandbits(256):064x}"
+        exec_id = exec_id_prefix(task.node or "") + self._backend.rng.randbytes(24).hex()
         self._known[exec_id] = _Started(exec_id, local, task, wanted)
         return answer({"Id": exec_id}, 201)
 
@@ -134,6 +135,11 @@ class Execs:
             if idle is None:
                 raise Unavailable(f"{EXECS_MAX} commands run in containers already: end some")
             del self._known[idle.id]
+
+
+def exec_id_prefix(node: str) -> str:
+    """Return the first 16 of the 64 hex digits of a node's exec ids: any manager can route them."""
+    return sha256(node.encode()).hexdigest()[:16]
 
 
 def read_window(request: web.Request) -> tuple[int, int]:

@@ -38,7 +38,7 @@ QUESTIONS_MAX = 8
 def readable(routes: Iterable[Route]) -> list[Route]:
     """Return what managers answer to workers."""
     return [
-        replace(route, handler=_without_private(route.handler))
+        replace(route, handler=without_private(route.handler))
         for route in routes
         if route.method == "GET" and route.path in READABLE
     ]
@@ -75,10 +75,13 @@ def is_worker(membership: Membership) -> bool:
     return membership.state is LocalState.ACTIVE and not membership.is_manager
 
 
-def _without_private(handler: Handler) -> Handler:
+def without_private(handler: Handler) -> Handler:
+    """Return `handler` with no environments and no data of configs in its JSON answers."""
+
     async def answer(request: web.Request) -> web.StreamResponse:
         response = await handler(request)
-        if isinstance(response, web.Response) and isinstance(response.body, bytes):
+        is_json = response.content_type == "application/json"
+        if is_json and isinstance(response, web.Response) and isinstance(response.body, bytes):
             shown = _stripped(msgspec.json.decode(response.body))
             response.body = msgspec.json.encode(shown)
         return response

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import select
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, suppress
 from typing import TYPE_CHECKING, cast
 
 from aiohttp import web
@@ -122,6 +122,38 @@ async def converse(
                     writer.write(piece)
                     await writer.drain()
                 await has_ended.wait()
+                for task in watching:
+                    task.cancel()
+        except* (_EndedError, ConnectionError):
+            pass
+    return response
+
+
+async def pass_through(
+    request: web.Request, kind: str, output: AsyncIterator[bytes], peer: asyncio.StreamWriter
+) -> web.StreamResponse:
+    """Connect a client with another connection, until the `output` of that ends or the client goes.
+
+    kind: the answer's content type.
+    """
+
+    async def pass_input(reader: asyncio.StreamReader) -> None:
+        with suppress(OSError):  # the peer reads no more; its output still counts
+            while data := await reader.read(READ_BYTES_MAX):
+                peer.write(data)
+                await peer.drain()
+            peer.write_eof()
+
+    async with _upgraded(request, kind) as (response, reader, writer):
+        try:
+            async with TaskGroup() as group:
+                watching = [
+                    group.create_task(_raise_when_gone(writer)),
+                    group.create_task(pass_input(reader)),
+                ]
+                async for piece in output:
+                    writer.write(piece)
+                    await writer.drain()
                 for task in watching:
                     task.cancel()
         except* (_EndedError, ConnectionError):

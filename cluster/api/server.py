@@ -21,6 +21,7 @@ from pathlib import Path
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from cluster.api.access import authorized
 from cluster.api.attachments import Attachments
 from cluster.api.backend import Backend
 from cluster.api.backups import Backups
@@ -45,6 +46,7 @@ from cluster.api.images import Images
 from cluster.api.logs import Logs
 from cluster.api.metrics import Metrics, Requests
 from cluster.api.networks import Networks
+from cluster.api.node_proxy import NodeProxy
 from cluster.api.nodes import Nodes
 from cluster.api.processes import Processes
 from cluster.api.pulls import Pulls
@@ -79,8 +81,9 @@ def make_app(backend: Backend, events: Events, requests: Requests) -> web.Applic
     """Return the API of one node; the caller runs `events`."""
     app = web.Application(client_max_size=BODY_BYTES_MAX, middlewares=[requests.count, _guard])
     app.on_response_prepare.append(_add_headers(backend.facts().version))
-    forwarder = Forwarder(backend)
-    _add_routes(app, map(forwarder.forwarded, _routes(backend, events, requests)))
+    forwarder, proxy = Forwarder(backend), NodeProxy(backend)
+    routes = [*_routes(backend, events, requests), *proxy.routes()]
+    _add_routes(app, (authorized(proxy.routed(forwarder.forwarded(it))) for it in routes))
     return app
 
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Mapping
+from typing import TypeVar
 
 from aiohttp import web
 
 from cluster.model.errors import ClusterError, Unavailable
-from cluster.task_group import TaskGroup
+from cluster.task_group import TaskGroup, causes
 
 logger = logging.getLogger(__name__)
 
@@ -18,17 +19,25 @@ GONE_CHECK_PERIOD_S = 1.0
 
 
 LINE_BYTES_MAX = 1024 * 1024
+_T = TypeVar("_T")
 
 
-class _ClientGoneError(Exception):
+class _ClientGoneError(ConnectionResetError):
     """Ends the writing."""
 
 
 async def stream(
-    request: web.Request, content_type: str, pieces: AsyncIterator[bytes], *, status: int = 200
+    request: web.Request,
+    content_type: str,
+    pieces: AsyncIterator[bytes],
+    *,
+    status: int = 200,
+    headers: Mapping[str, str] | None = None,
 ) -> web.StreamResponse:
     """Write the pieces as they come and return the finished response."""
-    response = web.StreamResponse(status=status, headers={"Content-Type": content_type})
+    response = web.StreamResponse(
+        status=status, headers={"Content-Type": content_type, **(headers or {})}
+    )
     try:
         await response.prepare(request)
         async with TaskGroup() as group:
@@ -37,12 +46,37 @@ async def stream(
                 await response.write(piece)
             watcher.cancel()
             await response.write_eof()
-    except* (_ClientGoneError, ConnectionResetError):
+    except* ConnectionResetError:
         logger.debug("client went away path=%s", request.path)
     except* ClusterError as errors:
         # The status line is out: all that is left is to end the stream.
         logger.warning("stream ended path=%s error=%s", request.path, errors.exceptions[0])
     return response
+
+
+async def cut_off_on_error(
+    request: web.Request, pieces: AsyncIterator[bytes]
+) -> AsyncIterator[bytes]:
+    """Yield the pieces; if they fail, close the connection, so that half does not look whole."""
+    try:
+        async for piece in pieces:
+            yield piece
+    except ClusterError:
+        if request.transport is not None:
+            request.transport.close()
+        raise
+
+
+async def while_connected(request: web.Request, work: Awaitable[_T]) -> _T:
+    """Return the result of `work`; raises ConnectionResetError if the client goes before."""
+    try:
+        async with TaskGroup() as group:
+            watcher = group.create_task(_raise_when_gone(request))
+            result = await work
+            watcher.cancel()
+    except ExceptionGroup as errors:
+        raise causes(errors)[0] from None
+    return result
 
 
 async def lines(pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:

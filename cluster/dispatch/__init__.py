@@ -12,6 +12,7 @@ Modules:
     client: the node's side: keeps a session with any manager
     connections: the connections to the port, each counted as somebody's
     conversation: one session, from the node's side
+    dial_back: a manager's connections to the API of any node
     endpoints: the HTTP endpoints of port 2377
     facts: differences of the cluster's facts
     inbox: what the node has been told of its assignment, page by page
@@ -26,5 +27,6 @@ Modules:
     server: the managers' side of sessions
     session: which part of the state a node is told, and differences of it
     sightings: which nodes were seen alive, when and by whom
+    splice: a socket's bytes over a channel, with flow control
     statuses: the statuses of many tasks as few proposals
 """

@@ -14,14 +14,16 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from random import Random
 from typing import Protocol
 
 from cluster.dispatch.channel import Channel, CloseCode
+from cluster.dispatch.connections import NODE_DIAL_BACKS_MAX
 from cluster.dispatch.conversation import Conversation, SessionLost, SessionTiming, SessionUser
 from cluster.dispatch.inbox import AssignmentInbox
-from cluster.dispatch.messages import LogRecord, ManagerAddress, Registration
+from cluster.dispatch.messages import DialBack, LogRecord, ManagerAddress, Registration
 from cluster.dispatch.outbox import StatusOutbox
 from cluster.dispatch.session import managers_in
 from cluster.model.assignment import Assignment, ClusterInfo
@@ -59,6 +61,10 @@ class Agent(Protocol):
 
     def read_log(self, task: TaskId, options: LogOptions) -> AsyncGenerator[LogRecord]:
         """Yield the output of a task; may raise ClusterError or OSError, nothing else."""
+        ...
+
+    async def dial_back(self, ticket: str) -> None:
+        """Connect the session's manager to this node's API, until it hangs up; raises nothing."""
         ...
 
 
@@ -114,6 +120,7 @@ class SessionClient:
         self._loop = asyncio.get_running_loop()
         self._inbox = AssignmentInbox()
         self._outbox = StatusOutbox()
+        self._tickets: asyncio.Queue[str] = asyncio.Queue(NODE_DIAL_BACKS_MAX)
         self._info: ClusterInfo | None = None
         self._news = asyncio.Event()
         self._assigned_at: float | None = None
@@ -157,6 +164,8 @@ class SessionClient:
         async with TaskGroup() as group:
             group.create_task(self._deliver())
             group.create_task(self._keep_session())
+            while True:  # these connections outlive the session that asked for them
+                group.create_task(self._agent.dial_back(await self._tickets.get()))
 
     async def _deliver(self) -> None:
         """Give the agent the latest of what came."""
@@ -236,8 +245,13 @@ class SessionClient:
             read_log=self._agent.read_log,
             informed=self._take_info,
             assigned=self._take_assignment,
+            dial_back=self._take_ticket,
         )
         return await Conversation(channel, user, self._timing.session, self._rng).hold()
+
+    def _take_ticket(self, request: DialBack) -> None:
+        with suppress(asyncio.QueueFull):
+            self._tickets.put_nowait(request.ticket)
 
     def _take_info(self, info: ClusterInfo) -> None:
         self._info = info

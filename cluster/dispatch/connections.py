@@ -29,9 +29,13 @@ from gossip.connections import ConnectionLimit
 
 API_CONNECTIONS_MAX = 10
 """What one worker asks of the Engine API at a time, for its tasks; event streams included."""
-WORKER_CONNECTIONS_MAX = 4 + API_CONNECTIONS_MAX
+NODE_DIAL_BACKS_MAX = 32
+"""Connections of one manager to the API of one node (`dial_back`)."""
+DIAL_BACKS_MAX = 128
+"""Likewise to all nodes; and as many through other managers."""
+WORKER_CONNECTIONS_MAX = 4 + API_CONNECTIONS_MAX + NODE_DIAL_BACKS_MAX
 """Besides: a session, the one before it that has not ended yet, and a renewal."""
-MANAGER_CONNECTIONS_MAX = 160
+MANAGER_CONNECTIONS_MAX = 160 + NODE_DIAL_BACKS_MAX + DIAL_BACKS_MAX
 """And reports, and one for each log that is read through it (see `api.server.CONNECTIONS_MAX`)."""
 RAFT_CONNECTIONS_MAX = 4
 """Each manager dials each other once, and again when it takes that connection for lost."""

@@ -20,6 +20,7 @@ from cluster.dispatch.log_sender import LogSender, ReadLog
 from cluster.dispatch.messages import (
     AssignmentDiff,
     ClusterInfoDiff,
+    DialBack,
     FullAssignment,
     Heartbeat,
     HeartbeatAck,
@@ -75,6 +76,7 @@ class SessionUser:
     informed: Callable[[ClusterInfo], None]
     assigned: Callable[[], None]
     """`inbox` has a new assignment."""
+    dial_back: Callable[[DialBack], None]
 
 
 class Conversation:
@@ -113,7 +115,9 @@ class Conversation:
 
     async def _greet(self) -> None:
         self._user.inbox.begin_session()
-        await self._send(Hello(self._user.registration, self._user.inbox.sequence))
+        await self._send(
+            Hello(self._user.registration, self._user.inbox.sequence, can_dial_back=True)
+        )
         async with asyncio.timeout(self._timing.welcome_s):
             welcome = decode_from_manager_untrusted(await self._channel.receive())
         if not isinstance(welcome, Welcome):
@@ -132,9 +136,7 @@ class Conversation:
             case ClusterInfo():
                 self._inform(message)
             case ClusterInfoDiff():
-                if self._info is None:
-                    raise MalformedMessage("a difference before the cluster's facts")
-                self._inform(patch(self._info, message))
+                self._inform(self._patched(message))
             case FullAssignment() | AssignmentDiff():
                 if self._user.inbox.receive(message) is not None:
                     self._user.assigned()
@@ -142,12 +144,19 @@ class Conversation:
                 self._acks.put_nowait(number)
             case LogRequest() | LogCredit() | LogStop():
                 await logs.receive(message)
+            case DialBack():
+                self._user.dial_back(message)
             case HeartbeatAck():
                 pass  # hearing it was all
             case Welcome():
                 raise MalformedMessage("a second welcome")
             case _:
                 assert_never(message)
+
+    def _patched(self, difference: ClusterInfoDiff) -> ClusterInfo:
+        if self._info is None:
+            raise MalformedMessage("a difference before the cluster's facts")
+        return patch(self._info, difference)
 
     def _inform(self, info: ClusterInfo) -> None:
         self._info, self._period_s = info, info.heartbeat_period_s

@@ -1,9 +1,11 @@
 """The HTTP endpoints of port 2377: a table of who may call what.
 
-Anyone: the CA certificate, and joining (by token). Nodes of this cluster: renewal and sessions.
-Nodes whose tasks have the engine's socket: parts of the Engine API, with its own JSON. Managers:
-Raft membership, sightings, logs. Other bodies are msgpack, of bounded size; an error is an
-ErrorBody, and its text is also in the header ERROR_HEADER, where a refused WebSocket can say why.
+Anyone: the CA certificate, and joining (by token). Nodes of this cluster: renewal, sessions, and
+dialling back. Nodes whose tasks have the engine's socket: parts of the Engine API, with its own
+JSON. Managers: Raft membership, sightings, logs, the APIs of nodes.
+
+Other bodies are msgpack, of bounded size; an error is an ErrorBody, and its text is also in the
+header ERROR_HEADER, where a refused WebSocket can say why.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ from cluster.ca.tls import identity_of
 from cluster.control.standalone import decide
 from cluster.dispatch.admission import Admission
 from cluster.dispatch.channel import CLOSE_S, ChannelClosed, CloseCode, WebSocketChannel
+from cluster.dispatch.dial_back import DialBacks
 from cluster.dispatch.messages import (
     NODE_MESSAGE_BYTES_MAX,
     MalformedMessage,
@@ -37,9 +40,11 @@ from cluster.dispatch.requests import (
     CA_PATH,
     CONTAINERS_PATH,
     CONTENT_TYPE,
+    DIAL_BACK_PATH,
     ERROR_HEADER,
     JOIN_PATH,
     LOGS_PATH,
+    NODE_API_PATH,
     RAFT_JOIN_PATH,
     RENEW_PATH,
     REPORT_BYTES_MAX,
@@ -61,6 +66,7 @@ from cluster.dispatch.requests import (
     encode_body,
 )
 from cluster.dispatch.server import SessionServer
+from cluster.dispatch.splice import MESSAGE_BYTES_MAX, splice
 from cluster.model.container import is_engine_socket
 from cluster.model.errors import ClusterError, Forbidden, Unavailable
 from cluster.model.ids import ClusterId, NodeId
@@ -105,6 +111,7 @@ class Endpoints:
     replica: Replica
     admission: Admission
     sessions: SessionServer
+    dial_backs: DialBacks
     raft_join: RaftJoin
     read_barrier: ReadBarrier
     has_caught_up: Callable[[], bool]
@@ -131,6 +138,8 @@ class Endpoints:
                 web.post(SIGHTINGS_PATH, self._sightings),
                 web.get(LOGS_PATH, self._logs),
                 web.post(CONTAINERS_PATH, self._containers),
+                web.get(DIAL_BACK_PATH, self._dial_back),
+                web.get(NODE_API_PATH, self._node_api),
             ]
         )
         application.add_subapp(API_PATH, self.api)
@@ -172,15 +181,18 @@ class Endpoints:
     async def _session(self, request: web.Request) -> web.StreamResponse:
         identity = self._identity(request)
         is_removed = await self._is_removed(identity)
-        socket = web.WebSocketResponse(
-            max_msg_size=NODE_MESSAGE_BYTES_MAX, compress=False, timeout=CLOSE_S
-        )
-        await socket.prepare(request)
+        socket = await _upgrade(request, NODE_MESSAGE_BYTES_MAX)
         channel = WebSocketChannel(socket)
         if is_removed:
             await self.sessions.send_away_removed(channel, identity)
         else:
             await self.sessions.serve(channel, identity, remote_address(request))
+        return socket
+
+    async def _dial_back(self, request: web.Request) -> web.StreamResponse:
+        node, ticket = self._identity(request).node, request.query.get("ticket", "")
+        socket = await _upgrade(request, MESSAGE_BYTES_MAX)
+        await self.dial_backs.accept(node, ticket, WebSocketChannel(socket))
         return socket
 
     async def _is_removed(self, identity: PeerIdentity) -> bool:
@@ -235,12 +247,19 @@ class Endpoints:
         self.sessions.receive_sightings(identity.node, report)
         return web.Response(status=HTTPStatus.NO_CONTENT)
 
+    async def _node_api(self, request: web.Request) -> web.StreamResponse:
+        self.admission.manager(self._identity(request))
+        node = NodeId(request.query.get("node", ""))
+        if not self.sessions.has_session(node):  # as is usual: not worth a line in the log
+            return _error(HTTPStatus.NOT_FOUND, "NotFound", f"no session with node {node}")
+        with await self.dial_backs.connect(node) as connection:
+            socket = await _upgrade(request, MESSAGE_BYTES_MAX)
+            await splice(WebSocketChannel(socket), connection, is_client=False)
+        return socket
+
     async def _logs(self, request: web.Request) -> web.StreamResponse:
         self.admission.manager(self._identity(request))
-        socket = web.WebSocketResponse(
-            max_msg_size=REPORT_BYTES_MAX, compress=False, timeout=CLOSE_S
-        )
-        await socket.prepare(request)
+        socket = await _upgrade(request, REPORT_BYTES_MAX)
         channel = WebSocketChannel(socket)
         try:
             async with asyncio.timeout(BODY_S):
@@ -294,6 +313,12 @@ def remote_address(request: web.Request) -> str:
     address = ip_address(str(peer[0]).partition("%")[0])
     mapped = getattr(address, "ipv4_mapped", None)
     return str(mapped or address)
+
+
+async def _upgrade(request: web.Request, message_bytes_max: int) -> web.WebSocketResponse:
+    socket = web.WebSocketResponse(max_msg_size=message_bytes_max, compress=False, timeout=CLOSE_S)
+    await socket.prepare(request)
+    return socket
 
 
 async def _until_closed(work: Awaitable[object]) -> None:

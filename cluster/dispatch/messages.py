@@ -91,6 +91,8 @@ class Hello:
     registration: Registration
     sequence: int = 0
     """Of the last assignment it has; a manager that is behind that must not tell an older one."""
+    can_dial_back: bool = False
+    """Whether it knows `DialBack`; a node of release 0.1 would end its session over that."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,16 +225,23 @@ class LogStop:
     request: int
 
 
+@dataclass(frozen=True, slots=True)
+class DialBack:
+    """Open another connection to this manager, and lead it to your API (see `dial_back`)."""
+
+    ticket: str = field(repr=False)
+
+
 NodeMessage = Hello | Heartbeat | StatusBatch | LogData | LogEnd
 ManagerMessage = (
     Welcome | HeartbeatAck | ClusterInfo | FullAssignment | AssignmentDiff | StatusAck
-    | LogRequest | LogCredit | LogStop | ClusterInfoDiff
+    | LogRequest | LogCredit | LogStop | ClusterInfoDiff | DialBack
 )  # fmt: skip
 NODE_MESSAGES: tuple[type[NodeMessage], ...] = (Hello, Heartbeat, StatusBatch, LogData, LogEnd)
 """In the order of their tags: append only."""
 MANAGER_MESSAGES: tuple[type[ManagerMessage], ...] = (
     Welcome, HeartbeatAck, ClusterInfo, FullAssignment, AssignmentDiff, StatusAck,
-    LogRequest, LogCredit, LogStop, ClusterInfoDiff,
+    LogRequest, LogCredit, LogStop, ClusterInfoDiff, DialBack,
 )  # fmt: skip
 """In the order of their tags: append only."""
 

@@ -5,8 +5,11 @@ And what a manager tells the leader: which nodes it sees.
 
 from __future__ import annotations
 
+import asyncio
+import socket
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
 from typing import TypeVar, assert_never
 
 from cluster.ca.tls import TlsContexts
@@ -28,7 +31,9 @@ from cluster.dispatch.messages import (
 from cluster.dispatch.requests import (
     API_PATH,
     CONTAINERS_PATH,
+    DIAL_BACK_PATH,
     LOGS_PATH,
+    NODE_API_PATH,
     RAFT_JOIN_PATH,
     RENEW_PATH,
     SESSION_PATH,
@@ -44,7 +49,9 @@ from cluster.dispatch.requests import (
     decode_untrusted,
     encode_body,
 )
+from cluster.dispatch.splice import MESSAGE_BYTES_MAX, splice
 from cluster.model.errors import Unavailable
+from cluster.model.ids import NodeId
 
 _Answer = TypeVar("_Answer", RenewResponse, RaftJoinResponse)
 SIGHTINGS_S = 2.0
@@ -122,13 +129,37 @@ class Peers:
         Raises:
             ClusterError: not answered, or refused.
         """
+        return await self._connect(manager, SESSION_PATH, MANAGER_MESSAGE_BYTES_MAX)
+
+    async def dial_back(self, manager: ManagerAddress, ticket: str, api_socket: Path) -> None:
+        """Connect the manager that sent the ticket to this node's API, until it hangs up.
+
+        Raises:
+            ClusterError, OSError: the manager, or the API, did not answer.
+        """
+        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as api:
+            await asyncio.get_running_loop().sock_connect(api, str(api_socket))
+            path = f"{DIAL_BACK_PATH}?ticket={ticket}"
+            await splice(
+                await self._connect(manager, path, MESSAGE_BYTES_MAX), api, is_client=False
+            )
+
+    async def connect_through(self, manager: ManagerAddress, node: NodeId) -> Channel:
+        """Return a channel to the API of a node that has its session with that manager.
+
+        Raises:
+            ClusterError: not answered; or see `DialBacks.connect`.
+        """
+        return await self._connect(manager, f"{NODE_API_PATH}?node={node}", MESSAGE_BYTES_MAX)
+
+    async def _connect(self, manager: ManagerAddress, path: str, message_bytes_max: int) -> Channel:
         return await connect(
             self._session,
             manager.address,
-            SESSION_PATH,
+            path,
             context=self._contexts.http,
             node=manager.node,
-            message_bytes_max=MANAGER_MESSAGE_BYTES_MAX,
+            message_bytes_max=message_bytes_max,
         )
 
     async def report_sightings(self, leader: ManagerAddress, report: SightingReport) -> None:
@@ -219,14 +250,7 @@ class Peers:
             ClusterError: not answered, or refused.
             MalformedMessage: what came is no log.
         """
-        channel = await connect(
-            self._session,
-            manager.address,
-            LOGS_PATH,
-            context=self._contexts.http,
-            node=manager.node,
-            message_bytes_max=2 * NODE_MESSAGE_BYTES_MAX,
-        )
+        channel = await self._connect(manager, LOGS_PATH, 2 * NODE_MESSAGE_BYTES_MAX)
         try:
             await channel.send(encode_body(query))
             while True:

@@ -29,6 +29,7 @@ from cluster.dispatch.logs import LogBroker, NodeLogs
 from cluster.dispatch.messages import (
     AssignmentDiff,
     ClusterInfoDiff,
+    DialBack,
     FullAssignment,
     Heartbeat,
     HeartbeatAck,
@@ -61,7 +62,7 @@ from cluster.dispatch.session import (
 from cluster.dispatch.sightings import REPORT_AFTER_S, Sightings
 from cluster.dispatch.statuses import RETRY_S, Propose, StatusBatcher, StatusStats
 from cluster.model.assignment import Assignment, ClusterInfo
-from cluster.model.errors import ClusterError
+from cluster.model.errors import ClusterError, FailedPrecondition, NotFound
 from cluster.model.ids import NodeId, new_id
 from cluster.store.replica import Replica
 from cluster.task_group import TaskGroup
@@ -214,6 +215,21 @@ class SessionServer:
     def has_session(self, node: NodeId) -> bool:
         """Return whether the node has its session here."""
         return node in self._sessions
+
+    async def ask_to_dial_back(self, node: NodeId, request: DialBack) -> None:
+        """Send the request down the node's session.
+
+        Raises:
+            NotFound, ChannelClosed: it has no session here.
+            FailedPrecondition: its release does not know that request.
+        """
+        session = self._sessions.get(node)
+        if session is None or session.told_info is None:  # its first message must be the welcome
+            raise NotFound(f"node {node} has no session with this manager")
+        if not session.hello.can_dial_back:
+            name = session.hello.registration.description.hostname
+            raise FailedPrecondition(f"node {name} runs a release too old for this: upgrade it")
+        await session.send(request)
 
     def stats(self) -> ServerStats:
         """Return counters."""

@@ -20,6 +20,7 @@ from cluster.consensus.node import NodeStats, RaftNode
 from cluster.control.liveness import Evidence
 from cluster.dispatch import messages
 from cluster.dispatch.admission import INDEX_MAX, Admission, host_port
+from cluster.dispatch.dial_back import DialBacks, NodeConnector
 from cluster.dispatch.endpoints import Endpoints
 from cluster.dispatch.logs import LogPages
 from cluster.dispatch.messages import LogRecord, ManagerAddress
@@ -138,11 +139,14 @@ class Manager:
             hand_over=self.raft.transfer_leadership,
         )
         self._events = Events(backend)
+        dial_backs = DialBacks(self.sessions.ask_to_dial_back)
+        self.nodes = NodeConnector(dial_backs, self._reachable_managers, peers.connect_through)
         endpoints = Endpoints(
             cluster=record.cluster,
             replica=self.replica,
             admission=admission,
             sessions=self.sessions,
+            dial_backs=dial_backs,
             raft_join=self._let_into_raft,
             read_barrier=self.raft.read_barrier,
             has_caught_up=self.ready.is_set,
@@ -175,6 +179,7 @@ class Manager:
                 group.create_task(self._port.run())
                 group.create_task(self.raft.run())
                 group.create_task(self.sessions.run())
+                group.create_task(self.nodes.run())
                 group.create_task(self._events.run())
                 group.create_task(self._lead())
                 await self._become_member()
@@ -242,6 +247,10 @@ class Manager:
             for node, address in self.raft.members().items()
             if node != self._record.node
         ]
+
+    def _reachable_managers(self) -> list[ManagerAddress]:
+        connected = self.raft.stats().mesh.sessions_out
+        return [manager for manager in self._other_managers() if manager.node in connected]
 
     def _initial(self, directory: Path) -> InitialState | None:
         if any(directory.iterdir()):

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
+import socket
 import time
 from collections.abc import AsyncGenerator, Callable, Generator, Sequence
 from contextlib import contextmanager
@@ -147,6 +148,13 @@ class Node:
             raise Unavailable("this node has no managers yet")
         async with member.agent.ask_managers(path) as reply:
             yield reply
+
+    async def connect_node(self, node: NodeId) -> socket.socket:
+        """See `Backend`."""
+        member = self._member
+        if member is None or member.manager is None:
+            raise Unavailable("this node is not a swarm manager")
+        return await member.manager.nodes.connect(node)
 
     def local_tasks(self) -> LocalTasks | None:
         """See `Backend`."""

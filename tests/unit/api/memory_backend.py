@@ -7,6 +7,7 @@ endpoint, and every wanted task runs on one of the nodes.
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager
 from dataclasses import replace
@@ -163,6 +164,9 @@ class MemoryBackend:
             raise Forbidden("no task of this node mounts the engine's socket")
         async with self.managers.get(URL(path, encoded=True)) as response:
             yield Reply(response.status, response.content_type, response.content.iter_any())
+
+    async def connect_node(self, node: NodeId) -> socket.socket:
+        raise Unavailable(f"no manager reaches node {node}")
 
     def local_tasks(self) -> LocalTasks | None:
         if self._membership.node is None:

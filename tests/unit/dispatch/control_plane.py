@@ -19,6 +19,7 @@ from cluster.ca.tls import TlsContexts, tls_contexts
 from cluster.dispatch.admission import Admission
 from cluster.dispatch.calls import http_session
 from cluster.dispatch.connections import PortLimits
+from cluster.dispatch.dial_back import DialBacks
 from cluster.dispatch.endpoints import Endpoints
 from cluster.dispatch.join import Joined, join
 from cluster.dispatch.messages import LogRecord, ManagerAddress, Registration
@@ -195,6 +196,7 @@ class Manager:
             clock=world.clock,
             rng=world.rng,
         )
+        self.dial_backs = DialBacks(self.sessions.ask_to_dial_back)
         endpoints = Endpoints(
             cluster=world.cluster.id,
             replica=world.replica,
@@ -206,6 +208,7 @@ class Manager:
                 rng=world.rng,
             ),
             sessions=self.sessions,
+            dial_backs=self.dial_backs,
             raft_join=self._raft_join,
             read_barrier=self._read_barrier,
             has_caught_up=lambda: self.has_caught_up,
@@ -304,6 +307,7 @@ class RecordingAgent:
         self.assignments: list[Assignment] = []
         self.logs: dict[TaskId, list[LogRecord]] = {}
         self.open_logs = 0
+        self.tickets: list[str] = []
         self.changed = asyncio.Event()
 
     async def informed(self, info: ClusterInfo) -> None:
@@ -313,6 +317,9 @@ class RecordingAgent:
     async def assigned(self, assignment: Assignment) -> None:
         self.assignments.append(assignment)
         self.changed.set()
+
+    async def dial_back(self, ticket: str) -> None:
+        self.tickets.append(ticket)
 
     async def read_log(self, task: TaskId, options: LogOptions) -> AsyncGenerator[LogRecord]:
         if task not in self.logs:

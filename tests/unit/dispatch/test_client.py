@@ -165,7 +165,7 @@ async def test_it_is_told_and_stays() -> None:
         manager = network.sessions[0][1]
         await wait_until(lambda: sum(isinstance(m, Heartbeat) for m in manager.heard) > 3)
         assert network.attempts == [M1.node]
-    assert manager.heard[0] == Hello(REGISTRATION, 0)
+    assert manager.heard[0] == Hello(REGISTRATION, 0, can_dial_back=True)
 
 
 @virtual
@@ -283,13 +283,13 @@ async def test_it_does_not_go_back_in_time_unless_all_managers_do() -> None:
         await wait_until(lambda: len(agent.assignments) == 2)
         assert client.stats().manager == M1.node
         hellos = [s.heard[0] for _, s in network.sessions if s.heard]
-        assert hellos[1] == Hello(REGISTRATION, 10)
+        assert hellos[1] == Hello(REGISTRATION, 10, can_dial_back=True)
         # The cluster was restored from a backup: now nobody knows state 10.
         network.behaviours = {M1.node: at(3), M2.node: at(3)}
         await network.sessions[-1][1].channel.close(CloseCode.GOING_AWAY, "")
         before = len(agent.assignments)
         await wait_until(lambda: len(agent.assignments) > before)
-        assert network.sessions[-1][1].heard[0] == Hello(REGISTRATION, 0)
+        assert network.sessions[-1][1].heard[0] == Hello(REGISTRATION, 0, can_dial_back=True)
 
 
 @virtual

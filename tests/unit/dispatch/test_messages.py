@@ -19,6 +19,7 @@ from cluster.dispatch.messages import (
     TEXT_LENGTH_MAX,
     AssignmentDiff,
     ClusterInfoDiff,
+    DialBack,
     FullAssignment,
     Heartbeat,
     HeartbeatAck,
@@ -111,6 +112,7 @@ FROM_MANAGER: list[ManagerMessage] = [
     LogRequest(1, TaskId("t1"), LogOptions(follow=True, tail=10)),
     LogCredit(1, 2),
     LogStop(1),
+    DialBack("ticket"),
     ClusterInfoDiff(INFO.nodes, (NodeId("n2"),), INFO),
 ]
 

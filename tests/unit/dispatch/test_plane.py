@@ -258,10 +258,10 @@ async def test_one_worker_has_few_connections(world: World) -> None:
             await world.add_node(certified, Role.WORKER)
         async with session_of(modest, [manager.at]) as (client, agent):
             await wait_until(lambda: bool(agent.assignments))
-            for _ in range(20):
+            for _ in range(WORKER_CONNECTIONS_MAX + 6):
                 _, writer = await open_idle(greedy, manager)
                 stack.callback(writer.close)
-            await wait_until(lambda: manager.port.stats().refused == 20 - WORKER_CONNECTIONS_MAX)
+            await wait_until(lambda: manager.port.stats().refused == 6)
             assert manager.port.stats().connections == 1 + WORKER_CONNECTIONS_MAX
             assert client.stats().manager == manager.node
 

@@ -1,0 +1,154 @@
+"""Managers pass requests on to the node that can answer them.
+
+| request | goes to |
+|---|---|
+| `/hivewire/nodes/{node}/PATH` | that node, as `/PATH` |
+| `/containers/{id}/...` of a container that is not here | the node of that task |
+| `/exec/{id}/...` | the node that made the id |
+
+So `docker exec`, `logs` and `cp` on any manager reach every task. The caller's role goes along, and
+the node checks it again (`access`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from http import HTTPStatus
+from string import hexdigits
+from typing import TYPE_CHECKING
+
+from aiohttp import web
+
+from cluster.api.access import NODE_PATH, ROLE_HEADER, USER_HEADER, is_read_only
+from cluster.api.backend import Backend
+from cluster.api.containers import find_container
+from cluster.api.exchange import Route, require_manager
+from cluster.api.execs import exec_id_prefix
+from cluster.api.hijack import is_upgrade, pass_through
+from cluster.api.lookup import find_node, node_name
+from cluster.api.streaming import cut_off_on_error, stream, while_connected
+from cluster.model.errors import Invalid, NotFound, Unavailable
+from cluster.model.node import Node, NodeState
+from cluster.model.task import (
+    SHORT_ID_LENGTH,
+    Task,
+    TaskState,
+    container_id,
+    is_standalone,
+    task_name,
+)
+from cluster.state.snapshot import Snapshot
+
+if TYPE_CHECKING:
+    from cluster.api.node_client import NodeCall
+
+_REQUEST_HEADERS = (
+    "Accept", "Content-Length", "Content-Type", "Transfer-Encoding", "X-Registry-Auth",
+    ROLE_HEADER, USER_HEADER,
+)  # fmt: skip
+_RESPONSE_HEADERS = ("content-length", "x-docker-container-path-stat")
+
+
+class NodeProxy:
+    """Answers with what other nodes answer."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    def routes(self) -> list[Route]:
+        """Return the calls that this object answers."""
+        return [Route("*", NODE_PATH, self.by_name)]
+
+    async def by_name(self, request: web.Request) -> web.StreamResponse:
+        """Pass a request on to the node that its path names."""
+        require_manager(self._backend.membership())
+        node = find_node(self._backend.snapshot(), request.match_info["node"])
+        if "hivewire/nodes/" in request.match_info["path"]:
+            raise Invalid("a request is passed on to one node, not along several")
+        version, _, rest = request.rel_url.raw_path_qs.partition("/hivewire/nodes/")
+        return await self._pass_on(request, node, f"{version}/{rest.partition('/')[2]}")
+
+    def routed(self, route: Route) -> Route:
+        """Return `route`, answered by another node where that one has the container."""
+        locate: Callable[[str], Node | None]
+        if route.path.startswith("/containers/{id}"):
+            locate = self._node_of_container
+        elif route.path.startswith("/exec/{id}"):
+            locate = self._node_of_exec
+        else:
+            return route
+
+        async def handler(request: web.Request) -> web.StreamResponse:
+            # Two managers may disagree for a moment on where a task is: one hop at most.
+            node = None if "Via" in request.headers else locate(request.match_info["id"])
+            if node is None or node.id == self._backend.membership().node:
+                return await route.handler(request)
+            return await self._pass_on(request, node, request.rel_url.raw_path_qs)
+
+        return replace(route, handler=handler)
+
+    def _node_of_container(self, name: str) -> Node | None:
+        with suppress(NotFound):
+            find_container(self._backend, name)
+            return None
+        snapshot = self._backend.snapshot()
+        task = find_remote_task(snapshot, name)
+        return snapshot.nodes.get(task.node) if task and task.node else None
+
+    def _node_of_exec(self, exec_id: str) -> Node | None:
+        nodes = self._backend.snapshot().nodes.values()
+        return next((node for node in nodes if exec_id.startswith(exec_id_prefix(node.id))), None)
+
+    async def _pass_on(self, request: web.Request, node: Node, target: str) -> web.StreamResponse:
+        from cluster.api.node_client import calling  # noqa: PLC0415  (only managers need it)
+
+        if node.state is NodeState.DOWN:
+            raise Unavailable(f"node {node_name(node)} is down")
+        async with calling(self._backend, node.id) as call:
+            status, headers = await while_connected(request, _ask(call, request, target))
+            kind = headers.get("content-type", "application/octet-stream")
+            if status == HTTPStatus.SWITCHING_PROTOCOLS:
+                return await pass_through(request, kind, call.body_untrusted(), call.writer)
+            passed = {name: headers[name] for name in _RESPONSE_HEADERS if name in headers}
+            body = cut_off_on_error(request, call.body_untrusted())
+            return await stream(request, kind, body, status=status, headers=passed)
+
+
+def find_remote_task(snapshot: Snapshot, name: str) -> Task | None:
+    """Return the task, of any node, whose container has this name or id.
+
+    Stricter than on a node itself, so that nobody meets a stranger's container by chance: an id has
+    12 digits at least, and the names of `docker run` count on their own node only.
+    """
+    tasks = snapshot.tasks.values()
+    if len(name) >= SHORT_ID_LENGTH and set(name) <= set(hexdigits):
+        return next((task for task in tasks if container_id(task.id).startswith(name)), None)
+    found = [
+        task
+        for task in tasks
+        if name.startswith(task.service_name)
+        and not is_standalone(task)
+        and (
+            name == task_name(task)
+            or (
+                task.status.state is TaskState.RUNNING
+                and name == f"{task.service_name}.{task.slot}"
+            )
+        )
+    ]
+    # A task on a lost node stays RUNNING beside the one that has replaced it.
+    return max(found, key=lambda task: task.meta.created_at, default=None)
+
+
+async def _ask(call: NodeCall, request: web.Request, target: str) -> tuple[int, dict[str, str]]:
+    headers = {name: request.headers[name] for name in _REQUEST_HEADERS if name in request.headers}
+    # A second request, smuggled in a body or behind an upgrade, would come without its role.
+    if is_read_only(request) and (request.body_exists or is_upgrade(request)):
+        raise Invalid("a request that only reads has no body, and no upgrade")
+    headers |= {"Via": "1.1 hivewire", "Connection": "close"}
+    if is_upgrade(request):
+        headers |= {"Connection": "Upgrade", "Upgrade": "tcp"}
+    await call.send(request.method, target, headers, request.content.iter_any())
+    return await call.read_head_untrusted()
