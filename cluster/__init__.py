@@ -26,6 +26,7 @@ Modules:
     store: the latest snapshot, watched, and the way to change it
     syscalls: the Linux calls that Python 3.11 lacks (lean: see `runtime`)
     task_group: groups of tasks that leave no cancellation behind
+    tls_bridge: TLS whose two directions end separately
     user_namespace: what an ordinary user may do on this machine
     volumes: what tasks keep beyond their end, and whatever else they mount
 """

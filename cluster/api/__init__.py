@@ -48,8 +48,10 @@ Modules:
     swarm: making, joining, leaving and changing the cluster
     system: `_ping`, `version`, `info`
     tasks: attempts at running replicas
+    tcp_port: the API over TCP, with mutual TLS
     tls_info: what clients are shown of the CA certificate
     unsupported: what a Docker engine has and hivewire has not
+    users: `/hivewire/users`, who may use that
     volumes: `/volumes` of this node
     web_names: a service's names on the web, checked against the others
 """

@@ -96,6 +96,8 @@ class EngineFacts:
     """What its runtime can do."""
     published_port_min: int = 1
     """Lower published ports do not answer where the user of a local cluster is."""
+    api_listen: tuple[str, int] | None = None
+    """Where users reach the API over TCP; None: nowhere."""
 
 
 class Reachability(StrEnum):

@@ -14,7 +14,7 @@ import logging
 import os
 import socket
 import struct
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 
@@ -56,7 +56,9 @@ from cluster.api.services import Services
 from cluster.api.swarm import Swarm
 from cluster.api.system import OS_TYPE, System
 from cluster.api.tasks import Tasks
+from cluster.api.tcp_port import TcpPort
 from cluster.api.unsupported import Unsupported
+from cluster.api.users import Users
 from cluster.api.volumes import Volumes
 from cluster.connection import Connection
 from cluster.model.errors import ClusterError
@@ -113,7 +115,8 @@ def _routes(backend: Backend, events: Events, requests: Requests) -> list[Route]
         Gossip(backend), Doctor(backend), Volumes(backend), Registries(backend), Images(backend),
         Pulls(backend), DiskUsage(backend), Files(backend, FileKind.SECRET),
         Files(backend, FileKind.CONFIG), Containers(backend), Processes(backend),
-        Execs(backend), Attachments(backend), Runs(backend), Backups(backend), Unsupported(),
+        Execs(backend), Attachments(backend), Runs(backend), Backups(backend), Users(backend),
+        Unsupported(),
     )  # fmt: skip
     return [route for part in parts for route in part.routes()]
 
@@ -125,13 +128,15 @@ async def serve(
     *,
     group: int | None = None,
     metrics_listen: tuple[str, int] | None = None,
+    api_listen: tuple[str, int] | None = None,
+    api_names: Sequence[str] = (),
     connections_max: int = CONNECTIONS_MAX,
 ) -> AsyncGenerator[None]:
     """Serve on a unix socket while the context lasts.
 
     An old socket file is replaced, unless somebody still answers there. `group`: numeric id of the
     group that may use the API beside the owner. `metrics_listen`: where anybody may read the
-    metrics, and nothing else.
+    metrics, and nothing else. `api_listen`, `api_names`: see `tcp_port`.
 
     Raises:
         OSError: a socket cannot be made, or another daemon has it.
@@ -141,16 +146,22 @@ async def serve(
     with _listening_socket(socket_path, group) as listener:
         async with AsyncExitStack() as stack:
             app = make_app(backend, events, requests)
-            api = _limited(await _run(app, stack), connections_max, _peer_process)
+            runner, loops = await _run(app, stack), [events.run]
+            api = _limited(runner, connections_max, _peer_process)
+            if api_listen is not None and runner.server is not None:
+                port = TcpPort(backend, runner.server, api_listen, api_names)
+                stack.callback(port.close)
+                loops.append(port.run)
             if metrics_listen is not None:
                 await _listen(Metrics(backend, requests), *metrics_listen, stack)
             server = await asyncio.get_running_loop().create_unix_server(api, sock=listener)
             stack.callback(server.close)
             logger.info("API listens socket=%s", socket_path)
             async with TaskGroup() as tasks:
-                watching = tasks.create_task(events.run())
+                running = [tasks.create_task(loop()) for loop in loops]
                 yield
-                watching.cancel()
+                for task in running:
+                    task.cancel()
 
 
 async def _listen(metrics: Metrics, host: str, port: int, stack: AsyncExitStack) -> None:

@@ -121,6 +121,7 @@ class System:
                 "DockerRootDir": facts.data_root,
                 "SecurityOptions": [_SECCOMP, *([] if has_root else [_ROOTLESS])],
                 "Labels": labels,
+                "APIListen": dict(zip(("Host", "Port"), facts.api_listen or (), strict=False)),
                 "SystemTime": timestamp(self._backend.now()),
                 "Swarm": self._swarm(),
                 "Warnings": warnings or None,

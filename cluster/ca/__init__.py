@@ -12,4 +12,5 @@ Modules:
     tls: TLS 1.3 contexts, and who is at the other end
     tokens: join tokens
     unlock_keys: what opens a locked manager
+    users: certificates of the API's TCP port
 """

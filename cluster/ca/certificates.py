@@ -13,9 +13,11 @@ Source of the constants: swarmkit ca/certificates.go.
 from __future__ import annotations
 
 import warnings
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from hashlib import sha256
+from ipaddress import ip_address
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -70,10 +72,10 @@ class CertificateRequest:
     key: bytes = field(repr=False)
 
 
-def new_root_ca(now: float) -> RootCa:
+def new_root_ca(now: float, common_name: str = "hivewire-ca") -> RootCa:
     """Return a new root that is valid for 20 years from `now` (unix time)."""
     key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "hivewire-ca")])
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
     builder = (
         x509.CertificateBuilder()
         .subject_name(name)
@@ -112,12 +114,6 @@ def issue(
     Raises:
         CertificateError: the request is malformed or its key is not ours to certify.
     """
-    public_key = _request_key_untrusted(csr)
-    ca = x509.load_pem_x509_certificate(root.certificate)
-    expires = min(
-        _moment(now + max(validity_s, NODE_VALIDITY_S_MIN)),
-        ca.not_valid_after_utc,
-    )
     subject = x509.Name(
         [
             x509.NameAttribute(NameOID.ORGANIZATION_NAME, cluster),
@@ -126,6 +122,32 @@ def issue(
         ]
     )
     usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
+    validity_s = max(validity_s, NODE_VALIDITY_S_MIN)
+    return _sign(root, csr, subject, [node], usages, now=now, validity_s=validity_s)
+
+
+def issue_for_api(
+    root: RootCa, csr: bytes, *, name: str, hosts: Sequence[str] = (), now: float, validity_s: float
+) -> bytes:
+    """Like `issue`, for a server of the API with these names and addresses; without, for a user."""
+    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+    usage = ExtendedKeyUsageOID.SERVER_AUTH if hosts else ExtendedKeyUsageOID.CLIENT_AUTH
+    return _sign(root, csr, subject, hosts, [usage], now=now, validity_s=validity_s)
+
+
+def _sign(
+    root: RootCa,
+    csr: bytes,
+    subject: x509.Name,
+    hosts: Sequence[str],
+    usages: Sequence[x509.ObjectIdentifier],
+    *,
+    now: float,
+    validity_s: float,
+) -> bytes:
+    public_key = _request_key_untrusted(csr)
+    ca = x509.load_pem_x509_certificate(root.certificate)
+    expires = min(_moment(now + validity_s), ca.not_valid_after_utc)
     authority_key = x509.SubjectKeyIdentifier.from_public_key(_ec_public_key(ca))
     builder = (
         x509.CertificateBuilder()
@@ -138,14 +160,23 @@ def issue(
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_key_usage(is_ca=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
-        .add_extension(x509.SubjectAlternativeName([x509.DNSName(node)]), critical=False)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public_key), critical=False)
         .add_extension(
             x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(authority_key),
             critical=False,
         )
     )
+    if hosts:
+        names = x509.SubjectAlternativeName(map(_general_name, hosts))
+        builder = builder.add_extension(names, critical=False)
     return _pem(builder.sign(_load_key(root.key), hashes.SHA256()))
+
+
+def _general_name(host: str) -> x509.GeneralName:
+    try:
+        return x509.IPAddress(ip_address(host))
+    except ValueError:
+        return x509.DNSName(host)
 
 
 def request_digest_untrusted(csr: bytes) -> bytes:

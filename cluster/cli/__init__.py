@@ -8,10 +8,11 @@ answers; 130 interrupted.
 
 Modules:
     backup: `hivewire swarm backup` and `restore`
-    client: HTTP over the daemon's unix socket
+    client: HTTP over the daemon's socket
     daemon: starts a node
     doctor: `hivewire doctor`
     document: reading what the API answered
+    endpoint: finds the daemon, and connects to it
     failure: how a command fails
     file: `hivewire secret` and `hivewire config`
     file_reference: what services read as files
@@ -36,6 +37,7 @@ Modules:
     system: `hivewire version`, `info`
     task: `hivewire task`, and lists of tasks
     template: `--format`
+    user: `hivewire user`
     values: durations, sizes, ports as people type them
     volume: `hivewire volume`
     web_names: `--publish` with names on the web

@@ -1,4 +1,4 @@
-"""Talking to the daemon: HTTP over its unix socket, with the standard library only.
+"""Talking to the daemon: HTTP over its socket, with the standard library only.
 
 `http.client` and not aiohttp, because a command must start fast: aiohttp's import costs more than
 the whole command.
@@ -8,16 +8,15 @@ from __future__ import annotations
 
 import http.client
 import json
-import os
-import socket
+import ssl
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from urllib.parse import quote, urlencode
 
 from cluster.cli.document import Document, decode
-from cluster.cli.failure import DaemonUnreachable, Failure, Refused
-from cluster.node.config import NodeConfig
+from cluster.cli.endpoint import Endpoint
+from cluster.cli.failure import DaemonUnreachable, Refused
 
 API_PREFIX = "/v1.51"
 _OK_MAX = 299
@@ -26,24 +25,15 @@ Query = Mapping[str, str | Mapping[str, list[str]]]
 """Values that are mappings are sent as Docker's filters."""
 
 
-def default_host() -> str:
-    """Return where the daemon listens, when nothing else is said."""
-    for name in ("HIVEWIRE_HOST", "DOCKER_HOST"):
-        if os.environ.get(name):
-            return os.environ[name]
-    return f"unix://{NodeConfig().api_socket}"
-
-
 class Client:
     """Calls the daemon; one connection for each call."""
 
-    def __init__(self, host: str, *, timeout_s: float | None = None) -> None:
-        """timeout_s: for each part of an answer; None: as long as it takes."""
-        scheme, separator, path = host.partition("://")
-        if not separator or scheme != "unix" or not path:
-            raise Failure(f"invalid host {host!r}: only unix:///path/to/socket is offered")
+    def __init__(
+        self, host: str, certificates: Path | None = None, *, timeout_s: float | None = None
+    ) -> None:
+        """See `Endpoint`. timeout_s: for each part of an answer; None: as long as it takes."""
         self._host = host
-        self._socket_path = Path(path)
+        self._endpoint = Endpoint(host, certificates)
         self._timeout_s = timeout_s
 
     def get(
@@ -80,7 +70,12 @@ class Client:
         connection = self._connect()
         try:
             yield self._send(connection, method, path, query, body=body, headers=headers)
-        except (http.client.HTTPException, ConnectionResetError, TimeoutError) as error:
+        except (
+            http.client.HTTPException,
+            ConnectionResetError,
+            TimeoutError,
+            ssl.SSLError,
+        ) as error:
             raise self._broken_off(error) from error
         finally:
             connection.close()
@@ -100,16 +95,10 @@ class Client:
     def _broken_off(self, error: Exception) -> DaemonUnreachable:
         return DaemonUnreachable(f"the daemon at {self._host} broke off: {error}")
 
-    def _connect(self) -> _UnixConnection:
-        connection = _UnixConnection(self._socket_path, self._timeout_s)
-        try:
-            connection.connect()
-        except OSError as error:
-            raise DaemonUnreachable(
-                f"Cannot connect to the hivewire daemon at {self._host} ({error.strerror}). "
-                "Is the daemon running? DOCKER_HOST chooses it; `hivewire local status` lists the "
-                "sockets of a local cluster."
-            ) from error
+    def _connect(self) -> http.client.HTTPConnection:
+        connection = http.client.HTTPConnection("localhost")
+        connection.sock = self._endpoint.connect()
+        connection.sock.settimeout(self._timeout_s)
         return connection
 
     def _send(
@@ -164,19 +153,3 @@ def _message(response: http.client.HTTPResponse) -> str:
         return decode(body).text("message") or response.reason
     except ValueError:
         return body.decode("utf-8", "replace").strip() or response.reason
-
-
-class _UnixConnection(http.client.HTTPConnection):
-    def __init__(self, path: Path, timeout_s: float | None) -> None:
-        super().__init__("localhost", timeout=timeout_s)
-        self._path = path
-
-    def connect(self) -> None:
-        connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        connection.settimeout(self.timeout)
-        try:
-            connection.connect(str(self._path))
-        except OSError:
-            connection.close()
-            raise
-        self.sock = connection

@@ -58,6 +58,19 @@ _LEVELS = ("debug", "info", "warning", "error")
     help="Serve /metrics here too, to anybody. [only on the API's socket]",
 )
 @click.option(
+    "--api-listen",
+    type=host_and_port,
+    metavar="HOST:PORT",
+    help="As a manager, serve the API here too, with mutual TLS (`hivewire user add`).",
+)
+@click.option(
+    "--api-name",
+    "api_names",
+    multiple=True,
+    metavar="NAME",
+    help="Another DNS name or address by which users call this manager.",
+)
+@click.option(
     "--published-port-min",
     type=int,
     default=1,
@@ -123,6 +136,8 @@ def daemon(
     profile: str,
     gossip_port: int,
     metrics_listen: tuple[str, int] | None,
+    api_listen: tuple[str, int] | None,
+    api_names: tuple[str, ...],
     published_port_min: int,
     shared: tuple[Path, ...],
     hidden: tuple[Path, ...],
@@ -140,6 +155,8 @@ def daemon(
     logging.basicConfig(
         level=log_level.upper(), format="%(asctime)s %(levelname)s %(name)s %(message)s"
     )
+    if api_names and not api_listen:
+        raise click.UsageError("--api-name has no effect without --api-listen")
     defaults = NodeConfig()
     if not rootless.has_capabilities():
         _enter_namespaces(
@@ -156,6 +173,8 @@ def daemon(
         profile=Profile(profile),
         gossip_port=gossip_port,
         metrics_listen=metrics_listen,
+        api_listen=api_listen,
+        api_names=api_names,
         published_port_min=published_port_min,
         shared=shared,
         hidden=hidden,

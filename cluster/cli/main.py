@@ -26,6 +26,7 @@ _COMMANDS: Mapping[str, tuple[str, str]] = {
     "stack": ("cluster.cli.stack", "stack"),
     "swarm": ("cluster.cli.swarm", "swarm"),
     "task": ("cluster.cli.task", "task"),
+    "user": ("cluster.cli.user", "user"),
     "version": ("cluster.cli.system", "version"),
     "volume": ("cluster.cli.volume", "volume"),
 }
@@ -48,6 +49,7 @@ _HELP: Mapping[str, str] = {
     "stack": "Deploy what Compose files describe.",
     "swarm": "Make, join and leave a cluster.",
     "task": "Look at tasks.",
+    "user": "Manage who may use the API over TCP.",
     "version": "Show the versions of client and daemon.",
     "volume": "Manage this node's volumes.",
 }
@@ -86,12 +88,19 @@ class _Commands(click.Group):
     "-H",
     "--host",
     default="",
-    metavar="unix://PATH",
-    help="The daemon's socket; else HIVEWIRE_HOST, DOCKER_HOST, or the default place.",
+    metavar="URL",
+    help="unix://PATH or tcp://HOST:PORT; else HIVEWIRE_HOST, DOCKER_HOST, or this machine's.",
 )
-def main(host: str) -> None:
+@click.option(
+    "-c",
+    "--context",
+    default="",
+    metavar="NAME",
+    help="A context of docker's; else DOCKER_CONTEXT.",
+)
+def main(host: str, context: str) -> None:
     """Docker Swarm's service networks for processes, without the Docker Engine."""
-    del host  # `options.client` reads it from the context, where it is when a command runs
+    del host, context  # `options.client` reads them when a command runs
 
 
 if __name__ == "__main__":

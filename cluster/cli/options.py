@@ -7,7 +7,8 @@ from typing import Any, TypeVar
 
 import click
 
-from cluster.cli.client import Client, default_host
+from cluster.cli.client import Client
+from cluster.cli.endpoint import choose
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
@@ -15,8 +16,7 @@ _Function = TypeVar("_Function", bound=Callable[..., Any])
 def client() -> Client:
     """Return a client for the host that the command line, or the environment, names."""
     root = click.get_current_context().find_root()
-    host = root.params.get("host")
-    return Client(host if isinstance(host, str) and host else default_host())
+    return Client(*choose(root.params.get("host", ""), root.params.get("context", "")))
 
 
 def list_options(function: _Function) -> _Function:

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from cluster.model.ids import ClusterId
 from cluster.model.meta import Meta
+from cluster.model.user import User
 from dataplane.addressing import GATEWAY_POOL
 
 HEARTBEAT_PERIOD_S = 5.0
@@ -119,6 +120,9 @@ class Cluster:
     """PEM: private key of the accounts at ACME authorities; empty: none was needed yet."""
     past_validity_s: float = 0.0
     """The longest that certificates of earlier specs were valid, seconds; 0: there was no other."""
+    users: tuple[User, ...] = ()
+    user_ca: RootCa | None = None
+    """Signs for the API's TCP port, and nothing else; None: there are no users."""
     meta: Meta = Meta()
 
     @property

@@ -58,6 +58,10 @@ class NodeConfig:
     gossip_port: int = GOSSIP_PORT
     metrics_listen: tuple[str, int] | None = None
     """Where anybody may read the metrics; None: only on the API's socket."""
+    api_listen: tuple[str, int] | None = None
+    """Where users reach the API, with mutual TLS, while this node is a manager; None: nowhere."""
+    api_names: tuple[str, ...] = ()
+    """Names and addresses that they use, beside this node's own."""
     published_port_min: int = 1
     """Lower published ports do not answer where the user is: whoever asks for one is warned."""
     shared: tuple[Path, ...] = ()

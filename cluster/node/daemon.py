@@ -18,6 +18,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
 
+from cluster.api import tcp_port
 from cluster.api.server import serve
 from cluster.ca.errors import CertificateError
 from cluster.images.collector import Collector
@@ -82,11 +83,16 @@ async def _run(config: NodeConfig, files_max: int) -> None:
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
-    node = Node(config, files_max)
+    node = Node(config, files_max - (tcp_port.DESCRIPTORS_MAX if config.api_listen else 0))
     http_log.shorten()
     footprint.after_start()
     serving = serve(
-        node, config.api_socket, group=_group(config), metrics_listen=config.metrics_listen
+        node,
+        config.api_socket,
+        group=_group(config),
+        metrics_listen=config.metrics_listen,
+        api_listen=config.api_listen,
+        api_names=config.api_names,
     )
     async with serving, TaskGroup() as group:
         running = [node.run(), Collector(node.images).run(node.now)]

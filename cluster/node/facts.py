@@ -39,6 +39,7 @@ def describe(config: NodeConfig, *, features: frozenset[Feature]) -> EngineFacts
         labels=dict(config.labels),
         features=features,
         published_port_min=config.published_port_min,
+        api_listen=config.api_listen,
     )
 
 

@@ -61,6 +61,7 @@ _KNOWN = (
     "HostConfig", "NetworkingConfig", "EndpointsConfig", "AutoRemove", "Binds", "CapAdd", "CapDrop",
     "Dns", "DnsOptions", "DnsSearch", "ExtraHosts", "GroupAdd", "LogConfig", "Memory",
     "NetworkMode", "PidsLimit", "PortBindings", "ReadonlyRootfs", "SecurityOpt", "Tmpfs",
+    "CSR", "Expiry",
 )  # fmt: skip
 
 WARNINGS_MAX = 10

@@ -277,7 +277,7 @@ def test_no_daemon(tmp_path: Path) -> None:
     assert "Is the daemon running?" in result.output
 
 
-@pytest.mark.parametrize("arguments", [["-H", "tcp://x:1", "info"], ["-H", "nonsense", "info"]])
+@pytest.mark.parametrize("arguments", [["-H", "ssh://x:1", "info"], ["-H", "nonsense", "info"]])
 async def test_other_hosts_are_refused(outside: Shell, arguments: list[str]) -> None:
     assert "only unix:" in await outside.run(*arguments, code=1)
 

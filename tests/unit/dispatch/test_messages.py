@@ -112,8 +112,8 @@ FROM_MANAGER: list[ManagerMessage] = [
     LogRequest(1, TaskId("t1"), LogOptions(follow=True, tail=10)),
     LogCredit(1, 2),
     LogStop(1),
-    DialBack("ticket"),
     ClusterInfoDiff(INFO.nodes, (NodeId("n2"),), INFO),
+    DialBack("ticket"),
 ]
 
 
