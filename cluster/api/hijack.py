@@ -32,6 +32,8 @@ GONE_CHECK_PERIOD_S = 1.0
 """How soon a client that went away is noticed while its program is silent."""
 LAST_OUTPUT_S = 1.0
 """For output that is still on its way when a program has ended."""
+LAST_OUTPUT_BYTES_MAX = 4 * 1024 * 1024
+"""More than its pipes hold: the rest comes from what it has left behind."""
 HEAD_PAUSE_S = 0.02
 """Between the answer's head and what follows: docker-py loses what it reads together with the head.
 Docker starts the program in that time."""
@@ -70,6 +72,31 @@ class _Early:
         """Do nothing: who took the connection over has heard of its end."""
 
 
+class _OutputTime:
+    """Gives the output of an ended program `LAST_OUTPUT_S`, and more while its client is slow."""
+
+    def __init__(self) -> None:
+        self._written_bytes = 0
+        self._was_slow = False
+        self._writing = asyncio.Lock()
+
+    async def write(self, writer: asyncio.StreamWriter, piece: bytes) -> None:
+        async with self._writing:
+            writer.write(piece)
+            self._written_bytes += len(piece)
+            is_slow = writer.transport.get_write_buffer_size() > 0
+            await writer.drain()
+            self._was_slow |= is_slow
+
+    async def run_out(self) -> None:
+        self._written_bytes, self._was_slow = 0, True
+        while self._was_slow and self._written_bytes < LAST_OUTPUT_BYTES_MAX:
+            self._was_slow = False
+            await asyncio.sleep(LAST_OUTPUT_S)
+            async with self._writing:
+                pass
+
+
 def output_frame(source: LogStream, data: bytes) -> bytes:
     """Return a piece of output as clients tell streams apart."""
     return bytes((_NUMBERS[source], 0, 0, 0)) + len(data).to_bytes(4) + data
@@ -102,12 +129,12 @@ async def converse(
     if not is_upgrade(request):
         await program.close_input()
         return await stream(request, kind, output_to_end())
-    has_ended = asyncio.Event()
+    has_ended, output_time = asyncio.Event(), _OutputTime()
 
     async def watch() -> None:
         await ended()
         has_ended.set()
-        await asyncio.sleep(LAST_OUTPUT_S)
+        await output_time.run_out()
         raise _EndedError
 
     async with _upgraded(request, kind) as (response, reader, writer):
@@ -119,8 +146,7 @@ async def converse(
                     group.create_task(watch()),
                 ]
                 async for piece in output():
-                    writer.write(piece)
-                    await writer.drain()
+                    await output_time.write(writer, piece)
                 await has_ended.wait()
                 for task in watching:
                     task.cancel()

@@ -156,3 +156,17 @@ KEYS = ("Cmd", "Env", "User", "WorkingDir", "Tty", "ConsoleSize", "AttachStdin",
 def test_whatever_a_client_asks_for(body: dict[str, object]) -> None:
     with suppress(ClusterError):
         assert read_exec(body).spec.command
+
+
+async def test_a_slow_client_gets_the_end_of_the_output(
+    api: Caller, backend: MemoryBackend, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(hijack, "LAST_OUTPUT_S", 0.01)
+    path, script = tmp_path / "socket", f"echo {'x' * 1000};" * 800 + "echo hello"
+    async with serve(backend, path), ClientSession(connector=UnixConnector(str(path))) as http:
+        body = {"Cmd": ["sh", "-c", script], "AttachStdout": True}
+        async with http.post("http://x/containers/web.1/exec", json=body) as response:
+            exec_id = (await response.json())["Id"]
+        async with taken_over(api, f"/exec/{exec_id}/start", {}, path) as (reader, _):
+            await asyncio.sleep(0.3)
+            assert (await reader.read())[-len(HELLO) :] == HELLO
