@@ -25,6 +25,7 @@ Modules:
     state: the replicated state and its changes
     store: the latest snapshot, watched, and the way to change it
     syscalls: the Linux calls that Python 3.11 lacks (lean: see `runtime`)
+    tar_stream: packs and unpacks the streams of `cp`
     task_group: groups of tasks that leave no cancellation behind
     tls_bridge: TLS whose two directions end separately
     user_namespace: what an ordinary user may do on this machine

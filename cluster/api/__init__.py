@@ -6,6 +6,7 @@ validation happens here, once; what is behind trusts the types.
 
 Modules:
     access: what an administrator and a read-only user may call
+    archives: `docker cp`
     attachments: `docker attach`, what a container writes and reads
     backend: what the API needs of its node
     backups: `/hivewire/backup`, all of a cluster in one file, and back
@@ -38,6 +39,7 @@ Modules:
     node_proxy: managers pass requests on to the node that can answer them
     nodes: members of the cluster
     patterns: regular expressions of clients, matched in linear time
+    port_forward: a client's connection to a port of a container
     processes: what runs in a container, and what it uses
     pulls: `/images/create`, images that clients want here before a task does
     registries: `/distribution`, `/auth`: what this node asks registries for clients

@@ -49,9 +49,6 @@ GONE_S = 10.0
 POLL_S = 0.02
 """Between two looks at a container that changes."""
 _NOT_OFFERED = {
-    ("GET", "archive"): "`docker cp` is not offered: use `docker exec CONTAINER tar -c PATH`",
-    ("HEAD", "archive"): "`docker cp` is not offered",
-    ("PUT", "archive"): "`docker cp` is not offered: use `docker exec -i CONTAINER tar -x`",
     ("GET", "changes"): "`docker diff` is not offered",
     ("GET", "export"): "`docker export` is not offered",
     ("POST", "pause"): "`docker pause` is not offered",

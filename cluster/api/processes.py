@@ -91,6 +91,14 @@ class Processes:
             yield {"id": container_id(task.id), "name": f"/{task_name(task)}", "read": timestamp(0)}
 
 
+async def first_pid(local: LocalTasks, task: Task) -> int:
+    """Return the pid, on this node, of the oldest process of a container. Raises Conflict."""
+    found = await asyncio.to_thread(processes_of, local.runtime.pid(task.id))
+    if not found or container_state(task) is not ContainerState.RUNNING:
+        raise Conflict(f"container {task_name(task)} is not running")
+    return min(found, key=lambda process: process.started_at).pid
+
+
 def _processor(usage: Usage, machine: float, processors: int) -> Json:
     return {
         "cpu_usage": {

@@ -22,6 +22,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from cluster.api.access import authorized
+from cluster.api.archives import Archives
 from cluster.api.attachments import Attachments
 from cluster.api.backend import Backend
 from cluster.api.backups import Backups
@@ -48,6 +49,7 @@ from cluster.api.metrics import Metrics, Requests
 from cluster.api.networks import Networks
 from cluster.api.node_proxy import NodeProxy
 from cluster.api.nodes import Nodes
+from cluster.api.port_forward import PortForward
 from cluster.api.processes import Processes
 from cluster.api.pulls import Pulls
 from cluster.api.registries import Registries
@@ -116,7 +118,7 @@ def _routes(backend: Backend, events: Events, requests: Requests) -> list[Route]
         Pulls(backend), DiskUsage(backend), Files(backend, FileKind.SECRET),
         Files(backend, FileKind.CONFIG), Containers(backend), Processes(backend),
         Execs(backend), Attachments(backend), Runs(backend), Backups(backend), Users(backend),
-        Unsupported(),
+        Archives(backend), PortForward(backend), Unsupported(),
     )  # fmt: skip
     return [route for part in parts for route in part.routes()]
 

@@ -16,8 +16,7 @@ logger = logging.getLogger(__name__)
 
 GONE_CHECK_PERIOD_S = 1.0
 """How soon a client that went away is noticed while there is nothing to write to it."""
-
-
+PIECE_BYTES_MAX = 64 * 1024
 LINE_BYTES_MAX = 1024 * 1024
 _T = TypeVar("_T")
 
@@ -52,6 +51,12 @@ async def stream(
         # The status line is out: all that is left is to end the stream.
         logger.warning("stream ended path=%s error=%s", request.path, errors.exceptions[0])
     return response
+
+
+async def pieces_of(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
+    """Yield what a reader gets, until its end."""
+    while piece := await reader.read(PIECE_BYTES_MAX):
+        yield piece
 
 
 async def cut_off_on_error(

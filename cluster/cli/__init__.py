@@ -9,10 +9,12 @@ answers; 130 interrupted.
 Modules:
     backup: `hivewire swarm backup` and `restore`
     client: HTTP over the daemon's socket
+    copy: `hivewire cp`
     daemon: starts a node
     doctor: `hivewire doctor`
     document: reading what the API answered
     endpoint: finds the daemon, and connects to it
+    execute: `hivewire exec`
     failure: how a command fails
     file: `hivewire secret` and `hivewire config`
     file_reference: what services read as files
@@ -25,6 +27,7 @@ Modules:
     node: `hivewire node`
     options: what several commands share
     output: lists and objects on the terminal
+    port_forward: `hivewire port-forward`
     progress: waiting until a service is as wished
     service: `hivewire service`
     service_spec: command line options -> service spec
@@ -35,6 +38,7 @@ Modules:
     stack_progress: waiting until a stack runs
     swarm: `hivewire swarm`
     system: `hivewire version`, `info`
+    target: the container that a user means
     task: `hivewire task`, and lists of tasks
     template: `--format`
     user: `hivewire user`

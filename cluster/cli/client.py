@@ -7,11 +7,14 @@ the whole command.
 from __future__ import annotations
 
 import http.client
+import io
 import json
+import socket
 import ssl
-from collections.abc import Generator, Mapping
-from contextlib import contextmanager
+from collections.abc import Generator, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import cast
 from urllib.parse import quote, urlencode
 
 from cluster.cli.document import Document, decode
@@ -80,6 +83,21 @@ class Client:
         finally:
             connection.close()
 
+    def upgrade(self, path: str, query: Query | None = None, body: object = None) -> socket.socket:
+        """Return the connection of a POST that goes on without HTTP; the caller closes it."""
+        connection = http.client.HTTPConnection("localhost")
+        connection.response_class = _UnbufferedResponse
+        headers = {"Connection": "Upgrade", "Upgrade": "tcp"}
+        with self._endpoint.connect(can_half_close=True) as upgraded:
+            connection.sock = upgraded.dup()
+            try:
+                self._send(connection, "POST", path, query, body=body, headers=headers).close()
+            except (http.client.HTTPException, OSError) as error:
+                raise self._broken_off(error) from error
+            finally:
+                connection.close()
+            return upgraded.dup()
+
     def _call(
         self,
         method: str,
@@ -112,20 +130,31 @@ class Client:
         headers: Mapping[str, str] | None = None,
     ) -> http.client.HTTPResponse:
         sent = {"User-Agent": "hivewire", **(headers or {})}
-        payload = None
+        payload: bytes | Iterator[bytes] | None = None
         if isinstance(body, bytes):
             payload, sent["Content-Type"] = body, "application/octet-stream"
+        elif isinstance(body, Iterator):
+            payload, sent["Content-Type"] = cast("Iterator[bytes]", body), "application/x-tar"
         elif body is not None:
             payload = json.dumps(body).encode()
             sent["Content-Type"] = "application/json"
         try:
-            connection.request(method, API_PREFIX + path + _encode(query), payload, sent)
+            with suppress(BrokenPipeError):  # refused before the body's end: the answer says why
+                connection.request(method, API_PREFIX + path + _encode(query), payload, sent)
         except OSError as error:
             raise self._broken_off(error) from error
         response = connection.getresponse()
         if response.status > _OK_MAX:
             raise Refused(response.status, _message(response))
         return response
+
+
+class _UnbufferedResponse(http.client.HTTPResponse):
+    """Reads nothing beyond its head."""
+
+    def begin(self) -> None:
+        self.fp = io.BufferedReader(self.fp.detach(), buffer_size=1)
+        super().begin()
 
 
 def segment(name: str) -> str:

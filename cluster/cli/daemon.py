@@ -61,6 +61,8 @@ _LEVELS = ("debug", "info", "warning", "error")
     "--api-listen",
     type=host_and_port,
     metavar="HOST:PORT",
+    envvar="HIVEWIRE_API_LISTEN",
+    show_envvar=True,
     help="As a manager, serve the API here too, with mutual TLS (`hivewire user add`).",
 )
 @click.option(

@@ -33,8 +33,8 @@ class Line:
     timestamp: str = ""
 
 
-def read_lines(stream: _Readable, *, timestamps: bool = False) -> Generator[Line]:
-    """Yield the lines of a stream that was asked for with details.
+def read_frames(stream: _Readable) -> Generator[tuple[bool, bytes]]:
+    """Yield whether each frame of a multiplexed stream is of stderr, and its data.
 
     Raises:
         Failure: it is no such stream.
@@ -43,16 +43,26 @@ def read_lines(stream: _Readable, *, timestamps: bool = False) -> Generator[Line
         size = int.from_bytes(header[4:])
         if len(header) < _HEADER_BYTES or size > FRAME_BYTES_MAX:
             raise Failure("the daemon sent no log stream")
-        text = stream.read(size)
-        if len(text) < size:
+        data = stream.read(size)
+        if len(data) < size:
             raise Failure("the daemon broke off in the middle of a line")
-        timestamp = b""
+        yield header[0] == _STDERR, data
+
+
+def read_lines(stream: _Readable, *, timestamps: bool = False) -> Generator[Line]:
+    """Yield the lines of a stream that was asked for with details.
+
+    Raises:
+        Failure: it is no such stream.
+    """
+    for is_stderr, frame in read_frames(stream):
+        timestamp, text = b"", frame
         if timestamps:
             timestamp, _, text = text.partition(b" ")
         details, _, text = text.partition(b" ")
         pairs = (pair.partition("=") for pair in details.decode("utf-8", "replace").split(","))
         yield Line(
-            header[0] == _STDERR,
+            is_stderr,
             {key: value for key, _, value in pairs},
             text,
             timestamp.decode("ascii", "replace"),

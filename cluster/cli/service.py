@@ -13,6 +13,7 @@ from cluster.cli.options import client, detach_options, format_option, list_opti
 from cluster.cli.output import Table, image_name, short, show, show_objects
 from cluster.cli.progress import wait_until_converged
 from cluster.cli.service_spec import MODES, changed_spec, new_spec, single_options, texts
+from cluster.cli.target import find_task
 from cluster.cli.task import show_tasks
 from cluster.cli.values import filters as parse_filters
 from cluster.cli.web_names import shown_names
@@ -306,7 +307,7 @@ def logs(
     no_trunc: bool,
     no_resolve: bool,
 ) -> None:
-    """Print what the tasks of a service wrote, or one task."""
+    """Print what the tasks of a service wrote, or one task: by its id, or its slot (web.2)."""
     daemon = client()
     query = {"stdout": "1", "stderr": "1", "tail": tail}
     query |= {
@@ -323,9 +324,7 @@ def logs(
     except Refused as error:
         if error.status != _NOT_FOUND:
             raise
-        try:
-            print_logs(daemon, f"/tasks/{segment(name)}/logs", query, style)
-        except Refused as none:
-            if none.status != _NOT_FOUND:
-                raise
+        task = find_task(daemon, name)
+        if task is None:
             raise Failure(f"no such task or service: {name}") from None
+        print_logs(daemon, f"/tasks/{task.text('ID')}/logs", query, style)

@@ -53,7 +53,7 @@ class DialBacks:
         if counts[node] >= NODE_DIAL_BACKS_MAX or counts.total() >= DIAL_BACKS_MAX:
             raise _too_many()
         ticket = secrets.token_hex()
-        dialled = self._pending[node, ticket] = asyncio.get_running_loop().create_future()
+        dialled = self._pending[node, ticket] = asyncio.Future[socket.socket]()
         try:
             async with asyncio.timeout(DIAL_S):
                 await self._ask(node, DialBack(ticket))

@@ -5,6 +5,7 @@ own; both below the same supervisor. The modules marked (lean) run in the small
 processes that stay beside each task, and import as little as they can.
 
 Modules:
+    archiver: packs and unpacks files inside a running task
     attachment: the daemon's side of a console
     base: what every runtime must do
     binds: volumes, directories of the machine and memory (lean)

@@ -162,7 +162,7 @@ async def test_remove_needs_force(api: Caller, backend: MemoryBackend, web: Task
 
 @pytest.mark.usefixtures("web")
 async def test_what_is_not_offered_is_refused_by_name(api: Caller) -> None:
-    for method, path in (("POST", "pause"), ("GET", "archive"), ("POST", "rename")):
+    for method, path in (("POST", "pause"), ("GET", "changes"), ("POST", "rename")):
         assert "not offered" in await api.refused(method, f"/containers/web.1/{path}", 501)
     assert "-ef" in await api.refused("GET", "/containers/web.1/top", 400, ps_args="-o pid")
 

@@ -1,0 +1,96 @@
+"""Packs or unpacks files inside a running task, whose image need not have tar.
+
+A process of its own; `command` says how to start it. Its first line of output is Docker's JSON
+about the path; for `pack` a tar stream follows, and `unpack` reads one. It fails with an errno as
+its exit code, and a line on stderr.
+
+Invariants: it sees the task's files and no others, so no link leads out (CVE-2018-15664 of Docker);
+it loads no code from them (CVE-2019-14271); it has no capabilities but those over files, so /proc
+does not lead to the files of other processes; the task does not see it.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import resource
+import stat
+import sys
+import tarfile
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Literal
+
+from cluster import syscalls
+from cluster.tar_stream import Destination, pack, top_of, unpack_untrusted
+
+Verb = Literal["stat", "pack", "unpack", "unpack-as-task"]
+"""The last one gives all files to the task's user; `unpack` keeps the stream's owners."""
+MEMORY_BYTES_MAX = 1024**3
+_CAPABILITIES = 0b11011
+"""CHOWN, DAC_OVERRIDE, FOWNER, FSETID."""
+_GO_MODES = {stat.S_IFREG: 0, stat.S_IFDIR: 1 << 31, stat.S_IFLNK: 1 << 27}
+_GO_IRREGULAR = 1 << 19
+"""Go's fs.FileMode, which Docker's clients read."""
+_PROGRAM = """\
+import sys
+sys.path.insert(0, sys.argv[1])
+sys.modules.update(pwd=None, grp=None)  # the C library loads modules to look names up
+from cluster.runtime.archiver import main
+main(*sys.argv[2:])
+"""
+
+
+def command(pid: int, verb: Verb, path: str) -> tuple[str, ...]:
+    """Return the command line for a path in the file system of process `pid`."""
+    root = str(Path(__file__).resolve().parents[2])
+    return (sys.executable, "-I", "-S", "-X", "utf8", "-c", _PROGRAM, root, str(pid), verb, path)
+
+
+def main(pid: str, verb: Verb, path: str) -> None:
+    """Do it, and end the process."""
+    try:
+        user = _user_of(pid)
+        _enter(int(pid))
+        sys.stdout.write(json.dumps(_describe(path)) + "\n")
+        sys.stdout.flush()
+        if verb == "pack":
+            pack(path, top_of(path), sys.stdout.buffer)
+        elif verb != "stat":
+
+            def owner(entry: tarfile.TarInfo) -> tuple[int, int]:
+                return (entry.uid, entry.gid) if verb == "unpack" else user
+
+            os.chdir(path)
+            unpack_untrusted(sys.stdin.buffer, Destination(Path.cwd(), ".", Path("/"), owner))
+    except OSError as error:
+        sys.stderr.write(f"{error.filename or path}: {error.strerror or error}")
+        sys.exit(error.errno or errno.EIO)
+
+
+def _user_of(pid: str) -> tuple[int, int]:
+    lines = Path("/proc", pid, "status").read_bytes().split(b"\n")
+    uid, gid = (int(line.split()[1]) for line in lines if line.startswith((b"Uid:", b"Gid:")))
+    return uid, gid
+
+
+def _enter(pid: int) -> None:
+    sys.meta_path.clear()
+    sys.tracebacklimit = 0  # a traceback reads source files
+    resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
+    os.umask(0o022)
+    syscalls.set_undumpable()
+    syscalls.setns(os.pidfd_open(pid), syscalls.CLONE_NEWNS)
+    syscalls.set_capabilities(_CAPABILITIES)
+
+
+def _describe(path: str) -> dict[str, object]:
+    found = os.lstat(path)
+    return {
+        "name": top_of(path),
+        "size": found.st_size,
+        "mode": found.st_mode & 0o777 | _GO_MODES.get(stat.S_IFMT(found.st_mode), _GO_IRREGULAR),
+        "mtime": datetime.fromtimestamp(found.st_mtime, UTC).isoformat(),
+        "linkTarget": os.path.realpath(path) if stat.S_ISLNK(found.st_mode) else "",
+    }

@@ -1,0 +1,141 @@
+"""From a laptop, over TLS, through either manager, into a container on a worker."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Generator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from cluster.images.skopeo import REGISTRIES_CONF
+from cluster.local.layout import Layout
+from tests.e2e import lab
+from tests.images import needs_images
+from tests.registry.server import Registry, write_registries_conf
+
+pytestmark = [
+    lab.needs_namespaces,
+    *needs_images,
+    pytest.mark.timeout(180),
+    pytest.mark.skipif(shutil.which("docker") is None, reason="needs the docker command"),
+    pytest.mark.skipif(shutil.which("crun") is None, reason="needs crun"),
+]
+CLIENTS = pytest.mark.parametrize("client", ["docker", "hivewire"])
+
+
+@dataclass(frozen=True)
+class Laptop:
+    """A shell in the nodes' network, with a docker context for each user."""
+
+    layout: Layout
+    home: Path
+
+    def __call__(self, script: str, code: int = 0) -> str:
+        enter = ["nsenter", f"--target={lab.supervisor_of(self.layout)}", *lab.namespaces()]
+        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+        done = subprocess.run(
+            [*enter, "bash", "-eo", "pipefail", "-c", script],
+            env={"PATH": path, "HOME": str(self.home), "DOCKER_CONTEXT": "ann"},
+            cwd=self.home,
+            capture_output=True,
+            text=True,
+            timeout=90,
+            check=False,
+        )
+        assert done.returncode == code, done.stderr + done.stdout
+        return (done.stdout + done.stderr).strip()
+
+
+@pytest.fixture(scope="module")
+def laptop(registry: Registry, tmp_path_factory: pytest.TempPathFactory) -> Generator[Laptop]:
+    home = tmp_path_factory.mktemp("laptop")
+    write_registries_conf(home / "registries.conf", registry.address)
+    (home / "bulk").write_bytes(os.urandom(3_000_000))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(REGISTRIES_CONF, str(home / "registries.conf"))
+        patch.setenv("HIVEWIRE_API_LISTEN", "0.0.0.0:2376")
+        with lab.local_cluster(lab.short_directory(), managers=2, workers=1) as layout:
+            made = Laptop(layout, home)
+            for user, role, manager in (
+                ("bob", "admin", "m2"),
+                ("rob", "read-only", "m1"),
+                ("ann", "admin", "m1"),
+            ):
+                host = f"unix://{layout.socket(layout.node(manager))}"
+                advice = made(f"hivewire -H {host} user add {user} --role {role}").splitlines()[-1]
+                made(f"cd {user}; {advice.replace(' hive ', f' {user} ')}")
+            made(
+                "hivewire service create -q --name web -e KEY=hunter2 --constraint "
+                "node.role==worker busybox sh -c 'echo begun; exec httpd -fp 127.0.0.1:80 -h /srv'"
+            )
+            yield made
+
+
+@CLIENTS
+def test_commands(laptop: Laptop, client: str) -> None:
+    for user in ("ann", "bob"):  # one of their managers has the worker's session
+        laptop(f"{client} --context {user} exec -i web.1 cat < bulk | cmp - bulk")
+    assert laptop(f"{client} exec web.1 sh -c 'echo $KEY >&2; exit 7'", code=7) == "hunter2"
+    assert laptop(f"{client} exec -t web.1 sh -c 'test -t 0 && echo yes'") == "yes"
+    assert laptop(f"{client} logs web.1").endswith("begun")
+
+
+@CLIENTS
+def test_files(laptop: Laptop, client: str) -> None:
+    laptop(f"""
+        mkdir -p {client}/tree/deep; cd {client}; cp ../bulk tree/deep/größe
+        {client} cp tree web.1:/{client}
+        {client} cp web.1:/{client}/. back
+        diff -r tree back
+        tar cz tree | {client} cp - web.1:/{client}
+        {client} cp web.1:/{client}/tree/deep/größe - | tar xO | cmp - ../bulk
+    """)
+    assert "No such file" in laptop(f"{client} cp bulk web.1:/no/where", code=1)
+
+
+def test_links_of_a_task_do_not_lead_to_its_machine(laptop: Laptop) -> None:
+    laptop(f"docker exec web.1 ln -s /proc/1/root/../..{laptop.home} /trap")
+    laptop("docker cp web.1:/trap/bulk stolen", code=1)
+    laptop("hivewire cp bulk web.1:/trap/planted", code=1)
+    assert not (laptop.home / "planted").exists()
+
+
+def test_a_port_on_the_loopback_of_a_task(laptop: Laptop) -> None:
+    laptop("""
+        hivewire cp bulk web:/srv
+        coproc { exec hivewire port-forward web 8000:80; }
+        trap 'kill $COPROC_PID' EXIT
+        read -u ${COPROC[0]}
+        busybox wget -qO - http://127.0.0.1:8000/bulk | cmp - bulk
+    """)
+    assert "nothing listens on port 81" in laptop("hivewire port-forward web 81", code=1)
+
+
+def test_a_command_ends_with_its_client(laptop: Laptop) -> None:
+    laptop("""
+        coproc { exec docker exec web.1 sh -c 'echo; exec sleep 999'; }
+        read -u ${COPROC[0]}
+        kill -9 $COPROC_PID
+    """)
+    lab.wait_until("it has ended", lambda: "sleep 999" not in laptop("docker top web.1"))
+
+
+def test_a_reader_stays_one_on_other_nodes(laptop: Laptop) -> None:
+    assert "hunter2" in laptop("docker inspect web.1")
+    assert "hunter2" not in laptop("docker --context rob inspect web.1 web")
+    for command in ("exec web true", "cp web:/etc .", "port-forward web 80", "service rm web"):
+        assert "read-only" in laptop(f"hivewire --context rob {command}", code=1)
+    (laptop.home / "ask.py").write_text(
+        "import docker\n"
+        "api = docker.from_env().api\n"
+        "for path in ('info', 'swarm', 'hivewire/backup'):\n"
+        "    print(api.get(f'{api.base_url}/hivewire/nodes/m2/{path}').status_code)\n"
+    )
+    host = f"tcp://{laptop.layout.node('m1').address}:2376"
+    asked = laptop(f"DOCKER_HOST={host} DOCKER_TLS_VERIFY=1 DOCKER_CERT_PATH=rob python ask.py")
+    assert asked.split() == ["200", "403", "403"]
