@@ -27,6 +27,7 @@ from cluster.api.exchange import (
     read_body_untrusted,
     require_cluster,
     require_manager,
+    require_same_release,
 )
 from cluster.api.tls_info import wanted_tls_info
 from cluster.api.web_names import check_acme
@@ -109,6 +110,8 @@ class Swarm:
         check_version(cluster.meta, version)
         spec = read_cluster_spec(body, cluster.spec)
         check_acme(spec, snapshot)
+        if spec.renewal_grace_s != cluster.spec.renewal_grace_s:
+            require_same_release(snapshot)
         tokens = cluster.join_tokens
         if query_flag(request, "rotateWorkerToken"):
             tokens = JoinTokens(self._backend.new_join_token(cluster), tokens.manager)

@@ -250,6 +250,12 @@ def join_token(role: str, *, quiet: bool, rotate: bool) -> None:
 @click.option(
     "--cert-expiry", type=duration_ns, metavar="DURATION", help="Validity of node certificates."
 )
+@click.option(
+    "--cert-renewal-grace",
+    type=duration_ns,
+    metavar="DURATION",
+    help="How long an expired node certificate can still be renewed; at first 8760h.",
+)
 @click.option("--autolock/--no-autolock", default=None, help="Lock managers when they restart.")
 @_acme_options
 def update(
@@ -257,6 +263,7 @@ def update(
     task_history_limit: int | None,
     dispatcher_heartbeat: int | None,
     cert_expiry: int | None,
+    cert_renewal_grace: int | None,
     autolock: bool | None,
     acme_directory: str | None,
     acme_mail: str | None,
@@ -268,6 +275,7 @@ def update(
         ("Orchestration", "TaskHistoryRetentionLimit", task_history_limit),
         ("Dispatcher", "HeartbeatPeriod", dispatcher_heartbeat),
         ("CAConfig", "NodeCertExpiry", cert_expiry),
+        ("CAConfig", "RenewalGrace", cert_renewal_grace),
         ("EncryptionConfig", "AutoLockManagers", autolock),
     )
     has_acme = acme_agree or any(it is not None for it in (acme_directory, acme_mail, acme_ca))

@@ -212,6 +212,16 @@ class Admission:
             csr, node=node.id, role=node.spec.role, now=self._clock()
         )
 
+    def check_grace(self, identity: PeerIdentity) -> None:
+        """Raise Forbidden if a certificate expired too long ago to be renewed."""
+        expired_s = self._clock() - identity.not_after
+        if expired_s > self._cluster().spec.renewal_grace_s:
+            raise Forbidden(
+                f"the certificate of node {identity.node} expired {expired_s / 3600:.1f} hours "
+                "ago: allow that by `hivewire swarm update --cert-renewal-grace`, or let the node "
+                "`hivewire swarm leave --force` and join again"
+            )
+
     def member(self, identity: PeerIdentity) -> Node:
         """Return the node object of whoever has this certificate.
 

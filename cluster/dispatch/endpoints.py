@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
@@ -77,9 +78,6 @@ from cluster.task_group import TaskGroup
 
 logger = logging.getLogger(__name__)
 
-RENEWAL_GRACE_S = 365 * 24 * 3600.0
-"""How long after its end a certificate can still be renewed: a cluster that was off for a season
-comes back by itself. The node must still be a member."""
 BODY_S = 10.0
 """How long a request's body may take."""
 _STATUS = {
@@ -160,11 +158,12 @@ class Endpoints:
     # Nodes of this cluster.
 
     async def _renew(self, request: web.Request) -> web.Response:
-        identity = self._identity(request, max_expired_s=RENEWAL_GRACE_S)
+        identity = self._identity(request, max_expired_s=math.inf)
         body = await _body(request, RenewRequest, REQUEST_BYTES_MAX)
         # A manager that is cut off may not know that the node was removed, and a certificate from
         # it would outlive what the others remember of the node.
         await self.read_barrier()
+        self.admission.check_grace(identity)
         return _response(RenewResponse(await self.admission.renew(identity, body.csr)))
 
     async def _containers(self, request: web.Request) -> web.Response:

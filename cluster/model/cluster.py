@@ -14,6 +14,8 @@ HEARTBEAT_PERIOD_S = 5.0
 TASK_HISTORY_LIMIT = 5
 """Ended tasks kept per slot (Swarm's default)."""
 NODE_CERTIFICATE_VALIDITY_S = 90 * 24 * 3600.0
+RENEWAL_GRACE_S = 365 * 24 * 3600.0
+"""A cluster that was off for a year comes back by itself."""
 DEFAULT_ADDRESS_POOL = ("10.0.0.0/8",)
 DEFAULT_SUBNET_SIZE = 24
 LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"
@@ -69,6 +71,8 @@ class ClusterSpec:
     autolock: bool = False
     docker: str = "{}"
     """The spec as the client sent it, JSON, so that it reads back what it wrote."""
+    renewal_grace_s: float = RENEWAL_GRACE_S
+    """How long after its end the certificate of a member can still be renewed."""
 
 
 @dataclass(frozen=True, slots=True)

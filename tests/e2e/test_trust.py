@@ -308,10 +308,20 @@ async def test_too_long_expired_or_removed_does_not_even_renew(
     ancient = world.certify(Role.WORKER, now=real_clock() - 3 * 365 * 86400)
     await world.add_node(ancient, Role.WORKER)
     stranger = world.certify(Role.WORKER, now=real_clock() - 10 * 86400)
-    for certified, words in ((ancient, "expired on"), (stranger, "is not a member")):
+    for certified, words in ((ancient, "hours ago"), (stranger, "is not a member")):
         async with certified.peers() as peers:
             with pytest.raises(Forbidden, match=words):
                 await peers.renew([manager.at], new_request().csr)
+
+
+async def test_the_grace_is_a_setting(world: World, manager: Manager) -> None:
+    expired = world.certify(Role.WORKER, now=real_clock() - 10 * 86400)
+    await world.add_node(expired, Role.WORKER)
+    spec = replace(world.cluster.spec, renewal_grace_s=86400.0)
+    await world.propose(PutCluster(replace(world.cluster, spec=spec)))
+    async with expired.peers() as peers:
+        with pytest.raises(Forbidden, match="--cert-renewal-grace"):
+            await peers.renew([manager.at], new_request().csr)
 
 
 async def test_a_manager_from_the_future_is_not_believed(world: World) -> None:

@@ -138,6 +138,7 @@ def read_cluster_spec(body: Json, old: ClusterSpec) -> ClusterSpec:
         task_history_limit=history,
         heartbeat_period_s=heartbeat_s or old.heartbeat_period_s,
         node_certificate_validity_s=validity_s or old.node_certificate_validity_s,
+        renewal_grace_s=ca.seconds("RenewalGrace", old.renewal_grace_s),
         acme=_acme(spec.fields("ACME")) if spec.has("ACME") else old.acme,
         autolock=encryption.flag("AutoLockManagers") if encryption.raw() else old.autolock,
         docker=msgspec.json.encode({**value, "CAConfig": {}}).decode(),
@@ -241,7 +242,10 @@ def cluster_spec_view(spec: ClusterSpec) -> Json:
         "Orchestration": {"TaskHistoryRetentionLimit": spec.task_history_limit},
         "Raft": {**_RAFT_DEFAULTS, **_non_zero(as_object(sent.get("Raft")) or {})},
         "Dispatcher": {"HeartbeatPeriod": nanoseconds(spec.heartbeat_period_s)},
-        "CAConfig": {"NodeCertExpiry": nanoseconds(spec.node_certificate_validity_s)},
+        "CAConfig": {
+            "NodeCertExpiry": nanoseconds(spec.node_certificate_validity_s),
+            "RenewalGrace": nanoseconds(spec.renewal_grace_s),
+        },
         "ACME": {
             "Directory": spec.acme.directory,
             "Mail": spec.acme.mail,

@@ -343,3 +343,11 @@ async def targets(shell: Shell, kind: str) -> dict[str, str]:
     (view,) = json.loads(await shell.run("service", "inspect", "web"))
     files = view["Spec"]["TaskTemplate"]["ContainerSpec"].get(f"{kind.title()}s", [])
     return {file["File"]["Name"]: file[f"{kind.title()}ID"] for file in files}
+
+
+async def test_no_grace_for_expired_certificates_outlasts_other_updates(shell: Shell) -> None:
+    await shell.run("swarm", "update", "--cert-renewal-grace", "0")
+    await shell.run("swarm", "update", "--cert-expiry", "2h")
+    cluster = shell.backend.snapshot().cluster
+    assert cluster is not None
+    assert cluster.spec.renewal_grace_s == 0
