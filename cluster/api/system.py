@@ -18,6 +18,12 @@ from cluster.api.tls_info import wanted_tls_info
 from cluster.model.node import Feature, Role, go_architecture
 
 OS_TYPE = "linux"
+TWO_MANAGERS = (
+    "WARNING: Running Swarm in a two-manager configuration. This configuration provides no fault "
+    "tolerance, and poses a high risk to lose control over the cluster. `docker node promote` "
+    "makes a third manager."
+)
+"""Swarm's words, and the mend."""
 _BUILD: Json = {
     "GoVersion": f"none (Python {platform.python_version()})",
     "GitCommit": "unknown",
@@ -94,6 +100,9 @@ class System:
         facts = self._backend.facts()
         labels = [f"{name}={value}" for name, value in facts.labels.items()]
         warnings = list(await self._backend.warnings())
+        swarm = self._swarm()
+        if swarm.get("Managers") == 2:  # noqa: PLR2004
+            warnings.append(TWO_MANAGERS)
         has_limits = Feature.LIMITS in facts.features
         has_root = Feature.CLEAR_NETWORKS in facts.features
         runtime = "crun" if Feature.IMAGES in facts.features else "process"
@@ -123,7 +132,7 @@ class System:
                 "Labels": labels,
                 "APIListen": dict(zip(("Host", "Port"), facts.api_listen or (), strict=False)),
                 "SystemTime": timestamp(self._backend.now()),
-                "Swarm": self._swarm(),
+                "Swarm": swarm,
                 "Warnings": warnings or None,
             }
         )

@@ -63,6 +63,8 @@ def info(style: str) -> None:
     else:
         for name, value in _lines(engine):
             click.echo(f"{name + ':':<20}{value}")
+        for warning in engine.texts("Warnings"):
+            click.echo(f"WARNING: {warning.removeprefix('WARNING: ')}", err=True)
 
 
 def _lines(engine: Document) -> list[tuple[str, str]]:

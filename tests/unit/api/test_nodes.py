@@ -37,6 +37,13 @@ async def test_list(cluster: Caller) -> None:
     assert nodes["w2"]["Description"]["Resources"]["NanoCPUs"] == 2_000_000_000
 
 
+async def test_info_warns_of_two_managers(cluster: Caller, backend: MemoryBackend) -> None:
+    await backend.propose([PutNode(make_node(W2, "w2", Role.MANAGER, 3))])
+    assert "two-manager configuration" in (await cluster.get("/info"))["Warnings"][0]
+    await backend.propose([PutNode(make_node(W1, "w1", Role.MANAGER, 2))])
+    assert (await cluster.get("/info"))["Warnings"] is None
+
+
 async def test_manager_that_has_left_has_no_standing(
     cluster: Caller, backend: MemoryBackend
 ) -> None:
