@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
@@ -17,9 +19,11 @@ from tests.e2e.lab import (
     daemon_of,
     local_cluster,
     managers,
+    namespaces,
     needs_namespaces,
     short_directory,
     states,
+    supervisor_of,
     wait_until,
 )
 from tests.e2e.test_backup import serves
@@ -49,16 +53,43 @@ def off(layout: Layout, nodes: Sequence[LocalNode]) -> Generator[dict[str, list[
             os.close(number)
 
 
+def move(layout: Layout, nodes: Sequence[LocalNode]) -> None:
+    """Let the nodes come back as 198.18.0.41 and so on; return when the cluster is whole again."""
+    api = api_of(layout, "m1")
+    create_web(api, replicas=3, port=8080)
+    voters = managers(api)
+    with off(layout, nodes) as enter:
+        for number, node in enumerate(nodes, 41):
+            for verb, address in (("del", node.address), ("add", f"198.18.0.{number}")):
+                change = ["ip", "address", verb, f"{address}/24", "dev", "eth0"]
+                subprocess.run([*enter[node.name], *change], check=True)
+
+    def moved() -> int:
+        found = [node["Status"]["Addr"] for node in json.loads(api.call("GET", "/nodes"))]
+        return len(set(found) - {node.address for node in layout.nodes})
+
+    wait_until("they agree", lambda: managers(api) == voters)
+    wait_until("all have registered", lambda: moved() == len(nodes))
+    wait_until("all are ready", lambda: set(states(api).values()) == {"ready"})
+
+
 def test_all_managers_come_back_elsewhere() -> None:
     with local_cluster(short_directory(), managers=3, workers=1) as layout:
-        api = api_of(layout, "m1")
-        create_web(api, replicas=3, port=8080)
-        moved = [node for node in layout.nodes if node.name != "w1"]
-        with off(layout, moved) as enter:
-            for number, node in enumerate(moved, 41):
-                for verb, address in (("del", node.address), ("add", f"198.18.0.{number}")):
-                    change = ["ip", "address", verb, f"{address}/24", "dev", "eth0"]
-                    subprocess.run([*enter[node.name], *change], check=True)
-        wait_until("they agree", lambda: managers(api) == {"m1", "m2", "m3"})
-        wait_until("all are ready", lambda: set(states(api).values()) == {"ready"})
-        wait_until("all replicas answer", lambda: serves(layout, api))
+        move(layout, [node for node in layout.nodes if node.name != "w1"])
+        wait_until("all replicas answer", lambda: serves(layout, api_of(layout, "m1")))
+
+
+def test_all_machines_come_back_elsewhere_and_meet_at_a_name(tmp_path: Path) -> None:
+    with local_cluster(short_directory(), managers=1, workers=2) as layout:
+        api, hosts = api_of(layout, "m1"), tmp_path / "hosts"
+        hosts.write_text(f"{layout.node('m1').address} hive.test\n")
+        enter = ["nsenter", f"--target={supervisor_of(layout)}", "--mount", *namespaces()]
+        subprocess.run([*enter, "mount", "--bind", hosts, "/etc/hosts"], check=True)
+        tokens = json.loads(api.call("GET", "/swarm"))["JoinTokens"]
+        for name, role in (("w1", "Worker"), ("w2", "Manager")):
+            api_of(layout, name).call("POST", "/swarm/leave")
+            api.call("DELETE", f"/nodes/{name}?force=1")
+            wish = {"RemoteAddrs": ["hive.test:2377"], "JoinToken": tokens[role]}
+            api_of(layout, name).call("POST", "/swarm/join", wish)
+        hosts.write_text("198.18.0.41 hive.test\n")
+        move(layout, layout.nodes)
