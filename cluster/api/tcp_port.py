@@ -13,16 +13,18 @@ import asyncio
 import logging
 import socket
 import ssl
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
 from hashlib import sha256
+from typing import cast
 
 from aiohttp import web
+from aiohttp.http import RawRequestMessage
 
 from cluster.api.access import ROLE_HEADER, USER_HEADER
 from cluster.api.backend import Backend
-from cluster.api.exchange import refusal
+from cluster.api.exchange import API_VERSION, refusal
 from cluster.model.cluster import RootCa
 from cluster.model.user import User
 from cluster.task_group import TaskGroup
@@ -103,8 +105,8 @@ class TcpPort:
 
     async def _converse(self, tls: TlsBridge, fingerprint: bytes) -> None:
         server = web.Server(
-            partial(self._answer, fingerprint),
-            request_factory=self._api.request_factory,
+            self._answer,
+            request_factory=partial(self._make_request, fingerprint),
             access_log=None,
             auto_decompress=False,
         )
@@ -121,13 +123,22 @@ class TcpPort:
             ours.close()
             await server.shutdown(SHUTDOWN_S)
 
-    async def _answer(self, fingerprint: bytes, request: web.BaseRequest) -> web.StreamResponse:
-        user = self._user(fingerprint)
-        if user is None:
-            return refusal(403, _NO_USER)
-        headers = request.headers.copy()
-        headers[USER_HEADER], headers[ROLE_HEADER] = user.name, user.role.value
-        return await self._api.request_handler(request.clone(headers=headers))
+    def _make_request(
+        self, fingerprint: bytes, message: RawRequestMessage, *rest: object
+    ) -> web.BaseRequest:
+        # Not `request.clone`: the application adds its headers only to the answer of the original.
+        user, headers = self._user(fingerprint), message.headers.copy()
+        headers[USER_HEADER] = user.name if user else ""
+        headers[ROLE_HEADER] = user.role.value if user else ""
+        make = cast("Callable[..., web.BaseRequest]", self._api.request_factory)
+        return make(message._replace(headers=type(message.headers)(headers)), *rest)
+
+    async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
+        if request.headers[USER_HEADER]:
+            return await self._api.request_handler(request)
+        response = refusal(403, _NO_USER)
+        response.headers["Api-Version"] = API_VERSION  # or docker blames the daemon's version
+        return response
 
     def _user(self, fingerprint: bytes) -> User | None:
         cluster, now = self._backend.snapshot().cluster, self._backend.now()

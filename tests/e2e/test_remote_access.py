@@ -139,3 +139,7 @@ def test_a_reader_stays_one_on_other_nodes(laptop: Laptop) -> None:
     host = f"tcp://{laptop.layout.node('m1').address}:2376"
     asked = laptop(f"DOCKER_HOST={host} DOCKER_TLS_VERIFY=1 DOCKER_CERT_PATH=rob python ask.py")
     assert asked.split() == ["200", "403", "403"]
+
+
+def test_docker_offers_its_stack_commands(laptop: Laptop) -> None:
+    assert "SERVICES" in laptop("docker stack ls")

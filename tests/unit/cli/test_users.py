@@ -13,6 +13,7 @@ import pytest
 
 from cluster.api.access import READ_ONLY, ROLE_HEADER
 from cluster.api.events import Events
+from cluster.api.exchange import API_VERSION
 from cluster.api.metrics import Requests
 from cluster.api.server import make_app, serve
 from cluster.ca.certificates import issue_for_api, new_request, new_root_ca
@@ -125,3 +126,11 @@ async def test_strangers_get_no_answer(site: Site) -> None:
     assert b"HTTP" not in await reader.read()
     writer.close()
     await site.get("ann", "/info")
+
+
+async def test_docker_learns_the_version_whatever_bytes_its_headers_hold(site: Site) -> None:
+    def ping() -> str | None:
+        with site.client("rob").stream("/_ping", headers={"User-Agent": "\xff"}) as response:
+            return response.getheader("Api-Version")
+
+    assert await asyncio.to_thread(ping) == API_VERSION
