@@ -65,10 +65,12 @@ class NodeProxy:
         """Pass a request on to the node that its path names."""
         require_manager(self._backend.membership())
         node = find_node(self._backend.snapshot(), request.match_info["node"])
-        if "hivewire/nodes/" in request.match_info["path"]:
+        if "Via" in request.headers:
             raise Invalid("a request is passed on to one node, not along several")
-        version, _, rest = request.rel_url.raw_path_qs.partition("/hivewire/nodes/")
-        return await self._pass_on(request, node, f"{version}/{rest.partition('/')[2]}")
+        version = f"/v{request.match_info['version']}" if "version" in request.match_info else ""
+        # By position: any letter of the prefix may be percent-encoded.
+        rest = request.rel_url.raw_path_qs.split("/", (version + NODE_PATH).count("/"))[-1]
+        return await self._pass_on(request, node, f"{version}/{rest}")
 
     def routed(self, route: Route) -> Route:
         """Return `route`, answered by another node where that one has the container."""

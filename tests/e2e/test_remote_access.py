@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from cluster.cli.client import Client
+from cluster.cli.failure import Refused
 from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.local.layout import Layout
 from tests.e2e import lab
@@ -139,6 +141,13 @@ def test_a_reader_stays_one_on_other_nodes(laptop: Laptop) -> None:
     host = f"tcp://{laptop.layout.node('m1').address}:2376"
     asked = laptop(f"DOCKER_HOST={host} DOCKER_TLS_VERIFY=1 DOCKER_CERT_PATH=rob python ask.py")
     assert asked.split() == ["200", "403", "403"]
+
+
+def test_a_request_is_passed_on_once(laptop: Laptop) -> None:
+    manager = Client(f"unix://{laptop.layout.socket(laptop.layout.node('m1'))}")
+    assert manager.get("/hivewire/%6eodes/m2/info").text("Name") == "m2"
+    with pytest.raises(Refused, match="not along several"):
+        manager.get("/hivewire/nodes/m2/hivewire/nodes/m1/info")
 
 
 def test_docker_offers_its_stack_commands(laptop: Laptop) -> None:
