@@ -12,6 +12,7 @@ the node checks it again (`access`).
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -44,6 +45,8 @@ from cluster.state.snapshot import Snapshot
 if TYPE_CHECKING:
     from cluster.api.node_client import NodeCall
 
+READERS_MAX = 16
+"""Requests of read-only users that a node takes from managers: half of what it dials back for."""
 _REQUEST_HEADERS = (
     "Accept", "Content-Length", "Content-Type", "Transfer-Encoding", "X-Registry-Auth",
     ROLE_HEADER, USER_HEADER,
@@ -56,6 +59,7 @@ class NodeProxy:
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
+        self._readers = asyncio.Semaphore(READERS_MAX)
 
     def routes(self) -> list[Route]:
         """Return the calls that this object answers."""
@@ -88,6 +92,19 @@ class NodeProxy:
             if node is None or node.id == self._backend.membership().node:
                 return await route.handler(request)
             return await self._pass_on(request, node, request.rel_url.raw_path_qs)
+
+        return replace(route, handler=handler)
+
+    def limited(self, route: Route) -> Route:
+        """Return `route`, refused to read-only users before they lock administrators out."""
+
+        async def handler(request: web.Request) -> web.StreamResponse:
+            if "Via" not in request.headers or not is_read_only(request):
+                return await route.handler(request)
+            if self._readers.locked():
+                raise Unavailable(f"read-only users hold {READERS_MAX} connections to this node")
+            async with self._readers:
+                return await route.handler(request)
 
         return replace(route, handler=handler)
 

@@ -87,7 +87,8 @@ def make_app(backend: Backend, events: Events, requests: Requests) -> web.Applic
     app.on_response_prepare.append(_add_headers(backend.facts().version))
     forwarder, proxy = Forwarder(backend), NodeProxy(backend)
     routes = [*_routes(backend, events, requests), *proxy.routes()]
-    _add_routes(app, (authorized(proxy.routed(forwarder.forwarded(it))) for it in routes))
+    routed = (proxy.routed(forwarder.forwarded(it)) for it in routes)
+    _add_routes(app, (authorized(proxy.limited(it)) for it in routed))
     return app
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncGenerator
+from contextlib import ExitStack
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -19,6 +20,7 @@ from cluster.api.server import make_app, serve
 from cluster.ca.certificates import issue_for_api, new_request, new_root_ca
 from cluster.cli.client import Client
 from cluster.cli.failure import DaemonUnreachable, Refused
+from cluster.dispatch.connections import NODE_DIAL_BACKS_MAX
 from tests.unit.api.memory_backend import MemoryBackend
 from tests.unit.cli.conftest import Shell
 from tests.unit.free_port import free_port
@@ -134,3 +136,16 @@ async def test_docker_learns_the_version_whatever_bytes_its_headers_hold(site: S
             return response.getheader("Api-Version")
 
     assert await asyncio.to_thread(ping) == API_VERSION
+
+
+async def test_readers_leave_connections_to_administrators(site: Site) -> None:
+    def crowd() -> None:
+        rob, passed_on = site.client("rob"), {"Via": "1.1 hivewire"}
+        with ExitStack() as stack:
+            for _ in range(NODE_DIAL_BACKS_MAX // 2):
+                stack.enter_context(rob.stream("/events", headers=passed_on))
+            with pytest.raises(Refused, match="read-only users hold"):
+                rob.get("/info", headers=passed_on)
+            site.client("ann").get("/info", headers=passed_on)
+
+    await asyncio.to_thread(crowd)
