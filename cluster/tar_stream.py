@@ -11,6 +11,7 @@ from __future__ import annotations
 import errno
 import os
 import shutil
+import stat
 import tarfile
 from collections.abc import Callable
 from contextlib import suppress
@@ -53,9 +54,20 @@ def top_of(path: str) -> str:
 
 
 def pack(path: str, top: str, stream: IO[bytes]) -> None:
-    """Write a file or a tree under the name `top`; links stay links. Raises OSError."""
+    """Write a file or a tree under the name `top`. Raises OSError.
+
+    Links stay links. Left out are files deleted meanwhile, and the content of /proc and /sys.
+    """
     with tarfile.open(fileobj=stream, mode="w|", bufsize=PIECE_BYTES) as archive:
-        archive.add(path, top)
+        _add(archive, path, top)
+
+
+def _add(archive: tarfile.TarFile, path: str, name: str) -> None:
+    archive.add(path, name, recursive=False)
+    if stat.S_ISDIR(os.lstat(path).st_mode) and os.path.realpath(path) not in ("/proc", "/sys"):
+        for child in sorted(Path(path).iterdir()):
+            with suppress(FileNotFoundError):
+                _add(archive, str(child), f"{name}/{child.name}")
 
 
 def unpack_untrusted(stream: IO[bytes], destination: Destination) -> None:

@@ -100,6 +100,10 @@ def test_files(laptop: Laptop, client: str) -> None:
     assert "No such file" in laptop(f"{client} cp bulk web.1:/no/where", code=1)
 
 
+def test_all_files_of_a_task(laptop: Laptop) -> None:
+    assert {"./proc/", "./srv/"} <= set(laptop("docker cp web.1:/ - | tar t").split())
+
+
 def test_links_of_a_task_do_not_lead_to_its_machine(laptop: Laptop) -> None:
     laptop(f"docker exec web.1 ln -s /proc/1/root/../..{laptop.home} /trap")
     laptop("docker cp web.1:/trap/bulk stolen", code=1)

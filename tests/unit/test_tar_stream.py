@@ -8,11 +8,12 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 from tarfile import DIRTYPE, LNKTYPE, REGTYPE, SYMTYPE
+from typing import cast
 
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from cluster.tar_stream import Destination, pack, unpack_untrusted
+from cluster.tar_stream import PIECE_BYTES, Destination, pack, unpack_untrusted
 
 PATHS = st.lists(st.sampled_from(["a", "b", "..", "kept", "out"]), max_size=3).map("/".join)
 KINDS = st.sampled_from([REGTYPE, DIRTYPE, SYMTYPE, LNKTYPE])
@@ -54,3 +55,16 @@ def test_nothing_outside_changes(entries: list[tuple[bytes, str, str]]) -> None:
             unpack_untrusted(io.BytesIO(stream.getvalue()), Destination(out, "out", out))
         assert (kept.stat(), kept.parent.stat().st_mode) == before
         assert set(kept.parent.iterdir()) <= {kept, out}
+
+
+def test_a_file_may_be_deleted_while_its_tree_is_packed(tmp_path: Path) -> None:
+    class Deleting(io.BytesIO):
+        def write(self, data: object) -> int:
+            (tmp_path / "b").unlink(missing_ok=True)
+            return super().write(cast("bytes", data))
+
+    for name in "abc":
+        (tmp_path / name).write_bytes(bytes(2 * PIECE_BYTES))
+    pack(str(tmp_path), "top", stream := Deleting())
+    with tarfile.open(fileobj=io.BytesIO(stream.getvalue())) as archive:
+        assert archive.getnames() == ["top", "top/a", "top/c"]
