@@ -6,19 +6,24 @@ import os
 import posixpath
 import shutil
 import sys
+from base64 import b64decode
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from http import HTTPStatus
+from http.client import HTTPResponse
 from pathlib import Path
 from typing import IO
 
 import click
 
 from cluster.cli.client import Client
+from cluster.cli.document import Document, decode
 from cluster.cli.failure import Failure, Refused
 from cluster.cli.options import client
 from cluster.cli.target import container_path
 from cluster.tar_stream import PIECE_BYTES, Destination, pack, top_of, unpack_untrusted
+
+_GO_MODE_DIRECTORY = 1 << 31
 
 
 @click.command("cp")
@@ -55,7 +60,11 @@ def _download(daemon: Client, archive: str, source: str, destination: str) -> No
         top, path = top_of(source), Path(destination).resolve()
         if path.is_dir():
             path /= top
-        elif destination.endswith("/") or not path.parent.is_dir():
+        elif Path(destination).exists() and not path.is_file():  # root would replace /dev/null
+            raise Failure(f"{destination} is neither a directory nor a regular file")
+        elif not path.parent.is_dir() or (
+            destination.endswith("/") and not _is_directory(_stat_in(response))
+        ):
             raise Failure(f"{posixpath.dirname(destination)}: no such directory")
         unpack_untrusted(response, Destination(path, top, boundary=path))
         while response.read(PIECE_BYTES):  # fails if the node broke off between two entries
@@ -67,9 +76,12 @@ def _upload(daemon: Client, archive: str, source: str, destination: str) -> None
         _put(daemon, archive, destination, sys.stdin.buffer)
         return
     os.lstat(source)
+    found = _stat(daemon, archive, destination)
+    if target := found.text("linkTarget"):
+        destination, found = target, _stat(daemon, archive, target)
     directory, top = destination, top_of(source)
-    if not destination.endswith("/") and not _is_directory(daemon, archive, destination):
-        directory, top = posixpath.split(posixpath.join("/", destination))
+    if not _is_directory(found) and (Path(source).is_dir() or not destination.endswith("/")):
+        directory, top = posixpath.split(posixpath.join("/", destination.rstrip("/")))
     read_end, write_end = os.pipe()
 
     def write() -> None:
@@ -92,11 +104,23 @@ def _put(daemon: Client, archive: str, directory: str, stream: IO[bytes]) -> Non
         pass
 
 
-def _is_directory(daemon: Client, archive: str, path: str) -> bool:
+def _stat(daemon: Client, archive: str, path: str) -> Document:
+    """Return Docker's description of a path in the task; empty: there is none."""
     try:
-        with daemon.stream(archive, {"path": f"{path}/"}, method="HEAD"):
-            return True
+        with daemon.stream(archive, {"path": path}, method="HEAD") as response:
+            return _stat_in(response)
     except Refused as error:
         if error.status not in (HTTPStatus.NOT_FOUND, HTTPStatus.BAD_REQUEST):
             raise
-        return False
+        return Document(None)
+
+
+def _stat_in(response: HTTPResponse) -> Document:
+    try:
+        return decode(b64decode(response.getheader("X-Docker-Container-Path-Stat", "")))
+    except ValueError as error:
+        raise Failure("the daemon did not describe the path") from error
+
+
+def _is_directory(stat: Document) -> bool:
+    return bool(stat.number("mode") & _GO_MODE_DIRECTORY)

@@ -91,13 +91,19 @@ def test_commands(laptop: Laptop, client: str) -> None:
 def test_files(laptop: Laptop, client: str) -> None:
     laptop(f"""
         mkdir -p {client}/tree/deep; cd {client}; cp ../bulk tree/deep/größe
-        {client} cp tree web.1:/{client}
-        {client} cp web.1:/{client}/. back
+        {client} cp tree web.1:/{client}/
+        {client} cp web.1:/{client}/. back/
         diff -r tree back
         tar cz tree | {client} cp - web.1:/{client}
         {client} cp web.1:/{client}/tree/deep/größe - | tar xO | cmp - ../bulk
     """)
     assert "No such file" in laptop(f"{client} cp bulk web.1:/no/where", code=1)
+
+
+def test_a_copy_replaces_no_special_file_and_no_link(laptop: Laptop) -> None:
+    assert "regular file" in laptop("mkfifo pipe; hivewire cp web:/etc/passwd pipe", code=1)
+    laptop("docker exec web.1 ln -s real /link; hivewire cp registries.conf web:/link")
+    laptop("docker exec web.1 cat /real | cmp - registries.conf")
 
 
 def test_all_files_of_a_task(laptop: Laptop) -> None:
