@@ -224,7 +224,7 @@ def find_container(backend: Backend, text: str) -> tuple[LocalTasks, Task]:
     found = (
         [task for task in tasks if container_id(task.id) == text]
         or [task for task in tasks if task_name(task) == name]
-        or [task for task in running if f"{task.service_name}.{task.slot}" == name]
+        or [task for task in running if f"{task.service_name}.{task.slot or task.node}" == name]
         or [task for task in tasks if text and container_id(task.id).startswith(text)]
     )
     if not found:

@@ -153,7 +153,7 @@ def find_remote_task(snapshot: Snapshot, name: str) -> Task | None:
             name == task_name(task)
             or (
                 task.status.state is TaskState.RUNNING
-                and name == f"{task.service_name}.{task.slot}"
+                and name == f"{task.service_name}.{task.slot or task.node}"
             )
         )
     ]

@@ -8,6 +8,7 @@ from http import HTTPStatus
 from cluster.cli.client import Client, segment
 from cluster.cli.document import Document
 from cluster.cli.failure import Failure, Refused
+from cluster.model.ids import ID_LENGTH
 
 
 def container_path(daemon: Client, name: str) -> str:
@@ -36,12 +37,13 @@ def container_path(daemon: Client, name: str) -> str:
 def find_task(daemon: Client, name: str) -> Document | None:
     """Return the task of a service, `service.slot` or task id: one that runs, else the latest."""
     service, _, slot = name.rpartition(".")
-    service, slot = (service, slot) if service and slot.isdecimal() else (name, "")
+    is_slot = slot.isdecimal() or len(slot) == ID_LENGTH  # of a global service: a node's id
+    service, slot = (service, slot) if service and is_slot else (name, "")
     found = _get(daemon, f"/services/{segment(service)}")
     if found is None:
         return _get(daemon, f"/tasks/{segment(name)}")
     tasks = daemon.get("/tasks", {"filters": {"service": [found.text("ID")]}}).items()
-    tasks = [task for task in tasks if not slot or task.number("Slot") == int(slot)]
+    tasks = [it for it in tasks if slot in ("", str(it.number("Slot") or it.text("NodeID")))]
     if not tasks:
         raise Failure(f"{name} has no task: `hivewire service ps {service}` lists them")
     return max(tasks, key=_rank)

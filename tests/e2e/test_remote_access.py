@@ -162,3 +162,15 @@ def test_a_request_is_passed_on_once(laptop: Laptop) -> None:
 
 def test_docker_offers_its_stack_commands(laptop: Laptop) -> None:
     assert "SERVICES" in laptop("docker stack ls")
+
+
+def test_a_global_task_by_the_name_that_ps_shows(laptop: Laptop) -> None:
+    laptop("""
+        docker service create -d --name agent --mode global --constraint node.role==worker \
+            --init busybox sleep 999
+    """)
+    lab.wait_until(
+        "it runs", lambda: "Running" in laptop("docker service ps agent --format {{.CurrentState}}")
+    )
+    name = laptop("docker service ps agent --format {{.Name}}")
+    laptop(f"docker exec {name} true; hivewire logs {name}")
