@@ -110,7 +110,8 @@ def _stat(daemon: Client, archive: str, path: str) -> Document:
         with daemon.stream(archive, {"path": path}, method="HEAD") as response:
             return _stat_in(response)
     except Refused as error:
-        if error.status not in (HTTPStatus.NOT_FOUND, HTTPStatus.BAD_REQUEST):
+        # An answer to HEAD has no text: the upload will say why it is forbidden.
+        if error.status not in (HTTPStatus.NOT_FOUND, HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN):
             raise
         return Document(None)
 

@@ -140,7 +140,7 @@ def test_a_command_ends_with_its_client(laptop: Laptop) -> None:
 def test_a_reader_stays_one_on_other_nodes(laptop: Laptop) -> None:
     assert "hunter2" in laptop("docker inspect web.1")
     assert "hunter2" not in laptop("docker --context rob inspect web.1 web")
-    for command in ("exec web true", "cp web:/etc .", "port-forward web 80", "service rm web"):
+    for command in ("exec web true", "cp bulk web:/a", "port-forward web 80", "service rm web"):
         assert "read-only" in laptop(f"hivewire --context rob {command}", code=1)
     (laptop.home / "ask.py").write_text(
         "import docker\n"
