@@ -60,7 +60,10 @@ class PortForward:
 
 async def _connect(namespace: Path, hosts: tuple[str, ...], port: int) -> socket.socket | None:
     # A node without root may not enter the machine's namespace, not even from within.
-    is_own = await asyncio.to_thread(namespace.samefile, "/proc/self/ns/net")
+    try:
+        is_own = await asyncio.to_thread(namespace.samefile, "/proc/self/ns/net")
+    except OSError as error:
+        raise Conflict(f"cannot enter the container's network: {error.strerror}") from error
     for host in hosts:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         make = partial(socket.socket, family, socket.SOCK_STREAM, socket.IPPROTO_TCP)

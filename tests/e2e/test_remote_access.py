@@ -174,3 +174,12 @@ def test_a_global_task_by_the_name_that_ps_shows(laptop: Laptop) -> None:
     )
     name = laptop("docker service ps agent --format {{.Name}}")
     laptop(f"docker exec {name} true; hivewire logs {name}")
+
+
+def test_port_forward_to_a_process_that_has_left_its_namespaces(laptop: Laptop) -> None:
+    program = (
+        "import ctypes, signal, threading; threading.Thread(target=signal.pause).start(); "
+        "ctypes.CDLL(None).pthread_exit(0)"
+    )
+    laptop(f"hivewire service create -d --name ending host {sys.executable} -c '{program}'")
+    lab.wait_until("refused", lambda: "cannot enter" in laptop("hivewire port-forward ending 1", 1))
