@@ -16,7 +16,7 @@ from aiohttp import web
 
 from cluster.api.backend import Backend
 from cluster.api.containers import find_container
-from cluster.api.exchange import Route, query_integer
+from cluster.api.exchange import DRY_RUN, Route, query_flag, query_integer
 from cluster.api.hijack import is_upgrade, pass_through
 from cluster.api.processes import first_pid
 from cluster.api.streaming import pieces_of
@@ -41,6 +41,8 @@ class PortForward:
     async def forward(self, request: web.Request) -> web.StreamResponse:
         """Carry bytes until the container's side ends, or the client goes."""
         local, task = find_container(self._backend, request.match_info["id"])
+        if query_flag(request, DRY_RUN):  # a trial connection would use up a debugger's port
+            return web.Response(status=204)
         port = query_integer(request, "port")
         if port not in _PORTS or not is_upgrade(request):
             raise Invalid("a port from 1 to 65535 and the header `Upgrade: tcp` are needed")

@@ -111,7 +111,9 @@ class Client:
         return decode(answer) if answer else Document(None)
 
     def _broken_off(self, error: Exception) -> DaemonUnreachable:
-        return DaemonUnreachable(f"the daemon at {self._host} broke off: {error}")
+        is_cut = isinstance(error, http.client.IncompleteRead)
+        why = "its answer is incomplete; the node's log may say why" if is_cut else error
+        return DaemonUnreachable(f"the daemon at {self._host} broke off: {why}")
 
     def _connect(self) -> http.client.HTTPConnection:
         connection = http.client.HTTPConnection("localhost")

@@ -11,7 +11,7 @@ from contextlib import ExitStack, suppress
 import click
 
 from cluster.cli.client import Client
-from cluster.cli.failure import Failure
+from cluster.cli.failure import Failure, Refused
 from cluster.cli.options import client
 from cluster.cli.target import container_path
 from cluster.cli.values import PORT_MAX
@@ -37,14 +37,12 @@ def _port_pair(text: str) -> tuple[int, int]:
 def port_forward(*, name: str, ports: tuple[tuple[int, int], ...], address: str) -> None:
     """Lead local TCP ports to a task on any node, until Ctrl-C; :80 takes a free local port.
 
-    The port need not be published. Each new connection looks the task up, so this outlasts updates.
+    The port need not be published. When the task is replaced, new connections go to its successor.
     """
-    daemon = client()
-    path = container_path(daemon, name)
+    target = _Target(client(), name)
     remotes: dict[socket.socket, int] = {}
     with ExitStack() as stack:
         for local, remote in ports:
-            daemon.upgrade(f"{path}/port-forward", {"port": str(remote)}).close()
             remotes[stack.enter_context(_listen(address, local))] = remote
         for listener, remote in remotes.items():
             click.echo(f"Forwarding from {address}:{listener.getsockname()[1]} to {name}:{remote}")
@@ -52,8 +50,27 @@ def port_forward(*, name: str, ports: tuple[tuple[int, int], ...], address: str)
         while True:
             for listener in select.select(list(remotes), [], [])[0]:
                 places.acquire()
-                work = (daemon, name, remotes[listener], listener.accept()[0], places)
+                work = (target, remotes[listener], listener.accept()[0], places)
                 threading.Thread(target=_forward, args=work, daemon=True).start()
+
+
+class _Target:
+    """The task that a name means, looked up again when it refuses."""
+
+    def __init__(self, daemon: Client, name: str) -> None:
+        self._daemon = daemon
+        self._name = name
+        self._path = self._look_up()
+        daemon.post(self._path, {"dryRun": "1"})
+
+    def connect(self, port: int) -> socket.socket:
+        with suppress(Refused):
+            return self._daemon.upgrade(self._path, {"port": str(port)})
+        self._path = self._look_up()
+        return self._daemon.upgrade(self._path, {"port": str(port)})
+
+    def _look_up(self) -> str:
+        return f"{container_path(self._daemon, self._name)}/port-forward"
 
 
 def _listen(address: str, port: int) -> socket.socket:
@@ -64,13 +81,10 @@ def _listen(address: str, port: int) -> socket.socket:
         raise Failure(f"{error.strerror}: choose another local port, as in 8080:80") from error
 
 
-def _forward(
-    daemon: Client, name: str, port: int, local: socket.socket, places: threading.Semaphore
-) -> None:
+def _forward(target: _Target, port: int, local: socket.socket, places: threading.Semaphore) -> None:
     try:
         local.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        path = f"{container_path(daemon, name)}/port-forward"
-        with daemon.upgrade(path, {"port": str(port)}) as remote:
+        with target.connect(port) as remote:
             sending = threading.Thread(target=_copy, args=(local, remote), daemon=True)
             sending.start()
             _copy(remote, local)

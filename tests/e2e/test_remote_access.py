@@ -118,14 +118,15 @@ def test_links_of_a_task_do_not_lead_to_its_machine(laptop: Laptop) -> None:
 
 
 def test_a_port_on_the_loopback_of_a_task(laptop: Laptop) -> None:
-    laptop("""
+    said = laptop("""
         hivewire cp bulk web:/srv
-        coproc { exec hivewire port-forward web 8000:80; }
+        coproc { exec hivewire port-forward web 8000:80 8001:81; }
         trap 'kill $COPROC_PID' EXIT
         read -u ${COPROC[0]}
         busybox wget -qO - http://127.0.0.1:8000/bulk | cmp - bulk
+        ! busybox wget -q http://127.0.0.1:8001/
     """)
-    assert "nothing listens on port 81" in laptop("hivewire port-forward web 81", code=1)
+    assert "nothing listens on port 81" in said
 
 
 def test_a_command_ends_with_its_client(laptop: Laptop) -> None:
