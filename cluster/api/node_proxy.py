@@ -45,6 +45,8 @@ from cluster.state.snapshot import Snapshot
 if TYPE_CHECKING:
     from cluster.api.node_client import NodeCall
 
+PROXIED_HEADER = "Hivewire-Proxied"
+"""A manager has passed the request on. Not `Via`: proxies in front of the socket set that, too."""
 READERS_MAX = 16
 """Requests of read-only users that a node takes from managers: half of what it dials back for."""
 _REQUEST_HEADERS = (
@@ -69,7 +71,7 @@ class NodeProxy:
         """Pass a request on to the node that its path names."""
         require_manager(self._backend.membership())
         node = find_node(self._backend.snapshot(), request.match_info["node"])
-        if "Via" in request.headers:
+        if PROXIED_HEADER in request.headers:
             raise Invalid("a request is passed on to one node, not along several")
         version = f"/v{request.match_info['version']}" if "version" in request.match_info else ""
         # By position: any letter of the prefix may be percent-encoded.
@@ -88,7 +90,7 @@ class NodeProxy:
 
         async def handler(request: web.Request) -> web.StreamResponse:
             # Two managers may disagree for a moment on where a task is: one hop at most.
-            node = None if "Via" in request.headers else locate(request.match_info["id"])
+            node = None if PROXIED_HEADER in request.headers else locate(request.match_info["id"])
             if node is None or node.id == self._backend.membership().node:
                 return await route.handler(request)
             return await self._pass_on(request, node, request.rel_url.raw_path_qs)
@@ -99,7 +101,7 @@ class NodeProxy:
         """Return `route`, refused to read-only users before they lock administrators out."""
 
         async def handler(request: web.Request) -> web.StreamResponse:
-            if "Via" not in request.headers or not is_read_only(request):
+            if PROXIED_HEADER not in request.headers or not is_read_only(request):
                 return await route.handler(request)
             if self._readers.locked():
                 raise Unavailable(f"read-only users hold {READERS_MAX} connections to this node")
@@ -166,7 +168,7 @@ async def _ask(call: NodeCall, request: web.Request, target: str) -> tuple[int, 
     # A second request, smuggled in a body or behind an upgrade, would come without its role.
     if is_read_only(request) and (request.body_exists or is_upgrade(request)):
         raise Invalid("a request that only reads has no body, and no upgrade")
-    headers |= {"Via": "1.1 hivewire", "Connection": "close"}
+    headers |= {PROXIED_HEADER: "1", "Connection": "close"}
     if is_upgrade(request):
         headers |= {"Connection": "Upgrade", "Upgrade": "tcp"}
     await call.send(request.method, target, headers, request.content.iter_any())

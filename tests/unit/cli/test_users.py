@@ -140,7 +140,7 @@ async def test_docker_learns_the_version_whatever_bytes_its_headers_hold(site: S
 
 async def test_readers_leave_connections_to_administrators(site: Site) -> None:
     def crowd() -> None:
-        rob, passed_on = site.client("rob"), {"Via": "1.1 hivewire"}
+        rob, passed_on = site.client("rob"), {"Hivewire-Proxied": "1.1 hivewire"}
         with ExitStack() as stack:
             for _ in range(NODE_DIAL_BACKS_MAX // 2):
                 stack.enter_context(rob.stream("/events", headers=passed_on))
