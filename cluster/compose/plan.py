@@ -14,7 +14,7 @@ _USER_KEYS = frozenset({"Labels", "Options", "DriverOpts", "Sysctls"})
 """Objects whose keys are the user's: there an empty value says something."""
 _MEANINGFUL = frozenset({
     "Replicas", "Parallelism", "Replicated", "Global", "ReplicatedJob", "GlobalJob",
-    "MaxConcurrent", "TotalCompletions",
+    "MaxConcurrent", "TotalCompletions", "StopGracePeriod", "Delay",
 })  # fmt: skip
 """Fields whose 0 or empty object says something."""
 _HIDDEN = frozenset({f"Labels.{IMAGE_LABEL}", "TaskTemplate.ForceUpdate", "TaskTemplate.Runtime"})

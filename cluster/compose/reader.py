@@ -51,7 +51,20 @@ def read_yaml(text: str, file: str, directory: str) -> Node:
 
 def write_yaml(value: object) -> str:
     """Return JSON-like data as YAML, in the order that it has."""
-    return yaml.safe_dump(value, sort_keys=False, allow_unicode=True)
+    return yaml.dump(value, Dumper=_Writer, sort_keys=False, allow_unicode=True)
+
+
+class _Writer(yaml.SafeDumper):
+    """Quotes the texts that are numbers to `read_yaml` but not to PyYAML: `1e3`, `089`, `0o7`."""
+
+    def represent_scalar(self, tag: str, value: str, style: str | None = None) -> yaml.ScalarNode:
+        number = value.replace("_", "")
+        is_number = _INTEGER.fullmatch(number) or _FLOAT.fullmatch(number)
+        if not value.isprintable():
+            style = '"'  # the only style that keeps every kind of line break
+        elif is_number and tag.endswith(":str"):
+            style = "'"
+        return super().represent_scalar(tag, value, style)
 
 
 class _Reader:

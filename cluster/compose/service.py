@@ -105,8 +105,7 @@ def _container(node: Node, environment: Sequence[str]) -> Json:
         Search=[item.text() for item in texts(node.at("dns_search"))],
         Options=[item.text() for item in texts(node.at("dns_opt"))],
     )
-    grace = node.at("stop_grace_period")
-    return given(
+    return _chosen("StopGracePeriod", node.at("stop_grace_period")) | given(
         Command=words(node.at("entrypoint")),
         Args=words(node.at("command")),
         Hostname=node.at("hostname").text(),
@@ -116,7 +115,6 @@ def _container(node: Node, environment: Sequence[str]) -> Json:
         Dir=node.at("working_dir").text(),
         User=node.at("user").text(),
         Groups=[item.text() for item in node.at("group_add").items()],
-        StopGracePeriod=grace.read(duration_ns) if not grace.is_null else 0,
         StopSignal=node.at("stop_signal").text(),
         TTY=node.at("tty").flag(),
         OpenStdin=node.at("stdin_open").flag(),
@@ -173,6 +171,11 @@ def _health(node: Node) -> Json:
 
 def _duration(node: Node) -> int:
     return 0 if node.is_null else node.read(duration_ns)
+
+
+def _chosen(key: str, node: Node) -> Json:
+    """Return a duration whose default is not 0, so that `0s` must be sent."""
+    return {} if node.is_null else {key: node.read(duration_ns)}
 
 
 def _privileges(node: Node) -> Json:
@@ -256,9 +259,8 @@ def _first(reader: Callable[[str], int], *nodes: Node) -> int:
 def _restart(node: Node, policy: Node) -> Json:
     """Return the restart policy; `restart`, which is Compose's own, counts if there is none."""
     if not policy.is_null:
-        return given(
+        return _chosen("Delay", policy.at("delay")) | given(
             Condition=policy.at("condition").text(),
-            Delay=_duration(policy.at("delay")),
             MaxAttempts=policy.at("max_attempts").number(),
             Window=_duration(policy.at("window")),
         )

@@ -11,6 +11,7 @@ import pytest
 
 from cluster.compose.plan import differences
 from cluster.compose.project import load
+from cluster.compose.reader import write_yaml
 from cluster.compose.stack import Stack, translate
 from cluster.compose.tree import ComposeError
 from tests.unit.compose.record import HOME, NAME, RECORDED, STACKS
@@ -178,3 +179,18 @@ services:
         ["10", "services.web.deploy.mode"],
     ]
     assert found[5].endswith("'soon' is no duration like 10s, 500ms or 1h30m")
+
+
+def test_a_duration_of_zero_is_not_the_default() -> None:
+    zero = "stop_grace_period: 0s, deploy: {restart_policy: {delay: 0s}}"
+    old, new = (deploy(f"services: {{a: {{image: x, {keys}}}}}").services[0] for keys in ("", zero))
+    assert differences(old, new) == (
+        "StopGracePeriod: (none) -> 0",
+        "RestartPolicy.Delay: (none) -> 0",
+    )
+
+
+@pytest.mark.parametrize("text", ["1e3", "089", "0o7", "_1", "a\x85b"])
+def test_a_written_text_is_read_as_the_same_text(text: str) -> None:
+    written = write_yaml({"services": {"a": {"image": "x", "environment": {"A": text}}}})
+    assert container(deploy(written))["Env"] == [f"A={text}"]
