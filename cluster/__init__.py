@@ -17,6 +17,7 @@ Modules:
     dispatch: port 2377: joining, sessions between nodes and managers
     images: container images: pulled, unpacked, collected
     local: a cluster of several nodes on one machine
+    migration: a Docker Swarm -> stack files and a script (pure)
     model: the objects of a cluster
     node: one daemon: the composition root
     private_file: small files, replaced as a whole

@@ -20,6 +20,7 @@ Modules:
     file_reference: what services read as files
     gossip: `hivewire gossip`
     image: `hivewire image`
+    import_swarm: `hivewire import`
     local: a cluster of several nodes on this machine
     logs: output of services
     main: entry point, groups of commands

@@ -19,6 +19,8 @@ from cluster.local.layout import Layout
 from tests.e2e.lab import needs_namespaces, wait_until
 from tests.e2e.test_docker_cli import Docker
 from tests.images import needs_images
+from tests.unit.migration import test_command
+from tests.unit.migration.recorded import docker_api, recorded
 
 pytestmark = [
     needs_namespaces,
@@ -142,3 +144,35 @@ def test_a_stack_is_the_same_for_both_clients(docker: Docker, layout: Layout) ->
     assert {line.split()[0] for line in ours.stdout.splitlines()} == {"unchanged"}
     docker("stack", "rm", "blog")
     wait_until("its networks are gone", lambda: "blog" not in docker("network", "ls"))
+
+
+def test_an_imported_stack_serves(docker: Docker, layout: Layout, tmp_path: Path) -> None:
+    answers, moved = recorded("nginx:7"), tmp_path / "moved"
+    for kind in ("services", "networks", "secrets", "configs", "nodes"):
+        names = ("st_web", "st_front", "st_se", "st_cf")
+        answers[kind] = [it for it in answers[kind] if it.get("Spec", it).get("Name") in names]
+    path = f"{Path(sys.executable).parent}:{docker.environment['PATH']}"
+
+    def apply(host: str) -> tuple[int, str]:
+        environment = {**docker.environment, "PATH": path, "HIVEWIRE_HOST": host}
+        ended = subprocess.run(
+            [moved / "apply.sh"], env=environment, capture_output=True, text=True, check=False
+        )
+        return ended.returncode, ended.stderr
+
+    with docker_api(answers) as swarm:
+        test_command.run(swarm, moved, "--port-offset", "100")
+        assert "needs a manager of hivewire" in apply(swarm)[1]
+    assert "secrets/st_se" in apply(docker.environment["DOCKER_HOST"])[1]
+    (moved / "secrets/st_se").write_text("password")
+    code, text = apply(docker.environment["DOCKER_HOST"])
+    assert code == 0, text
+    docker("stack", "deploy", "--detach=true", "-c", str(moved / "st.yml"), "st")
+
+    def release() -> bytes:
+        url = f"http://{layout.nodes[1].host_address}:8190/tag"
+        with urllib.request.urlopen(url, timeout=1) as answer:
+            return bytes(answer.read())
+
+    assert wait_until("the imported service answers", release) == b"7"
+    docker("stack", "rm", "st")

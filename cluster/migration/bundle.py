@@ -1,0 +1,61 @@
+"""All files of an import (pure)."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from cluster.api.docker_json.fields import Json
+from cluster.api.docker_json.file import read_file_spec
+from cluster.migration.guide import write_guide
+from cluster.migration.review import Note, review
+from cluster.migration.script import write_script
+from cluster.migration.source import read_source
+from cluster.migration.stack_file import StackFile
+from cluster.model.errors import Invalid
+from cluster.model.file import FileKind
+
+SCRIPT = "apply.sh"
+GUIDE = "README.md"
+_FILE_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.@-]*")
+
+
+@dataclass(frozen=True, slots=True)
+class Bundle:
+    """The result of an import."""
+
+    files: Mapping[str, bytes] = field(repr=False)
+    """By relative path: `STACK.yml`, `configs/NAME`, the script and the guide."""
+    notes: list[Note]
+
+
+def bundle_untrusted(
+    answers: Json, *, port_offset: int = 0, is_side_by_side: bool = False
+) -> Bundle:
+    """Return the files that create a Swarm's objects here.
+
+    answers: see `read_source`. port_offset: added to every published port.
+    is_side_by_side: the Swarm keeps running on the same machines.
+
+    Raises:
+        Invalid, Unimplemented: the answers are not those of a Swarm.
+    """
+    source = read_source(answers)
+    for name in (*source.secrets, *source.configs):
+        if not _FILE_NAME.fullmatch(name):  # it becomes a path
+            raise Invalid(f"{name!r} is no name of a secret or config")
+    notes = review(source, port_offset)
+    texts = {
+        GUIDE: write_guide(source, notes, is_side_by_side=is_side_by_side),
+        SCRIPT: write_script(source),
+    }
+    for stack, services in source.stacks.items():
+        file = StackFile(stack, source, port_offset)
+        for service in services:
+            file.add(service)
+        texts[f"{stack}.yml"] = file.text()
+    files = {path: text.encode(errors="replace") for path, text in texts.items()}
+    for name, config in source.configs.items():
+        files[f"configs/{name}"] = read_file_spec(FileKind.CONFIG, config.raw()).data
+    return Bundle(files, notes)

@@ -1,0 +1,207 @@
+"""Finds what differs from the Swarm after an import, and what hivewire refuses (pure).
+
+A refused setting stays in its stack file, so `stack deploy` stops there: a volume whose driver was
+dropped silently would start its database empty.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from cluster.api.docker_json.fields import Fields, Json, as_list
+from cluster.api.docker_json.service_spec import read_service_spec, warnings_of
+from cluster.compose.plan import differences, essence
+from cluster.compose.project import load
+from cluster.compose.service import NODE_NETWORKS
+from cluster.compose.stack import translate
+from cluster.compose.tree import ComposeError
+from cluster.migration.service import extra_hosts, user_labels
+from cluster.migration.source import Source, attachments, is_overlay, supported
+from cluster.migration.stack_file import NO_NETWORK, StackFile
+from cluster.model.errors import ClusterError
+from cluster.model.network import ENCRYPTED_OPTION
+
+_FILE = "/stack.yml"
+_VNI_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
+_DOCKER_SOCKETS = ("/var/run/docker.sock", "/run/docker.sock")
+_DOCKER_ROOT = "/var/lib/docker"
+
+
+@dataclass(frozen=True, slots=True)
+class Note:
+    """One difference."""
+
+    subject: str
+    """Kind and name in the Swarm: `service shop_web`."""
+    text: str
+    is_blocking: bool = False
+    """Whether a stack cannot be deployed until its file is changed."""
+
+
+def review(source: Source, port_offset: int) -> list[Note]:
+    """Return all differences. Raises Invalid: a value has the wrong type."""
+    notes = [Note("swarm", text) for text in _swarm(source.swarm.fields("Spec"))]
+    for network in source.networks.values():
+        notes += (Note(f"network {network.text('Name')}", text) for text in _network(network))
+    for name, secret in source.secrets.items():
+        if driver := secret.fields("Driver").text("Name"):
+            notes.append(Note(f"secret {name}", f"comes from a file, not from driver {driver}"))
+    for stack, services in source.stacks.items():
+        for service in services:
+            # A file for each service: one that cannot be read back hides nothing of the others.
+            file = StackFile(stack, source, port_offset)
+            file.add(service)
+            notes += _service(service.fields("Spec"), file.text(), stack, source)
+    return list(dict.fromkeys(notes))
+
+
+def _swarm(spec: Fields) -> Iterator[str]:
+    if spec.fields("CAConfig").items("ExternalCAs"):
+        yield "external CAs are not used: the managers sign the nodes' certificates"
+    yield from differences({key: spec.raw().get(key) for key in ("Labels", "TaskDefaults")}, {})
+
+
+def _network(network: Fields) -> Iterator[str]:
+    if is_overlay(network):
+        options = {k: v for k, v in network.text_map("Options").items() if k != _VNI_OPTION}
+        if options.get(ENCRYPTED_OPTION, "false") not in ("false", "0"):
+            options[ENCRYPTED_OPTION] = ""
+        yield from differences({**network.raw(), "Options": options}, supported(network).raw())
+    elif network.text("Scope") == "swarm" and network.text("Name") not in NODE_NETWORKS:
+        yield f"is not created: driver {network.text('Driver')} is not offered, only overlay"
+
+
+def _service(old: Fields, text: str, stack: str, source: Source) -> Iterator[Note]:
+    subject = f"service {old.text('Name')}"
+
+    def read(path: str) -> bytes:
+        return text.encode() if path == _FILE else b""
+
+    yield from (Note(subject, caution) for caution in _cautions(old))
+    for network in (source.network(a.text("Target")) for a in attachments(old)):
+        if not is_overlay(network) and (name := network.text("Name")) not in NODE_NETWORKS:
+            reason = f"network {name} is not imported: use an overlay network, or `host`"
+            yield Note(subject, reason, is_blocking=True)
+    try:
+        new = Fields(translate(load([_FILE], {}, read), stack, read).services[0])
+    except ComposeError as error:
+        yield from (Note(subject, p.message, is_blocking=True) for p in error.problems)
+        return
+    for difference in differences(_comparable(old, source), _comparable(new, source, old)):
+        yield Note(subject, difference)
+    if keys := _unknown_to_docker(new.fields("TaskTemplate").fields("ContainerSpec")):
+        yield Note(subject, f"needs `hivewire stack deploy`: docker's client lacks {keys}")
+    for part in _parts(new):
+        try:
+            yield from (Note(subject, warning) for warning in warnings_of(read_service_spec(part)))
+        except ClusterError as error:
+            yield Note(subject, str(error), is_blocking=True)
+
+
+def _cautions(spec: Fields) -> Iterator[str]:
+    """Yield what has the same spec here, but another effect."""
+    task = spec.fields("TaskTemplate")
+    if spec.fields("Mode").has("ReplicatedJob") or spec.fields("Mode").has("GlobalJob"):
+        yield "is a job: it runs again when it is deployed"
+    for constraint in task.fields("Placement").texts("Constraints"):
+        if constraint.strip().lower().startswith("node.id"):
+            yield f"constraint `{constraint}`: nodes get new ids; use node.hostname"
+    for mount in task.fields("ContainerSpec").items("Mounts"):
+        kind, path = mount.text("Type"), mount.text("Source")
+        is_remote = mount.fields("VolumeOptions").fields("DriverConfig").text_map("Options")
+        if path in _DOCKER_SOCKETS:
+            yield f"{path} leads to hivewire's API, not to Docker's"
+        elif path.startswith(_DOCKER_ROOT):
+            yield f"{path} holds nothing of hivewire's containers and volumes"
+        elif path and kind == "volume" and not is_remote:
+            yield f"volume {path} starts empty: copy its data"
+        elif (kind == "bind" or is_remote) and not mount.flag("ReadOnly"):
+            yield f"writes to {path}: stop it in the Swarm first, or both write there"
+
+
+def _unknown_to_docker(container: Fields) -> str:
+    """Return the keys that `docker stack deploy` refuses or ignores."""
+    mounts = container.items("Mounts")
+    used = {
+        "group_add": container.has("Groups"),
+        "dns_opt": container.fields("DNSConfig").has("Options"),
+        "security_opt": container.has("Privileges"),
+        "tmpfs.mode": any(m.fields("TmpfsOptions").has("Mode") for m in mounts),
+        "create_host_path": any(m.fields("BindOptions").has("CreateMountpoint") for m in mounts),
+    }
+    return ", ".join(key for key, is_used in used.items() if is_used)
+
+
+def _parts(spec: Fields) -> Iterator[Json]:
+    """Yield a small spec for each setting: the API names its first refusal only."""
+    task = spec.fields("TaskTemplate")
+    container = task.fields("ContainerSpec")
+    base = {"Image": container.text("Image"), "Args": ["true"]}
+    settings: list[Json] = [{"Mounts": [mount.raw()]} for mount in container.items("Mounts")]
+    # References to secrets and configs have no ids yet.
+    settings += ({k: v} for k, v in container.raw().items() if k not in ("Secrets", "Configs"))
+    for setting in settings:
+        yield {"Name": "part", "TaskTemplate": {"ContainerSpec": base | setting}}
+    for key, value in task.raw().items():
+        yield {"Name": "part", "TaskTemplate": {key: value, "ContainerSpec": base}}
+    networks = task.raw()["Networks"]
+    yield {**spec.raw(), "TaskTemplate": {"ContainerSpec": base, "Networks": networks}}
+
+
+def _comparable(spec: Fields, source: Source, original: Fields | None = None) -> Json:
+    """Return a spec without what changes nothing: ids, order, defaults, the labels of stacks.
+
+    original: the service in the Swarm, whose name is an alias here if it belonged to no stack.
+    """
+    task, endpoint = spec.fields("TaskTemplate"), spec.fields("EndpointSpec")
+    own = (original or spec).text("Name")
+    networks = {
+        name: {**a.raw(), "Target": name, "Aliases": sorted(set(a.texts("Aliases")) - {own})}
+        for a in attachments(spec)
+        if (name := source.network(a.text("Target")).text("Name")) != NO_NETWORK
+    }
+    ports: dict[str, list[str]] = {}
+    for port in endpoint.items("Ports"):
+        target = f"{port.integer('TargetPort')}/{port.text('Protocol') or 'tcp'}"
+        number = port.integer("PublishedPort") or "any"
+        text = f"{number} {port.text('PublishMode') or 'ingress'} {port.text('Name')}"
+        ports.setdefault(target, []).append(text.strip())
+    return {
+        **spec.raw(),
+        "Labels": user_labels(spec),
+        "Networks": networks,
+        "Ports": {target: ", ".join(sorted(texts)) for target, texts in ports.items()},
+        "EndpointSpec": {**endpoint.raw(), "Mode": endpoint.text("Mode") or "vip", "Ports": None},
+        "TaskTemplate": {
+            **task.raw(),
+            "ContainerSpec": _comparable_container(task.fields("ContainerSpec")),
+            "Networks": None,
+            # Clients look the image's platforms up at each deployment.
+            "Placement": {**task.fields("Placement").raw(), "Platforms": None},
+        },
+    }
+
+
+def _comparable_container(container: Fields) -> Json:
+    found: Json = {
+        **container.raw(),
+        "Image": container.text("Image").removesuffix(":latest"),
+        "Labels": user_labels(container),
+        "Isolation": container.text("Isolation").removeprefix("default"),
+        "Env": list({line.partition("=")[0]: line for line in container.texts("Env")}.values()),
+        "Hosts": extra_hosts(container),
+        "Secrets": [{**r.raw(), "SecretID": None} for r in container.items("Secrets")],
+        "Configs": [{**r.raw(), "ConfigID": None} for r in container.items("Configs")],
+        "Mounts": {m.text("Target"): _comparable_mount(m) for m in container.items("Mounts")},
+    }
+    for key in ("Env", "Secrets", "Configs", "Ulimits", "CapabilityAdd", "CapabilityDrop"):
+        items = as_list(essence(found.get(key))) or []
+        found[key] = sorted(items, key=lambda item: json.dumps(item, sort_keys=True))
+    return found
+
+
+def _comparable_mount(mount: Fields) -> Json:
+    options = mount.fields("VolumeOptions")
+    return {**mount.raw(), "VolumeOptions": {**options.raw(), "Labels": user_labels(options)}}

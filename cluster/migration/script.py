@@ -1,0 +1,134 @@
+"""The shell script that creates a Swarm's objects in a hivewire cluster (pure).
+
+Invariants: every word that comes from the Swarm is quoted; the script can be run again; it changes
+nothing if it reaches Docker, or if a secret's data is missing.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Mapping
+
+from cluster.api.docker_json.fields import Fields
+from cluster.migration.source import Source, is_overlay, supported
+
+_HEAD = """\
+#!/bin/sh
+# Creates the Swarm's objects in a hivewire cluster; read README.md first. It can be run again.
+# Usage: ./apply.sh [STACK...]    (all stacks if none is named)
+set -eu
+cd "$(dirname "$0")"
+
+fail() { echo "$*" >&2; exit 1; }
+has() { hivewire "$1" ls --format '{{.Name}}' | grep -qxF -- "$2"; }
+joined() {
+    hivewire node inspect -- "$1" >/dev/null && return
+    echo "Run this again when node $1 has joined." >&2
+    return 1
+}
+
+# DOCKER_HOST may still name the Swarm, which would obey the commands below. It has no gossip API.
+hivewire gossip members >/dev/null && hivewire node ls >/dev/null ||
+    fail "This needs a manager of hivewire: name its socket in HIVEWIRE_HOST."
+"""
+_SECRETS = """\
+missing=
+for name in {names}; do
+    [ -s "secrets/$name" ] || has secret "$name" || missing="$missing secrets/$name"
+done
+[ -z "$missing" ] || fail "Docker does not hand out secrets. Write their data to:$missing"
+"""
+_STACKS = """\
+[ $# -gt 0 ] || set -- {names}
+deploy() {{ hivewire stack deploy --with-registry-auth "$2" -c "$1.yml" "$1"; }}
+for stack; do deploy "$stack" --dry-run >/dev/null; done
+for stack; do deploy "$stack" --detach; done
+"""
+
+
+def write_script(source: Source) -> str:
+    """Return the script. Raises Invalid: a value has the wrong type."""
+    networks = [supported(n) for n in source.networks.values() if is_overlay(n)]
+    secrets = used_secrets(source)
+    paragraphs = [
+        _HEAD,
+        _SECRETS.format(names=shlex.join(secrets)) if secrets else "",
+        "".join(_nodes(source.nodes)),
+        "".join(_ingress(n, source.swarm) for n in networks if n.flag("Ingress")),
+        "".join(
+            f"has network {shlex.quote(n.text('Name'))} || {_create_network(n)}\n"
+            for n in networks
+            if not n.flag("Ingress")
+        ),
+        "".join(_files("secret", source.secrets)),
+        "".join(_files("config", source.configs)),
+        _STACKS.format(names=shlex.join(source.stacks)),
+    ]
+    return "\n".join(filter(None, paragraphs))
+
+
+def used_secrets(source: Source) -> dict[str, tuple[str, str]]:
+    """Return, for each secret that is in use, one service that has it and its file name there."""
+    specs = [service.fields("Spec") for services in source.stacks.values() for service in services]
+    return {
+        reference.text("SecretName"): (spec.text("Name"), reference.fields("File").text("Name"))
+        for spec in specs
+        for reference in spec.fields("TaskTemplate").fields("ContainerSpec").items("Secrets")
+    }
+
+
+def repeated(option: str, values: Mapping[str, str]) -> list[str]:
+    """Return `option KEY=VALUE` for each value, as words."""
+    return [word for key, value in values.items() for word in (option, f"{key}={value}")]
+
+
+def _nodes(nodes: list[Fields]) -> Iterator[str]:
+    # A machine that joined the Swarm twice has left a node that is down: the live one counts.
+    ordered = sorted(nodes, key=lambda node: node.fields("Status").text("State") == "ready")
+    specs = {node.fields("Description").text("Hostname"): node.fields("Spec") for node in ordered}
+    for name, spec in sorted(specs.items()):
+        options = repeated("--label-add", spec.text_map("Labels"))
+        if spec.text("Availability", "active") != "active":
+            options += ["--availability", spec.text("Availability")]
+        if options:
+            words = shlex.join([*options, "--", name])
+            yield f"if joined {shlex.quote(name)}; then hivewire node update {words}; fi\n"
+
+
+def _ingress(network: Fields, swarm: Fields) -> str:
+    """Return the commands that replace the ingress network, unless `swarm init` makes the same."""
+    pool = next(iter(swarm.texts("DefaultAddrPool")), "10.0.0.0/8")
+    default = f"{pool.partition('/')[0]}/{swarm.integer('SubnetSize') or 24}"
+    subnets = [config.text("Subnet") for config in network.fields("IPAM").items("Config")]
+    if (network.text("Name"), subnets, network.text_map("Options")) == ("ingress", [default], {}):
+        return ""
+    return (
+        'if [ -z "$(hivewire service ls -q)" ]; then\n'
+        f"    hivewire network rm --force -- ingress {shlex.quote(network.text('Name'))}\n"
+        f"    {_create_network(network)}\n"
+        'else echo "services exist: the ingress network stays as it is" >&2; fi\n'
+    )
+
+
+def _create_network(network: Fields) -> str:
+    words = [f"--{k.lower()}" for k in ("Attachable", "Internal", "Ingress") if network.flag(k)]
+    options = {"--subnet": "Subnet", "--gateway": "Gateway", "--ip-range": "IPRange"}
+    for config in network.fields("IPAM").items("Config"):
+        for option, key in options.items():
+            words += [option, config.text(key)] if config.text(key) else []
+    words += repeated("--opt", network.text_map("Options"))
+    words += repeated("--label", network.text_map("Labels"))
+    return f"hivewire network create {shlex.join([*words, '--', network.text('Name')])}"
+
+
+def _files(kind: str, specs: Mapping[str, Fields]) -> Iterator[str]:
+    """Yield the commands for secrets or configs; one without a file is left out."""
+    for name, spec in sorted(specs.items()):
+        path = f"{kind}s/{name}"
+        words = repeated("--label", spec.text_map("Labels"))
+        if driver := spec.fields("Templating").text("Name"):
+            words += ["--template-driver", driver]
+        yield (
+            f"[ ! -s {shlex.quote(path)} ] || has {kind} {shlex.quote(name)} || "
+            f"hivewire {kind} create {shlex.join([*words, name, path])}\n"
+        )

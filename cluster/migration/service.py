@@ -1,0 +1,145 @@
+"""A service's spec -> its keys in a Compose file: the inverse of `compose.service` (pure).
+
+Keys that refer to other objects (networks, volumes, secrets, configs) are in `stack_file`.
+"""
+
+from __future__ import annotations
+
+from decimal import Decimal
+
+from cluster.api.docker_json.fields import Fields, Json
+from cluster.compose.fields import IMAGE_LABEL, STACK_LABEL, given
+
+_TIME_UNITS = {"h": 3600 * 10**9, "m": 60 * 10**9, "s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}
+_SIZE_UNITS = {"G": 2**30, "M": 2**20, "K": 2**10, "": 1}
+
+
+def write_service(spec: Fields) -> Json:
+    """Return the Compose keys of a ServiceSpec. Raises Invalid: a value has the wrong type."""
+    task = spec.fields("TaskTemplate")
+    container = task.fields("ContainerSpec")
+    is_strict = container.fields("Privileges").flag("NoNewPrivileges")
+    dns = container.fields("DNSConfig")
+    return given(
+        **renamed(container, image="Image", entrypoint="Command", command="Args"),
+        # A name without a value would take one from the shell that deploys the file.
+        environment=dict(line.split("=", 1) for line in container.texts("Env") if "=" in line),
+        labels=user_labels(container),
+        **renamed(
+            container, hostname="Hostname", working_dir="Dir", user="User", group_add="Groups",
+            init="Init", tty="TTY", stdin_open="OpenStdin", read_only="ReadOnly",
+            stop_signal="StopSignal", sysctls="Sysctls", oom_score_adj="OomScoreAdj",
+            cap_add="CapabilityAdd", cap_drop="CapabilityDrop",
+        ),
+        **_durations(container, stop_grace_period="StopGracePeriod"),
+        **renamed(dns, dns="Nameservers", dns_search="Search", dns_opt="Options"),
+        extra_hosts=extra_hosts(container),
+        security_opt=["no-new-privileges:true"] if is_strict else [],
+        ulimits={
+            limit.text("Name"): {k.lower(): limit.integer(k, minimum=-1) for k in ("Soft", "Hard")}
+            for limit in container.items("Ulimits")
+        },
+        healthcheck=_health(container.fields("Healthcheck")),
+        logging=renamed(task.fields("LogDriver"), driver="Name", options="Options"),
+        deploy=_deploy(spec, task),
+    )  # fmt: skip
+
+
+def renamed(fields: Fields, **keys: str) -> Json:
+    """Return the values that are not empty; keys: Compose's name -> Docker's."""
+    return given(**{name: fields.raw().get(key) for name, key in keys.items()})
+
+
+def user_labels(item: Fields) -> dict[str, str]:
+    """Return an object's labels, without those that `stack deploy` adds."""
+    return {k: v for k, v in item.text_map("Labels").items() if k not in (STACK_LABEL, IMAGE_LABEL)}
+
+
+def extra_hosts(container: Fields) -> list[str]:
+    """Return `name:address` for each name in the container's lines of /etc/hosts."""
+    lines = map(str.split, container.texts("Hosts"))
+    return [f"{name}:{words[0]}" for words in lines for name in words[1:]]
+
+
+def duration(nanoseconds: int) -> str:
+    """Return a duration as people write it: `90s`."""
+    return _in_largest_unit(nanoseconds, _TIME_UNITS) if nanoseconds else "0s"
+
+
+def _in_largest_unit(number: int, units: dict[str, int]) -> str:
+    return next(f"{number // size}{unit}" for unit, size in units.items() if number % size == 0)
+
+
+def _durations(fields: Fields, **keys: str) -> Json:
+    return {name: duration(fields.integer(key)) for name, key in keys.items() if fields.has(key)}
+
+
+def _health(check: Fields) -> Json:
+    return renamed(check, test="Test", retries="Retries") | _durations(
+        check,
+        interval="Interval",
+        timeout="Timeout",
+        start_period="StartPeriod",
+        start_interval="StartInterval",
+    )
+
+
+def _deploy(spec: Fields, task: Fields) -> Json:
+    restart, placement = task.fields("RestartPolicy"), task.fields("Placement")
+    endpoint_mode = spec.fields("EndpointSpec").text("Mode")
+    return _mode(spec.fields("Mode")) | given(
+        endpoint_mode="" if endpoint_mode == "vip" else endpoint_mode,
+        labels=user_labels(spec),
+        resources=given(
+            limits=_resources(task.fields("Resources").fields("Limits")),
+            reservations=_resources(task.fields("Resources").fields("Reservations")),
+        ),
+        restart_policy=renamed(restart, condition="Condition", max_attempts="MaxAttempts")
+        | _durations(restart, delay="Delay", window="Window"),
+        placement=given(
+            **renamed(placement, constraints="Constraints", max_replicas_per_node="MaxReplicas"),
+            preferences=[
+                renamed(preference.fields("Spread"), spread="SpreadDescriptor")
+                for preference in placement.items("Preferences")
+            ],
+        ),
+        update_config=_update(spec.fields("UpdateConfig")),
+        rollback_config=_update(spec.fields("RollbackConfig")),
+    )
+
+
+def _mode(mode: Fields) -> Json:
+    if mode.has("Global"):
+        return {"mode": "global"}
+    if mode.has("GlobalJob"):
+        return {"mode": "global-job"}
+    if mode.has("ReplicatedJob"):
+        job = mode.fields("ReplicatedJob")
+        total = job.integer("TotalCompletions", job.integer("MaxConcurrent", 1))
+        return {"mode": "replicated-job", "replicas": total}
+    return {"replicas": mode.fields("Replicated").integer("Replicas", 1)}
+
+
+def _resources(resources: Fields) -> Json:
+    cpus, memory = resources.integer("NanoCPUs"), resources.integer("MemoryBytes")
+    generic = (item.fields("DiscreteResourceSpec") for item in resources.items("GenericResources"))
+    return given(
+        cpus=cpus and f"{Decimal(cpus) / 10**9:f}",
+        memory=memory and _in_largest_unit(memory, _SIZE_UNITS),
+        **renamed(resources, pids="Pids"),
+        generic_resources=[
+            {"discrete_resource_spec": renamed(item, kind="Kind", value="Value")}
+            for item in generic
+        ],
+    )
+
+
+def _update(config: Fields) -> Json:
+    if not config.present():
+        return {}
+    return {
+        "parallelism": config.integer("Parallelism"),
+        **_durations(config, delay="Delay", monitor="Monitor"),
+        **renamed(config, order="Order", failure_action="FailureAction"),
+        **renamed(config, max_failure_ratio="MaxFailureRatio"),
+    }

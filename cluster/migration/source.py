@@ -1,0 +1,98 @@
+"""The objects of the Swarm that is imported (pure)."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from cluster.api.docker_json.fields import Fields, Json
+from cluster.compose.fields import STACK_LABEL, given
+from cluster.model.network import ENCRYPTED_OPTION, MTU_OPTION
+
+DEFAULT_STACK = "imported"
+"""Takes the services that belong to no stack."""
+_STACK_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_-]{0,39}")
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """A manager's answers, in Docker's JSON."""
+
+    swarm: Fields
+    nodes: list[Fields]
+    networks: Mapping[str, Fields]
+    """By id."""
+    secrets: Mapping[str, Fields]
+    """Specs by name; Docker never returns their data."""
+    configs: Mapping[str, Fields]
+    """Specs by name."""
+    stacks: Mapping[str, list[Fields]]
+    """Services, by the stack that they will belong to."""
+
+    def network(self, target: str) -> Fields:
+        """Return the network that a service attaches to; of an unknown one, only a name."""
+        return self.networks.get(target, Fields({"Name": target}))
+
+
+def read_source(answers: Json) -> Source:
+    """Return the objects in the answers to `GET /swarm`, `/nodes` …, keyed `swarm`, `nodes` ….
+
+    Raises:
+        Invalid: a value has the wrong type.
+    """
+    fields = Fields(answers)
+    services = sorted(fields.items("services"), key=lambda s: s.fields("Spec").text("Name"))
+    owners = [_stack_of(service.fields("Spec")) for service in services]
+    default = DEFAULT_STACK
+    while default in owners:
+        default += "-2"
+    stacks: dict[str, list[Fields]] = {}
+    for owner, service in zip(owners, services, strict=True):
+        stacks.setdefault(owner or default, []).append(service)
+    secrets, configs = (
+        {item.fields("Spec").text("Name"): item.fields("Spec") for item in fields.items(kind)}
+        for kind in ("secrets", "configs")
+    )
+    networks = {n.text("Id"): n for n in sorted(fields.items("networks"), key=_name)}
+    return Source(fields.fields("swarm"), fields.items("nodes"), networks, secrets, configs, stacks)
+
+
+def _name(item: Fields) -> str:
+    return item.text("Name")
+
+
+def _stack_of(spec: Fields) -> str:
+    """Return a service's stack; empty if no stack file can give the service its name."""
+    stack = owner_of(spec)
+    return stack if _STACK_NAME.fullmatch(stack) and _name(spec).startswith(f"{stack}_") else ""
+
+
+def owner_of(item: Fields) -> str:
+    """Return the stack in an object's labels; empty: none."""
+    return item.text_map("Labels").get(STACK_LABEL, "")
+
+
+def attachments(spec: Fields) -> list[Fields]:
+    """Return a service's networks; clients before API 1.25 put them beside the task template."""
+    return spec.fields("TaskTemplate").items("Networks") or spec.items("Networks")
+
+
+def is_overlay(network: Fields) -> bool:
+    """Return whether hivewire has this kind of network."""
+    return network.text("Driver") == "overlay"
+
+
+def supported(network: Fields) -> Fields:
+    """Return an overlay network with only the settings that hivewire has."""
+    old = network.text_map("Options")
+    options = given(**{MTU_OPTION: old.get(MTU_OPTION)})
+    if ENCRYPTED_OPTION in old:  # Docker encrypts whatever the value is, also with `false`
+        options[ENCRYPTED_OPTION] = ""
+    subnets = [
+        {key: config.text(key) for key in ("Subnet", "Gateway", "IPRange")}
+        for config in network.fields("IPAM").items("Config")
+        if ":" not in config.text("Subnet")
+    ]
+    ipam = {"Driver": network.fields("IPAM").text("Driver") and "default", "Config": subnets[:1]}
+    return Fields({**network.raw(), "EnableIPv6": False, "Options": options, "IPAM": ipam})

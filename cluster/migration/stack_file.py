@@ -1,0 +1,142 @@
+"""The services of one stack -> a Compose file that Docker's client and ours both read (pure).
+
+The file defines the networks, volumes and configs that carry the stack's label. All others are
+external, and so is every secret: its data need not stay on a disk.
+"""
+
+from __future__ import annotations
+
+import re
+
+from cluster.api.docker_json.fields import Fields, Json, as_list, as_object
+from cluster.compose.fields import given, scoped
+from cluster.compose.reader import write_yaml
+from cluster.migration.service import renamed, user_labels, write_service
+from cluster.migration.source import Source, attachments, is_overlay, owner_of, supported
+
+NO_NETWORK = "bridge"
+"""For a service without networks: Compose would otherwise attach it to the stack's default."""
+_NEWER_KEYS = re.compile(r"^ +(start_interval|oom_score_adj):", re.MULTILINE)
+"""Keys that format 3.9 lacks, the latest of Debian 12's docker client."""
+
+
+class StackFile:
+    """Collects services and the objects that they refer to."""
+
+    def __init__(self, name: str, source: Source, port_offset: int) -> None:
+        """port_offset: added to every published port."""
+        self._name = name
+        self._source = source
+        self._port_offset = port_offset
+        self._sections: dict[str, Json] = {
+            section: {} for section in ("services", "networks", "volumes", "configs", "secrets")
+        }
+
+    def add(self, service: Fields) -> None:
+        """Add a service of `GET /services`. Raises Invalid: a value has the wrong type."""
+        spec = service.fields("Spec")
+        container = spec.fields("TaskTemplate").fields("ContainerSpec")
+        key = spec.text("Name")
+        if owner_of(spec) == self._name:
+            key = key.removeprefix(f"{self._name}_")
+        # The endpoint has the numbers that Swarm chose, which clients know by now.
+        ports = service.fields("Endpoint").items("Ports")
+        self._sections["services"][key] = write_service(spec) | given(
+            ports=list(map(self._port, ports or spec.fields("EndpointSpec").items("Ports"))),
+            networks=self._attachments(spec, key),
+            volumes=list(map(self._mount, container.items("Mounts"))),
+            configs=[self._config(r) for r in container.items("Configs") if r.has("File")],
+            secrets=list(map(self._secret, container.items("Secrets"))),
+        )
+
+    def text(self) -> str:
+        """Return the file as YAML."""
+        text = write_yaml(_escaped(given(**self._sections)))
+        return write_yaml({"version": "3.13" if _NEWER_KEYS.search(text) else "3.9"}) + text
+
+    def _declare(self, section: str, name: str, definition: Json | None) -> str:
+        """Return the key of a top-level object, which is added if new; None: it is external."""
+        key = re.sub(r"[^a-zA-Z0-9._-]+", "-", name.removeprefix(f"{self._name}_")) or "-"
+        while True:
+            if definition is None:
+                entry: Json = {"external": True, **given(name=name != key and name)}
+            else:
+                entry = given(name=name != scoped(self._name, key) and name) | definition
+            if self._sections[section].setdefault(key, entry) == entry:
+                return key
+            key += "-2"
+
+    def _port(self, port: Fields) -> Json:
+        published = port.integer("PublishedPort")
+        return given(published=published and published + self._port_offset) | renamed(
+            port, target="TargetPort", protocol="Protocol", mode="PublishMode"
+        )
+
+    def _attachments(self, spec: Fields, service: str) -> Json:
+        return {
+            self._network(self._source.network(attachment.text("Target"))): given(
+                aliases=[alias for alias in attachment.texts("Aliases") if alias != service]
+            )
+            for attachment in attachments(spec) or [Fields({"Target": NO_NETWORK})]
+        }
+
+    def _network(self, network: Fields) -> str:
+        if owner_of(network) != self._name or not is_overlay(network):
+            return self._declare("networks", network.text("Name"), None)
+        network = supported(network)
+        subnets = [renamed(c, subnet="Subnet") for c in network.fields("IPAM").items("Config")]
+        definition = given(
+            **renamed(network, attachable="Attachable", internal="Internal", driver_opts="Options"),
+            ipam=given(config=subnets),
+            labels=user_labels(network),
+        )
+        return self._declare("networks", network.text("Name"), definition)
+
+    def _mount(self, mount: Fields) -> Json:
+        kind, source = mount.text("Type") or "bind", mount.text("Source")
+        bind, volume = mount.fields("BindOptions"), mount.fields("VolumeOptions")
+        if kind == "volume" and source:
+            definition = given(
+                **renamed(volume.fields("DriverConfig"), driver="Name", driver_opts="Options"),
+                labels=user_labels(volume),
+            )
+            is_defined = definition or owner_of(volume) == self._name
+            source = self._declare("volumes", source, definition if is_defined else None)
+        return given(
+            type=kind,
+            source=source,
+            **renamed(mount, target="Target", read_only="ReadOnly", consistency="Consistency"),
+            bind=renamed(bind, propagation="Propagation", create_host_path="CreateMountpoint"),
+            volume=renamed(volume, nocopy="NoCopy", subpath="Subpath"),
+            tmpfs=renamed(mount.fields("TmpfsOptions"), size="SizeBytes", mode="Mode"),
+        )
+
+    def _config(self, reference: Fields) -> Json:
+        name = reference.text("ConfigName")
+        config = self._source.configs.get(name, Fields({}))
+        definition = given(
+            file=f"./configs/{name}",
+            labels=user_labels(config),
+            template_driver=config.fields("Templating").text("Name"),
+        )
+        is_own = owner_of(config) == self._name
+        return _file(self._declare("configs", name, definition if is_own else None), reference)
+
+    def _secret(self, reference: Fields) -> Json:
+        return _file(self._declare("secrets", reference.text("SecretName"), None), reference)
+
+
+def _file(key: str, reference: Fields) -> Json:
+    file = reference.fields("File")
+    values = {"uid": file.text("UID"), "gid": file.text("GID"), "mode": file.integer("Mode")}
+    chosen = {name: value for name, value in values.items() if value not in ("0", 0o444)}
+    return {"source": key, "target": file.text("Name"), **chosen}
+
+
+def _escaped(value: object) -> object:
+    """Return JSON in whose values Compose finds no variables."""
+    if (fields := as_object(value)) is not None:
+        return {key: _escaped(item) for key, item in fields.items()}
+    if (items := as_list(value)) is not None:
+        return list(map(_escaped, items))
+    return value.replace("$", "$$") if isinstance(value, str) else value

@@ -1,0 +1,139 @@
+"""A stack file gives back the specs that it was written from, or the import says what differs."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cluster.api.docker_json.fields import as_list, as_object
+from cluster.compose.plan import differences
+from cluster.compose.project import load
+from cluster.compose.stack import Stack, translate
+from cluster.migration.bundle import GUIDE, SCRIPT, Bundle, bundle_untrusted
+from cluster.model.errors import ClusterError, Invalid
+from tests.unit.compose.record import HOME, NAME, STACKS
+from tests.unit.compose.test_stack import FILES, container, read
+from tests.unit.migration.recorded import recorded
+
+
+def read_back(bundle: Bundle, name: str) -> Stack:
+    def read_file(path: str) -> bytes:
+        return bundle.files.get(path.lstrip("/"), b"")
+
+    return translate(load([f"/{name}.yml"], {}, read_file), name, read_file)
+
+
+def answers_of(stack: Stack) -> dict[str, Any]:
+    """Return what a Swarm lists after `stack deploy`, which fills in the number of replicas."""
+    for spec in stack.services:
+        if spec["Mode"] == {"Replicated": {}}:
+            spec["Mode"] = {"Replicated": {"Replicas": 1}}
+    kinds = ("services", "secrets", "configs")
+    found = {kind: [{"Spec": spec} for spec in getattr(stack, kind)] for kind in kinds}
+    return {**found, "networks": [{**network, "Id": network["Name"]} for network in stack.networks]}
+
+
+def service(name: str = "a", **keys: object) -> dict[str, Any]:
+    task = {"ContainerSpec": {"Image": "x:1", **keys}}
+    return {"Spec": {"Name": name, "Mode": {"Global": {}}, "TaskTemplate": task}}
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_round_trip(name: str) -> None:
+    old = translate(load([str(STACKS / f"{name}.yml")], {"HOME": HOME}, read), NAME, read)
+    bundle = bundle_untrusted(answers_of(old))
+    new = read_back(bundle, NAME)
+    for kind in ("services", "networks", "configs"):
+        before, after = ({o["Name"]: o for o in getattr(s, kind)} for s in (old, new))
+        for key in before:
+            assert differences(before[key], after[key]) == ()
+    assert [note for note in bundle.notes if " -> " in note.text] == []
+
+
+@given(st.lists(st.sampled_from("${}:-=01e_ #~'\"\\\n\t\x85é")).map("".join))
+def test_every_text_comes_back(text: str) -> None:
+    old = service(Env=[f"A$={text}"], Args=[text], Labels={f"k{text}": text})
+    new = container(read_back(bundle_untrusted({"services": [old]}), "imported"))
+    assert (new["Env"], new["Args"], new["Labels"][f"k{text}"]) == ([f"A$={text}"], [text], text)
+
+
+def test_every_refusal_and_every_lost_field_is_named() -> None:
+    plugin = {"DriverConfig": {"Name": "rexray"}}
+    mounts = [
+        {"Type": "volume", "Source": "data", "Target": "/a", "VolumeOptions": plugin},
+        {"Type": "bind", "Source": "/b", "Target": "/b", "BindOptions": {"Propagation": "shared"}},
+    ]
+    old = service(Mounts=mounts, Future=7, Privileges={"Seccomp": {"Mode": "unconfined"}})
+    old["Spec"]["TaskTemplate"] |= {"LogDriver": {"Name": "gelf"}, "Networks": [{"Target": "1"}]}
+    lan = {"Id": "1", "Name": "lan", "Driver": "macvlan", "Scope": "swarm"}
+    notes = bundle_untrusted({"services": [old], "networks": [lan]}).notes
+    refused = [note.text for note in notes if note.is_blocking]
+    for word, text in zip(("lan", "rexray", "shared", "gelf"), refused, strict=True):
+        assert word in text
+    lost = {"Future: 7 -> (none)", "Privileges.Seccomp.Mode: unconfined -> (none)"}
+    assert lost <= {note.text for note in notes}
+
+
+def test_a_port_that_swarm_chose_is_kept_and_moved() -> None:
+    old = service()
+    old["Spec"]["EndpointSpec"] = {"Ports": [{"TargetPort": 80}]}
+    old["Endpoint"] = {"Ports": [{"TargetPort": 80, "PublishedPort": 30001}]}
+    moved, beyond = (bundle_untrusted({"services": [old]}, port_offset=n) for n in (1000, 40000))
+    assert moved.notes[-1].text == "Ports.80/tcp: any ingress -> 31001 ingress"
+    assert beyond.notes[-1].is_blocking
+
+
+def test_services_without_networks_stay_apart() -> None:
+    bundle = bundle_untrusted({"services": [service("a"), service("b")]})
+    assert read_back(bundle, "imported").networks == []
+
+
+def test_the_swarm_chooses_no_path() -> None:
+    with pytest.raises(Invalid):
+        bundle_untrusted({"configs": [{"Spec": {"Name": "../x", "Data": "eA=="}}]})
+    old = service("../x_a")
+    old["Spec"]["Labels"] = {"com.docker.stack.namespace": "../x"}
+    assert not any("/" in path for path in bundle_untrusted({"services": [old]}).files)
+
+
+def test_the_swarm_chooses_no_command(tmp_path: Path) -> None:
+    evil = "'\"\n$(touch hit); `touch hit`"
+    network = {"Name": evil, "Driver": "overlay", "Labels": {evil: evil}}
+    answers: dict[str, object] = {
+        "nodes": [{"Description": {"Hostname": evil}, "Spec": {"Labels": {evil: evil}}}],
+        "networks": [{**network, "Id": "1"}, {**network, "Id": "2", "Ingress": True}],
+    }
+    script = b"hivewire() { :; }\n" + bundle_untrusted(answers).files[SCRIPT]
+    subprocess.run(["sh"], input=script, cwd=tmp_path, check=True)
+    assert list(tmp_path.iterdir()) == []
+
+
+def places(value: object) -> list[tuple[Any, object]]:
+    """Return holder and key of every value in a JSON document."""
+    items = [*(as_object(value) or {}).items(), *enumerate(as_list(value) or [])]
+    return [place for key, item in items for place in ((value, key), *places(item))]
+
+
+@given(st.data(), st.sampled_from(["null", "-1", "1e30", "true", '""', '"é ="', "[[]]", "{}"]))
+def test_damaged_answers_raise_only_our_errors(data: st.DataObject, junk: str) -> None:
+    answers = recorded()
+    answers["services"] = [data.draw(st.sampled_from(answers["services"]))]
+    holder, key = data.draw(st.sampled_from(places(answers)))
+    holder[key] = json.loads(junk)
+    with suppress(ClusterError):
+        bundle_untrusted(answers)
+
+
+def test_nothing_is_copied_on_a_node_that_lacks_the_volume() -> None:
+    step = bundle_untrusted({}).files[GUIDE].decode().partition("## 3.")[2].split("\n\n")[1]
+    for status, copies in ((0, 1), (1, 0)):
+        stubs = f"docker() {{ return {status}; }}; hivewire() {{ :; }}; cp() {{ echo cp; }}\n"
+        done = subprocess.run(["sh", "-c", stubs + step], capture_output=True, check=False)
+        assert done.stdout.count(b"cp") == copies

@@ -1,0 +1,61 @@
+"""`hivewire import` against the recorded answers of a real Swarm."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from click.testing import CliRunner
+
+from cluster.cli.main import main
+from tests.unit import test_advice
+from tests.unit.migration.recorded import docker_api, recorded
+
+
+def run(host: str, directory: Path, *options: str, code: int = 0) -> str:
+    result = CliRunner().invoke(main, ["import", "--from", host, *options, str(directory)])
+    assert result.exit_code == code, result.output
+    return result.output
+
+
+def test_files_and_differences(tmp_path: Path) -> None:
+    with docker_api(recorded()) as host:
+        *lines, last = run(host, tmp_path).splitlines()
+        assert "is not empty" in run(host, tmp_path, code=1)
+    assert last.startswith("Wrote imported.yml, st.yml.")
+    assert "differs  service web: Name: web -> imported_web" in lines
+    assert [line.removeprefix("differs  ") for line in lines if "Name:" not in line] == [
+        "network ov6: EnableIPv6: true -> (none)",
+        "network ov6: IPAM.Config: - Subnet=fd00:32::/64 Gateway=fd00:32::1",
+        "service full: volume v1 starts empty: copy its data",
+        "service full: Networks.ov2.DriverOpts.x: y -> (none)",
+        "service full: needs `hivewire stack deploy`: docker's client lacks dns_opt",
+        "service gjob: is a job: it runs again when it is deployed",
+        "service job: is a job: it runs again when it is deployed",
+        "service job: Mode.ReplicatedJob.MaxConcurrent: 2 -> 4",
+    ]
+    assert (tmp_path / "configs/c1").read_text() == "hello config\n"
+    assert not any(path.stat().st_mode & 0o077 for path in tmp_path.rglob("*"))
+
+
+def test_advised_commands_exist(tmp_path: Path) -> None:
+    answers = recorded()
+    answers["swarm"] |= {"DefaultAddrPool": ["10.9.0.0/16"], "DataPathPort": 14789}
+    answers["swarm"]["Spec"]["EncryptionConfig"]["AutoLockManagers"] = True
+    with docker_api(answers) as host:
+        run(host, tmp_path, "--side-by-side")
+    guide, script = ((tmp_path / name).read_text() for name in ("README.md", "apply.sh"))
+    assert "--autolock --listen-addr 0.0.0.0:12377 --data-path-port 14790\n" in guide
+    assert "network create --ingress --subnet 10.0.0.0/24" in script
+    commands = re.findall(r"(?:  |[`(]|\| |then )(hivewire [a-z][^`\n)]*)", guide + script)
+    for command in commands:
+        test_advice.test_hivewire_has_what_messages_name(command.partition(" -- ")[0])
+
+
+def test_nothing_is_written_without_a_swarm(tmp_path: Path) -> None:
+    assert "--from" in run(f"unix://{tmp_path}/none", tmp_path / "out", code=125)
+    with docker_api({}) as host:
+        assert "page not found" in run(host, tmp_path / "out", code=1)
+    with docker_api({**recorded(), "nodes": 1}) as host:
+        assert "nodes must be a list" in run(host, tmp_path / "out", code=1)
+    assert list(tmp_path.iterdir()) == []
