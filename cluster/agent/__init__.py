@@ -15,6 +15,8 @@ Modules:
     hosts: which dead members' hosts live
     listener: shell of the gossip_view: looks at gossip, a few proofs at a time
     local_task: what is known of one task, and what all of a node share
+    memo: results of pure functions, kept from one plan to the next
+    network_plan: the plan of one overlay network
     plan_loop: shell of planner and publisher
     planner: (p) assignment x records x live members -> NodePlan
     publisher: what gossip is to say of this node

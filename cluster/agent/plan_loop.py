@@ -29,6 +29,7 @@ from cluster.agent.endpoints import endpoint_values
 from cluster.agent.gossip_view import GossipView
 from cluster.agent.hosts import HostProbe
 from cluster.agent.listener import Listener
+from cluster.agent.memo import Memo
 from cluster.agent.publisher import Gossip, Publication, Publisher
 from cluster.agent.taken_ports import Port, TakenPorts
 from cluster.allocation.records import INGRESS_SCOPE, Phase, Place
@@ -187,6 +188,7 @@ class PlanLoop:
         """What was heard by then is in effect."""
         self._last_apply_ms = 0.0
         self._plans = 0
+        self._memo = Memo()
         self._conflicts = 0
         self._failures = 0
         self._error = ""
@@ -353,7 +355,7 @@ class PlanLoop:
             taken=self._taken.ports,
             has_reachable_ports=self._driver.has_reachable_ports,
         )
-        planned = planner.plan(view)
+        planned = planner.plan(view, self._memo)
         if planned is None:
             return None
         self._conflicts = planned.conflicts

@@ -13,44 +13,37 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from ipaddress import AddressValueError, IPv4Address, IPv4Network, ip_address
-from itertools import chain
 
 from cluster.agent.claims import Settled, resolve_conflicts, supersede
 from cluster.agent.edges import Edges, edges, plain_ports
 from cluster.agent.endpoints import endpoint_records
 from cluster.agent.gossip_view import Endpoint, Reading
+from cluster.agent.memo import Memo
+from cluster.agent.network_plan import plan_network
 from cluster.allocation.compose import gateway_address, published_ports
 from cluster.allocation.records import (
     BY_NAME,
     INGRESS_SCOPE,
-    EndpointRecord,
     Phase,
     RecordPort,
 )
-from cluster.model import network as model
 from cluster.model.assignment import Assignment, ClusterInfo, NodeInfo
 from cluster.model.ids import NetworkId, NodeId, TaskId
-from cluster.model.service import EndpointMode, PublishMode
-from cluster.model.task import Attachment, short_id
+from cluster.model.service import PublishMode
+from cluster.model.task import Attachment
 from dataplane.addressing import Address, endpoint_mac, gateway_subnet, sealed_address
 from dataplane.plan import (
-    OVERLAY_MTU,
-    SEAL_BYTES,
     IngressBackend,
     Interface,
-    Name,
     Network,
     NodePlan,
     Peer,
-    Pointer,
     Protocol,
     PublishedPort,
-    RemoteEndpoint,
     Sandbox,
     Seal,
     SealedNode,
     Underlay,
-    VirtualService,
 )
 
 
@@ -89,6 +82,16 @@ class Planned:
 
 
 @dataclass(frozen=True, slots=True)
+class _Scope:
+    """Everyone's endpoints in one network, or behind published ports."""
+
+    endpoints: Collection[Endpoint] = ()
+    settled: Settled = Settled()
+    draining: Collection[TaskId] = ()
+    """Tasks that their owners drain."""
+
+
+@dataclass(frozen=True, slots=True)
 class _Node:
     """A view, and what follows from it at once."""
 
@@ -99,39 +102,39 @@ class _Node:
     nodes: Mapping[NodeId, NodeInfo]
     tunnels: Mapping[NodeId, Address]
     """Data-path addresses of the other nodes that live, or whose hosts do."""
-    endpoints: Mapping[str, list[Endpoint]]
-    """Everyone's, by scope."""
-    settled: Mapping[str, Settled]
+    scopes: Mapping[str, _Scope]
 
 
-def plan(view: View) -> Planned | None:
-    """Return this node's plan; None while the cluster has not told who this node is."""
+def plan(view: View, memo: Memo | None = None) -> Planned | None:
+    """Return this node's plan; None while the cluster has not told who this node is.
+
+    memo: that of the last call; networks and ports whose inputs are equal are not planned again.
+    """
     nodes = {node.id: node for node in view.info.nodes}
     own = nodes.get(view.node)
     if own is None or (address := _address(own.data_address)) is None:
         return None
-    said = _endpoints(view, nodes)
-    endpoints = {scope: supersede(found) for scope, found in said.items()}
-    settled = {scope: resolve_conflicts(found) for scope, found in endpoints.items()}
+    memo = memo or Memo()
+    memo.next_round()
+    scopes = {key: memo.call(key, _scope, found) for key, found in _endpoints(view, nodes).items()}
+    live, lost = dict(view.reading.live), dict(view.reading.lost)
+    tunnels = memo.call("", _tunnels, view.node, live, lost, nodes)
     pool = IPv4Network(view.info.gateway_pool)
     subnet = gateway_subnet(own.index, pool)
-    node = _Node(view, own, subnet, nodes, _tunnels(view, nodes), endpoints, settled)
+    node = _Node(view, own, subnet, nodes, tunnels, scopes)
     sandboxes = tuple(_sandboxes(node))
-    networks = {NetworkId(i.network) for sandbox in sandboxes for i in sandbox.interfaces}
     peers = (
         Peer(nodes[peer].index, tunnel)
         for peer, tunnel in sorted(node.tunnels.items())
         if peer in nodes
     )
-    ports = _ports(node)
+    ports = _ports(node, pool, memo)
     made = NodePlan(
         underlay=Underlay(
             own.index, address, view.info.data_path_port, pool, view.info.is_ingress_encrypted
         ),
         peers=tuple(peers),
-        networks=tuple(
-            _network(node, view.assignment.networks[network]) for network in sorted(networks)
-        ),
+        networks=tuple(_networks(node, sandboxes, memo)),
         sandboxes=sandboxes,
         ports=tuple(p for p in ports if (p.protocol, p.port) not in view.taken),
         seal=_seal(node),
@@ -139,12 +142,13 @@ def plan(view: View) -> Planned | None:
     yielded = frozenset((p.protocol.value, p.port) for p in ports) & frozenset(view.taken)
     served = edges(
         view.info,
-        endpoints.get(INGRESS_SCOPE, ()),
+        scopes.get(INGRESS_SCOPE, _Scope()).endpoints,
         {port.port for port in ports if port.protocol is Protocol.TCP},
         () if view.has_reachable_ports else plain_ports(made.ports),
     )
-    conflicts = sum(s.conflicts for s in settled.values())
-    return Planned(made, _draining(said), conflicts, yielded, served)
+    conflicts = sum(scope.settled.conflicts for scope in scopes.values())
+    draining = frozenset((key, task) for key, scope in scopes.items() for task in scope.draining)
+    return Planned(made, draining, conflicts, yielded, served)
 
 
 def _seal(node: _Node) -> Seal | None:
@@ -159,13 +163,10 @@ def _seal(node: _Node) -> Seal | None:
     return Seal(port, tuple(peers))
 
 
-def _draining(endpoints: Mapping[str, list[Endpoint]]) -> frozenset[tuple[str, TaskId]]:
-    return frozenset(
-        (scope, endpoint.record.task)
-        for scope, found in endpoints.items()
-        for endpoint in found
-        if endpoint.record.phase is Phase.DRAINING
-    )
+def _scope(received: Collection[Endpoint]) -> _Scope:
+    endpoints = supersede(received)
+    draining = [e.record.task for e in received if e.record.phase is Phase.DRAINING]
+    return _Scope(endpoints, resolve_conflicts(endpoints), draining)
 
 
 def _endpoints(view: View, nodes: Mapping[NodeId, NodeInfo]) -> dict[str, list[Endpoint]]:
@@ -178,6 +179,8 @@ def _endpoints(view: View, nodes: Mapping[NodeId, NodeInfo]) -> dict[str, list[E
         found[scope].extend(e for e in endpoints if e.owner in heard)
     # Where nobody serves, those that did before their node was lost may still do so.
     for scope, endpoints in view.reading.stranded_endpoints.items():
+        if not endpoints:
+            continue
         served = {e.record.service for e in found[scope] if e.record.phase is Phase.SERVING}
         found[scope].extend(
             e
@@ -211,18 +214,23 @@ def _is_allocated(assignment: Assignment, attachment: Attachment) -> bool:
     return bool(network.subnet and network.gateway and network.vni)
 
 
-def _tunnels(view: View, nodes: Mapping[NodeId, NodeInfo]) -> dict[NodeId, Address]:
+def _tunnels(
+    own: NodeId,
+    live: Mapping[NodeId, str],
+    lost: Mapping[NodeId, str],
+    nodes: Mapping[NodeId, NodeInfo],
+) -> dict[NodeId, Address]:
     def tunnel_to(node: NodeId, said: str) -> Address | None:
         told = nodes[node].data_address if node in nodes else ""
         # What the node says of itself is fresher than what the managers last heard.
         return _address(said) or _address(told)
 
     tunnels: dict[NodeId, Address] = {}
-    for node, said in view.reading.live.items():
-        if node != view.node and (tunnel := tunnel_to(node, said)) is not None:
+    for node, said in live.items():
+        if node != own and (tunnel := tunnel_to(node, said)) is not None:
             tunnels[node] = tunnel
-    taken = {*tunnels.values(), _address(nodes[view.node].data_address)}
-    for node, said in view.reading.lost.items():
+    taken = {*tunnels.values(), _address(nodes[own].data_address)}
+    for node, said in lost.items():
         tunnel = tunnel_to(node, said)
         # A machine may have come back as another node.
         if node in nodes and tunnel is not None and tunnel not in taken:
@@ -237,115 +245,43 @@ def _address(text: str) -> Address | None:
         return None
 
 
-def _network(node: _Node, network: model.Network) -> Network:
-    subnet, gateway = IPv4Network(network.subnet), IPv4Address(network.gateway)
-    settled = node.settled.get(network.id, Settled())
-    endpoints = {a: e for a, e in settled.at.items() if a in subnet and a != gateway}
-    serving = {a: e.record for a, e in endpoints.items() if e.record.phase is Phase.SERVING}
-    name = network.spec.name
-    stranded_endpoints = {
-        address: endpoint
-        for endpoint in node.view.reading.stranded_endpoints.get(network.id, ())
-        if (address := endpoint.record.address) is not None and address in subnet
-    }
-    return Network(
-        id=network.id,
-        name=name,
-        vni=network.vni,
-        subnet=subnet,
-        gateway=gateway,
-        remotes=tuple(
-            RemoteEndpoint(a, endpoint_mac(a), _tunnel(node, network, e.owner))
-            for a, e in sorted({**stranded_endpoints, **endpoints}.items())
-            if e.owner in node.tunnels and e.owner in node.nodes
-        ),
-        services=_services(settled, (e.record for e in endpoints.values()), serving, subnet),
-        names=tuple(
-            Name(n, tuple(sorted(found, key=int)))
-            for n, found in sorted(_names(settled, endpoints, serving).items())
-        ),
-        pointers=_pointers(settled, serving, name),
-        mtu=_mtu(network),
-        internal=network.spec.internal,
-        is_encrypted=network.spec.is_encrypted,
-    )
+def _networks(node: _Node, sandboxes: Iterable[Sandbox], memo: Memo) -> Iterator[Network]:
+    clear = {peer: tunnel for peer, tunnel in node.tunnels.items() if peer in node.nodes}
+    sealed = memo.call("", _sealed_tunnels, clear, node.nodes)
+    for key in sorted({NetworkId(i.network) for box in sandboxes for i in box.interfaces}):
+        network = node.view.assignment.networks[key]
+        stranded = node.view.reading.stranded_endpoints.get(key, ())
+        tunnels = sealed if network.spec.is_encrypted else clear
+        settled = node.scopes.get(key, _Scope()).settled
+        yield memo.call(key, plan_network, network, settled, stranded, tunnels)
 
 
-def _tunnel(node: _Node, network: model.Network, owner: NodeId) -> Address:
-    """Return where a node is, for what a network sends."""
-    if network.spec.is_encrypted:
-        return sealed_address(node.nodes[owner].index)
-    return node.tunnels[owner]
+def _sealed_tunnels(
+    peers: Iterable[NodeId], nodes: Mapping[NodeId, NodeInfo]
+) -> dict[NodeId, Address]:
+    return {peer: sealed_address(nodes[peer].index) for peer in peers}
 
 
-def _services(
-    settled: Settled,
-    records: Iterable[EndpointRecord],
-    serving: Mapping[Address, EndpointRecord],
-    subnet: IPv4Network,
-) -> tuple[VirtualService, ...]:
-    # A service whose last endpoint drains is kept: its clients are refused, not left waiting.
-    vips = {vip for r in records if (vip := settled.vip_of(r)) is not None and vip in subnet}
-    backends: dict[Address, list[Address]] = {vip: [] for vip in sorted(vips)}
-    for address, record in serving.items():
-        vip = settled.vip_of(record)
-        if vip is not None and vip in backends:
-            backends[vip].append(address)
-    return tuple(VirtualService(vip, tuple(found)) for vip, found in backends.items())
+_Offer = tuple[RecordPort, int, Address, bool]
+"""A port, the index of its node, the gateway address behind it, whether that serves."""
 
 
-def _names(
-    settled: Settled,
-    endpoints: Mapping[Address, Endpoint],
-    serving: Mapping[Address, EndpointRecord],
-) -> dict[str, set[Address]]:
-    """Return what each name stands for: endpoints that serve; where none does, all there are.
-
-    A name that exists is refused a connection rather than unknown: clients retry that.
-    """
-    others = _named(settled, {address: e.record for address, e in endpoints.items()})
-    return others | _named(settled, serving)
-
-
-def _named(settled: Settled, records: Mapping[Address, EndpointRecord]) -> dict[str, set[Address]]:
-    names: defaultdict[str, set[Address]] = defaultdict(set)
-    for address, record in records.items():
-        vip = settled.vip_of(record) if record.mode is EndpointMode.VIP else None
-        called = (record.service_name,) if settled.has_name(record) else ()
-        for name in (*called, *record.aliases):
-            names[name.lower()].add(address if vip is None else vip)
-            names[f"tasks.{name.lower()}"].add(address)
-        for name in {record.task_name, short_id(record.task), record.hostname} - {""}:
-            names[name.lower()].add(address)
-    return dict(names)
-
-
-def _pointers(
-    settled: Settled, serving: Mapping[Address, EndpointRecord], network: str
-) -> tuple[Pointer, ...]:
-    called = {address: record.task_name for address, record in serving.items()}
-    for record in serving.values():
-        vip = settled.vip_of(record) if record.mode is EndpointMode.VIP else None
-        if vip is not None and settled.has_name(record):
-            called.setdefault(vip, record.service_name)
-    return tuple(Pointer(a, f"{called[a]}.{network}") for a in sorted(called, key=int))
-
-
-def _mtu(network: model.Network) -> int:
-    text = network.spec.options.get(model.MTU_OPTION, "")
-    if text.isdecimal():
-        return int(text)
-    return OVERLAY_MTU - SEAL_BYTES if network.spec.is_encrypted else OVERLAY_MTU
-
-
-def _ports(node: _Node) -> tuple[PublishedPort, ...]:
-    assignment = node.view.assignment
-    found: dict[tuple[Protocol, int], set[IngressBackend]] = {
-        (port.protocol, port.published): set()
-        for service in assignment.services.values()
+def _ports(node: _Node, pool: IPv4Network, memo: Memo) -> tuple[PublishedPort, ...]:
+    own = [
+        port
+        for service in node.view.assignment.services.values()
         for port in published_ports(service.endpoint.ports, PublishMode.INGRESS)
-    }
-    offers = chain(_ingress_offers(node), _host_offers(node))
+    ]
+    subnets = memo.call("", _gateway_subnets, node.nodes, pool)
+    ingress = node.scopes.get(INGRESS_SCOPE, _Scope())
+    offers = memo.call("", _ingress_offers, ingress, node.nodes, subnets)
+    return memo.call("", _with_backends, own, [*offers, *_host_offers(node)])
+
+
+def _with_backends(
+    own: Iterable[RecordPort], offers: Iterable[_Offer]
+) -> tuple[PublishedPort, ...]:
+    found = {(port.protocol, port.published): set[IngressBackend]() for port in own}
     for port, index, address, is_serving in offers:
         backends = found.setdefault((port.protocol, port.published), set())
         if is_serving:
@@ -356,22 +292,28 @@ def _ports(node: _Node) -> tuple[PublishedPort, ...]:
     )
 
 
-_Offer = tuple[RecordPort, int, Address, bool]
-"""A port, the index of its node, the gateway address behind it, whether that serves."""
+def _gateway_subnets(
+    nodes: Mapping[NodeId, NodeInfo], pool: IPv4Network
+) -> dict[NodeId, IPv4Network]:
+    return {node.id: gateway_subnet(node.index, pool) for node in nodes.values()}
 
 
-def _ingress_offers(node: _Node) -> Iterator[_Offer]:
-    settled = node.settled.get(INGRESS_SCOPE, Settled())
-    pool = IPv4Network(node.view.info.gateway_pool)
-    for endpoint in node.endpoints.get(INGRESS_SCOPE, ()):
-        owner, record = node.nodes.get(endpoint.owner), endpoint.record
+def _ingress_offers(
+    ingress: _Scope, nodes: Mapping[NodeId, NodeInfo], subnets: Mapping[NodeId, IPv4Network]
+) -> list[_Offer]:
+    offers: list[_Offer] = []
+    for endpoint in ingress.endpoints:
+        owner, record = nodes.get(endpoint.owner), endpoint.record
         if owner is None or record.gateway_address is None:
             continue
-        if record.gateway_address not in gateway_subnet(owner.index, pool):
+        if record.gateway_address not in subnets[owner.id]:
             continue  # a node speaks for its own subnet only
-        for port in record.ports:
-            if port.published != BY_NAME and settled.has_port(record, port):
-                yield port, owner.index, record.gateway_address, record.phase is Phase.SERVING
+        offers += (
+            (port, owner.index, record.gateway_address, record.phase is Phase.SERVING)
+            for port in record.ports
+            if port.published != BY_NAME and ingress.settled.has_port(record, port)
+        )
+    return offers
 
 
 def _host_offers(node: _Node) -> Iterator[_Offer]:

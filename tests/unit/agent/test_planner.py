@@ -11,6 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cluster.agent.gossip_view import Endpoint, Reading
+from cluster.agent.memo import Memo
 from cluster.agent.planner import View, plan
 from cluster.allocation.records import INGRESS_SCOPE, Phase
 from cluster.model.assignment import ClusterInfo
@@ -81,8 +82,11 @@ def view(*endpoints: Endpoint, live: dict[NodeId, str] | None = None) -> View:
 
 
 def planned(seen: View) -> NodePlan:
-    made = plan(seen)
+    """Return the plan, which is the same after another one, and leaves no trace in the next."""
+    made, memo, other = plan(seen), Memo(), view(endpoint(B, 2))
     assert made is not None
+    for each in (other, seen, seen, other):
+        assert plan(each, memo) == plan(each)
     return made.plan
 
 
@@ -438,3 +442,14 @@ def test_endpoint_with_an_ipv6_address_is_left_out() -> None:
     """A later version may publish one; this data plane cannot forward to it."""
     later = replace(record(2), address=IPv6Address("fd00::12"))
     assert planned(view(Endpoint(B, later))) == planned(view())
+
+
+def test_only_what_changed_is_planned_again() -> None:
+    memo = Memo()
+    first, same, other = (plan(view(endpoint(B, slot)), memo) for slot in (2, 2, 3))
+    assert first is not None
+    assert same is not None
+    assert other is not None
+    assert same.plan.networks[0] is first.plan.networks[0]
+    assert other.plan.networks != first.plan.networks
+    assert other.plan.ports[0] is first.plan.ports[0]

@@ -1,0 +1,130 @@
+"""Plans one overlay network of a node: remote endpoints, virtual IPs and names (pure)."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from ipaddress import IPv4Address, IPv4Network
+
+from cluster.agent.claims import Settled
+from cluster.agent.gossip_view import Endpoint
+from cluster.allocation.records import (
+    EndpointRecord,
+    Phase,
+)
+from cluster.model import network as model
+from cluster.model.ids import NodeId
+from cluster.model.service import EndpointMode
+from cluster.model.task import short_id
+from dataplane.addressing import Address, endpoint_mac
+from dataplane.plan import (
+    OVERLAY_MTU,
+    SEAL_BYTES,
+    Name,
+    Network,
+    Pointer,
+    RemoteEndpoint,
+    VirtualService,
+)
+
+
+def plan_network(
+    network: model.Network,
+    settled: Settled,
+    stranded: Iterable[Endpoint],
+    tunnels: Mapping[NodeId, Address],
+) -> Network:
+    """Return the plan of an allocated network.
+
+    stranded: its endpoints on lost nodes. tunnels: where it sends to, for each other node.
+    """
+    subnet, gateway = IPv4Network(network.subnet), IPv4Address(network.gateway)
+    endpoints = {a: e for a, e in settled.at.items() if a in subnet and a != gateway}
+    serving = {a: e.record for a, e in endpoints.items() if e.record.phase is Phase.SERVING}
+    name = network.spec.name
+    stranded_endpoints = {
+        address: endpoint
+        for endpoint in stranded
+        if (address := endpoint.record.address) is not None and address in subnet
+    }
+    return Network(
+        id=network.id,
+        name=name,
+        vni=network.vni,
+        subnet=subnet,
+        gateway=gateway,
+        remotes=tuple(
+            RemoteEndpoint(a, endpoint_mac(a), tunnels[e.owner])
+            for a, e in sorted({**stranded_endpoints, **endpoints}.items())
+            if e.owner in tunnels
+        ),
+        services=_services(settled, (e.record for e in endpoints.values()), serving, subnet),
+        names=tuple(
+            Name(n, tuple(sorted(found, key=int)))
+            for n, found in sorted(_names(settled, endpoints, serving).items())
+        ),
+        pointers=_pointers(settled, serving, name),
+        mtu=_mtu(network),
+        internal=network.spec.internal,
+        is_encrypted=network.spec.is_encrypted,
+    )
+
+
+def _services(
+    settled: Settled,
+    records: Iterable[EndpointRecord],
+    serving: Mapping[Address, EndpointRecord],
+    subnet: IPv4Network,
+) -> tuple[VirtualService, ...]:
+    # A service whose last endpoint drains is kept: its clients are refused, not left waiting.
+    vips = {vip for r in records if (vip := settled.vip_of(r)) is not None and vip in subnet}
+    backends: dict[Address, list[Address]] = {vip: [] for vip in sorted(vips)}
+    for address, record in serving.items():
+        vip = settled.vip_of(record)
+        if vip is not None and vip in backends:
+            backends[vip].append(address)
+    return tuple(VirtualService(vip, tuple(found)) for vip, found in backends.items())
+
+
+def _names(
+    settled: Settled,
+    endpoints: Mapping[Address, Endpoint],
+    serving: Mapping[Address, EndpointRecord],
+) -> dict[str, set[Address]]:
+    """Return what each name stands for: endpoints that serve; where none does, all there are.
+
+    A name that exists is refused a connection rather than unknown: clients retry that.
+    """
+    others = _named(settled, {address: e.record for address, e in endpoints.items()})
+    return others | _named(settled, serving)
+
+
+def _named(settled: Settled, records: Mapping[Address, EndpointRecord]) -> dict[str, set[Address]]:
+    names: defaultdict[str, set[Address]] = defaultdict(set)
+    for address, record in records.items():
+        vip = settled.vip_of(record) if record.mode is EndpointMode.VIP else None
+        called = (record.service_name,) if settled.has_name(record) else ()
+        for name in (*called, *record.aliases):
+            names[name.lower()].add(address if vip is None else vip)
+            names[f"tasks.{name.lower()}"].add(address)
+        for name in {record.task_name, short_id(record.task), record.hostname} - {""}:
+            names[name.lower()].add(address)
+    return dict(names)
+
+
+def _pointers(
+    settled: Settled, serving: Mapping[Address, EndpointRecord], network: str
+) -> tuple[Pointer, ...]:
+    called = {address: record.task_name for address, record in serving.items()}
+    for record in serving.values():
+        vip = settled.vip_of(record) if record.mode is EndpointMode.VIP else None
+        if vip is not None and settled.has_name(record):
+            called.setdefault(vip, record.service_name)
+    return tuple(Pointer(a, f"{called[a]}.{network}") for a in sorted(called, key=int))
+
+
+def _mtu(network: model.Network) -> int:
+    text = network.spec.options.get(model.MTU_OPTION, "")
+    if text.isdecimal():
+        return int(text)
+    return OVERLAY_MTU - SEAL_BYTES if network.spec.is_encrypted else OVERLAY_MTU
