@@ -7,6 +7,7 @@ its own result it returns nothing. Any prefix of what it returns may be committe
 may ask for something, or None.
 
 Modules:
+    address_usage: an index of the addresses that services and tasks hold
     addresses: IPv4 subnets and the addresses in them
     admission: what the API refuses before it proposes anything
     allocation_key: what the managers sign allocations with

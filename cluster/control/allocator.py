@@ -13,12 +13,12 @@ an address in it.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv4Network
 
-from cluster.control.addresses import AddressPool, carve, first_host, number_of, parse_subnet
+from cluster.control.address_usage import UsageIndex
+from cluster.control.addresses import AddressPool, carve, first_host, parse_subnet
 from cluster.model.cluster import Cluster
 from cluster.model.ids import NetworkId, ServiceId
 from cluster.model.network import Network
@@ -30,7 +30,7 @@ from cluster.model.service import (
     ServiceSpec,
     VirtualAddress,
 )
-from cluster.model.task import Attachment, Task, TaskState, is_ended
+from cluster.model.task import Attachment, Task, TaskState
 from cluster.state.changes import (
     AllocateNetwork,
     AllocateService,
@@ -58,17 +58,21 @@ class Shortage:
 
 
 def decide(
-    snapshot: Snapshot, now: float, services: Iterable[ServiceId] | None = None
+    snapshot: Snapshot,
+    now: float,
+    services: Iterable[ServiceId] | None = None,
+    index: UsageIndex | None = None,
 ) -> list[Change]:
     """Return the allocations that can be made now.
 
     services: those to look at, besides those whose tasks wait; None: all.
+    index: that of earlier calls, which saves reading every service.
     """
     if snapshot.cluster is None:
         return []
     new_networks = _allocate_networks(snapshot, snapshot.cluster)
     networks = {**snapshot.networks, **{n.id: n for n in new_networks}}
-    addresses = _Addresses(snapshot, networks)
+    addresses = _Addresses(snapshot, networks, index or UsageIndex())
     endpoints = _Endpoints(snapshot, addresses)
     changes: list[Change] = [
         AllocateNetwork(n.id, n.vni, n.subnet, n.gateway) for n in new_networks
@@ -90,9 +94,11 @@ def decide(
     return changes
 
 
-def short_of(snapshot: Snapshot, services: Iterable[ServiceId]) -> list[ServiceId]:
+def short_of(
+    snapshot: Snapshot, services: Iterable[ServiceId], index: UsageIndex
+) -> list[ServiceId]:
     """Return those of `services` that wait for an address or a port."""
-    endpoints = _Endpoints(snapshot, _Addresses(snapshot, snapshot.networks))
+    endpoints = _Endpoints(snapshot, _Addresses(snapshot, snapshot.networks, index))
     found = _those(snapshot, services)
     return [s.id for s in found if isinstance(endpoints.allocate(s), Shortage)]
 
@@ -294,11 +300,13 @@ def _kept(port: PortSpec, spare: list[PortSpec]) -> int:
 class _Addresses:
     """The address pools of all networks; each is made when it is first needed."""
 
-    def __init__(self, snapshot: Snapshot, networks: dict[NetworkId, Network]) -> None:
+    def __init__(
+        self, snapshot: Snapshot, networks: dict[NetworkId, Network], index: UsageIndex
+    ) -> None:
         self._snapshot = snapshot
         self._networks = networks
         self._pools: dict[NetworkId, AddressPool] = {}
-        self._usage: dict[NetworkId, list[_Usage]] | None = None
+        self._index = index
 
     def is_routed(self, network_id: NetworkId) -> bool:
         """Return whether tasks have no interface in this network."""
@@ -326,13 +334,10 @@ class _Addresses:
     def _pool(self, network: Network) -> AddressPool:
         pool = self._pools.get(network.id)
         if pool is None:
-            if self._usage is None:
-                self._usage = _usage_by_tasks(self._snapshot)
-            usage = _usage_by_services(self._snapshot, network.id), *self._usage.get(network.id, ())
-            held = {int(IPv4Address(network.gateway))}.union(*(part.held for part in usage))
-            recent = max(part.recent for part in usage)
+            usage = self._index.usage(self._snapshot, network.id)
+            usage.held.add(int(IPv4Address(network.gateway)))
             spec = network.spec.subnets[0] if network.spec.subnets else None
-            pool = AddressPool(IPv4Network(network.subnet), spec, held, recent[1])
+            pool = AddressPool(IPv4Network(network.subnet), spec, usage.held, usage.recent[1])
             self._pools[network.id] = pool
         return pool
 
@@ -341,47 +346,3 @@ def _why_unallocated(network: Network) -> str:
     if network.spec.subnets:
         return f"network {network.spec.name}: its subnet overlaps another network's"
     return f"network {network.spec.name}: no subnet is left in the cluster's address pool"
-
-
-@dataclass(slots=True)
-class _Usage:
-    """One network's addresses."""
-
-    held: set[int]
-    recent: tuple[float, int] = (0.0, 0)
-    """When the latest holder was made that is still known, and its address."""
-
-    def add(self, address: str, made_at: float, *, is_held: bool) -> None:
-        number = number_of(address)
-        if is_held:
-            self.held.add(number)
-        self.recent = max(self.recent, (made_at, number))
-
-
-def _usage_by_services(snapshot: Snapshot, network: NetworkId) -> _Usage:
-    """Return the virtual IPs that services have in a network."""
-    usage = _Usage(set())
-    for service in snapshot.services.values():
-        for virtual in service.endpoint.virtual_addresses if service.endpoint else ():
-            if virtual.network == network:
-                usage.add(virtual.address, service.meta.created_at, is_held=True)
-    return usage
-
-
-def _usage_by_tasks(snapshot: Snapshot) -> dict[NetworkId, list[_Usage]]:
-    """Return what the tasks of each service have of every network."""
-    found: defaultdict[NetworkId, list[_Usage]] = defaultdict(list)
-    for tasks in snapshot.tasks.by_service.values():
-        for network, usage in tasks.derive(_usage_of_tasks).items():
-            found[network].append(usage)
-    return found
-
-
-def _usage_of_tasks(tasks: Group) -> dict[NetworkId, _Usage]:
-    found: dict[NetworkId, _Usage] = {}
-    for task in tasks.values():
-        is_held = not is_ended(task.status.state)
-        for attachment in task.attachments:
-            usage = found.setdefault(attachment.network, _Usage(set()))
-            usage.add(attachment.address, task.meta.created_at, is_held=is_held)
-    return found

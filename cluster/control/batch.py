@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Sequence
 from random import Random
 
 from cluster.control import allocator, orchestrator, reaper, scheduler
+from cluster.control.address_usage import UsageIndex
 from cluster.model.ids import ServiceId
 from cluster.state.apply import apply
 from cluster.state.changes import Change
@@ -25,17 +26,22 @@ LOOP_BYTES_MAX = BATCH_BYTES_MAX // 2
 
 
 def decide_all(
-    snapshot: Snapshot, now: float, rng: Random, services: Collection[ServiceId] | None = None
+    snapshot: Snapshot,
+    now: float,
+    rng: Random,
+    services: Collection[ServiceId] | None = None,
+    index: UsageIndex | None = None,
 ) -> list[Change]:
     """Return what orchestrator, allocator, scheduler and reaper ask for, in this order.
 
     But tasks are given up first: the others count on their places and addresses.
     services: those to look at; None: all. (`incremental` knows which.)
+    index: see `allocator.decide`.
     """
     loops: tuple[Callable[[Snapshot], list[Change]], ...] = (
         lambda view: reaper.give_up(view, now),
         lambda view: orchestrator.decide(view, now, rng, services),
-        lambda view: allocator.decide(view, now, services),
+        lambda view: allocator.decide(view, now, services, index),
         lambda view: scheduler.decide(view, now),
         lambda view: reaper.forget(view, services),
     )

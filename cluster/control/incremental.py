@@ -18,6 +18,7 @@ from __future__ import annotations
 from random import Random
 
 from cluster.control import allocator, batch, orchestrator, reaper
+from cluster.control.address_usage import UsageIndex
 from cluster.control.slots import all_services
 from cluster.model.ids import ServiceId
 from cluster.state.changes import Change
@@ -34,6 +35,7 @@ class IncrementalBatch:
 
     def __init__(self, rng: Random) -> None:
         self._rng = rng
+        self._addresses = UsageIndex()
         self._seen = Snapshot()
         """The latest snapshot looked at."""
         self._changed: dict[ServiceId, None] = {}
@@ -51,11 +53,11 @@ class IncrementalBatch:
             self._seen = snapshot
         self._changed |= dict.fromkeys(i for i, at in self._due.items() if at <= now)
         looked_at = self._take(snapshot)
-        changes = batch.decide_all(snapshot, now, self._rng, looked_at)
+        changes = batch.decide_all(snapshot, now, self._rng, looked_at, self._addresses)
         if changes:
             self._changed |= dict.fromkeys(looked_at)  # until nothing is left to do
             return changes
-        self._short |= dict.fromkeys(allocator.short_of(snapshot, looked_at))
+        self._short |= dict.fromkeys(allocator.short_of(snapshot, looked_at, self._addresses))
         for service in looked_at:
             due_at = orchestrator.due_at(snapshot, now, service)
             if due_at is not None:

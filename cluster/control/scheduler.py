@@ -42,10 +42,10 @@ def decide(snapshot: Snapshot, now: float) -> list[Change]:
     if not pending:
         return []
     filters = _Filters(snapshot)
-    seats = _seats(snapshot, now)
+    seats = _Seats(snapshot, now)
     changes: list[Change] = []
     left: list[tuple[Task, _Equals]] = []
-    candidates: dict[_Equals, list[_Candidate]] = {}
+    candidates: dict[_Equals, list[_Rank]] = {}
     for task, equals in pending:
         if equals not in candidates:
             candidates[equals] = _candidates(task, seats)
@@ -148,14 +148,27 @@ class _Seat:
         return host
 
 
-def _seats(snapshot: Snapshot, now: float) -> dict[NodeId, _Seat]:
-    by_node, since = snapshot.tasks.by_node, now - FAILURES_WINDOW_S
-    seats: dict[NodeId, _Seat] = {}
-    for node_id, node in sorted(snapshot.nodes.items()):
-        load = by_node.get(node_id, NO_TASKS).derive(_load)
-        recent = [service for service, at in load.failures if at > since]
-        seats[node_id] = _Seat(node, load, Counter(recent) if recent else {})
-    return seats
+class _Seats:
+    """The seats of one look; each is made when it is first needed."""
+
+    def __init__(self, snapshot: Snapshot, now: float) -> None:
+        self.nodes = snapshot.nodes
+        self._tasks = snapshot.tasks.by_node
+        self._since = now - FAILURES_WINDOW_S
+        self._made: dict[NodeId, _Seat] = {}
+
+    def load(self, node: NodeId) -> _Load:
+        """Return a node's load, with the tasks that this look has placed."""
+        seat = self._made.get(node)
+        return self._tasks.get(node, NO_TASKS).derive(_load) if seat is None else seat.load
+
+    def of(self, node: NodeId) -> _Seat:
+        """Return a node's seat."""
+        if node not in self._made:
+            load = self.load(node)
+            recent = [service for service, at in load.failures if at > self._since]
+            self._made[node] = _Seat(self.nodes[node], load, Counter(recent) if recent else {})
+        return self._made[node]
 
 
 class _Filters:
@@ -236,34 +249,34 @@ def _has_gateway_host(_: Task, seat: _Seat) -> bool:
     return len(seat.load.gateway_hosts) < TASKS_PER_NODE_MAX
 
 
-_Rank = tuple[int, list[int], int, int, NodeId]
-_Candidate = tuple[_Rank, _Seat]
+_Rank = tuple[int, tuple[int, ...], int, int, NodeId]
 
 
-def _candidates(task: Task, seats: dict[NodeId, _Seat]) -> list[_Candidate]:
-    """Return the seats to look at for a task and its equals, as a heap: the best is the first."""
-    eligible = _eligible(task, seats)
-    groups = _preference_groups(task, eligible)
-    ranked = [(_rank(task, seat, groups), seat) for seat in eligible]
+def _candidates(task: Task, seats: _Seats) -> list[_Rank]:
+    """Return the nodes to look at for a task and its equals, as a heap.
+
+    Each has a lower bound of its rank, which is cheap; `_choose` corrects those that come first.
+    """
+    nodes = _eligible(task, seats)
+    ranked: list[_Rank] = [(0, (), 0, seats.load(node).active_total, node) for node in nodes]
     heapify(ranked)
     return ranked
 
 
-def _choose(
-    task: Task, candidates: list[_Candidate], seats: dict[NodeId, _Seat], filters: _Filters
-) -> _Seat | None:
+def _choose(task: Task, candidates: list[_Rank], seats: _Seats, filters: _Filters) -> _Seat | None:
     """Return the best of `candidates` that `task` fits in.
 
     Those found unfit on the way leave the heap: placing only takes room away, so neither will the
     task's equals fit in them. It also makes no rank better, so the heap is put right where it is
     looked at.
     """
-    groups = _preference_groups(task, seats.values())
+    groups = _preference_groups(task, map(seats.of, seats.nodes))
     while candidates:
-        known, best = candidates[0]
+        known = candidates[0]
+        best = seats.of(known[-1])
         rank = _rank(task, best, groups)
         if rank != known:
-            heapreplace(candidates, (rank, best))
+            heapreplace(candidates, rank)
         elif all(is_fit(task, best) for is_fit, _ in filters.all):
             return best
         else:
@@ -271,11 +284,11 @@ def _choose(
     return None
 
 
-def _eligible(task: Task, seats: dict[NodeId, _Seat]) -> list[_Seat]:
-    """Return the seats to look at: for a global service's task, its own node's only."""
+def _eligible(task: Task, seats: _Seats) -> Iterable[NodeId]:
+    """Return the nodes to look at: for a global service's task, its own only."""
     if task.node is None:
-        return list(seats.values())
-    return [seats[task.node]] if task.node in seats else []
+        return seats.nodes
+    return [task.node] if task.node in seats.nodes else []
 
 
 def _preference_groups(task: Task, seats: Iterable[_Seat]) -> Counter[tuple[str, ...]]:
@@ -300,7 +313,7 @@ def _rank(task: Task, seat: _Seat, groups: Counter[tuple[str, ...]]) -> _Rank:
     path = _path(task, seat) if groups else ()
     return (
         failures if failures >= FAILURES_MAX else 0,
-        [groups[path[:depth]] for depth in range(1, len(path) + 1)] if path else [],
+        tuple(groups[path[:depth]] for depth in range(1, len(path) + 1)) if path else (),
         seat.load.active.get(task.service, 0),
         seat.load.active_total,
         seat.node.id,
@@ -308,14 +321,15 @@ def _rank(task: Task, seat: _Seat, groups: Counter[tuple[str, ...]]) -> _Rank:
 
 
 def _explain(
-    left: list[tuple[Task, _Equals]], seats: dict[NodeId, _Seat], filters: _Filters, now: float
+    left: list[tuple[Task, _Equals]], seats: _Seats, filters: _Filters, now: float
 ) -> list[Change]:
     """Tell each task of `left`, unless it was told, what kept it from every node."""
     errors: dict[_Equals, str] = {}
     changes: list[Change] = []
     for task, equals in left:
         if equals not in errors:
-            errors[equals] = _no_suitable_node(task, _eligible(task, seats), filters)
+            eligible = map(seats.of, sorted(_eligible(task, seats)))
+            errors[equals] = _no_suitable_node(task, eligible, filters)
         error = errors[equals]
         if task.status.error != error:
             status = replace(task.status, timestamp=now, error=error)

@@ -7,6 +7,7 @@ from random import Random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cluster.control.address_usage import UsageIndex
 from cluster.control.batch import decide_all
 from cluster.control.incremental import SOON_S, IncrementalBatch
 from tests.unit.control.test_properties import NODES, perform, steps
@@ -59,10 +60,13 @@ def test_a_service_waits_for_an_address_that_another_one_has() -> None:
 def test_nothing_is_overlooked(history: list[str]) -> None:
     world, rng = World(), Random(1)
     world.handle(SETUP)
-    loops = IncrementalBatch(rng)
+    loops, index = IncrementalBatch(rng), UsageIndex()
     for step in "\n".join(history).splitlines():
         perform(world, step)
         wakeup = settle(world, loops)
         assert decide_all(world.snapshot, world.now, rng) == []
+        for network in world.snapshot.networks:
+            fresh = UsageIndex().usage(world.snapshot, network)
+            assert index.usage(world.snapshot, network) == fresh
         idle_s = 3600.0 if wakeup is None else wakeup * 0.999
         assert decide_all(world.snapshot, world.now + idle_s, rng) == []
