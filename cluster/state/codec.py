@@ -7,25 +7,36 @@ by managers of this cluster only, so a mismatch is corruption.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import fields
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, fields
+from functools import cache
 from typing import Any, cast, get_type_hints
 
 import msgspec
 
 from cluster.model.ids import TaskId
+from cluster.model.service import TaskSpec
 from cluster.model.task import Task
 from cluster.state.changes import CHANGES, Change
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import tasks_of
 
+
+@dataclass(frozen=True, slots=True)
+class _StoredTask(Task):
+    """A task whose spec is not decoded yet."""
+
+    spec: msgspec.Raw  # type: ignore[assignment]  # it never leaves this module
+
+
+_spec_decoder = msgspec.msgpack.Decoder(TaskSpec)
 _TAGS = {kind: tag for tag, kind in enumerate(CHANGES)}
 _encoder = msgspec.msgpack.Encoder()
 _envelope = msgspec.msgpack.Decoder(list[tuple[int, msgspec.Raw]])
 _decoders = [msgspec.msgpack.Decoder(kind) for kind in CHANGES]
 _tables = msgspec.msgpack.Decoder(dict[str, msgspec.Raw])
 _table_decoders: dict[str, msgspec.msgpack.Decoder[Any]] = {
-    name: msgspec.msgpack.Decoder(dict[TaskId, Task] if name == "tasks" else kind)
+    name: msgspec.msgpack.Decoder(dict[TaskId, _StoredTask] if name == "tasks" else kind)
     for name, kind in get_type_hints(Snapshot).items()
 }
 
@@ -81,7 +92,17 @@ def decode_snapshot(data: bytes) -> Snapshot:
             for name, raw in _tables.decode(data).items()
             if name in _table_decoders  # a later version may write more
         }
+        tasks = tasks_of(_with_specs(found.pop("tasks", {}).values()))
     except msgspec.MsgspecError as error:
         raise CorruptStateError(f"a snapshot cannot be read: {error}") from error
-    tasks = tasks_of(found.pop("tasks", {}).values())
     return Snapshot(**found, tasks=tasks)
+
+
+def _with_specs(tasks: Iterable[_StoredTask]) -> Iterator[Task]:
+    """Yield the tasks; replicas share one spec, which is most of a task's objects."""
+    decode = cache(_spec_decoder.decode)
+    for task in tasks:
+        # Nobody else has the task yet. Building another costs as much as sharing specs saves.
+        object.__setattr__(task, "spec", decode(bytes(task.spec)))
+        object.__setattr__(task, "__class__", Task)
+        yield task

@@ -44,5 +44,7 @@ def differing(before: Mapping[_K, object], after: Mapping[_K, object]) -> dict[_
     """Return the keys under which `after` has another object, or none any more, in its order."""
     if before is after:
         return {}
+    if list(before) == list(after):  # the usual case needs no lookups
+        return dict.fromkeys(compress(after, map(is_not, after.values(), before.values())))
     changed = compress(after, map(is_not, after.values(), map(before.get, after)))
     return dict.fromkeys(chain(changed, filterfalse(after.__contains__, before)))

@@ -8,6 +8,7 @@ identity that nothing in it has changed.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, ValuesView
 from typing import Any, Generic, TypeVar
 
@@ -89,11 +90,15 @@ class _Values(ValuesView[Task]):
 
 
 def tasks_of(tasks: Iterable[Task]) -> Tasks:
-    """Return a table of `tasks`."""
-    draft = TasksDraft(Tasks({}, {}, {}))
+    """Return a table of `tasks`, whose ids differ."""
+    buckets: defaultdict[str, Group] = defaultdict(Group)
+    by_service: defaultdict[ServiceId, Group] = defaultdict(Group)
+    by_node: defaultdict[NodeId | None, Group] = defaultdict(Group)
     for task in tasks:
-        draft.put(task)
-    return draft.tasks()
+        buckets[_bucket(task.id)][task.id] = task
+        by_service[task.service][task.id] = task
+        by_node[_place(task)][task.id] = task
+    return Tasks(dict(buckets), dict(by_service), dict(by_node))
 
 
 class TasksDraft:
