@@ -8,6 +8,7 @@ from typing import Protocol, TypeVar
 from cluster.model.container import NodeNetwork
 from cluster.model.errors import Forbidden, Invalid, NotFound
 from cluster.model.file import ClusterFile, FileKind
+from cluster.model.ids import TaskId
 from cluster.model.network import Network
 from cluster.model.node import Node
 from cluster.model.service import Service
@@ -46,7 +47,8 @@ def find_node(snapshot: Snapshot, text: str) -> Node:
 
 def find_task(snapshot: Snapshot, text: str) -> Task:
     """Return the task. Raises NotFound, or Invalid when it is ambiguous."""
-    return _find("task", text, snapshot.tasks.values(), task_name)
+    by_id = snapshot.tasks.get(TaskId(text))
+    return by_id or _find("task", text, snapshot.tasks.values(), task_name)
 
 
 def find_file(snapshot: Snapshot, kind: FileKind, text: str) -> ClusterFile:

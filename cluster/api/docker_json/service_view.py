@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from ipaddress import ip_network
 
 import msgspec
 
@@ -233,7 +232,7 @@ def with_prefix(address: str, network_id: NetworkId, snapshot: Snapshot) -> str:
     network = snapshot.networks.get(network_id)
     if network is None or not network.subnet:
         return address
-    return f"{address}/{ip_network(network.subnet, strict=False).prefixlen}"
+    return f"{address}/{network.subnet.partition('/')[2]}"
 
 
 def service_statuses(snapshot: Snapshot) -> dict[ServiceId, Json]:

@@ -13,19 +13,52 @@ from cluster.api.docker_json.service_view import (
     with_prefix,
 )
 from cluster.api.docker_json.text import timestamp
-from cluster.model.service import PublishMode
-from cluster.model.task import Task, TaskState, container_id, is_ended
+from cluster.model.ids import NetworkId, ServiceId
+from cluster.model.service import PublishMode, TaskSpec
+from cluster.model.task import Attachment, Task, TaskState, container_id, is_ended
 from cluster.state.snapshot import Snapshot
 
 
 def task_view(task: Task, snapshot: Snapshot) -> Json:
     """Return a task as `GET /tasks/{id}` shows it."""
+    return TaskViews(snapshot).of(task)
+
+
+class TaskViews:
+    """Makes views of many tasks, which share those of their specs and networks."""
+
+    def __init__(self, snapshot: Snapshot) -> None:
+        self._snapshot = snapshot
+        self._specs: dict[tuple[ServiceId, int], tuple[TaskSpec, Json]] = {}
+        self._networks: dict[NetworkId, Json] = {}
+
+    def of(self, task: Task) -> Json:
+        """Return a task as `GET /tasks/{id}` shows it; its parts must not be changed."""
+        key = (task.service, task.spec_version)
+        known = self._specs.get(key)
+        if known is None or (known[0] is not task.spec and known[0] != task.spec):
+            known = self._specs[key] = (task.spec, task_spec_view(task.spec))
+        view = _view(task, known[1], self._snapshot)
+        if task.attachments:
+            attached = (a for a in task.attachments if a.network in self._snapshot.networks)
+            view["NetworksAttachments"] = list(map(self._attachment, attached))
+        return view
+
+    def _attachment(self, attachment: Attachment) -> Json:
+        network = attachment.network
+        if network not in self._networks:
+            self._networks[network] = attached_network_view(self._snapshot.networks[network])
+        address = with_prefix(attachment.address, network, self._snapshot)
+        return {"Network": self._networks[network], "Addresses": [address]}
+
+
+def _view(task: Task, spec: Json, snapshot: Snapshot) -> Json:
     updated_at = max(task.meta.updated_at, task.status.timestamp)
     view: Json = {
         "ID": task.id,
         **meta_view(replace(task.meta, updated_at=updated_at)),
         "Labels": {},
-        "Spec": task_spec_view(task.spec),
+        "Spec": spec,
         "ServiceID": task.service,
     }
     service = snapshot.services.get(task.service)
@@ -40,15 +73,6 @@ def task_view(task: Task, snapshot: Snapshot) -> Json:
         view["JobIteration"] = {"Index": task.spec_version}
         if task.desired_state <= TaskState.RUNNING:
             view["DesiredState"] = state_name(TaskState.COMPLETE)
-    if task.attachments:
-        view["NetworksAttachments"] = [
-            {
-                "Network": attached_network_view(snapshot.networks[a.network]),
-                "Addresses": [with_prefix(a.address, a.network, snapshot)],
-            }
-            for a in task.attachments
-            if a.network in snapshot.networks
-        ]
     return view
 
 

@@ -24,7 +24,7 @@ def timestamp(unix_s: float) -> str:
     if unix_s <= 0:
         return "0001-01-01T00:00:00Z"
     moment = datetime.fromtimestamp(unix_s, UTC)
-    return moment.strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+    return moment.isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 
 def timestamp_ns(unix_ns: int) -> str:

@@ -6,8 +6,13 @@ from dataclasses import replace
 
 import pytest
 
+from cluster.api.docker_json.task import task_view
+from cluster.api.exchange import answer
+from cluster.api.filters import Filters
+from cluster.api.tasks import list_tasks
 from cluster.model.ids import TaskId
 from cluster.model.task import TaskState, TaskStatus, container_id
+from cluster.state.apply import apply
 from cluster.state.changes import PutTask, ReportStatus
 from tests.unit.api.caller import Caller, filters, service_spec
 from tests.unit.api.memory_backend import MemoryBackend
@@ -108,3 +113,17 @@ async def test_out_of_date_tasks_are_told_apart(
     current = await api.get("/tasks", filters=filters(**{"_up-to-date": ["true"]}, service=[web]))
     assert old.id not in {t["ID"] for t in current}
     assert len(current) == 2
+
+
+async def test_a_node_s_tasks_include_those_that_wait_for_it(
+    backend: MemoryBackend, web: str
+) -> None:
+    task = next(iter(backend.snapshot().tasks.values()))
+    other = replace(task.spec, user="other")
+    waiting = replace(task, id=TaskId("w"), status=TaskStatus(TaskState.PENDING), spec=other)
+    added = [PutTask(waiting), PutTask(replace(waiting, id=TaskId("x"), node=None))]
+    snapshot = apply(backend.snapshot(), added, 99)
+    views = [task_view(each, snapshot) for i, each in sorted(snapshot.tasks.items()) if i != "x"]
+    for services in ((), (web, "web")):
+        found = await list_tasks(snapshot, Filters({"node": ("n1",), "service": services}))
+        assert found.body == answer(views).body
