@@ -17,6 +17,7 @@ Modules:
     gossip_share: processor and memory of bare gossip processes
     growth: what one change costs the leader as a cluster grows
     growth_cluster: a leader and simulated agents in one process
+    growth_reads: snapshots, lists of tasks and plans as a cluster grows
     https: TLS ended by a node's edge beside HAProxy
     idle: memory and processor of an idle daemon
     ingress: a published port beside HAProxy

@@ -22,6 +22,7 @@ NAMES = (
     "gossip_idle",
     "gossip_share",
     "growth",
+    "growth_reads",
     "joins",
     "lifeguard",
     "simulator",

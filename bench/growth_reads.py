@@ -1,0 +1,117 @@
+"""What it costs to read a growing cluster: a snapshot, the list of tasks, one node's plan.
+
+Processor milliseconds, the least of a few runs, on the clusters of `growth_cluster`.
+
+What the numbers are not: the API's handler is called without HTTP and without Raft's read barrier;
+a plan is computed from records that are decoded already, and is not applied.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import defaultdict
+from collections.abc import Callable, Collection
+from dataclasses import replace
+from functools import partial
+from ipaddress import IPv4Network
+from random import Random
+
+from bench.growth import SIZES
+from bench.growth_cluster import at_rest
+from bench.report import value
+from cluster.agent import planner
+from cluster.agent.gossip_view import Endpoint, Reading
+from cluster.agent.memo import Memo
+from cluster.allocation.compose import compose
+from cluster.allocation.issue import Issuer
+from cluster.allocation.records import INGRESS_SCOPE, Phase
+from cluster.api.filters import Filters
+from cluster.api.tasks import list_tasks
+from cluster.dispatch.session import assignment_of, view_of
+from cluster.node.footprint import after_start
+from cluster.state.codec import encode_snapshot
+from cluster.state.snapshot import Snapshot
+from cluster.store.replica import Replica
+from dataplane.addressing import gateway_subnet
+
+RUNS = 5
+
+
+def main() -> None:
+    """Measure each size."""
+    after_start()
+    for nodes in SIZES:
+        data = encode_snapshot(at_rest(nodes, Random(nodes)))  # noqa: S311  (a made-up cluster)
+        replica = Replica()
+        value(f"growth_restore_ms_{nodes}", _least_ms(partial(replica.restore, data)))
+        _lists(replica.snapshot())
+        _plans(replica.snapshot())
+
+
+def _least_ms(work: Callable[[], object]) -> float:
+    costs: list[float] = []
+    for _ in range(RUNS):
+        began = time.process_time()
+        work()
+        costs.append(time.process_time() - began)
+    return min(costs) * 1000
+
+
+def _lists(snapshot: Snapshot) -> None:
+    with asyncio.Runner() as runner:
+
+        def ask(filters: Filters) -> None:
+            runner.run(list_tasks(snapshot, filters))
+
+        for name, wanted in {
+            "all": {},
+            "service": {"service": ("service7",)},
+            "node": {"node": ("host7",)},
+            "label": {"label": ("com.docker.stack.namespace=none",)},
+        }.items():
+            cost_ms = _least_ms(partial(ask, Filters(wanted)))
+            value(f"growth_tasks_{name}_ms_{len(snapshot.nodes)}", cost_ms)
+
+
+def _plans(snapshot: Snapshot) -> None:
+    view, memo, nodes = _view(snapshot), Memo(), len(snapshot.nodes)
+    value(f"growth_plan_first_ms_{nodes}", _least_ms(partial(planner.plan, view)))
+    network = min(view.assignment.networks)
+    for name, scopes in (("endpoint", {network}), ("published", {network, INGRESS_SCOPE})):
+        views = [_without(view, scopes, count) for count in range(RUNS)]
+        value(f"growth_plan_{name}_ms_{nodes}", _least_ms(partial(_plan_next, views, memo)))
+
+
+def _plan_next(views: list[planner.View], memo: Memo) -> None:
+    planner.plan(views.pop(), memo)
+
+
+def _without(view: planner.View, scopes: Collection[str], count: int) -> planner.View:
+    """Return the view with `count` endpoints fewer in `scopes`, all as new objects."""
+    endpoints = {
+        scope: tuple(map(replace, found[count if scope in scopes else 0 :]))
+        for scope, found in view.reading.endpoints.items()
+    }
+    return replace(view, reading=replace(view.reading, endpoints=endpoints))
+
+
+def _view(snapshot: Snapshot) -> planner.View:
+    """Return the view of one node that has received the records of all others."""
+    cluster, issuer = view_of(snapshot), Issuer()
+    node, *others = snapshot.nodes.values()
+    own = assignment_of(cluster, node.id, issuer)
+    endpoints: defaultdict[str, list[Endpoint]] = defaultdict(list)
+    for other in others:
+        theirs = assignment_of(cluster, other.id, issuer)
+        subnet = gateway_subnet(other.index, IPv4Network(cluster.info.gateway_pool))
+        for task in theirs.tasks.values():
+            service = theirs.services[task.service]
+            for place, record in compose(task, service, theirs.networks, subnet):
+                serving = replace(record, phase=Phase.SERVING)
+                endpoints[place.scope].append(Endpoint(other.id, serving))
+    reading = Reading(
+        {other.id: other.data_address for other in others},
+        {scope: tuple(endpoints[scope]) for scope in (*own.networks, INGRESS_SCOPE)},
+    )
+    return planner.View(node.id, own, cluster.info, own.tasks.keys(), reading=reading)
