@@ -9,8 +9,10 @@ from cluster.consensus.node import NodeStats
 from cluster.dispatch.port import PortStats
 from cluster.dispatch.server import ServerStats
 from cluster.model.node import NodeState
+from cluster.model.service import RestartCondition
 from cluster.model.task import TaskState
 from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS
 
 
 def _nodes(state: Snapshot) -> dict[str, float]:
@@ -21,6 +23,23 @@ def _nodes(state: Snapshot) -> dict[str, float]:
 def _tasks(state: Snapshot) -> dict[str, float]:
     found = Counter(task.status.state for task in state.tasks.values())
     return {task_state.name.lower(): found[task_state] for task_state in TaskState}
+
+
+def _degraded(state: Snapshot) -> int:
+    up = {node.id for node in state.nodes.values() if node.state is not NodeState.DOWN}
+    count = 0
+    for service in state.services.values():
+        tasks = state.tasks.by_service.get(service.id, NO_TASKS).values()
+        current = [task for task in tasks if task.desired_state <= TaskState.RUNNING]
+        may_end = service.spec.task.restart.condition is not RestartCondition.ANY
+        healthy = sum(
+            (task.status.state is TaskState.RUNNING and task.node in up)
+            or (task.status.state is TaskState.COMPLETE and may_end)
+            for task in current
+        )
+        wanted = len(current) if service.spec.mode.is_global else service.spec.replicas
+        count += healthy < wanted and not service.spec.mode.is_job
+    return count
 
 
 RAFT: tuple[Metric[NodeStats], ...] = (
@@ -259,6 +278,12 @@ CLUSTER: tuple[Metric[Snapshot], ...] = (
         "hivewire_cluster_services",
         "Services.",
         lambda s: len(s.services),
+    ),
+    Metric(
+        Kind.GAUGE,
+        "hivewire_cluster_services_degraded",
+        "Services with fewer running tasks than they should have; jobs are not counted.",
+        _degraded,
     ),
     Metric(
         Kind.GAUGE,

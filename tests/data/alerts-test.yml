@@ -1,0 +1,138 @@
+# For `promtool test rules`. Job hivewire-ok stays healthy; job hivewire fails from minute 20 on.
+rule_files: [../../deploy/monitoring/alerts.yml]
+tests:
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="hivewire"}', values: 1x19 stale}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireNotScraped", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireNotScraped", alertstate="firing"})', exp_samples: [{labels: '{}', value: 1}]}
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="hivewire-ok", instance="a"}', values: '1x60'}
+      - {series: 'up{job="hivewire", instance="a"}', values: '1x19 0x40'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireDaemonDown", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireDaemonDown", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - interval: 1m
+    input_series:
+      - {series: 'process_start_time_seconds{job="hivewire-ok", instance="a"}', values: '1x30 2x29'}
+      - {series: 'process_start_time_seconds{job="hivewire", instance="a"}', values: '1x19 2+1x40'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireDaemonRestarting", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireDaemonRestarting", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - interval: 1m
+    input_series:
+      - {series: 'hivewire_raft_leader_known{job="hivewire-ok", instance="a"}', values: '1x60'}
+      - {series: 'hivewire_raft_leader_known{job="hivewire", instance="a"}', values: '1x19 0x40'}
+      - {series: 'hivewire_build_info{job="hivewire-ok", instance="a", version="1"}', values: '1x60'}
+      - {series: 'hivewire_build_info{job="hivewire", instance="a", version="1"}', values: '1x60'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireNoLeader", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireNoLeader", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - interval: 1m
+    input_series:
+      - {series: 'hivewire_raft_leader_known{job="hivewire-ok", instance="a"}', values: '1x60'}
+      - {series: 'hivewire_raft_leader_known{job="hivewire", instance="a"}', values: '1x60'}
+      - {series: 'hivewire_raft_members{job="hivewire-ok", instance="a"}', values: '1x60'}
+      - {series: 'hivewire_raft_members{job="hivewire", instance="a"}', values: '1x19 2x40'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireManagerMissing", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireManagerMissing", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - interval: 1m
+    input_series:
+      - {series: 'hivewire_raft_elections_won_total{job="hivewire-ok", instance="a"}', values: '0+0x60'}
+      - {series: 'hivewire_raft_elections_won_total{job="hivewire", instance="a"}', values: '0+0x19 0+1x40'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireFrequentElections", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireFrequentElections", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - interval: 1m
+    input_series:
+      - {series: 'hivewire_raft_sync_seconds_total{job="hivewire-ok", instance="a"}', values: '0+1x60'}
+      - {series: 'hivewire_raft_sync_seconds_total{job="hivewire", instance="a"}', values: '0+1x19 20+50x40'}
+      - {series: 'hivewire_raft_syncs_total{job="hivewire-ok", instance="a"}', values: '0+100x60'}
+      - {series: 'hivewire_raft_syncs_total{job="hivewire", instance="a"}', values: '0+100x19 2000+100x40'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireSlowDisk", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireSlowDisk", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - interval: 1m
+    input_series:
+      - {series: 'hivewire_raft_leader_known{job="hivewire-ok", instance="a"}', values: '1x60'}
+      - {series: 'hivewire_raft_leader_known{job="hivewire", instance="a"}', values: '1x60'}
+      - {series: 'hivewire_cluster_nodes{job="hivewire-ok", instance="a", state="down"}', values: '0x60'}
+      - {series: 'hivewire_cluster_nodes{job="hivewire", instance="a", state="down"}', values: '0x19 1x40'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireNodeDown", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireNodeDown", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - interval: 1m
+    input_series:
+      - {series: 'hivewire_raft_leader_known{job="hivewire-ok", instance="a"}', values: '1x60'}
+      - {series: 'hivewire_raft_leader_known{job="hivewire", instance="a"}', values: '1x60'}
+      - {series: 'hivewire_cluster_services_degraded{job="hivewire-ok", instance="a"}', values: '0x25 1x4 0x30'}
+      - {series: 'hivewire_cluster_services_degraded{job="hivewire", instance="a"}', values: '0x19 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireServiceDegraded", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireServiceDegraded", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - interval: 1m
+    input_series:
+      - {series: 'hivewire_session_connected{job="hivewire-ok", instance="a"}', values: '1x60'}
+      - {series: 'hivewire_session_connected{job="hivewire", instance="a"}', values: '1x19 0x40'}
+      - {series: 'hivewire_raft_leader{job="hivewire-ok", instance="a"}', values: '1x60'}
+      - {series: 'hivewire_raft_leader{job="hivewire", instance="a"}', values: '1x19 1x40'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireSessionLost", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireSessionLost", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - interval: 1m
+    input_series:
+      - {series: 'hivewire_gossip_members_relay_only{job="hivewire-ok", instance="a"}', values: '0x60'}
+      - {series: 'hivewire_gossip_members_relay_only{job="hivewire", instance="a"}', values: '0x19 1x40'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireGossipPathBroken", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireGossipPathBroken", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - interval: 1m
+    input_series:
+      - {series: 'hivewire_gossip_clocks_ahead_total{job="hivewire-ok", instance="a"}', values: '0+0x60'}
+      - {series: 'hivewire_gossip_clocks_ahead_total{job="hivewire", instance="a"}', values: '0+0x19 0+1x40'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireClockSkew", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireClockSkew", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - interval: 1m
+    input_series:
+      - {series: 'hivewire_worker_plan_failures_total{job="hivewire-ok", instance="a"}', values: '0+0x60'}
+      - {series: 'hivewire_worker_plan_failures_total{job="hivewire", instance="a"}', values: '0+0x19 0+1x40'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireDataPlaneFailing", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireDataPlaneFailing", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - interval: 1m
+    input_series:
+      - {series: 'hivewire_tunnel_last_handshake_timestamp_seconds{job="hivewire-ok", instance="a"}', values: '1x60'}
+      - {series: 'hivewire_tunnel_last_handshake_timestamp_seconds{job="hivewire", instance="a"}', values: '1x19 1x40'}
+      - {series: 'hivewire_tunnel_sent_bytes_total{job="hivewire-ok", instance="a"}', values: '0+0x60'}
+      - {series: 'hivewire_tunnel_sent_bytes_total{job="hivewire", instance="a"}', values: '0+0x19 0+148x40'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireTunnelDown", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireTunnelDown", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - interval: 1m
+    input_series:
+      - {series: 'hivewire_dns_upstream_failures_total{job="hivewire-ok", instance="a"}', values: '0+1x60'}
+      - {series: 'hivewire_dns_upstream_failures_total{job="hivewire", instance="a"}', values: '0+1x19 20+50x40'}
+      - {series: 'hivewire_dns_forwarded_total{job="hivewire-ok", instance="a"}', values: '0+100x60'}
+      - {series: 'hivewire_dns_forwarded_total{job="hivewire", instance="a"}', values: '0+100x19 2000+100x40'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireDnsUpstreamFailing", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireDnsUpstreamFailing", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - interval: 1m
+    input_series:
+      - {series: 'hivewire_edge_certificate_expiry_timestamp_seconds{job="hivewire-ok", instance="a"}', values: '2000000x60'}
+      - {series: 'hivewire_edge_certificate_expiry_timestamp_seconds{job="hivewire", instance="a"}', values: '2000000x19 500000x40'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireCertificateExpiring", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireCertificateExpiring", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - name: all managers are gone, and only a worker answers
+    interval: 1m
+    input_series:
+      - {series: 'hivewire_build_info{job="hivewire", instance="w", version="1"}', values: '1x10'}
+      - {series: 'hivewire_session_connected{job="hivewire", instance="w"}', values: '0x10'}
+    promql_expr_test:
+      - {eval_time: 9m, expr: 'count by (job) (ALERTS{alertname="HivewireNoLeader", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+      - {eval_time: 9m, expr: 'count by (job) (ALERTS{alertname="HivewireSessionLost", alertstate="firing"})', exp_samples: []}
