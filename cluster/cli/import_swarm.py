@@ -11,12 +11,14 @@ import click
 
 from cluster.cli.client import Client, Query, segment
 from cluster.cli.document import decode
+from cluster.cli.endpoint import choose
 from cluster.cli.failure import DaemonUnreachable, Failure, Refused
 from cluster.migration.bundle import GUIDE, SCRIPT, Bundle, bundle_untrusted
 from cluster.model.errors import ClusterError
 from cluster.private_file import write_private
 
 _KINDS = ("swarm", "nodes", "services", "networks", "secrets", "configs")
+_DOCKER = "unix:///var/run/docker.sock"
 _TIMEOUT_S = 60.0
 
 
@@ -24,10 +26,9 @@ _TIMEOUT_S = 60.0
 @click.option(
     "--from",
     "host",
-    default="unix:///var/run/docker.sock",
-    show_default=True,
+    default="",
     metavar="HOST",
-    help="Docker's API on a manager of the Swarm.",
+    help=f"Docker's API on a manager; else --host, --context, or {_DOCKER}.",
 )
 @click.option("--side-by-side", is_flag=True, help="The Swarm keeps running on the same machines.")
 @click.option(
@@ -44,8 +45,12 @@ def import_swarm(*, host: str, side_by_side: bool, port_offset: int, directory: 
     DIRECTORY gets a file for each stack, the configs, a script that creates everything, and a
     README with the steps. The Swarm is only read, and no hivewire daemon is needed.
     """
+    # The environment does not count: it may name the new cluster already.
+    chosen = click.get_current_context().find_root().params
+    context = "" if chosen["context"] == "default" else chosen["context"]
+    host, certificates = choose(host or chosen["host"] or ("" if context else _DOCKER), context)
     try:
-        answers = _read(_DockerClient(host, timeout_s=_TIMEOUT_S))
+        answers = _read(_DockerClient(host, certificates, timeout_s=_TIMEOUT_S))
         bundle = bundle_untrusted(answers, port_offset=port_offset, is_side_by_side=side_by_side)
     except DaemonUnreachable as error:
         raise DaemonUnreachable(
