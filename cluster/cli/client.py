@@ -32,10 +32,16 @@ class Client:
     """Calls the daemon; one connection for each call."""
 
     def __init__(
-        self, host: str, certificates: Path | None = None, *, timeout_s: float | None = None
+        self,
+        host: str,
+        certificates: Path | None = None,
+        *,
+        timeout_s: float | None = None,
+        prefix: str = API_PREFIX,
     ) -> None:
         """See `Endpoint`. timeout_s: for each part of an answer; None: as long as it takes."""
         self._host = host
+        self._prefix = prefix
         self._endpoint = Endpoint(host, certificates)
         self._timeout_s = timeout_s
 
@@ -142,7 +148,7 @@ class Client:
             sent["Content-Type"] = "application/json"
         try:
             with suppress(BrokenPipeError):  # refused before the body's end: the answer says why
-                connection.request(method, API_PREFIX + path + _encode(query), payload, sent)
+                connection.request(method, self._prefix + path + _encode(query), payload, sent)
         except OSError as error:
             raise self._broken_off(error) from error
         response = connection.getresponse()

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import http.client
 from contextlib import suppress
-from http import HTTPStatus
 from pathlib import Path
 
 import click
 
-from cluster.cli.client import Client, Query, segment
-from cluster.cli.document import decode
+from cluster.cli.client import Client, segment
 from cluster.cli.endpoint import choose
 from cluster.cli.failure import DaemonUnreachable, Failure, Refused
 from cluster.migration.bundle import GUIDE, SCRIPT, Bundle, bundle_untrusted
@@ -50,7 +47,8 @@ def import_swarm(*, host: str, side_by_side: bool, port_offset: int, directory: 
     context = "" if chosen["context"] == "default" else chosen["context"]
     host, certificates = choose(host or chosen["host"] or ("" if context else _DOCKER), context)
     try:
-        answers = _read(_DockerClient(host, certificates, timeout_s=_TIMEOUT_S))
+        # No version: an older Docker refuses ours, and without one it speaks its own.
+        answers = _read(Client(host, certificates, timeout_s=_TIMEOUT_S, prefix=""))
         bundle = bundle_untrusted(answers, port_offset=port_offset, is_side_by_side=side_by_side)
     except DaemonUnreachable as error:
         raise DaemonUnreachable(
@@ -96,24 +94,3 @@ def _write(bundle: Bundle, directory: Path) -> None:
     for path in sorted(bundle.files):  # `a` before `a.next`, which is its temporary name
         write_private(directory / path, bundle.files[path])
     (directory / SCRIPT).chmod(0o700)
-
-
-class _DockerClient(Client):
-    """Asks without an API version, and so gets Docker's own: it refuses any that it lacks."""
-
-    def _send(
-        self,
-        connection: http.client.HTTPConnection,
-        method: str,
-        path: str,
-        query: Query | None,  # noqa: ARG002  (an import sends none)
-        **_: object,
-    ) -> http.client.HTTPResponse:
-        try:
-            connection.request(method, path)
-        except OSError as error:
-            raise self._broken_off(error) from error
-        response = connection.getresponse()
-        if response.status != HTTPStatus.OK:
-            raise Refused(response.status, decode(response.read()).text("message"))
-        return response
