@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -80,6 +80,60 @@ class Paths:
     """What this node's tunnels send at most."""
     longest: Mapping[int, int] = field(default_factory=dict[int, int])
     """By the other's index, what came back of that; 0: nothing."""
+
+
+def vip_target(network: str, vip: str) -> str:
+    """Return the name of a virtual IP as a target of balancing."""
+    return f"{network}/{vip}"
+
+
+def port_target(protocol: str, port: int) -> str:
+    """Return the name of a published port as a target of balancing."""
+    return f"{protocol}/{port}"
+
+
+@dataclass(frozen=True, slots=True)
+class Transfer:
+    """The counters of one network device."""
+
+    received_bytes: int = 0
+    sent_bytes: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class NamespaceCounters:
+    """The counters of a node or a sandbox. A repair may reset them."""
+
+    transfers: Mapping[str, Transfer] = field(default_factory=dict[str, Transfer])
+    """By network id; empty id: ingress, and the way out. A node's are of its VXLAN devices."""
+    balanced: Mapping[str, int] = field(default_factory=dict[str, int])
+    """Connections by target: a node's published ports, the virtual IPs that a sandbox calls."""
+    refused: Mapping[str, int] = field(default_factory=dict[str, int])
+    """Likewise, while the target had no backend."""
+
+
+@dataclass(frozen=True, slots=True)
+class Counters:
+    """The traffic counters of one node."""
+
+    node: NamespaceCounters = NamespaceCounters()
+    sandboxes: Mapping[str, NamespaceCounters] = field(default_factory=dict[str, NamespaceCounters])
+
+
+class Meter(Protocol):
+    """Reads a node's data plane for people who watch it. Both calls raise OSError."""
+
+    async def counters(self) -> Counters:
+        """Return the traffic counters now."""
+        ...
+
+    async def backends(self, targets: Collection[str]) -> Mapping[str, set[frozenset[str]]]:
+        """Return the addresses that each target is really balanced over, whatever the plan says.
+
+        Every sandbox balances virtual IPs itself: a target has several sets if they disagree, and
+        is left out if no sandbox here is on its network.
+        """
+        ...
 
 
 class Driver(Protocol):

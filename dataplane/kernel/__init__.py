@@ -4,6 +4,7 @@ Modules:
     abilities: what this kernel has of what it may lack
     channel: a netlink socket
     conntrack: forgetting tracked connections
+    counters: traffic counters and the balancers' backends, read for people who watch
     deferred_flows: connections still to be forgotten
     driver: the driver itself
     firewalls: other firewalls of the machine that drop what we forward

@@ -71,7 +71,7 @@ class KernelDriver:
         on_new_key: Callable[[], None] = lambda: None,
     ) -> None:
         self._on_new_key = on_new_key
-        self._directory = run_directory / "netns"
+        self._directory = run_directory / names.PINS
         self._node = node
         wire = None if node is None else _Outside().open_wire
         self._surroundings = seal.Surroundings(wire, keepalive_s)

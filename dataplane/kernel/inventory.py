@@ -6,7 +6,7 @@ Source: rtnetlink(7), linux/rtnetlink.h, linux/netfilter/nf_tables.h.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Network
 
@@ -20,13 +20,17 @@ from dataplane.kernel.netlink import (
     number,
     text,
     unpack_attributes,
+    unpack_list,
 )
 
 _NFT_GETCHAIN = (10 << 8) | 4
 _NFTA_CHAIN_TABLE, _NFTA_CHAIN_NAME, _NFTA_CHAIN_HOOK, _NFTA_CHAIN_POLICY = 1, 3, 4, 5
 _NFTA_HOOK_HOOKNUM = 1
 _NFT_GETRULE = (10 << 8) | 7
-_NFTA_RULE_TABLE = 1
+_NFTA_RULE_TABLE, _NFTA_RULE_CHAIN, _NFTA_RULE_EXPRESSIONS = 1, 2, 4
+_NFTA_EXPR_NAME, _NFTA_EXPR_DATA = 1, 2
+_NFTA_LOOKUP_SET, _NFTA_IMMEDIATE_DATA, _NFTA_COUNTER_PACKETS, _NFTA_DATA_VALUE = 1, 2, 2, 1
+_NFTA_SET_ELEM_KEY, _NFTA_SET_ELEM_DATA, _NFTA_SET_ELEM_EXPR = 1, 2, 7
 _NFT_GETSETELEM = (10 << 8) | 13
 _NFTA_SET_ELEM_LIST_TABLE, _NFTA_SET_ELEM_LIST_SET, _NFTA_SET_ELEM_LIST_ELEMENTS = 1, 2, 3
 _NF_INET_FORWARD = 2
@@ -119,6 +123,17 @@ class Entry:
     address: Address | None
 
 
+@dataclass(frozen=True, slots=True)
+class Element:
+    """One element of a set or map of nftables."""
+
+    key: bytes
+    value: bytes
+    """Empty in a set."""
+    packets: int
+    """0 where it has no counter."""
+
+
 def read_links(dump: Iterable[Received]) -> list[Link]:
     """Return the links of a dump of `rtnetlink.list_links`, or of notifications."""
     kinds = (rt.RTM_NEWLINK, rt.RTM_DELLINK)
@@ -202,6 +217,38 @@ def is_known_empty(dump: Iterable[Received]) -> bool:
     return bool(found) and not any(each.get(_NFTA_SET_ELEM_LIST_ELEMENTS) for each in found)
 
 
+def read_elements(dump: Iterable[Received]) -> list[Element]:
+    """Return the elements of a dump of `list_elements`."""
+    return [
+        Element(
+            _inner(element, _NFTA_SET_ELEM_KEY, _NFTA_DATA_VALUE),
+            _inner(element, _NFTA_SET_ELEM_DATA, _NFTA_DATA_VALUE),
+            int.from_bytes(
+                _inner(element, _NFTA_SET_ELEM_EXPR, _NFTA_EXPR_DATA, _NFTA_COUNTER_PACKETS)
+            ),
+        )
+        for element in _listed(dump, _NFTA_SET_ELEM_LIST_ELEMENTS)
+    ]
+
+
+def list_chain_rules(table: str, chain: str) -> Message:
+    """List the rules of one chain of an IPv4 table of nftables (a dump)."""
+    named = attribute_text(_NFTA_RULE_TABLE, table) + attribute_text(_NFTA_RULE_CHAIN, chain)
+    return Message(_NFT_GETRULE, 0, bytes([rt.AF_INET, 0, 0, 0]) + named)
+
+
+def read_operands(dump: Iterable[Received]) -> tuple[list[str], list[bytes]]:
+    """Return the names of the maps that rules look up, and the 4-byte constants that they load."""
+    maps, constants = list[str](), list[bytes]()
+    for expression in _listed(dump, _NFTA_RULE_EXPRESSIONS):
+        name, data = text(_inner(expression, _NFTA_EXPR_NAME)), _inner(expression, _NFTA_EXPR_DATA)
+        if name == "lookup":
+            maps.append(text(_inner(data, _NFTA_LOOKUP_SET)))
+        elif name == "immediate":
+            constants.append(_inner(data, _NFTA_IMMEDIATE_DATA, _NFTA_DATA_VALUE))
+    return maps, [value for value in constants if len(value) == _ADDRESS_BYTES]
+
+
 def read_all_chains(dump: Iterable[Received]) -> list[Chain]:
     """Return the chains of all tables of a dump of `list_chains`."""
     found: list[Chain] = []
@@ -262,6 +309,19 @@ def _split(header: struct.Struct, body: bytes) -> tuple[tuple[int, ...], dict[in
     if len(body) < header.size:
         raise MalformedNetlinkError("message shorter than its family's header")
     return header.unpack_from(body), unpack_attributes(body[header.size :])
+
+
+def _listed(dump: Iterable[Received], kind: int) -> Iterator[bytes]:
+    """Yield the items of one list attribute of all messages of nftables."""
+    for received in dump:
+        yield from unpack_list(_split(_NFGENMSG, received.body)[1].get(kind, b""))
+
+
+def _inner(data: bytes, *path: int) -> bytes:
+    """Return a nested attribute; empty if it is missing."""
+    for kind in path:
+        data = unpack_attributes(data).get(kind, b"")
+    return data
 
 
 def _mac(value: bytes) -> str:

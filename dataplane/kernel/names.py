@@ -13,6 +13,8 @@ from pathlib import Path
 
 TABLE = "hivewire"
 """Name of our nftables tables, in the node's namespace and in every sandbox."""
+PINS = "netns"
+"""The directory of pinned namespaces, in the run directory."""
 GENERATION = "generation_"
 """Prefix of the empty chain whose name says what its table holds."""
 GATEWAY_DEVICE = "hw-gw"
@@ -81,6 +83,16 @@ def port_name(sandbox: str, number: int) -> str:
 def interface_name(number: int) -> str:
     """Return the name that interface `number` has in its sandbox."""
     return f"eth{number}"
+
+
+def vip_chain(vip: str) -> str:
+    """Return the name of the chain that balances a virtual IP."""
+    return "vip_" + vip.replace(".", "_")
+
+
+def port_chain(protocol: str, port: int | str) -> str:
+    """Return the name of the chain that balances a published port."""
+    return f"port_{protocol}_{port}"
 
 
 def is_port_name(name: str) -> bool:

@@ -37,6 +37,12 @@ DATAGRAMS = "datagrams"
 """The set that has an element once any datagram was balanced: most tables never balance one."""
 NOTE_DATAGRAMS = f"meta l4proto udp add @{DATAGRAMS} {{ meta l4proto }}"
 """A rule ahead of the one that balances: both see the first packet of each flow."""
+BALANCED, REFUSED = "balanced", "refused"
+"""Sets that count new connections by target; only the first packet of each passes their rules.
+
+Unlike counters in the targets' chains they outlast a change of backends, and a reader gets only the
+targets in use. The kernel limits each to 65,535 elements.
+"""
 TARGETS_MAX = 64
 """That one transaction adds or changes: about 20 ms of the kernel's time."""
 
@@ -150,6 +156,8 @@ def balancer_blocks(balancer: Balancer, targets: Sequence[Target], rotation: int
     rejected = [target.key for target in targets if not target.backends]
     verdicts = [f"{target.key} : goto {target.chain}" for target in served]
     blocks = set_block(balancer.rejected, f"type {balancer.key_type}", rejected)
+    for name in (BALANCED, REFUSED):
+        blocks.extend(set_block(name, f"type {balancer.key_type}; flags dynamic", ()))
     for target in served:
         blocks.extend(chain_block(target.chain, target.rules(rotation)))
     kind = f"type {balancer.key_type} : verdict"
