@@ -5,12 +5,13 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 export PATH := $(CURDIR)/$(BIN):$(PATH)
+PAGE := cluster/api/ui/page
 NAME ?=
 SECONDS ?= 600
 ROUNDS ?= 100
 PYTHONS ?= 3.11 3.12 3.13
 
-.PHONY: help setup demo test check format lint types unit sim netns e2e vm chaos fuzz bench package lock clean
+.PHONY: help setup demo test check format lint types unit sim netns e2e vm chaos fuzz bench ui browser package lock clean
 
 help:
 	@echo "make demo    run a real cluster of five nodes on this machine and prove that it works"
@@ -19,6 +20,7 @@ help:
 	@echo "make check   format, lint, types, import contracts, unit and simulator tests"
 	@echo "make bench   measure against peers (one: make bench NAME=commits|overlay|vip|ingress|...)"
 	@echo "make package deb and rpm, for each of PYTHONS (3.11 3.12 3.13), in dist/"
+	@echo "make ui      build the live page from its source; make browser: test it (npm, Chromium)"
 	@echo "make chaos   long sweeps of the simulators; real daemons in ROUNDS (100) of random faults"
 	@echo "make fuzz    fuzz every decoder for SECONDS (600) each (one: make fuzz NAME=gossip_body|...)"
 
@@ -77,6 +79,17 @@ fuzz: setup
 bench: setup
 	@$(BIN)/python -m bench $(NAME)
 
+# Only these two need Node.js: the built page is committed.
+ui: $(PAGE)/node_modules
+	cd $(PAGE) && npm run --silent build
+
+browser: setup $(PAGE)/node_modules
+	cd $(PAGE) && npm test --silent
+
+$(PAGE)/node_modules: $(PAGE)/package-lock.json
+	cd $(PAGE) && npm ci --silent --no-audit --no-fund --ignore-scripts
+	@touch $@
+
 # One package for each Python: Debian 12 has 3.11, Ubuntu 24.04 has 3.12, Debian 13 has 3.13.
 package: setup
 	@$(BIN)/python -c 'import click_man' 2>/dev/null || \
@@ -96,4 +109,4 @@ lock:
 		--no-emit-index-url --no-emit-find-links --no-header --no-annotate - -o deploy/requirements-package.txt
 
 clean:
-	rm -rf $(VENV) dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) $(PAGE)/node_modules dist .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -26,7 +26,7 @@ from cluster.agent.applied import APPLIED_KEY, encode_applied
 from cluster.agent.drain import Row, unacknowledged
 from cluster.agent.edges import Edges, secrets_of
 from cluster.agent.endpoints import endpoint_values
-from cluster.agent.gossip_view import GossipView
+from cluster.agent.gossip_view import GossipView, Reading
 from cluster.agent.hosts import HostProbe
 from cluster.agent.listener import Listener
 from cluster.agent.memo import Memo
@@ -201,6 +201,11 @@ class PlanLoop:
     def gossip_view(self) -> GossipView:
         """What gossip said last, with what is remembered."""
         return self._listener.gossip_view
+
+    @property
+    def reading(self) -> Reading:
+        """The same, decoded and verified."""
+        return self._listener.reading
 
     @property
     def plan(self) -> NodePlan | None:

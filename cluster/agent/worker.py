@@ -22,6 +22,7 @@ from pathlib import Path
 
 from cluster.agent.edges import Edges
 from cluster.agent.execution import NodeFacts
+from cluster.agent.gossip_view import Reading
 from cluster.agent.health_monitor import HealthChecks
 from cluster.agent.hosts import HostProbe
 from cluster.agent.local_task import Host, LocalTask
@@ -263,6 +264,10 @@ class Worker:
     def plan(self) -> NodePlan | None:
         """Return the plan that was applied last; None: none yet."""
         return self._plans.plan
+
+    def reading(self) -> Reading:
+        """Return the other nodes' verified records."""
+        return self._plans.reading
 
     def stats(self) -> WorkerStats:
         """Return counts."""

@@ -6,6 +6,7 @@ validation happens here, once; what is behind trusts the types.
 
 Modules:
     access: what an administrator and a read-only user may call
+    agent_view: what a node knows without asking a manager
     archives: `docker cp`
     attachments: `docker attach`, what a container writes and reads
     backend: what the API needs of its node
@@ -52,6 +53,7 @@ Modules:
     tasks: attempts at running replicas
     tcp_port: the API over TCP, with mutual TLS
     tls_info: what clients are shown of the CA certificate
+    ui: the live page and its read model
     unsupported: what a Docker engine has and hivewire has not
     users: `/hivewire/users`, who may use that
     volumes: `/volumes` of this node

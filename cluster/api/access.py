@@ -34,6 +34,8 @@ READ_ONLY = READABLE | {
     "/images/json", "/images/{name:.+}/json", "/volumes", "/volumes/{id}", "/system/df",
     "/hivewire/doctor", "/hivewire/gossip/members", "/hivewire/gossip/tables",
     "/hivewire/gossip/tables/{scope}",
+    "/hivewire/ui/", "/hivewire/ui/app.js", "/hivewire/ui/app.css", "/hivewire/ui/icon.svg",
+    "/hivewire/ui/live", "/hivewire/ui/live/{id}",
     NODE_PATH,
 }  # fmt: skip
 """Paths that a read-only user may GET."""

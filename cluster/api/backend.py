@@ -19,6 +19,7 @@ from ipaddress import IPv4Network
 from random import Random
 from typing import TYPE_CHECKING, Protocol
 
+from cluster.api.agent_view import AgentView
 from cluster.api.exposition import Family
 from cluster.control.standalone import ContainerRequest
 from cluster.images.store import ImageStore
@@ -98,6 +99,7 @@ class EngineFacts:
     """Lower published ports do not answer where the user of a local cluster is."""
     api_listen: tuple[str, int] | None = None
     """Where users reach the API over TCP; None: nowhere."""
+    allows_ui_actions: bool = False
 
 
 class Reachability(StrEnum):
@@ -346,6 +348,10 @@ class Backend(Protocol):
 
     def gossip(self) -> LocalGossip | None:
         """Return this node's gossip, manager or not; None: in no cluster, or not told of it yet."""
+        ...
+
+    def agent_view(self) -> AgentView | None:
+        """Return what this node knows without a manager; None as for `local_tasks`."""
         ...
 
     async def tunnels(self) -> LocalTunnels | None:

@@ -183,4 +183,7 @@ def _service_changes(service: _Difference[Service]) -> dict[str, str]:
     changes = _pair("image", old.spec.task.image, new.spec.task.image)
     if new.spec.mode is ServiceMode.REPLICATED:
         changes |= _pair("replicas", str(old.spec.replicas), str(new.spec.replicas))
+    if new.update_status is not None:
+        before = "" if old.update_status is None else old.update_status.state.value
+        changes |= _pair("updatestate", before, new.update_status.state.value)
     return changes

@@ -61,6 +61,10 @@ class Events:
         """Return the calls that this object answers."""
         return [Route("GET", "/events", self.stream)]
 
+    def after(self, number: int) -> list[tuple[int, Event]]:
+        """Return the kept events with a higher number, oldest first; numbers begin at 1."""
+        return [kept for kept in self._kept if kept[0] > number]
+
     async def run(self) -> None:
         """Find out what happens until cancelled."""
         async with TaskGroup() as group:
@@ -164,7 +168,7 @@ class Events:
     async def _events(self, filters: Filters, since_ns: int, until_ns: int) -> AsyncIterator[Event]:
         seen = 0 if since_ns else self._count
         while True:
-            fresh = [event for number, event in self._kept if number > seen]
+            fresh = [event for _, event in self.after(seen)]
             seen = self._count  # wanted or not: else there would always be more
             for event in fresh:
                 if until_ns and event.time_ns > until_ns:

@@ -59,6 +59,7 @@ from cluster.api.swarm import Swarm
 from cluster.api.system import OS_TYPE, System
 from cluster.api.tasks import Tasks
 from cluster.api.tcp_port import TcpPort
+from cluster.api.ui.routes import Ui
 from cluster.api.unsupported import Unsupported
 from cluster.api.users import Users
 from cluster.api.volumes import Volumes
@@ -113,7 +114,7 @@ def _add_routes(app: web.Application, routes: Iterable[Route]) -> None:
 
 def _routes(backend: Backend, events: Events, requests: Requests) -> list[Route]:
     parts = (
-        System(backend), Swarm(backend), Nodes(backend), Networks(backend),
+        System(backend), Swarm(backend), Nodes(backend), Networks(backend), Ui(backend, events),
         Services(backend), Tasks(backend), Logs(backend), events, Metrics(backend, requests),
         Gossip(backend), Doctor(backend), Volumes(backend), Registries(backend), Images(backend),
         Pulls(backend), DiskUsage(backend), Files(backend, FileKind.SECRET),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import TypeVar
 
 from aiohttp import web
@@ -19,6 +19,7 @@ GONE_CHECK_PERIOD_S = 1.0
 PIECE_BYTES_MAX = 64 * 1024
 LINE_BYTES_MAX = 1024 * 1024
 _T = TypeVar("_T")
+Write = Callable[[bytes], Awaitable[None]]
 
 
 class _ClientGoneError(ConnectionResetError):
@@ -34,18 +35,32 @@ async def stream(
     headers: Mapping[str, str] | None = None,
 ) -> web.StreamResponse:
     """Write the pieces as they come and return the finished response."""
-    response = web.StreamResponse(
-        status=status, headers={"Content-Type": content_type, **(headers or {})}
-    )
+
+    async def run(write: Write) -> None:
+        async for piece in pieces:
+            await write(piece)
+
+    fields = {"Content-Type": content_type, **(headers or {})}
+    return await stream_written(request, fields, run, status=status)
+
+
+async def stream_written(
+    request: web.Request,
+    headers: Mapping[str, str],
+    run: Callable[[Write], Awaitable[None]],
+    *,
+    status: int = 200,
+) -> web.StreamResponse:
+    """Return the response that `run` has written; it is cancelled when the client goes."""
+    response = web.StreamResponse(status=status, headers=headers)
     try:
         await response.prepare(request)
         async with TaskGroup() as group:
             watcher = group.create_task(_raise_when_gone(request))
-            async for piece in pieces:
-                await response.write(piece)
+            await run(response.write)
             watcher.cancel()
             await response.write_eof()
-    except* ConnectionResetError:
+    except* ConnectionError:
         logger.debug("client went away path=%s", request.path)
     except* ClusterError as errors:
         # The status line is out: all that is left is to end the stream.

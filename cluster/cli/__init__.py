@@ -42,6 +42,8 @@ Modules:
     target: the container that a user means
     task: `hivewire task`, and lists of tasks
     template: `--format`
+    top: `hivewire top`
+    ui: `hivewire ui`, the live page on a local port
     user: `hivewire user`
     values: durations, sizes, ports as people type them
     volume: `hivewire volume`

@@ -103,6 +103,14 @@ _LEVELS = ("debug", "info", "warning", "error")
     "whoever can create services rules the machine then.",
 )
 @click.option(
+    "--ui-actions",
+    "allows_ui_actions",
+    is_flag=True,
+    envvar="HIVEWIRE_UI_ACTIONS",
+    show_envvar=True,
+    help="Let the page of `hivewire ui` scale, restart, roll back and drain.",
+)
+@click.option(
     "--image-root",
     type=click.Path(path_type=Path, file_okay=False),
     help="Where images are; nodes of one machine may share it. [images in the data root]",
@@ -144,6 +152,7 @@ def daemon(
     shared: tuple[Path, ...],
     hidden: tuple[Path, ...],
     is_host_writable: bool,
+    allows_ui_actions: bool,
     image_root: Path | None,
     registry_relay: Path | None,
     backup_dir: Path | None,
@@ -181,6 +190,7 @@ def daemon(
         shared=shared,
         hidden=hidden,
         is_host_writable=is_host_writable,
+        allows_ui_actions=allows_ui_actions,
         labels=tuple(key_values(labels).items()),
         shared_images=image_root,
         registry_relay=registry_relay,

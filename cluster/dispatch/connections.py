@@ -31,7 +31,7 @@ API_CONNECTIONS_MAX = 10
 """What one worker asks of the Engine API at a time, for its tasks; event streams included."""
 NODE_DIAL_BACKS_MAX = 32
 """Connections of one manager to the API of one node (`dial_back`)."""
-DIAL_BACKS_MAX = 128
+DIAL_BACKS_MAX = 256
 """Likewise to all nodes; and as many through other managers."""
 WORKER_CONNECTIONS_MAX = 4 + API_CONNECTIONS_MAX + NODE_DIAL_BACKS_MAX
 """Besides: a session, the one before it that has not ended yet, and a renewal."""

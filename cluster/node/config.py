@@ -70,6 +70,8 @@ class NodeConfig:
     """What no task may see, beside this node's own files."""
     is_host_writable: bool = False
     """Tasks of image `host` see and change the machine's files as any program of their user's."""
+    allows_ui_actions: bool = False
+    """The live page may scale, restart, roll back and drain."""
     labels: tuple[tuple[str, str], ...] = ()
     """Engine labels, for placement constraints."""
     shared_images: Path | None = None

@@ -40,6 +40,7 @@ def describe(config: NodeConfig, *, features: frozenset[Feature]) -> EngineFacts
         features=features,
         published_port_min=config.published_port_min,
         api_listen=config.api_listen,
+        allows_ui_actions=config.allows_ui_actions,
     )
 
 

@@ -21,6 +21,7 @@ from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING
 
+from cluster.api.agent_view import AgentView
 from cluster.api.backend import (
     EngineFacts,
     InitRequest,
@@ -185,6 +186,11 @@ class Node:
         """See `Backend`."""
         member = self._member
         return None if member is None or member.agent is None else member.agent.gossip()
+
+    def agent_view(self) -> AgentView | None:
+        """See `Backend`."""
+        member = self._member
+        return None if member is None or member.agent is None else member.agent.view()
 
     async def tunnels(self) -> LocalTunnels | None:
         """See `Backend`."""

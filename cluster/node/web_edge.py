@@ -80,11 +80,15 @@ class WebEdge:
             group.create_task(self._keeper.run())
             group.create_task(self._ask())
 
+    async def routes(self) -> tuple[RouteStats, ...]:
+        """Return what the edge has counted until now."""
+        return await self._keeper.stats() if self._ports else ()
+
     async def _ask(self) -> None:
         while True:
             await asyncio.sleep(LOOK_S)
             before = self._routes
-            self._routes = await self._keeper.stats() if self._ports else ()
+            self._routes = await self.routes()
             if before:  # else nobody knows since when it counts
                 self.warn(unserved(before, self._routes), asyncio.get_running_loop().time())
 

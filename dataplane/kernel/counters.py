@@ -52,7 +52,7 @@ def _read_counters(directory: Path, plan: NodePlan) -> Counters:
     for sandbox in plan.sandboxes:
         read = partial(_read_sandbox, [networks[i.network] for i in sandbox.interfaces])
         path = names.sandbox_path(directory, sandbox.id)
-        with contextlib.suppress(OSError):
+        with contextlib.suppress(OSError, ValueError):  # a task with NET_ADMIN can forge keys
             sandboxes[sandbox.id] = run_in_namespace(path, read)
     tunnels = {"": _read_devices().get(names.INGRESS_DEVICE, Transfer())}
     for network in networks:

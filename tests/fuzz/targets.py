@@ -28,6 +28,8 @@ from cluster.api.docker_json.service_spec import read_service_spec
 from cluster.api.docker_json.service_view import spec_view
 from cluster.api.filters import read_filters_untrusted
 from cluster.api.logs import read_options_untrusted
+from cluster.api.ui import reports
+from cluster.api.ui.merge import measured_tables
 from cluster.ca.certificates import (
     canonical_pem_untrusted,
     new_request,
@@ -47,13 +49,14 @@ from cluster.dispatch import requests
 from cluster.model.cluster import ClusterSpec
 from cluster.model.errors import ClusterError
 from cluster.model.ids import NodeId, ServiceId, TaskId
+from cluster.state.snapshot import Snapshot
 from dataplane.dns import codec as dns
 from dataplane.dns.zone import Forward, Zone
 from dataplane.ingress.answers import read_plain_untrusted
 from dataplane.ingress.heads import MalformedRequest
 from dataplane.ingress.hello import MalformedHello, read_hello_untrusted
 from dataplane.ingress.proxy_protocol import write_proxy_header
-from dataplane.kernel import netlink
+from dataplane.kernel import inventory, netlink
 from dataplane.plan import Protocol
 from dataplane.speaker.macs import Stamper
 from gossip import packets as gossip
@@ -304,6 +307,17 @@ def _netlink(data: bytes) -> None:
     with contextlib.suppress(netlink.MalformedNetlinkError):
         for message in netlink.unpack_messages(data):
             netlink.unpack_attributes(message.body)
+            inventory.read_elements([message])
+            inventory.read_operands([message])
+
+
+def _node_report(data: bytes) -> None:
+    with contextlib.suppress(ClusterError):
+        measured_tables(
+            {NodeId("a"): reports.decode_untrusted(data, reports.NodeReport)}, Snapshot()
+        )
+    with contextlib.suppress(ClusterError):
+        reports.decode_untrusted(data, reports.ServiceReport)
 
 
 def _hello(data: bytes) -> None:
@@ -457,6 +471,16 @@ TARGETS: Mapping[str, Target] = MappingProxyType(
         "join_token": Target(_join_token, (new_token(_ROOT.certificate).encode(),)),
         "dns_query": Target(_dns_query, (_QUERY,)),
         "netlink": Target(_netlink, (_ROUTE,)),
+        "node_report": Target(
+            _node_report,
+            (
+                b'{"load":{"cpu":1},"traffic":{"s":{"calls":{"t":2}}},"links":{"b":["dead",1,2]}}',
+                (
+                    b'{"backends":{"tcp/80":[["a"]]},"replicas":{},"certificate_expires_at":1,'
+                    b'"lines":[{"task":"t","at":1,"text":"x"}]}'
+                ),
+            ),
+        ),
         "wireguard": Target(
             _wireguard, (wireguard.THEIR_INITIATION, wireguard.HELLO, ip_packet(1, 2, b"text"))
         ),

@@ -19,6 +19,7 @@ from aiohttp.test_utils import TestClient
 from yarl import URL
 
 from cluster.agent.execution import NodeFacts, execution
+from cluster.api.agent_view import AgentView
 from cluster.api.backend import (
     EngineFacts,
     InitRequest,
@@ -86,6 +87,7 @@ class MemoryBackend:
         self.joined: list[JoinRequest] = []
         self.local_gossip: LocalGossip | None = None
         self.local_tunnels: LocalTunnels | None = None
+        self.allows_ui_actions = False
         self.features = frozenset(Feature)
         self.published_port_min = 1
         self.managers: TestClient[Any, Any] | None = None
@@ -132,6 +134,7 @@ class MemoryBackend:
             data_root="/var/lib/hivewire",
             features=self.features,
             published_port_min=self.published_port_min,
+            allows_ui_actions=self.allows_ui_actions,
         )
 
     def snapshot(self) -> Snapshot:
@@ -198,13 +201,16 @@ class MemoryBackend:
         await self.propose(decide(self.snapshot(), node, request, self.now()))
 
     def raft_view(self) -> RaftView:
-        if self._membership.node is None:
+        if self._membership.node is None or not self.has_leader:
             return RaftView()
         own = {self._membership.node: Reachability.REACHABLE}
         return RaftView(self._membership.node, own | self.other_managers)
 
     def gossip(self) -> LocalGossip | None:
         return self.local_gossip
+
+    def agent_view(self) -> AgentView | None:
+        return None
 
     async def tunnels(self) -> LocalTunnels | None:
         return self.local_tunnels

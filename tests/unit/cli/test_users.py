@@ -76,6 +76,14 @@ async def test_a_reader_sees_no_passwords(site: Site) -> None:
     assert "SWMTKN" not in await site.get("rob", "/info")
 
 
+async def test_a_reader_follows_the_live_page(site: Site) -> None:
+    def first_event() -> bytes:
+        with site.client("rob").stream("/hivewire/ui/live") as response:
+            return response.readline()
+
+    assert b'"name":"n1"' in await asyncio.to_thread(first_event)
+
+
 async def test_a_reader_is_refused_every_other_call_whatever_role_he_claims(site: Site) -> None:
     routes = make_app(site.backend, Events(site.backend), Requests()).router.routes()
     calls = {

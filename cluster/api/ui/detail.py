@@ -1,0 +1,66 @@
+"""The live tables of one service: each node's balancer, the replicas' health, and their logs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from ipaddress import IPv4Network
+
+from cluster.api.backend import Backend
+from cluster.api.ui.collector import Collector
+from cluster.api.ui.merge import service_tables
+from cluster.api.ui.overview import POLL_S, REPORT_PATH, Knowledge
+from cluster.api.ui.reports import Line, ServiceReport
+from cluster.api.ui.rows import Tables
+from cluster.api.ui.sampling import report_service
+from cluster.api.ui.state import task_rows
+from cluster.model.ids import NodeId, ServiceId, TaskId
+from cluster.state.tasks import NO_TASKS
+from cluster.task_group import TaskGroup
+from dataplane.addressing import GATEWAY_POOL
+
+LOG_LINES_MAX = 300
+
+
+async def watch_service(
+    backend: Backend,
+    places: asyncio.Semaphore,
+    service: ServiceId,
+    send: Callable[[Tables], Awaitable[None]],
+) -> None:
+    """Send the tables of `service_tables` and `logs` again and again, until cancelled."""
+    known = Knowledge(backend)
+    logs: dict[str, Line] = {}
+
+    def keep_lines(node: NodeId, report: ServiceReport) -> None:
+        nonlocal logs
+        tasks = known.snapshot.tasks.by_service.get(service, NO_TASKS)
+        new: dict[str, Line] = {}
+        for line in report.lines:
+            if (task := tasks.get(TaskId(line.task))) and task.node == node:
+                # A node that is asked again repeats lines: they get the keys that they had.
+                key = f"{line.task} {line.at}"
+                new[f"{key} {len(new)}" if key in new else key] = line
+        if new:
+            logs = dict(sorted((logs | new).items(), key=lambda item: item[1].at)[-LOG_LINES_MAX:])
+
+    collector = Collector(
+        backend,
+        places,
+        ServiceReport,
+        path=f"{REPORT_PATH}/{service}",
+        report_own=partial(report_service, backend, service),
+        on_report=keep_lines,
+    )
+    async with TaskGroup() as group:
+        group.create_task(collector.run())
+        while True:
+            known.refresh()
+            snapshot, agent = known.snapshot, backend.agent_view()
+            tasks = snapshot.tasks.by_service.get(service, NO_TASKS).values()
+            rows = task_rows(tasks, known.lost, backend.now())
+            pool = GATEWAY_POOL if agent is None else IPv4Network(agent.info.gateway_pool)
+            tables = service_tables(service, rows, collector.reports, snapshot, pool)
+            await send({**tables, "logs": logs})
+            await asyncio.sleep(POLL_S)

@@ -1,0 +1,132 @@
+// The page's frame: sign-in, navigation, theme, and how far the data can be trusted.
+import { effect, signal } from "@preact/signals";
+import { render } from "preact";
+import { Confirmation } from "./actions";
+import { follow, isSignedOut, now, signIn } from "./client";
+import { EventsView } from "./events";
+import { clock, duration, plural } from "./format";
+import { MapView } from "./map";
+import { NetworksView, NetworkView } from "./networks";
+import { NodesView } from "./nodes";
+import { Badge } from "./parts";
+import { ServiceView } from "./service";
+import { cluster, connectionError, isVisible, nodes, problems, source } from "./store";
+
+const TABS = { "#/": "Map", "#/nodes": "Nodes", "#/network": "Networks", "#/events": "Events" };
+const THEME_KEY = "hivewire theme";
+const route = signal("#/");
+
+const App = () => (
+  <>
+    <header>
+      <span class="brand">
+        <img src="icon.svg" alt="" width={24} height={24} /> hivewire
+      </span>
+      <nav aria-label="Views">
+        {Object.entries(TABS).map(([href, name]) => (
+          <a href={href} aria-current={href === route.value.split("/", 2).join("/") && "page"}>
+            {name}
+          </a>
+        ))}
+      </nav>
+      <span class="status" role="status">
+        <Status />
+      </span>
+      <button onClick={switchTheme}>Theme</button>
+    </header>
+    <main tabIndex={-1}>
+      {isSignedOut.value ? (
+        <SignedOut />
+      ) : (
+        <>
+          <Notices />
+          {source.value ? <View /> : <h1>Connecting…</h1>}
+        </>
+      )}
+      <Confirmation />
+    </main>
+  </>
+);
+
+const SignedOut = () => (
+  <>
+    <h1>Sign in</h1>
+    <p>Each link works once. Open the last one that “hivewire ui” has printed.</p>
+  </>
+);
+
+function View() {
+  const [, view, id] = /^#\/(\w+)(?:\/(\w+))?$/.exec(route.value) ?? [];
+  if (view === "service" && id) return <ServiceView key={id} id={id} />;
+  if (view === "network") return id ? <NetworkView id={id} /> : <NetworksView />;
+  if (view === "nodes") return <NodesView />;
+  return view === "events" ? <EventsView /> : <MapView />;
+}
+
+function Status() {
+  if (connectionError.value || source.value?.stale_since)
+    return <Badge level="critical">Not live</Badge>;
+  if (!nodes.value.length) return null;
+  const [worst] = problems.value;
+  return (
+    <>
+      <small>live from {source.value?.name}</small>
+      <a href="#/">
+        <Badge level={worst?.level ?? "ok"}>
+          {worst ? plural(problems.value.length, "problem") : "No problems"}
+        </Badge>
+      </a>
+      <Coverage />
+    </>
+  );
+}
+
+function Coverage() {
+  const up = nodes.value.filter((node) => node.level !== "critical").length;
+  const reporting = cluster.loads.value.size;
+  return reporting < up ? (
+    <small>
+      rates from {reporting} of {up} nodes
+    </small>
+  ) : null;
+}
+
+function Notices() {
+  if (connectionError.value) {
+    return (
+      <p class="notice critical">
+        <strong>No connection; retrying.</strong>{" "}
+        {now.value > 0 && `This is the state of ${clock(now.value)}.`} ({connectionError.value})
+      </p>
+    );
+  }
+  const { notice, stale_since: since } = source.value ?? {};
+  if (!since) return notice ? <p class="notice ended">{notice}</p> : null;
+  return (
+    <p class="notice critical">
+      <strong>{notice}</strong> What managers decide is at least {duration(now.value - since)} old;
+      gossip and this node's own measurements are live.
+    </p>
+  );
+}
+
+function switchTheme() {
+  const { style } = document.documentElement;
+  const system = matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light";
+  const next = (style.colorScheme || system) === "dark" ? "light" : "dark";
+  style.colorScheme = next === system ? "" : next;
+  localStorage.setItem(THEME_KEY, style.colorScheme);
+}
+
+async function navigate() {
+  await signIn();
+  route.value = location.hash || "#/";
+  document.querySelector("main")?.focus({ preventScroll: true });
+  scrollTo(0, 0);
+}
+
+document.documentElement.style.colorScheme = localStorage.getItem(THEME_KEY) ?? "";
+addEventListener("hashchange", navigate);
+await navigate();
+effect(() => (isVisible.value ? follow("live", cluster, connectionError) : undefined));
+render(<App />, document.getElementById("app")!);

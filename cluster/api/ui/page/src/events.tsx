@@ -1,0 +1,106 @@
+// Updates, faults and rates on one time axis, and the same events as a list.
+import { signal } from "@preact/signals";
+import { now } from "./client";
+import { clock, count, date, duration } from "./format";
+import { Badge, Panel, Table } from "./parts";
+import { events, samples } from "./store";
+
+const LEVELS = { update: "warning", fault: "critical", change: "ended" } as const;
+const SPANS_S = [120, 900, 3600, 86400];
+/** A longer pause between two samples is a gap: nobody was watching. */
+const GAP_S = 6;
+const span = signal(SPANS_S[0]!);
+const percent = (at: number) => Math.min(100, 100 - ((now.value - at) / span.value) * 100);
+
+export const EventsView = () => (
+  <>
+    <div class="title">
+      <h1>Events</h1>
+      <div class="buttons" role="group" aria-label="Time span">
+        {SPANS_S.map((seconds) => (
+          <button aria-pressed={span.value === seconds} onClick={() => (span.value = seconds)}>
+            {duration(seconds)}
+          </button>
+        ))}
+      </div>
+    </div>
+    <Panel
+      title="Timeline"
+      hint="Rates are measured only while this page is in view. Errors are connections that found no replica, or failed at a name on the web."
+    >
+      <div class="timeline">
+        <Marks label="Updates" lane="update" />
+        <Marks label="Faults" lane="fault" />
+        <Marks label="Changes" lane="change" />
+        <Rate label="Errors/s" field="errors" />
+        <Rate label="Connections/s" field="connections" />
+        <Axis />
+      </div>
+    </Panel>
+    <Panel title="All events">
+      <Table label="Events" head={["Time", "Kind", "Subject", "What happened"]}>
+        {events.value.map((event) => (
+          <tr key={event.id}>
+            <td>
+              <small>{date(event.at)}</small> {clock(event.at)}
+            </td>
+            <td>
+              <Badge level={LEVELS[event.lane]}>{event.lane}</Badge>
+            </td>
+            <th scope="row">{event.subject}</th>
+            <td class="text">{event.text}</td>
+          </tr>
+        ))}
+      </Table>
+    </Panel>
+  </>
+);
+
+function Marks({ label, lane }: { label: string; lane: keyof typeof LEVELS }) {
+  const shown = events.value.filter((event) => event.lane === lane && percent(event.at) >= 0);
+  return (
+    <>
+      <span>{label}</span>
+      <svg class={`marks ${LEVELS[lane]}`} role="img" aria-label={`${label}: ${shown.length}`}>
+        {shown.map((event) => (
+          <circle key={event.id} cx={`${percent(event.at)}%`} cy="50%" r={6}>
+            <title>{`${clock(event.at)} ${event.subject}: ${event.text}`}</title>
+          </circle>
+        ))}
+      </svg>
+    </>
+  );
+}
+
+function Rate({ label, field }: { label: string; field: "errors" | "connections" }) {
+  const shown = samples.value.filter((sample) => percent(sample.at) >= 0);
+  const peak = Math.max(0, ...shown.map((sample) => sample[field]));
+  const areas = shown.map((sample, i) => {
+    const isApart = (other?: { at: number }) => !other || Math.abs(other.at - sample.at) > GAP_S;
+    const [x, y] = [percent(sample.at), 100 - (sample[field] / (peak || 1)) * 90];
+    return `${isApart(shown[i - 1]) ? `M${x} 100` : ""}L${x} ${y}${isApart(shown[i + 1]) ? "V100" : ""}`;
+  });
+  return (
+    <>
+      <span>
+        {label} <small>peak {count(peak)}</small>
+      </span>
+      <svg
+        class={`rate ${field}`}
+        viewBox="0 0 100 100"
+        preserveAspectRatio="none"
+        aria-hidden="true"
+      >
+        <path d={areas.join("")} />
+      </svg>
+    </>
+  );
+}
+
+const Axis = () => (
+  <div class="axis">
+    {[1, 0.5, 0].map((part) => (
+      <small>{clock(now.value - part * span.value)}</small>
+    ))}
+  </div>
+);

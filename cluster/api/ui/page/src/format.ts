@@ -1,0 +1,23 @@
+// Numbers and times as people read them.
+const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
+const time = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
+const day = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium" });
+
+export const count = (value = 0) => compact.format(value);
+export const clock = (at: number) => time.format(valid(at));
+export const date = (at: number) => day.format(valid(at));
+export const plural = (n: number, noun: string) => `${n} ${noun}${n === 1 ? "" : "s"}`;
+
+export function byteRate(bytes = 0): string {
+  const power = Math.min(3, Math.floor(Math.log10(Math.max(1, bytes + 0.5)) / 3));
+  return `${Number((bytes / 1000 ** power).toPrecision(3))} ${["B", "kB", "MB", "GB"][power]}/s`;
+}
+
+export function duration(seconds: number): string {
+  if (seconds < 120) return `${Math.max(0, Math.floor(seconds))} s`;
+  if (seconds < 7200) return `${Math.floor(seconds / 60)} min`;
+  return seconds < 172800 ? `${Math.floor(seconds / 3600)} h` : `${Math.floor(seconds / 86400)} d`;
+}
+
+/** Times come from the nodes' clocks, and Intl throws on one that is out of range. */
+const valid = (at: number) => new Date(at * 1000).getTime() || 0;

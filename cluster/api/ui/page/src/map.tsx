@@ -1,0 +1,257 @@
+// The first view: what needs attention, and services and networks as a graph.
+import { signal, useSignal } from "@preact/signals";
+import { useLayoutEffect, useMemo, useRef } from "preact/hooks";
+import { byteRate, count } from "./format";
+import { hubsOf, INGRESS, layout, wire, type Box } from "./layout";
+import type { Service, Task, Traffic } from "./model";
+import { Ago, Dots, Figures, Panel, troubledFirst } from "./parts";
+import * as store from "./store";
+
+const { cluster } = store;
+const [PROBLEMS_MAX, EVENTS_MAX] = [8, 5];
+/** Only the busiest wires move: a browser repaints each of them all the time. */
+const MOVING_MAX = 40;
+const filter = signal("");
+/** The service or hub under the pointer, or with the focus. */
+const pointed = signal<string | null>(null);
+
+export const MapView = () => (
+  <>
+    <div class="title">
+      <h1>Map</h1>
+      <Totals />
+    </div>
+    <div class="overview">
+      <Attention />
+      <section class="panel graph-panel">
+        <div class="title">
+          <h2>Services and networks</h2>
+          <span class="legend">
+            <i class="dot ok" /> running <i class="dot warning" /> pending{" "}
+            <i class="dot critical" /> unhealthy
+          </span>
+          <input
+            type="search"
+            aria-label="Filter services"
+            placeholder="Filter services"
+            value={filter}
+            onInput={(event) => (filter.value = event.currentTarget.value)}
+          />
+        </div>
+        <Graph />
+      </section>
+      <Recent />
+    </div>
+  </>
+);
+
+function Totals() {
+  const [nodes, services, totals] = [store.nodes.value, store.services.value, store.totals.value];
+  return (
+    <Figures
+      of={{
+        "Nodes up": `${nodes.filter((node) => node.level !== "critical").length}/${nodes.length}`,
+        Services: services.length,
+        Replicas: `${store.sum(services, (s) => s.ready)}/${store.sum(services, (s) => s.desired)}`,
+        "Connections/s": count(totals.connections),
+        "Errors/s": count(totals.errors),
+        Sent: byteRate(totals.bytes),
+      }}
+    />
+  );
+}
+
+function Attention() {
+  const [problems, showsAll] = [store.problems.value, useSignal(false)];
+  const shown = showsAll.value ? problems : problems.slice(0, PROBLEMS_MAX);
+  return (
+    <Panel title="Needs attention">
+      {!problems.length && <p class="hint">No node or service has a known problem.</p>}
+      <ul class="problems">
+        {shown.map((row) => (
+          <li key={row.id}>
+            <a
+              class={`notice ${row.level}`}
+              href={"role" in row ? "#/nodes" : `#/service/${row.id}`}
+            >
+              <strong>
+                <i class="dot" /> {"role" in row ? `Node ${row.name}` : row.name}
+              </strong>{" "}
+              {row.problem}
+            </a>
+          </li>
+        ))}
+      </ul>
+      {shown.length < problems.length && (
+        <button onClick={() => (showsAll.value = true)}>Show all {problems.length}</button>
+      )}
+    </Panel>
+  );
+}
+
+const Recent = () => (
+  <Panel title="Latest events">
+    {!store.events.value.length && <p class="hint">None on this node yet.</p>}
+    <ul class="recent">
+      {store.events.value.slice(0, EVENTS_MAX).map((event) => (
+        <li key={event.id}>
+          <span>
+            <strong>{event.subject}</strong> {event.text}
+          </span>
+          <small>
+            <Ago at={event.at} />
+          </small>
+        </li>
+      ))}
+    </ul>
+  </Panel>
+);
+
+function Graph() {
+  const [frame, width] = [useRef<HTMLDivElement>(null), useSignal(0)];
+  useLayoutEffect(() => {
+    const observer = new ResizeObserver(([entry]) => (width.value = entry!.contentRect.width));
+    observer.observe(frame.current!);
+    width.value = frame.current!.clientWidth;
+    return () => observer.disconnect();
+  }, []);
+  const wanted = filter.value.trim().toLowerCase();
+  const services = store.services.value.filter(({ name }) => name.toLowerCase().includes(wanted));
+  const used = new Set(services.flatMap(hubsOf));
+  const hubs = [INGRESS, ...store.networks.value.map(({ id }) => id)].filter(
+    (hub) => used.has(hub) || (hub !== INGRESS && !wanted),
+  );
+  const { boxes, height, ordered } = layout(services, hubs, width.value);
+  return (
+    <>
+      {!services.length && (
+        <p class="hint">
+          {wanted
+            ? "No service has such a name."
+            : "No services yet: “hivewire service create” or “hivewire stack deploy” adds them."}
+        </p>
+      )}
+      <div class="graph" ref={frame} style={{ height: `${height}px` }}>
+        <Wires services={services} boxes={boxes} />
+        {hubs.map((hub) => (
+          <Hub key={hub} id={hub} box={boxes.get(hub)!} />
+        ))}
+        {ordered.map((service) => (
+          <Card
+            key={service.id}
+            service={service}
+            box={boxes.get(service.id)!}
+            tasks={store.tasksOfService.value.get(service.id)}
+            traffic={cluster.traffic.value.get(service.id)}
+          />
+        ))}
+      </div>
+    </>
+  );
+}
+
+function Wires({ services, boxes }: { services: Service[]; boxes: Map<string, Box> }) {
+  const wires = services.flatMap((service) =>
+    hubsOf(service)
+      .filter((hub) => boxes.has(hub))
+      .map((hub) => ({
+        service,
+        hub,
+        bytes: cluster.traffic.value.get(service.id)?.networks?.[hub] ?? 0,
+      })),
+  );
+  const moving = new Set([...wires].sort((a, b) => b.bytes - a.bytes).slice(0, MOVING_MAX));
+  return (
+    <svg aria-hidden="true">
+      {wires.map((each) => {
+        const { service, hub, bytes } = each;
+        const path = wire(boxes.get(hub)!, boxes.get(service.id)!);
+        const isFaded = ![null, hub, service.id].includes(pointed.value);
+        return (
+          <g key={service.id + hub} class={`wire ${service.level} ${isFaded ? "faded" : ""}`}>
+            <path d={path} />
+            {bytes > 0 && (
+              <path
+                class={moving.has(each) ? "flow moving" : "flow"}
+                d={path}
+                stroke-width={Math.max(2, Math.round(Math.log10(bytes)))}
+              />
+            )}
+          </g>
+        );
+      })}
+    </svg>
+  );
+}
+
+function Hub({ id, box }: { id: string; box: Box }) {
+  const network = cluster.networks.value.get(id);
+  // Within a network both ends count each byte.
+  const bytes =
+    store.sum(cluster.traffic.value.values(), (row) => row.networks?.[id]) / (network ? 2 : 1);
+  const label = (
+    <>
+      <strong>{network?.name ?? "outside"}</strong>
+      <small>
+        {byteRate(bytes)}
+        {network?.is_encrypted && " · encrypted"}
+      </small>
+    </>
+  );
+  return network ? (
+    <a class="hub" href={`#/network/${id}`} {...placed(id, box)}>
+      {label}
+    </a>
+  ) : (
+    <div class="hub outside" {...placed(id, box)}>
+      {label}
+    </div>
+  );
+}
+
+function Card(props: { service: Service; box: Box; tasks?: Task[]; traffic?: Traffic }) {
+  const { service, box, tasks, traffic } = props;
+  return useMemo(
+    () => (
+      <a
+        class={`card ${service.level}`}
+        href={`#/service/${service.id}`}
+        title={service.problem || service.name}
+        {...placed(service.id, box)}
+      >
+        <span>
+          <strong>{service.name}</strong> {service.ready}/{service.desired}
+        </span>
+        <span>
+          <Dots tasks={tasks} max={Math.floor(box.width / 36)} />
+          <small>{caption(service, tasks, traffic)}</small>
+        </span>
+      </a>
+    ),
+    [service, tasks, traffic, box.x, box.y, box.width],
+  );
+}
+
+function caption(service: Service, tasks?: Task[], traffic?: Traffic): string {
+  if (service.level !== "ok") {
+    const [worst] = troubledFirst(tasks);
+    if (!worst || worst.state === "running") return service.problem;
+    return `replica ${worst.name.slice(service.name.length + 1)} ${worst.state}`;
+  }
+  const entry = service.web_names[0] ?? service.ports[0]?.replace(/(\d+).*/, ":$1");
+  return [entry, traffic?.connections && `${count(traffic.connections)} conn/s`]
+    .filter(Boolean)
+    .join(" · ");
+}
+
+function placed(id: string, { x, y, width, height }: Box) {
+  const [enter, leave] = [() => (pointed.value = id), () => (pointed.value = null)];
+  return {
+    style: { left: `${x}px`, top: `${y}px`, width: `${width}px`, height: `${height}px` },
+    onPointerEnter: enter,
+    onFocus: enter,
+    onPointerLeave: leave,
+    onBlur: leave,
+    onClick: leave,
+  };
+}

@@ -1,0 +1,99 @@
+// The tables of the read model. ../../rows.py and ../../reports.py describe the fields.
+export type Level = "ok" | "warning" | "critical" | "ended";
+export type Rates = Record<string, number>;
+/** The client adds each row's key as `id`. */
+export interface Judged {
+  id: string;
+  name: string;
+  level: Level;
+  problem: string;
+}
+export interface Node extends Judged {
+  role: string;
+  state: string;
+  availability: string;
+  address: string;
+  version: string;
+  cpus: number;
+  memory_bytes: number;
+}
+export interface Task extends Judged {
+  service: string;
+  node: string;
+  state: string;
+  since: number;
+  is_serving: boolean;
+  addresses: Record<string, string>;
+}
+export interface Service extends Judged {
+  image: string;
+  mode: string;
+  version: number;
+  ready: number;
+  desired: number;
+  networks: Record<string, string>;
+  aliases: string[];
+  ports: string[];
+  web_names: string[];
+  certificate: string;
+  update: { state: string; message: string; started_at: number; done: number } | null;
+  can_roll_back: boolean;
+}
+export interface Network {
+  id: string;
+  name: string;
+  subnet: string;
+  capacity: number;
+  vni: number;
+  is_encrypted: boolean;
+}
+export interface Event {
+  id: string;
+  at: number;
+  lane: "update" | "fault" | "change";
+  subject: string;
+  text: string;
+}
+export interface Traffic {
+  connections?: number;
+  requests?: number;
+  errors?: number;
+  received_bytes?: number;
+  sent_bytes?: number;
+  networks?: Rates;
+  calls?: Rates;
+}
+export interface Load {
+  cpu: number;
+  memory: number;
+  received_bytes: number;
+  sent_bytes: number;
+  tunnels: Rates;
+}
+export type Link = [state: string, roundTripMs: number | null, encryptedBytes: number | null];
+export interface Source {
+  name: string;
+  is_manager: boolean;
+  notice: string;
+  stale_since: number | null;
+}
+export interface Balancer {
+  id: string;
+  node: string;
+  target: string;
+  desired: number;
+  actual: string[];
+  missing: string[];
+  unexpected: string[];
+}
+export interface Replica {
+  health: string;
+  check_output: string;
+  last_line: string;
+}
+export interface Line {
+  id: string;
+  task: string;
+  at: number;
+  text: string;
+}

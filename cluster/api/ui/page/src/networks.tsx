@@ -1,0 +1,105 @@
+// Address use of all networks, and the endpoints of one.
+import { useMemo } from "preact/hooks";
+import { byteRate, plural } from "./format";
+import type { Network, Task } from "./model";
+import { Badge, Bar, Panel, Table } from "./parts";
+import { byLevel, cluster, compare, liveTasks, networks, nodeName, services, sum } from "./store";
+
+const tasksIn = (id: string) => liveTasks.value.filter((task) => task.addresses[id]);
+const vipsIn = (id: string) => services.value.filter((service) => service.networks[id]);
+
+export const NetworksView = () => (
+  <>
+    <h1>Networks</h1>
+    {!networks.value.length && <p class="hint">This node knows of no overlay network.</p>}
+    <div class="grid">
+      {networks.value.map((network) => (
+        <section key={network.id} class="panel">
+          <h2>
+            <a href={`#/network/${network.id}`}>{network.name}</a>
+          </h2>
+          <Usage network={network} />
+        </section>
+      ))}
+    </div>
+  </>
+);
+
+export function NetworkView({ id }: { id: string }) {
+  const network = cluster.networks.value.get(id);
+  if (!network) return <h1>This node knows no such network</h1>;
+  const tasks = tasksIn(id).sort(
+    (a, b) => byLevel(a, b) || compare(a.addresses[id]!, b.addresses[id]!),
+  );
+  return (
+    <>
+      <h1>{network.name}</h1>
+      <Panel title="Address use">
+        <Usage network={network} />
+      </Panel>
+      <div class="split">
+        <Panel title="Endpoints">
+          <Table label="Endpoints" head={["Address", "Replica", "Node", "State"]}>
+            {tasks.map((task) => (
+              <Endpoint key={task.id} task={task} network={id} node={nodeName(task.node)} />
+            ))}
+          </Table>
+        </Panel>
+        <Panel title="Virtual IPs">
+          <Table label="Virtual IPs" head={["Address", "Service", "Traffic"]}>
+            {vipsIn(id).map((service) => (
+              <tr key={service.id}>
+                <th scope="row">{service.networks[id]}</th>
+                <td>
+                  <a href={`#/service/${service.id}`}>{service.name}</a>
+                </td>
+                <td>{byteRate(cluster.traffic.value.get(service.id)?.networks?.[id])}</td>
+              </tr>
+            ))}
+          </Table>
+        </Panel>
+      </div>
+    </>
+  );
+}
+
+function Endpoint({ task, network, node }: { task: Task; network: string; node: string }) {
+  return useMemo(
+    () => (
+      <tr class={task.level}>
+        <th scope="row">{task.addresses[network]}</th>
+        <td>
+          <a href={`#/service/${task.service}`}>{task.name}</a>
+        </td>
+        <td>{node}</td>
+        <td>
+          <Badge level={task.level}>{task.state}</Badge>
+        </td>
+      </tr>
+    ),
+    [task, network, node],
+  );
+}
+
+function Usage({ network }: { network: Network }) {
+  const { id, capacity } = network;
+  const [tasks, vips] = [tasksIn(id), vipsIn(id)];
+  const used = tasks.length + vips.length;
+  const nodes = new Set(tasks.map((task) => task.node).filter(Boolean)).size;
+  return (
+    <>
+      <p class="hint">
+        {network.subnet} · VNI {network.vni} ·{" "}
+        {network.is_encrypted ? "encrypted" : "not encrypted"}
+      </p>
+      <Bar label="In use" share={used / (capacity || 1)} text={`${used} of ${capacity}`} />
+      <p>
+        {plural(tasks.length, "endpoint")} on {plural(nodes, "node")},{" "}
+        {plural(vips.length, "virtual IP")}
+      </p>
+      <p class="hint">
+        {byteRate(sum(cluster.loads.value.values(), (load) => load.tunnels[id]))} between nodes
+      </p>
+    </>
+  );
+}

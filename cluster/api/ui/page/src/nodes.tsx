@@ -1,0 +1,143 @@
+// Tasks in their nodes, and who sees whom.
+import { useComputed } from "@preact/signals";
+import { useMemo } from "preact/hooks";
+import { ActionButton } from "./actions";
+import { byteRate, count, plural } from "./format";
+import type { Level, Link, Node, Task } from "./model";
+import { Badge, Bar, Panel, Table, troubledFirst } from "./parts";
+import { byLevel, cluster, nodes, tasksOfNode } from "./store";
+
+const LEVELS: Record<string, Level> = { alive: "ok", relayed: "warning", suspect: "warning" };
+
+export const NodesView = () => (
+  <>
+    <h1>Nodes</h1>
+    <Unscheduled />
+    <div class="grid">
+      {[...nodes.value].sort(byLevel).map((node) => (
+        <NodeCard key={node.id} node={node} />
+      ))}
+    </div>
+    <Panel
+      title="Who sees whom"
+      hint="Each row is one node's belief from gossip: the round trip in milliseconds, and what it sends through encrypted tunnels."
+    >
+      <div class="matrix">
+        <Table label="Beliefs" head={["From", ...nodes.value.map(({ name }) => name)]}>
+          {nodes.value.map((node) => (
+            <Beliefs key={node.id} node={node} />
+          ))}
+        </Table>
+      </div>
+    </Panel>
+  </>
+);
+
+function Unscheduled() {
+  const tasks = tasksOfNode.value.get("");
+  return tasks ? (
+    <Panel title="Waiting for a node">
+      <Chips tasks={tasks} />
+    </Panel>
+  ) : null;
+}
+
+function NodeCard({ node }: { node: Node }) {
+  const tasks = useComputed(() => tasksOfNode.value.get(node.id)).value;
+  const load = cluster.loads.value.get(node.id);
+  const isActive = node.availability === "active";
+  const used = (share: number, total: number, unit: string) =>
+    `${Math.round(share * 100)}%${total ? ` of ${count(total)} ${unit}` : ""}`;
+  return (
+    <section class={`panel node ${node.level}`}>
+      <div class="title">
+        <h2>{node.name}</h2>
+        {!isActive && <Badge level="warning">{node.availability}</Badge>}
+        <Badge level={node.level}>{node.state}</Badge>
+        <ActionButton
+          label={isActive ? "Drain" : "Activate"}
+          subject={node.name}
+          effect={
+            isActive ? "Its tasks stop, and start on other nodes." : "It takes new tasks again."
+          }
+          body={{ action: isActive ? "drain" : "activate", id: node.id }}
+        />
+      </div>
+      <p class="hint">
+        {[
+          node.role,
+          node.address,
+          node.version && `v${node.version}`,
+          plural(tasks?.length ?? 0, "task"),
+        ]
+          .filter(Boolean)
+          .join(" · ")}
+      </p>
+      {node.problem && (
+        <p class="notice">
+          {node.name} {node.problem}
+        </p>
+      )}
+      {load && (
+        <>
+          <Bar label="CPU" share={load.cpu} text={used(load.cpu, node.cpus, "cores")} />
+          <Bar
+            label="Memory"
+            share={load.memory}
+            text={used(load.memory, node.memory_bytes / 2 ** 30, "GiB")}
+          />
+          <p class="hint">
+            {byteRate(load.received_bytes)} in · {byteRate(load.sent_bytes)} out
+          </p>
+        </>
+      )}
+      <Chips tasks={tasks} />
+    </section>
+  );
+}
+
+function Chips({ tasks }: { tasks?: Task[] }) {
+  return useMemo(
+    () => (
+      <div class="chips">
+        {troubledFirst(tasks).map((task) => (
+          <a
+            key={task.id}
+            class={`chip ${task.level}`}
+            href={`#/service/${task.service}`}
+            title={task.problem || undefined}
+          >
+            {task.name}
+            {task.state !== "running" && ` ${task.state}`}
+          </a>
+        ))}
+      </div>
+    ),
+    [tasks],
+  );
+}
+
+function Beliefs({ node }: { node: Node }) {
+  const links = cluster.links.value;
+  return (
+    <tr>
+      <th scope="row">{node.name}</th>
+      {cluster.loads.value.has(node.id) ? (
+        nodes.value.map((peer) => belief(links.get(`${node.id} ${peer.id}`)))
+      ) : (
+        <td colSpan={nodes.value.length}>no report</td>
+      )}
+    </tr>
+  );
+}
+
+function belief(link?: Link) {
+  if (!link) return <td>–</td>;
+  const [state, roundTripMs, encrypted] = link;
+  return (
+    <td class={LEVELS[state] ?? "critical"}>
+      {state === "alive" ? (roundTripMs?.toFixed(1) ?? state) : state}
+      {encrypted !== null && <small> {byteRate(encrypted)}</small>}
+    </td>
+  );
+}

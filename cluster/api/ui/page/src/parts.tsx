@@ -1,0 +1,83 @@
+// Small components that several views use. A level is never shown by colour alone.
+import type { ComponentChildren } from "preact";
+import { useMemo } from "preact/hooks";
+import { now } from "./client";
+import { duration } from "./format";
+import type { Level, Task } from "./model";
+import { byLevel, byName } from "./store";
+
+type Children = { children: ComponentChildren };
+
+export const Badge = ({ level, children }: { level: Level } & Children) => (
+  <span class={`badge ${level}`}>
+    <i class="dot" />
+    {children}
+  </span>
+);
+
+export const Ago = ({ at }: { at: number }) => <>{at ? `${duration(now.value - at)} ago` : "–"}</>;
+
+export const Panel = ({ title, hint, children }: { title: string; hint?: string } & Children) => (
+  <section class="panel">
+    <h2>{title}</h2>
+    {hint && <p class="hint">{hint}</p>}
+    {children}
+  </section>
+);
+
+export const Figures = ({ of }: { of: Record<string, string | number> }) => (
+  <dl class="figures">
+    {Object.entries(of).map(([name, value]) => (
+      <div>
+        <dt>{name}</dt>
+        <dd>{value}</dd>
+      </div>
+    ))}
+  </dl>
+);
+
+export const Bar = ({ label, share, text }: { label: string; share: number; text: string }) => (
+  <div class="bar">
+    <span>{label}</span>
+    <span class="track">
+      <span style={{ width: `${Math.min(100, share * 100)}%` }} />
+    </span>
+    <span>{text}</span>
+  </div>
+);
+
+/** A table that scrolls by itself, also by keyboard. */
+export const Table = ({ label, head, children }: { label: string; head: string[] } & Children) => (
+  <div class="scroll" role="group" aria-label={label} tabIndex={0}>
+    <table>
+      <thead>
+        <tr>
+          {head.map((name) => (
+            <th scope="col">{name}</th>
+          ))}
+        </tr>
+      </thead>
+      <tbody>{children}</tbody>
+    </table>
+  </div>
+);
+
+/** One mark for each task, the troubled ones first. */
+export function Dots({ tasks, max }: { tasks: Task[] | undefined; max: number }) {
+  return useMemo(
+    () => (
+      <span class="dots" aria-hidden="true">
+        {troubledFirst(tasks)
+          .slice(0, max)
+          .map((task) => (
+            <i class={`dot ${task.level}`} title={`${task.name}: ${task.state}`} />
+          ))}
+        {tasks && tasks.length > max && `+${tasks.length - max}`}
+      </span>
+    ),
+    [tasks, max],
+  );
+}
+
+export const troubledFirst = (tasks: Task[] = []) =>
+  [...tasks].sort((a, b) => byLevel(a, b) || byName(a, b));

@@ -1,0 +1,298 @@
+// One service: replicas, each node's balancer, names, the update in progress, and logs.
+import { signal, useSignal, useSignalEffect } from "@preact/signals";
+import { useLayoutEffect, useMemo, useRef } from "preact/hooks";
+import { ActionButton } from "./actions";
+import { follow, table } from "./client";
+import { byteRate, clock, count, date } from "./format";
+import type { Balancer, Line, Replica, Service } from "./model";
+import { Ago, Badge, Bar, Figures, Panel, Table, troubledFirst } from "./parts";
+import { cluster, compare, isVisible, nodeName, services, tasksOfService } from "./store";
+
+const [REPLICAS_MAX, ENDED_MAX, NAMES_MAX] = [50, 5, 6];
+const newDetail = () => ({
+  balancers: table<Balancer>(),
+  replicas: table<Replica>(),
+  expiries: table<number>(),
+  logs: table<Line>(),
+});
+type Detail = ReturnType<typeof newDetail>;
+
+export function ServiceView({ id }: { id: string }) {
+  const [detail, error] = useMemo(() => [newDetail(), signal("")] as const, []);
+  useSignalEffect(() => (isVisible.value ? follow(`live/${id}`, detail, error) : undefined));
+  const service = cluster.services.value.get(id);
+  const container = cluster.tasks.value.get(id);
+  if (!service && !container) return <h1>This node knows no such service</h1>;
+  return (
+    <>
+      {service ? <Summary service={service} /> : <h1>Container {container!.name}</h1>}
+      {error.value && (
+        <p class="notice warning">Health, balancers and logs are not live: {error.value}</p>
+      )}
+      <Replicas id={id} detail={detail} />
+      {service && (
+        <div class="split">
+          <Balancers detail={detail} />
+          <Addresses service={service} detail={detail} />
+        </div>
+      )}
+      <Logs detail={detail} />
+    </>
+  );
+}
+
+function Summary({ service }: { service: Service }) {
+  const { id, name, version, update, desired } = service;
+  const traffic = cluster.traffic.value.get(id) ?? {};
+  return (
+    <>
+      <div class="title">
+        <div>
+          <h1>{name}</h1>
+          <p class="hint">
+            {service.mode}
+            {service.image && ` · image ${service.image}`}
+          </p>
+        </div>
+        <Figures
+          of={{
+            Replicas: `${service.ready}/${desired}`,
+            "Connections/s": count(traffic.connections),
+            ...(service.web_names.length ? { "Requests/s": count(traffic.requests) } : {}),
+            "Errors/s": count(traffic.errors),
+            Received: byteRate(traffic.received_bytes),
+            Sent: byteRate(traffic.sent_bytes),
+          }}
+        />
+        <div class="buttons">
+          {service.mode === "replicated" && (
+            <ActionButton
+              label="Scale"
+              subject={name}
+              effect="Replicas start or stop until there are this many."
+              body={{ action: "scale", id, version, replicas: desired }}
+            />
+          )}
+          <ActionButton
+            label="Restart"
+            subject={name}
+            effect="All replicas are replaced, as in a rolling update."
+            body={{ action: "restart", id, version }}
+          />
+          {service.can_roll_back && (
+            <ActionButton
+              label="Roll back"
+              subject={name}
+              effect="Its last change is undone, also if that was a scaling or a rollback."
+              body={{ action: "rollback", id, version }}
+            />
+          )}
+        </div>
+      </div>
+      {service.problem && <p class={`notice ${service.level}`}>{service.problem}</p>}
+      {update && (
+        <Panel title={`Update: ${update.state.replace("_", " ")}`}>
+          <Bar
+            label="Replicas"
+            share={update.done / (desired || 1)}
+            text={`${update.done} of ${desired} current`}
+          />
+          <p class="hint">
+            Started <Ago at={update.started_at} />: {update.message}
+          </p>
+        </Panel>
+      )}
+    </>
+  );
+}
+
+function Replicas({ id, detail }: { id: string; detail: Detail }) {
+  const max = useSignal(REPLICAS_MAX);
+  const live = troubledFirst(tasksOfService.value.get(id));
+  const ended = [...cluster.tasks.value.values()]
+    .filter((task) => task.service === id && task.level === "ended")
+    .sort((a, b) => b.since - a.since);
+  return (
+    <Panel title="Replicas">
+      <Table label="Replicas" head={["Replica", "State", "Node", "Since", "Health", "Last output"]}>
+        {[...live.slice(0, max.value), ...ended.slice(0, ENDED_MAX)].map((task) => {
+          const replica = detail.replicas.value.get(task.id);
+          const health =
+            replica?.health === "none"
+              ? "no health check"
+              : [replica?.health, replica?.check_output].filter(Boolean).join(": ");
+          return (
+            <tr key={task.id} class={task.level}>
+              <th scope="row" title={task.id}>
+                {task.name}
+              </th>
+              <td>
+                <Badge level={task.level}>{task.state}</Badge>
+              </td>
+              <td>{nodeName(task.node)}</td>
+              <td>
+                <Ago at={task.since} />
+              </td>
+              <td class="text">{task.problem || (task.level !== "ended" && health)}</td>
+              <td class="text">
+                <code>{plain(replica?.last_line)}</code>
+              </td>
+            </tr>
+          );
+        })}
+      </Table>
+      {live.length > max.value && (
+        <button onClick={() => (max.value = Infinity)}>Show all {live.length}</button>
+      )}
+    </Panel>
+  );
+}
+
+function Balancers({ detail }: { detail: Detail }) {
+  const differs = (row: Balancer) => Number(row.missing.length + row.unexpected.length > 0);
+  const rows = [...detail.balancers.value.values()].sort(
+    (a, b) =>
+      differs(b) - differs(a) ||
+      compare(a.target, b.target) ||
+      compare(nodeName(a.node), nodeName(b.node)),
+  );
+  const names = (all: string[]) =>
+    [...all].sort(compare).slice(0, NAMES_MAX).join(", ") +
+    (all.length > NAMES_MAX ? ` and ${all.length - NAMES_MAX} more` : "");
+  const target = ([scope, place]: string[]) =>
+    `${place} (${cluster.networks.value.get(scope!)?.name ?? scope})`;
+  if (!rows.length)
+    return (
+      <Panel title="Balancers">
+        <p class="hint">No node reports a virtual IP or published port of this service.</p>
+      </Panel>
+    );
+  return (
+    <Panel
+      title="Balancers"
+      hint="The endpoints in each node's kernel, against the replicas that should serve."
+    >
+      <Table label="Balancers" head={["Node", "Target", "Actual/desired", "Endpoints"]}>
+        {rows.map((row) => (
+          <tr key={row.id} class={differs(row) ? "warning" : ""}>
+            <th scope="row">{nodeName(row.node)}</th>
+            <td>{target(row.target.split("/"))}</td>
+            <td>
+              <Badge level={differs(row) ? "warning" : "ok"}>
+                {row.actual.length}/{row.desired} {differs(row) ? "differs" : "in sync"}
+              </Badge>
+            </td>
+            <td class="text">
+              {row.missing.length > 0 && <strong>Missing: {names(row.missing)}. </strong>}
+              {row.unexpected.length > 0 && <strong>Unexpected: {names(row.unexpected)}. </strong>}
+              {names(row.actual)}
+            </td>
+          </tr>
+        ))}
+      </Table>
+    </Panel>
+  );
+}
+
+function Addresses({ service, detail }: { service: Service; detail: Detail }) {
+  const expiresAt = Math.min(...detail.expiries.value.values());
+  const rate = (from: Service, to: Service) => cluster.traffic.value.get(from.id)?.calls?.[to.id];
+  const peers = (rateOf: (other: Service) => number | undefined) =>
+    services.value.filter(rateOf).map((other) => (
+      <>
+        <a href={`#/service/${other.id}`}>{other.name}</a> {count(rateOf(other))} conn/s
+      </>
+    ));
+  const networks = Object.entries(service.networks);
+  const facts = {
+    Networks: networks.map(([id, vip]) => (
+      <>
+        <a href={`#/network/${id}`}>{cluster.networks.value.get(id)?.name ?? id}</a> {vip}
+      </>
+    )),
+    "DNS names": networks.length ? [service.name, `tasks.${service.name}`, ...service.aliases] : [],
+    "Published ports": service.ports,
+    "Names on the web": service.web_names,
+    Certificate: [service.certificate, isFinite(expiresAt) && `expires ${date(expiresAt)}`].filter(
+      Boolean,
+    ),
+    Calls: peers((other) => rate(service, other)),
+    "Called by": peers((other) => rate(other, service)),
+  };
+  const known = Object.entries(facts).filter(([, values]) => values.length);
+  return (
+    <Panel
+      title="Names and connections"
+      hint={known.length ? "" : "It has no network and no port."}
+    >
+      <dl class="facts">
+        {known.map(([name, values]) => (
+          <div key={name}>
+            <dt>{name}</dt>
+            {values.map((value) => (
+              <dd>{value}</dd>
+            ))}
+          </div>
+        ))}
+      </dl>
+    </Panel>
+  );
+}
+
+function Logs({ detail }: { detail: Detail }) {
+  const frame = useRef<HTMLDivElement>(null);
+  const height = useRef(0);
+  // Scrolling up holds the lines still, so that they can be read.
+  const held = useSignal<Line[] | null>(null);
+  const lines = held.value ?? [...detail.logs.value.values()].sort((a, b) => a.at - b.at);
+  useLayoutEffect(() => {
+    height.current = frame.current!.scrollHeight;
+    if (!held.value) frame.current!.scrollTop = height.current;
+  });
+  const onScroll = (event: Event) => {
+    const { scrollTop, clientHeight, scrollHeight } = event.currentTarget as Element;
+    const wasResized = height.current !== scrollHeight;
+    height.current = scrollHeight;
+    if (!wasResized) held.value = scrollTop + clientHeight < scrollHeight - 8 ? lines : null;
+  };
+  return (
+    <Panel
+      title="Logs"
+      hint={
+        held.value
+          ? "Paused: scroll to the end to follow."
+          : "Following the newest lines; “hivewire service logs” has all."
+      }
+    >
+      <div
+        class="logs"
+        ref={frame}
+        role="log"
+        aria-live="off"
+        aria-label="Logs"
+        tabIndex={0}
+        onScroll={onScroll}
+      >
+        {lines.map((line) => (
+          <LogLine key={line.id} line={line} />
+        ))}
+      </div>
+    </Panel>
+  );
+}
+
+const LogLine = ({ line }: { line: Line }) =>
+  useMemo(
+    () => (
+      <div>
+        <small>
+          {clock(line.at)} {cluster.tasks.peek().get(line.task)?.name}
+        </small>{" "}
+        {plain(line.text)}
+      </div>
+    ),
+    [line],
+  );
+
+/** Returns output without a terminal's colour codes. */
+const plain = (text = "") => text.replace(/\x1b\[[\d;]*[A-Za-z]/g, "");

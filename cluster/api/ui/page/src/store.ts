@@ -1,0 +1,83 @@
+// The cluster's tables, and what several views derive from them.
+import { computed, effect, signal } from "@preact/signals";
+import { now, table } from "./client";
+import type * as m from "./model";
+
+const SAMPLE_S = 2;
+const SAMPLES_MAX = 1800;
+
+export const cluster = {
+  source: table<m.Source>(),
+  viewer: table<{ may_act: boolean }>(),
+  nodes: table<m.Node>(),
+  networks: table<m.Network>(),
+  services: table<m.Service>(),
+  tasks: table<m.Task>(),
+  events: table<m.Event>(),
+  traffic: table<m.Traffic>(),
+  loads: table<m.Load>(),
+  links: table<m.Link>(),
+};
+export const connectionError = signal("");
+/** A hidden tab closes its streams, so that it costs the cluster nothing. */
+export const isVisible = signal(!document.hidden);
+document.addEventListener("visibilitychange", () => (isVisible.value = !document.hidden));
+
+const RANKS = { critical: 0, warning: 1, ok: 2, ended: 3 };
+export const { compare } = new Intl.Collator("en", { numeric: true });
+export const byName = (a: { name: string }, b: { name: string }) => compare(a.name, b.name);
+export const byLevel = (a: m.Judged, b: m.Judged) => RANKS[a.level] - RANKS[b.level];
+export const sum = <T>(items: Iterable<T>, of: (item: T) => number | undefined) =>
+  [...items].reduce((total, item) => total + (of(item) ?? 0), 0);
+
+export const source = computed(() => cluster.source.value.get("self"));
+export const nodes = computed(() => [...cluster.nodes.value.values()].sort(byName));
+export const services = computed(() => [...cluster.services.value.values()].sort(byName));
+export const networks = computed(() => [...cluster.networks.value.values()].sort(byName));
+export const events = computed(() =>
+  [...cluster.events.value.values()].sort((a, b) => b.at - a.at),
+);
+export const liveTasks = computed(() =>
+  [...cluster.tasks.value.values()].filter((task) => task.level !== "ended"),
+);
+export const tasksOfService = grouped("service");
+export const tasksOfNode = grouped("node");
+export const problems = computed(() =>
+  [...nodes.value, ...services.value].filter((row) => row.level !== "ok").sort(byLevel),
+);
+export const totals = computed(() => {
+  const rows = [...cluster.traffic.value.values()];
+  return {
+    connections: sum(rows, (row) => row.connections),
+    errors: sum(rows, (row) => row.errors),
+    bytes: sum(rows, (row) => row.sent_bytes),
+  };
+});
+export const nodeName = (id: string) => cluster.nodes.value.get(id)?.name ?? "–";
+
+/** The totals while this page was watching; the daemon keeps no history of rates. */
+export const samples = signal<{ at: number; connections: number; errors: number }[]>([]);
+effect(() => {
+  const [at, kept] = [now.value, samples.peek()];
+  if (cluster.loads.peek().size && at >= (kept.at(-1)?.at ?? 0) + SAMPLE_S) {
+    samples.value = [...kept.slice(1 - SAMPLES_MAX), { at, ...totals.peek() }];
+  }
+});
+
+/** Groups the live tasks. An unchanged group stays the same array, and is not rendered again. */
+function grouped(field: "service" | "node") {
+  let before = new Map<string, m.Task[]>();
+  return computed(() => {
+    const groups = new Map<string, m.Task[]>();
+    for (const task of liveTasks.value) {
+      if (!groups.has(task[field])) groups.set(task[field], []);
+      groups.get(task[field])!.push(task);
+    }
+    for (const [key, tasks] of groups) {
+      const old = before.get(key);
+      if (old?.length === tasks.length && old.every((task, i) => task === tasks[i]))
+        groups.set(key, old);
+    }
+    return (before = groups);
+  });
+}

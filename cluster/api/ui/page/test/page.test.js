@@ -1,0 +1,203 @@
+// The page in Chromium, on a real local cluster: `make browser`. The tests are steps of one story.
+// SCREENSHOTS=DIR keeps a picture of each view in both themes and on a phone.
+import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
+import { once } from "node:events";
+import { chmodSync, mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { createServer, request } from "node:http";
+import { pipeline } from "node:stream";
+import { after, before, test } from "node:test";
+import { promisify } from "node:util";
+import axe from "axe-core";
+import { DESKTOP, launch, serve } from "./browser.js";
+import { shop } from "./shop.js";
+
+const PHONE = { width: 390, height: 844 };
+const PREFIX = "/some/path";
+const shared = mkdtempSync("/tmp/hw-page-");
+const directory = `${shared}-c`;
+const socket = (node) => `${directory}/${node}/api.sock`;
+const env = { ...process.env, HIVEWIRE_HOST: `unix://${socket("m1")}`, HIVEWIRE_UI_ACTIONS: "1" };
+const hivewire = async (line) =>
+  (await promisify(execFile)("hivewire", line.split(" "), { env, cwd: shared })).stdout;
+const [complaints, servers] = [[], []];
+let browser, page, proxy, link;
+
+const find = (selector, hasText) => page.locator(selector, { hasText }).first();
+const see = (selector, text) => find(selector, text).waitFor();
+const follow = (selector, text) => find(selector, text).press("Enter");
+
+before(async () => {
+  chmodSync(shared, 0o755);
+  writeFileSync(`${shared}/compose.yaml`, JSON.stringify(shop(shared)));
+  await Promise.all([
+    hivewire(`local up --managers 1 --workers 2 --dir ${directory}`),
+    launch().then((started) => (browser = started)),
+  ]);
+  servers.push(...(await Promise.all(["m1", "w1"].map((node) => serve(socket(node))))));
+  proxy = createServer((from, to) => {
+    if (!from.url.startsWith(`${PREFIX}/`)) return to.writeHead(404).end();
+    const url = new URL(from.url.slice(PREFIX.length), servers[0].link);
+    const onward = request(url, { method: from.method, headers: from.headers }, (answer) =>
+      pipeline(answer, to.writeHead(answer.statusCode, answer.headers), () => {}),
+    );
+    from.pipe(onward).on("error", () => to.destroy());
+  });
+  await once(proxy.listen(0, "127.0.0.1"), "listening");
+  link = `http://127.0.0.1:${proxy.address().port}${PREFIX}/${servers[0].link.hash}`;
+  page = await browser.newPage({ viewport: DESKTOP, reducedMotion: "reduce" });
+  page.setDefaultTimeout(60_000);
+  page.on("pageerror", (error) => complaints.push(error.stack));
+  page.on("console", (message) => message.type() === "error" && complaints.push(message.text()));
+});
+
+after(async () => {
+  for (const { child } of servers) child.kill();
+  proxy?.close();
+  await Promise.all([browser?.close(), hivewire(`local down --dir ${directory}`)]);
+  rmSync(shared, { recursive: true });
+});
+
+/** A hidden tab closes its streams: so the page holds still while axe walks it. */
+const setHidden = (value) =>
+  page.evaluate((value) => {
+    Object.defineProperty(document, "hidden", { value, configurable: true });
+    document.dispatchEvent(new Event("visibilitychange"));
+  }, value);
+
+/** Checks the current view with axe: light on a desktop, dark on a phone. */
+async function inspect(name) {
+  if (!(await page.evaluate(() => "axe" in window))) await page.evaluate(axe.source);
+  await setHidden(true);
+  const { SCREENSHOTS } = process.env;
+  const looks = [["dark", PHONE], ...(SCREENSHOTS ? [["dark", DESKTOP]] : []), ["light", DESKTOP]];
+  for (const [colorScheme, viewport] of looks) {
+    await page.setViewportSize(viewport);
+    await page.emulateMedia({ colorScheme });
+    await page.waitForFunction(() => document.documentElement.scrollWidth <= innerWidth);
+    if (SCREENSHOTS)
+      await page.screenshot({
+        path: `${SCREENSHOTS}/${name}-${colorScheme}-${viewport.width}.png`,
+        fullPage: true,
+      });
+    const violations = await page.evaluate(async () => {
+      const { violations } = await axe.run({ resultTypes: ["violations"], preload: false });
+      return violations.map(
+        ({ id, nodes }) => `${id}: ${nodes[0].html} ${nodes[0].failureSummary}`,
+      );
+    });
+    assert.deepEqual(violations, [], `${name}, ${colorScheme}`);
+  }
+  await setHidden(false);
+}
+
+/** Waits for what `cause` makes the page show; prints how long after the daemon's event it came. */
+async function shows(t, cause, attribute, selector, text) {
+  const since = Date.now() / 1000;
+  const isShown = ([selector, text]) =>
+    [...document.querySelectorAll(selector)].some((e) => e.textContent.match(text)) && Date.now();
+  const [shownAt] = await Promise.all([
+    page.waitForFunction(isShown, [selector, text], { polling: 20 }),
+    cause(),
+  ]);
+  const path = `/events?since=${since}&until=${Date.now() / 1000}`;
+  const [answer] = await once(request({ socketPath: socket("m1"), path }).end(), "response");
+  const event = (await answer.toArray())
+    .join("")
+    .split("\n")
+    .find((line) => line.includes(attribute));
+  t.diagnostic(
+    `shown after ${Math.round((await shownAt.jsonValue()) - JSON.parse(event).timeNano / 1e6)} ms`,
+  );
+}
+
+test("a link signs one browser in, also behind a proxy under a path", async () => {
+  await page.goto(link);
+  await see("main", "No services yet");
+  assert.doesNotMatch(page.url(), /token/);
+  const stranger = await browser.newPage();
+  await stranger.goto(link);
+  await stranger.getByText("Each link works once").waitFor();
+  await stranger.close();
+});
+
+test("services appear with their traffic", async () => {
+  await hivewire("stack deploy --detach shop");
+  await see(".figures", "25/25");
+  await see("[role=status]", "No problems");
+  await see(".card", /shop_postgres.*conn\/s/);
+  assert.ok(await page.locator(".flow").count());
+});
+
+test("the one unhealthy replica of twenty services is named first", async () => {
+  writeFileSync(`${shared}/outage`, "");
+  await see("main a >> nth=0", /shop_payments\.2 on \w+ is unhealthy.*database timeout/);
+  assert.equal(await page.locator(".card.critical").count(), 1);
+  await inspect("map");
+});
+
+test("its service shows health, logs, callers and the kernels' endpoints", async () => {
+  await follow(".problems a");
+  await see("tr.critical", "database timeout");
+  await see("tr.ok", "healthy: fine");
+  for (const node of ["m1", "w1", "w2"]) await see("tr", new RegExp(`^${node}.*3/3 in sync`));
+  await see("[role=log]", "response:200");
+  await see(".facts", "Called byshop_gateway");
+  await inspect("service");
+});
+
+test("a network lists the endpoints of all nodes", async () => {
+  await follow(".facts a", "shop_back");
+  await see("main", "11 endpoints on 3 nodes, 8 virtual IPs");
+  await inspect("network");
+});
+
+test("a service is scaled by keyboard, after one question", async (t) => {
+  await follow("nav a", "Map");
+  await follow(".card", "shop_web");
+  await follow("button", "Scale");
+  await page.getByRole("spinbutton").fill("4");
+  await inspect("dialog");
+  await shows(t, () => page.keyboard.press("Enter"), "replicas.new", ".figures", "/4");
+  await see("tr", /^w2.*18420 \(tcp\)4\/4 in sync/);
+});
+
+test("an update fails, and is rolled back", async (t) => {
+  await follow("nav a", "Map");
+  const update = () => hivewire("service update --detach --image /missing shop_admin");
+  await shows(t, update, '"paused"', ".problems .critical", "shop_admin.*update paused");
+  await follow(".card", "shop_admin");
+  await see("[role=log]", "<b>listening</b>");
+  await follow("button", "Roll back");
+  await follow("dialog button", "Roll back");
+  await see("h2", "Update: rollback");
+});
+
+test("a node is killed", async (t) => {
+  await follow("nav a", "Nodes");
+  const kill = () => hivewire(`local kill w2 --tasks --dir ${directory}`);
+  await shows(t, kill, '"down"', ".node.critical", "w2 is down");
+  await see(".matrix tr", /^w1.*dead/);
+  await inspect("nodes");
+});
+
+test("the timeline and hivewire top tell the same story", async () => {
+  await follow("nav a", "Events");
+  for (const text of ["replicas 3 → 4", "update failed", "→ down"]) await see("td", text);
+  const [top] = await Promise.all([hivewire("top"), inspect("events")]);
+  assert.match(top, /PROBLEM\nw2 +worker +down/);
+});
+
+test("nothing so far has thrown, or violated the content security policy", () => {
+  assert.deepEqual(complaints, []);
+});
+
+test("without a manager, a worker shows what it knows and how old that is", async () => {
+  await hivewire(`local kill m1 --dir ${directory}`);
+  await see(".notice", "No connection");
+  await page.goto(servers[1].link.href);
+  await see(".notice", /reaches no manager.*at least \d+ \w+ old/);
+  await follow(".card", "shop_web");
+  await see("tr", /^w1.*18420 \(tcp\).*in sync/);
+  assert.equal(await page.locator("main .buttons button").count(), 0);
+});

@@ -1,0 +1,119 @@
+"""Puts what a worker knows into the shape of a snapshot, so one read model serves both (pure).
+
+A worker knows all nodes, its own tasks, and from gossip the endpoints in its networks and behind
+published ports. It does not know how many replicas a service should have: it counts those it sees.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import replace
+
+from cluster.allocation.records import BY_NAME, EndpointRecord, Phase
+from cluster.model.assignment import Assignment, ClusterInfo
+from cluster.model.https import Https
+from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
+from cluster.model.node import Node, NodeDescription, NodeSpec
+from cluster.model.service import (
+    Endpoint,
+    NetworkAttachmentSpec,
+    PortSpec,
+    Service,
+    ServiceMode,
+    ServiceSpec,
+    TaskSpec,
+    VirtualAddress,
+)
+from cluster.model.task import Attachment, Task, TaskState, TaskStatus, is_ended
+from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import tasks_of
+
+_UNKNOWN = TaskSpec(image="")
+
+
+def worker_snapshot(
+    info: ClusterInfo,
+    assignment: Assignment,
+    records: Iterable[tuple[str, NodeId, EndpointRecord]],
+) -> Snapshot:
+    """Return the part of the cluster that a worker sees; records: see `AgentView.endpoints`."""
+    remote: dict[TaskId, Task] = {}
+    endpoints: dict[ServiceId, Endpoint] = {}
+    for scope, owner, record in records:
+        task = remote.get(record.task) or _task(owner, record)
+        remote[task.id] = _attached(task, NetworkId(scope), record)
+        known = endpoints.get(record.service, Endpoint())
+        endpoints[record.service] = _extended(known, NetworkId(scope), record)
+    endpoints |= {service.id: service.endpoint for service in assignment.services.values()}
+    tasks = tasks_of((remote | assignment.tasks).values())
+    names = {https.service: Https(https.names, port=0) for https in info.https}
+    return Snapshot(
+        nodes={
+            n.id: Node(
+                n.id,
+                NodeSpec(n.role),
+                NodeDescription(n.hostname),
+                n.index,
+                n.address,
+                state=n.state,
+            )
+            for n in info.nodes
+        },
+        networks=assignment.networks,
+        services={
+            key: Service(key, _spec(group.values(), names.get(key)), endpoint=endpoints.get(key))
+            for key, group in tasks.by_service.items()
+            if TaskId(key) not in group  # else it is a standalone container
+        },
+        tasks=tasks,
+    )
+
+
+def _task(owner: NodeId, record: EndpointRecord) -> Task:
+    slot = record.task_name.removeprefix(f"{record.service_name}.").partition(".")[0]
+    return Task(
+        record.task,
+        record.service,
+        record.service_name,
+        _UNKNOWN,
+        slot=int(slot) if slot.isdecimal() and slot != owner else 0,
+        node=owner,
+        desired_state=TaskState.SHUTDOWN if record.phase is Phase.DRAINING else TaskState.RUNNING,
+        status=TaskStatus(TaskState.RUNNING, is_opening=record.phase is Phase.STARTING),
+    )
+
+
+def _attached(task: Task, network: NetworkId, record: EndpointRecord) -> Task:
+    if record.gateway_address is not None:
+        return replace(task, gateway_host=record.gateway_address.packed[-1])
+    attachment = Attachment(network, str(record.address), record.aliases)
+    return replace(task, attachments=(*task.attachments, attachment))
+
+
+def _extended(known: Endpoint, network: NetworkId, record: EndpointRecord) -> Endpoint:
+    ports = (
+        PortSpec(p.protocol.value, p.target, p.published)
+        for p in record.ports
+        if p.published != BY_NAME
+    )
+    vips = () if record.vip is None else (VirtualAddress(network, str(record.vip)),)
+    return Endpoint(
+        tuple(dict.fromkeys((*known.ports, *ports))),
+        tuple(dict.fromkeys((*known.virtual_addresses, *vips))),
+    )
+
+
+def _spec(tasks: Collection[Task], https: Https | None) -> ServiceSpec:
+    newest = max(tasks, key=lambda task: task.meta.created_at)
+    wanted = [task for task in tasks if not is_ended(task.desired_state)]
+    networks = {a.network: a.aliases for task in tasks for a in task.attachments}
+    return ServiceSpec(
+        newest.service_name,
+        TaskSpec(
+            newest.spec.image,
+            networks=tuple(NetworkAttachmentSpec(*each) for each in networks.items()),
+        ),
+        mode=ServiceMode.REPLICATED if newest.slot else ServiceMode.GLOBAL,
+        replicas=len({task.slot for task in wanted if task.status.state is not TaskState.COMPLETE}),
+        https=https,
+    )
