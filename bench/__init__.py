@@ -32,6 +32,7 @@ Modules:
     serf: agents of serf and their RPC
     simulator: the simulator's own speed
     two_hosts: clear and encrypted overlay beside the bare link, between two real hosts
+    ui: what the live page costs its node, and how soon it shows a change
     vip: a virtual IP beside direct connections
     virtual: simulations over all cores
     web: nginx and wrk

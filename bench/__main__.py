@@ -28,6 +28,7 @@ NAMES = (
     "simulator",
     "wireguard",
     "https",
+    "ui",
 )
 
 

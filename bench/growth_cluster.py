@@ -73,7 +73,7 @@ HEARTBEAT_PERIOD_S = 3600.0
 """Heartbeats are not measured: they cost the same whether something changes or not."""
 
 
-def at_rest(nodes: int, rng: Random) -> Snapshot:
+def at_rest(nodes: int, rng: Random, tasks_per_node: int = TASKS_PER_NODE) -> Snapshot:
     """Return a cluster whose tasks all run."""
     cluster = Cluster(
         ClusterId(new_id(rng)),
@@ -86,7 +86,7 @@ def at_rest(nodes: int, rng: Random) -> Snapshot:
     changes: list[Change] = [PutCluster(cluster)]
     changes += [PutNode(_node(index, rng)) for index in range(1, nodes + 1)]
     networks: list[NetworkId] = []
-    for number in range(nodes * TASKS_PER_NODE // REPLICAS):
+    for number in range(nodes * tasks_per_node // REPLICAS):
         if number % SERVICES_PER_NETWORK == 0:
             networks.append(NetworkId(new_id(rng)))
             changes.append(PutNetwork(Network(networks[-1], NetworkSpec(f"net{number}"))))
