@@ -12,6 +12,7 @@ from collections.abc import Callable, Generator
 
 import pytest
 
+from cluster.model.version import VERSION
 from tests.vm import kernels, systems
 from tests.vm.cluster import Cluster
 from tests.vm.machine import CHECKOUT, FILE_SERVERS, Machine
@@ -87,7 +88,7 @@ def debian(
     try:
         machine.power_on()
         machine.wait_until_booted()
-        machine.run(f"cp /host{CHECKOUT}/dist/hivewire_*py{python}_*.deb /hivewire.deb")
+        machine.run(f"cp /host{CHECKOUT}/dist/hivewire_{VERSION}+py{python}_*.deb /hivewire.deb")
         yield machine
     finally:
         machine.power_off()
