@@ -82,7 +82,7 @@ class EdgeProcess:
                 log("the socket has gone: ending with the last connection")
                 self._retired_at = now
         if self._retired_at is not None:
-            proxy.apply((), (), {})
+            proxy.stop_listening()
             self._is_stopping |= proxy.is_idle or now - self._retired_at > RETIRED_S_MAX
 
     def _answer(self, document: bytes, descriptors: Sequence[int]) -> tuple[bytes, Sequence[int]]:

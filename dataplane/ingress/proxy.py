@@ -149,10 +149,14 @@ class Proxy:
                 self._sides.close(side)
         self._sides.release()
 
-    def close(self) -> None:
-        """End every connection and free the ports."""
+    def stop_listening(self) -> None:
+        """Free the ports; clients that were accepted keep their routes and credentials."""
         for port in self.ports:
             self._close(port)
+
+    def close(self) -> None:
+        """End every connection and free the ports."""
+        self.stop_listening()
         self._sides.close_all()
 
     def _handle(self, side: Side, events: int) -> None:

@@ -98,6 +98,19 @@ async def test_the_next_edge_takes_over_without_a_gap(site: Site, tmp_path: Path
         assert await ask(old)
 
 
+async def test_a_retired_edge_serves_a_client_that_had_only_connected(
+    site: Site, tmp_path: Path
+) -> None:
+    async with replica(answering("one")) as one:
+        site.apply(web(one), credentials=(APP,))
+        reader, writer = await site.connect_plain()
+        assert await ask(await site.connect())  # so the one before it was accepted, too
+        site.edge.retire()[site.port].close()
+        site.edge = Edge.start(tmp_path)
+        await writer.start_tls(client_context(), server_hostname="app.test")
+        assert await ask((reader, writer))
+
+
 async def test_new_certificates_and_replicas_drop_no_connection(site: Site) -> None:
     async with replica(answering("one")) as one, replica(answering("two")) as two:
         site.apply(web(one), credentials=(APP,))
