@@ -7,14 +7,14 @@ the kernel is tried in a namespace that ends with the trial.
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from pathlib import Path
 
 from cluster import syscalls
 from cluster.model.cluster import ENCRYPTED_PATH_PORT
 from cluster.model.finding import Finding, Verdict
 from cluster.node import state_file
-from cluster.node.config import CONTROL_PORT, GOSSIP_PORT
+from cluster.node.config import CONTROL_PORT, GOSSIP_PORT, NodeConfig
 from cluster.runtime import seccomp
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.features import missing_programs
@@ -34,6 +34,7 @@ _ELSEWHERE: Mapping[tuple[str, int], str] = {
     ("udp", ENCRYPTED_PATH_PORT): "give `swarm init` --encrypted-path-port PORT",
 }
 """A node's ports, and how to choose others."""
+_GOSSIP = (("tcp", GOSSIP_PORT), ("udp", GOSSIP_PORT))
 _TUNNELS = (("udp", VXLAN_PORT), ("udp", ENCRYPTED_PATH_PORT))
 
 
@@ -51,14 +52,25 @@ def check_without_daemon(data_root: Path) -> list[Finding]:
     if is_member:
         text = "this machine is in a cluster, and its daemon does not run: start `hivewire daemon`"
         found.append(Finding(hostname, "cluster", Verdict.TROUBLE, text))
+    # In a member, what the tasks need runs on, and has the ports of the tunnels.
+    return [*found, *_check_ports(hostname, _TUNNELS if is_member else ())]
+
+
+def check_before_joining(hostname: str, config: NodeConfig) -> list[Finding]:
+    """Return whether other programs have ports that a daemon will need; nothing for a member."""
+    if (config.data_root / state_file.FILE_NAME).exists():
+        return []
+    return _check_ports(hostname, () if config.gossip_port == GOSSIP_PORT else _GOSSIP)
+
+
+def _check_ports(hostname: str, ignored: Container[tuple[str, int]]) -> list[Finding]:
     try:
         ports = listening_programs()
     except OSError as error:
         text = f"cannot find out who has the ports that a node needs: {error}"
-        return [*found, Finding(hostname, "ports", Verdict.WARNING, text)]
-    if is_member:  # what the tasks need runs on, and has the ports of the tunnels
-        ports = {port: program for port, program in ports.items() if port not in _TUNNELS}
-    return [*found, *(Finding(hostname, "ports", *each) for each in judge_ports(ports))]
+        return [Finding(hostname, "ports", Verdict.WARNING, text)]
+    ports = {port: program for port, program in ports.items() if port not in ignored}
+    return [Finding(hostname, "ports", *each) for each in judge_ports(ports)]
 
 
 def judge_ports(ports: Ports) -> list[tuple[Verdict, str]]:

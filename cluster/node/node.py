@@ -199,11 +199,12 @@ class Node:
 
     async def examine(self) -> list[Finding]:
         """See `Backend`."""
-        from cluster.node.machine_checks import check_machine
+        from cluster.node.machine_checks import check_before_joining, check_machine
 
         found = await asyncio.to_thread(
             check_machine, self._facts.hostname, self._config.node_namespace
         )
+        found += await asyncio.to_thread(check_before_joining, self._facts.hostname, self._config)
         member = self._member
         if member is not None:
             from cluster.node.link_checks import check_cluster
