@@ -12,6 +12,7 @@ loopback interface.
 from __future__ import annotations
 
 import base64
+import os
 import shlex
 import socket
 import subprocess
@@ -66,6 +67,7 @@ class Machine:
         subprocess.run(["mkfs.ext4", "-q", *contents, self._disk], check=True)
         self._options = "" if system is None else "system=own systemd.getty_auto=no"
         self._running = ExitStack()
+        self._pids: dict[str, int] = {}
         self._channel: socket.socket
 
     def power_on(self) -> None:
@@ -116,6 +118,11 @@ class Machine:
     def start(self, command: str, log: str) -> None:
         """Start what goes on; what it prints is appended to `log`, a file in the machine."""
         self.run(f"setsid sh -c {shlex.quote(command)} >>{log} 2>&1 &")
+
+    def processor_s(self) -> float:
+        """Return the processor time that QEMU has used since `power_on`."""
+        fields = Path(f"/proc/{self._pids['qemu']}/stat").read_text().split()
+        return (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")  # proc(5)
 
     def console(self) -> str:
         """Return the last that the kernel said."""
@@ -182,6 +189,7 @@ class Machine:
         """Start a process that ends with the machine's power; `name`: of its log."""
         with (self._directory / f"{name}.log").open("ab") as log:
             process = subprocess.Popen(command, stdout=log, stderr=log, pass_fds=descriptors)
+        self._pids[name] = process.pid
 
         def stop() -> None:
             process.kill()

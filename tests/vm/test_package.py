@@ -5,6 +5,7 @@ The tests use one machine, in their order.
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable
 
@@ -12,6 +13,7 @@ import pytest
 
 from tests.vm.machine import Machine
 
+logger = logging.getLogger(__name__)
 pytestmark = pytest.mark.timeout(1800)
 WAIT_S = 120.0
 PORT = 8080
@@ -29,11 +31,19 @@ TRACES = (
 
 def test_installation_starts_a_daemon_that_takes_a_cluster(debian: Machine) -> None:
     debian.run(f"({TRACES}) >/before 2>&1")
+    begun, used = time.monotonic(), debian.processor_s()
+
+    def log(step: str) -> None:
+        spent = time.monotonic() - begun, debian.processor_s() - used
+        logger.info("%s after %.0f s, %.0f s of QEMU's processor time", step, *spent)
+
     debian.run(INSTALL)
+    log("installed")
     debian.run("systemctl is-active hivewire && systemctl is-enabled hivewire")
     debian.run(f"hivewire swarm init --advertise-addr {debian.address}")
     debian.run(SERVICE)
     wait_until("the service answers", lambda: has_answer(debian))
+    log("serving")
 
 
 def test_upgrade_keeps_tasks_and_connections(debian: Machine) -> None:
