@@ -1,0 +1,28 @@
+---
+- name: Copy the package
+  ansible.builtin.copy:
+    src: "{{ hivewire_packages }}/{{ hivewire_file }}"
+    dest: /var/cache/apt/archives/{{ hivewire_file }}
+    mode: "0644"
+  when: hivewire_packages is not match('https://')
+
+- name: Download the package
+  ansible.builtin.get_url:
+    url: "{{ hivewire_packages }}/{{ hivewire_file | urlencode }}"
+    dest: /var/cache/apt/archives/{{ hivewire_file }}
+    mode: "0644"
+  when: hivewire_packages is match('https://')
+
+# The apt module cannot go on without a mirror, and leaves out what a file recommends.
+- name: Install the package
+  ansible.builtin.shell: |
+    set -e
+    apt-get -q update || true
+    apt-get -q -y -o DPkg::Lock::Timeout=300 install --no-remove ./{{ hivewire_file | quote }}
+    rm -f {{ hivewire_file | quote }}
+  args:
+    chdir: /var/cache/apt/archives
+  environment:
+    DEBIAN_FRONTEND: noninteractive
+    NEEDRESTART_SUSPEND: "1"
+  changed_when: true

@@ -1,0 +1,34 @@
+#cloud-config
+# A Debian or Ubuntu machine installs hivewire at its first boot, and joins a cluster.
+# Set the first four values. The log is /var/log/cloud-init-output.log.
+#
+# Most clouds show user data to every process of the machine, tasks included. Use the workers'
+# token, and replace it once the machines have joined: hivewire swarm join-token --rotate worker
+package_update: true
+packages: [ca-certificates, curl]
+write_files:
+  - path: /root/hivewire-join
+    permissions: "0700"
+    content: |
+      #!/bin/sh
+      packages=https://packages.example.com/hivewire  # where you serve the files of `make package`
+      version=0.2.0
+      manager=manager.example.com:2377
+      token=SWMTKN-1-REPLACE-ME                       # hivewire swarm join-token -q worker
+
+      set -eu
+      python=$(/usr/bin/python3 -c 'import sys; print(*sys.version_info[:2], sep=".")')
+      file=/var/cache/apt/archives/hivewire.deb
+      curl --fail --silent --show-error --location --proto =https --retry 5 --output $file \
+        "$packages/hivewire_$version%2Bpy${python}_$(dpkg --print-architecture).deb"
+      DEBIAN_FRONTEND=noninteractive apt-get -q -y -o DPkg::Lock::Timeout=300 install $file
+      rm -f $file
+      hivewire doctor
+      # The manager may be booting, too. echo is built into the shell: ps does not show the token.
+      for _ in $(seq 30); do
+        echo "$token" | hivewire swarm join --token - "$manager" && exec rm "$0"
+        sleep 10
+      done
+      exit 1
+runcmd:
+  - [/root/hivewire-join]
