@@ -1,0 +1,207 @@
+"""A cluster of the previous release is upgraded node by node, under load: no request fails.
+
+Three kinds of clients ask all the while, each on new connections: at the published port of every
+node, by a name on the web with TLS, and from a task on every node by the service's name. All
+networks are encrypted.
+"""
+
+from __future__ import annotations
+
+import base64
+import compileall
+import http.client
+import itertools
+import json
+import logging
+import os
+import signal
+import ssl
+import sys
+import sysconfig
+import threading
+import venv
+from collections import Counter
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from cluster.cli.main import main
+from cluster.local import whoami
+from cluster.local.client import PORT, WEB_NAME, Api, fetch
+from cluster.local.control import Request, ask
+from cluster.local.layout import Layout, LocalNode
+from cluster.model.errors import ClusterError
+from cluster.model.version import VERSION
+from tests import previous_release
+from tests.e2e import lab
+from tests.e2e.test_encryption import encrypted_ingress
+from tests.unit.ingress.authority import authority
+
+logger = logging.getLogger(__name__)
+pytestmark = [lab.needs_namespaces, pytest.mark.thorough, pytest.mark.timeout(600)]
+PAUSE_S = 0.01
+PYTHON = (sys.executable, "-I", "-S")
+"""For tasks."""
+RETIRED_EDGE = "TLSV1_ALERT_INTERNAL_ERROR"
+"""A bug of 0.1.0: its edge fails a client that is between connect and hello when it retires.
+Delete this with the next `previous_release`."""
+CALLER = """
+import socket, time
+def call():
+    with socket.create_connection(("web", 80), 5) as connection:
+        connection.sendall(b"GET / HTTP/1.0\\r\\n\\r\\n")
+        assert b" 200 " in connection.recv(1000)
+while True:
+    try:
+        call()
+        print("<ok>", flush=True)
+    except Exception as error:
+        print("<failed>", repr(error), flush=True)
+    time.sleep(0.04)
+"""
+
+
+@pytest.fixture
+def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return the file that names the code which daemons start with; at first the old release."""
+    old = previous_release.unpack(tmp_path / "old")
+    for process in ("companion", "ingress"):  # each is replaced only if its code differs
+        (old / "dataplane" / process / "differs.py").write_text("# from today's\n")
+    with (old / "cluster/local/layout.py").open("a") as layout:
+        layout.write("NODES_PER_CORE_MAX = 0\n")  # gossip with the timers of real machines
+    compileall.compile_dir(old, quiet=1)
+    venv.create(tmp_path, symlinks=True)
+    (packages,) = tmp_path.glob("lib/*/site-packages")
+    (packages / "libraries.pth").write_text(sysconfig.get_path("purelib"))
+    (packages / "hivewire.pth").write_text(str(old))
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "bin/python"))
+    tmp_path.chmod(0o755)
+    monkeypatch.chdir(tmp_path)  # a local cluster shares this folder with its tasks
+    return packages / "hivewire.pth"
+
+
+def test_no_request_fails_in_an_upgrade(installed: Path) -> None:
+    with lab.local_cluster(lab.short_directory(), managers=3, workers=1) as layout:
+        api = lab.api_of(layout, "m1")
+        assert set(versions(api).values()) == {previous_release.VERSION}
+        deploy(layout, api)
+        before = tasks(api)
+        installed.write_text(str(previous_release.CHECKOUT))
+        with load(layout) as outcomes:
+            for name in ("m2", "w1", "m1", "m3"):
+                upgrade(layout, name)
+                check_control_plane(layout, f"after-{name}")
+                if name == "m2":
+                    check_new_features_wait(lab.api_of(layout, name))
+        calls = api.call("GET", "/services/caller/logs?stdout=1").decode(errors="replace")
+        logger.info("from outside: %s; from tasks: %d", dict(outcomes), calls.count("<ok>"))
+        known = {text for text, count in outcomes.items() if RETIRED_EDGE in text and count == 1}
+        assert outcomes.keys() - known == {"port", "https"}, outcomes
+        assert "<ok>" in calls
+        assert [line for line in calls.splitlines() if "<failed>" in line] == []
+        logs = "".join(layout.log(node).read_text() for node in layout.nodes)
+        assert not any(word in logs for word in ("Traceback", "corrupt")), logs
+        # On an overloaded host a restart may take so long that the node is declared dead.
+        kept = {task for task, node in before.items() if f"node={node} state=DEAD" not in logs}
+        logger.info("tasks of nodes that were back in time: %d of %d", len(kept), len(before))
+        assert kept <= tasks(api).keys()
+
+
+def tasks(api: Api) -> dict[str, str]:
+    """Return the node of each running task."""
+    return {task.id: task.node for name in ("web", "caller") for task in api.running(name)}
+
+
+def versions(api: Api) -> dict[str, str]:
+    described = (node["Description"] for node in json.loads(api.call("GET", "/nodes")))
+    return {each["Hostname"]: each["Engine"]["EngineVersion"] for each in described}
+
+
+def create(api: Api, name: str, command: list[str], **more: object) -> None:
+    """Create a service with a task on every node."""
+    task = {
+        "ContainerSpec": {"Image": "host", "Command": command},
+        "Networks": [{"Target": "safe"}],
+    }
+    spec: dict[str, object] = {"Name": name, "TaskTemplate": task, "Mode": {"Global": {}}, **more}
+    api.call("POST", "/services/create", spec)
+    lab.wait_until(f"{name} runs", lambda: len(api.running(name)) == len(api.nodes()))
+
+
+def deploy(layout: Layout, api: Api) -> None:
+    encrypted_ingress(api)
+    network = {"Name": "safe", "Driver": "overlay", "Options": {"encrypted": ""}}
+    api.call("POST", "/networks/create", network)
+    pair = authority().issue(WEB_NAME)
+    secret = {"Name": "site", "Data": base64.b64encode(pair.chain + pair.key).decode()}
+    api.call("POST", "/secrets/create", secret)
+    labels = {"hivewire.https": WEB_NAME, "hivewire.https.port": "80", "hivewire.https.tls": "site"}
+    ports = {"Ports": [{"TargetPort": 80, "PublishedPort": PORT}]}
+    create(api, "web", [*PYTHON, whoami.__file__, "80"], Labels=labels, EndpointSpec=ports)
+
+    def reaches_all(client: Callable[[LocalNode], bytes], node: LocalNode) -> bool:
+        return len({client(node) for _ in layout.nodes}) == len(layout.nodes)
+
+    for client, node in itertools.product(clients(layout).values(), layout.nodes):
+        lab.wait_until("every replica answers", partial(reaches_all, client, node))
+    create(api, "caller", [*PYTHON, "-c", CALLER])
+
+
+def clients(layout: Layout) -> dict[str, Callable[[LocalNode], bytes]]:
+    tls = ssl.create_default_context(cadata=authority().pem.decode())
+    return {
+        "port": lambda node: fetch(layout, node, "", PORT),
+        "https": lambda node: fetch(layout, node, "", 443, tls),
+    }
+
+
+@contextmanager
+def load(layout: Layout) -> Generator[Counter[str]]:
+    """Ask all nodes while the block runs; count answers by client, and failures by their text."""
+    has_ended, outcomes = threading.Event(), Counter[str]()
+
+    def ask_on(kind: str, client: Callable[[LocalNode], bytes]) -> None:
+        for node in itertools.cycle(layout.nodes):
+            if has_ended.wait(PAUSE_S):
+                return
+            try:
+                answer = client(node)
+            except (OSError, ClusterError, http.client.HTTPException) as error:
+                answer = repr(error).encode()
+            outcomes[kind if b'"task"' in answer else f"{kind} at {node.name}: {answer!r}"] += 1
+
+    threads = [threading.Thread(target=ask_on, args=each) for each in clients(layout).items()]
+    for thread in threads:
+        thread.start()
+    try:
+        yield outcomes
+    finally:
+        has_ended.set()
+        for thread in threads:
+            thread.join()
+
+
+def upgrade(layout: Layout, name: str) -> None:
+    """Restart a daemon as systemd does, and wait until the managers know its new version."""
+    os.kill(lab.daemon_of(layout, layout.node(name)), signal.SIGTERM)
+    lab.wait_until("it starts", lambda: ask(layout.control_socket, Request(do="start", node=name)))
+    lab.wait_until("it is back", lambda: versions(lab.api_of(layout, "m2"))[name] == VERSION)
+
+
+def check_control_plane(layout: Layout, name: str) -> None:
+    """Write through a new manager; all nodes run that, all managers see it."""
+    create(lab.api_of(layout, "m2"), name, ["sleep", "600"])
+    for manager in ("m1", "m3"):
+        assert len(lab.api_of(layout, manager).running(name)) == len(layout.nodes)
+
+
+def check_new_features_wait(api: Api) -> None:
+    """Check that settings which 0.1.0 would drop from the state are refused."""
+    for arguments in ("swarm update --cert-renewal-grace 1h", "user add ann --role admin"):
+        refused = CliRunner().invoke(main, ["-H", api.address, *arguments.split()])
+        assert refused.exit_code == 1
+        assert "upgrade" in refused.output

@@ -1,0 +1,84 @@
+"""Prints the types that a release sends and stores, as JSON: `schema.py DIRECTORY_OF_ITS_CODE`."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from enum import Enum
+from typing import Any, get_args, get_type_hints
+
+import msgspec
+
+MODULES = (
+    "cluster.agent.applied", "cluster.agent.state_file", "cluster.allocation.records:_Wire",
+    "cluster.allocation.records:_Body", "cluster.consensus.members:MemberChange",
+    "cluster.consensus.messages", "cluster.consensus.sessions:_Dump",
+    "cluster.consensus.snapshots:Snapshot", "cluster.consensus.wal:_Record",
+    "cluster.dispatch.messages", "cluster.dispatch.requests", "cluster.images.catalog:Entry",
+    "cluster.node.backup", "cluster.state.changes", "cluster.state.snapshot",
+    "cluster.volumes.catalogue:_File",
+)  # fmt: skip
+"""Where the types are: one name, or all classes that a module defines."""
+TAGS = (
+    "cluster.dispatch.messages:NODE_MESSAGES",
+    "cluster.dispatch.messages:MANAGER_MESSAGES",
+    "cluster.state.changes:CHANGES",
+)
+
+
+class Member(msgspec.Struct):
+    """A field of a class, a value of an enum, or a kind of message."""
+
+    shape: str
+    """Its type, and its position where that counts."""
+    is_optional: bool = False
+
+
+Schema = dict[str, dict[str, Member]]
+
+
+def _find(place: str) -> list[Any]:
+    name, _, attribute = place.partition(":")
+    found = vars(importlib.import_module(name))
+    if attribute:
+        return [found[attribute]]
+    return [each for each in found.values() if getattr(each, "__module__", "") == name]
+
+
+def _members(kind: Any) -> dict[str, Member]:  # noqa: ANN401 - any class
+    info = msgspec.inspect.type_info(kind)
+    assert isinstance(info, msgspec.inspect.StructType | msgspec.inspect.DataclassType)
+    hints, is_array = get_type_hints(kind), getattr(info, "array_like", False)
+    return {"(tag)": Member(str(getattr(info, "tag", None)))} | {
+        field.encode_name: Member(
+            f"{hints[field.name]} {at if is_array else ''}", not field.required
+        )
+        for at, field in enumerate(info.fields)
+    }
+
+
+def describe() -> Schema:
+    """Return the members of each type, by the type's full name."""
+    schema: Schema = {
+        place.replace(":", "."): {k.__name__: Member(str(at)) for at, k in enumerate(*_find(place))}
+        for place in TAGS
+    }
+    (raft,) = _find("cluster.consensus.messages:Message")
+    schema["cluster.consensus.messages.Message"] = {k.__name__: Member("") for k in get_args(raft)}
+    pending = [kind for place in MODULES for kind in _find(place)]
+    while pending:
+        kind = pending.pop()
+        pending += get_args(kind)
+        if not isinstance(kind, type) or (name := f"{kind.__module__}.{kind.__name__}") in schema:
+            continue
+        if hasattr(kind, "__struct_fields__") or hasattr(kind, "__dataclass_fields__"):
+            schema[name] = _members(kind)
+            pending += get_type_hints(kind).values()
+        elif issubclass(kind, Enum):
+            schema[name] = {each.name: Member(repr(each.value)) for each in kind}
+    return schema
+
+
+if __name__ == "__main__":
+    sys.path.insert(0, sys.argv[1])
+    sys.stdout.buffer.write(msgspec.json.encode(describe()))

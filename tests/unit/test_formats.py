@@ -1,0 +1,79 @@
+"""`docs/formats.md` agrees with the code, and today's types with the previous release's."""
+
+from __future__ import annotations
+
+import importlib
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from cluster.model.version import VERSION
+from tests import previous_release
+from tests.previous_release import CHECKOUT
+from tests.unit import schema
+from tests.unit.schema import Member, Schema
+
+PAGE = (CHECKOUT / "docs/formats.md").read_text()
+VERSIONS = re.findall(r"^\|[^|]+\| `([^`]+)` \| `([\w.]+)\.(\w+)` \|", PAGE, re.MULTILINE)
+
+
+@pytest.mark.parametrize(("written", "module", "name"), VERSIONS)
+def test_the_page_has_the_version_of_the_code(written: str, module: str, name: str) -> None:
+    value = getattr(importlib.import_module(module), name)
+    assert (value.decode().strip() if isinstance(value, bytes) else str(value)) == written
+
+
+def test_the_page_names_every_version() -> None:
+    constant = re.compile(r"^(FORMAT|PROTOCOL|_MAGIC|ALPN_(?!HTTP)\w+) =", re.MULTILINE)
+    found = {
+        (".".join(path.relative_to(CHECKOUT).with_suffix("").parts), name)
+        for room in ("cluster", "gossip", "dataplane")
+        for path in (CHECKOUT / room).rglob("*.py")
+        for name in constant.findall(path.read_text())
+    }
+    assert found
+    assert found <= {(module, name) for _, module, name in VERSIONS}
+
+
+@pytest.mark.parametrize(
+    "path",
+    ["README.md", "deploy/cloud-init.yaml", "deploy/ansible/roles/hivewire/defaults/main.yml"],
+)
+def test_installations_name_this_release(path: str) -> None:
+    named = re.findall(r"(?:hivewire_|version[=:] ?)(\d+\.\d+\.\d+)", (CHECKOUT / path).read_text())
+    assert set(named) == {VERSION}
+
+
+def incompatible(old: Schema, new: Schema) -> set[str]:
+    """Return all differences but new types, and new fields with a default."""
+    found = old.keys() - new.keys()
+    for kind in old.keys() & new.keys():
+        before, now = old[kind], new[kind]
+        changed = [name for name, member in before.items() if now.get(name) != member]
+        added = [name for name in now.keys() - before.keys() if not now[name].is_optional]
+        found |= {f"{kind}.{name}" for name in (*changed, *added)}
+    return found
+
+
+def test_only_a_field_with_a_default_is_harmless() -> None:
+    old = {"A": {"moved": Member("0"), "gone": Member("")}, "B": {}}
+    new = {"A": {"moved": Member("1"), "new": Member(""), "fine": Member("", is_optional=True)}}
+    assert incompatible(old, new) == {"A.moved", "A.gone", "A.new", "B"}
+
+
+def test_the_page_explains_all_that_the_previous_release_cannot_read(tmp_path: Path) -> None:
+    command = [
+        sys.executable,
+        "-P",
+        schema.__file__,
+        str(previous_release.unpack(tmp_path / "old")),
+    ]
+    old = msgspec.json.decode(subprocess.check_output(command), type=Schema)
+    _, heading, section = PAGE.partition(f"## Changes since {previous_release.VERSION}")
+    assert heading
+    explained = set(re.findall(r"^- `([\w.]+)`", section, re.MULTILINE))
+    assert incompatible(old, schema.describe()) == explained
