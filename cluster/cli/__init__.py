@@ -23,16 +23,20 @@ Modules:
     import_swarm: `hivewire import`
     local: a cluster of several nodes on this machine
     logs: output of services
+    machine: `hivewire machine`
+    machine_host: its steps on the other machine
     main: entry point, groups of commands
     network: `hivewire network`
     node: `hivewire node`
     options: what several commands share
     output: lists and objects on the terminal
+    packages: finds the deb that fits a machine
     port_forward: `hivewire port-forward`
     progress: waiting until a service is as wished
     service: `hivewire service`
     service_spec: command line options -> service spec
     sim: `hivewire sim`
+    ssh: commands as root on another machine
     stack: `hivewire stack`
     stack_deploy: what a deployment changes, rehearsed and then done
     stack_images: digests and logins for a stack's images
