@@ -10,6 +10,7 @@ NAME ?=
 SECONDS ?= 600
 ROUNDS ?= 100
 PYTHONS ?= 3.11 3.12 3.13
+AS_ROOT := $(if $(filter 0,$(shell id -u)),tests/machines)
 
 .PHONY: help setup demo test check format lint types unit sim netns e2e vm chaos fuzz bench ui browser package lock clean
 
@@ -38,7 +39,7 @@ demo: setup
 # Clusters of real daemons mostly wait: two at a time, each with the tests of one file.
 test: setup
 	$(BIN)/python -m pytest tests/sim tests/unit tests/netns -n auto
-	$(BIN)/python -m pytest tests/e2e tests/chaos -n 2 --dist loadfile
+	$(BIN)/python -m pytest $(AS_ROOT) tests/e2e tests/chaos -n 2 --dist loadfile -m 'not thorough'
 
 check: setup lint types
 	$(BIN)/python -m pytest tests/sim tests/unit -n auto
@@ -63,7 +64,7 @@ sim: setup
 	$(BIN)/python -m pytest tests/sim -n auto
 
 vm: setup
-	HIVEWIRE_KERNELS=all $(BIN)/python -m pytest tests/vm
+	HIVEWIRE_KERNELS=all $(BIN)/python -m pytest tests/machines tests/vm --log-cli-level INFO
 
 chaos: setup
 	HIVEWIRE_SEEDS=1000 $(BIN)/python -m pytest tests/sim -n auto --timeout 3600

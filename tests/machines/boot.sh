@@ -1,0 +1,38 @@
+# Process 1 of a test machine, in new namespaces: boot.sh DIRECTORY NAME
+# Its files are DIRECTORY/layer over the host's; what it writes stays in memory. Its systemd starts
+# sshd, and none of the host's services.
+set -eu
+root=$1/$2/root
+mkdir -p "$root" "$1/$2/upper" "$1/$2/work"
+mount -t overlay -o "lowerdir=$1/layer:/,upperdir=$1/$2/upper,workdir=$1/$2/work" root "$root"
+cd "$root"
+for each in dev run tmp root home etc/systemd/system var/lib/apt/lists etc/apt/sources.list.d; do
+    mount -t tmpfs -o mode=755 none $each
+done
+chmod 1777 tmp
+mount -t proc proc proc
+# The kernel's settings are the host's, except those of the network.
+mount --bind proc/sys/net proc/sys/net
+mount --rbind proc/sys proc/sys
+mount -o remount,bind,ro proc/sys
+mount -t sysfs -o ro sys sys
+mount -t cgroup2 none sys/fs/cgroup
+mkdir dev/net dev/pts dev/shm
+for each in null zero full random urandom tty net/tun; do cp -a /dev/$each dev/$each; done
+mount -t devpts -o newinstance,ptmxmode=666 none dev/pts
+ln -s pts/ptmx dev/ptmx
+pivot_root . mnt
+umount --lazy /mnt
+
+rm -rf /lib/systemd/system/*.wants /lib/systemd/system-generators /etc/apt/sources.list /etc/apt/apt.conf.d/*
+echo "$2" >/etc/hostname
+echo "127.0.0.1 localhost $2" >/etc/hosts
+: >/etc/machine-id
+grep -q ^sshd: /etc/passwd || useradd --system sshd
+useradd --create-home --shell /bin/bash --password '*' --no-user-group deployer
+mkdir /run/sshd /etc/systemd/system/multi-user.target.wants
+printf '[Service]\nType=notify\nExecStart=/usr/sbin/sshd -D\nExecStartPost=touch /run/booted\n' \
+    >/etc/systemd/system/lab.service
+ln -s ../lab.service /etc/systemd/system/multi-user.target.wants/
+exec setpriv --bounding-set -sys_time,-sys_module,-sys_boot,-sys_rawio \
+    env -i container=hivewire /lib/systemd/systemd --unit=multi-user.target

@@ -1,0 +1,222 @@
+"""Ansible creates a cluster; `hivewire machine` and cloud-init add machines to it.
+
+Tests marked `thorough` run in `make vm` only: each installs the package once more.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Generator
+from pathlib import Path
+
+import pytest
+
+from cluster.model.version import VERSION
+from tests import previous_release
+from tests.e2e.lab import wait_until
+from tests.machines.hosts import DEPLOY, PACKAGES, Host, Site
+from tests.unit.ingress.authority import authority
+
+pytestmark = pytest.mark.timeout(600)
+PASSWORD = "it's a $ecret"  # noqa: S105
+WEB = "host python3 -m http.server 8000"
+FILE_SERVER = """
+import http.server, ssl
+server = http.server.HTTPServer(("127.0.0.1", 443), http.server.SimpleHTTPRequestHandler)
+context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+context.load_cert_chain("/root/site.pem")
+server.socket = context.wrap_socket(server.socket, server_side=True)
+server.serve_forever()
+"""
+
+
+def play(at: Host, managers: list[Host], workers: list[Host], options: str = "") -> str:
+    """Run the playbook, and return its output."""
+    variables = {
+        "ansible_user": "deployer",
+        "ansible_pipelining": True,
+        "hivewire_packages": PACKAGES,
+    }
+    variables["ansible_python_interpreter"] = "/usr/bin/python3"
+    groups = {
+        f"hivewire_{role}": {"hosts": {host.name: {"ansible_host": host.address} for host in hosts}}
+        for role, hosts in (("managers", managers), ("workers", workers))
+    }
+    at.run(
+        "cat >/root/hosts.json", stdin=json.dumps({"all": {"vars": variables, "children": groups}})
+    )
+    output = at.run(f"ansible-playbook -v -i /root/hosts.json {options} {DEPLOY}/ansible/site.yml")
+    assert "SWMTKN" not in output
+    return output
+
+
+def nodes(manager: Host) -> dict[str, str]:
+    """Return how each node is, by its name: `Ready Active Leader`."""
+    style = "{{.Hostname}} {{.Status}} {{.Availability}} {{.ManagerStatus}}"
+    lines = manager.run(f"hivewire node ls --format '{style}'").splitlines()
+    return {name: " ".join(rest) for name, *rest in map(str.split, lines)}
+
+
+def serve_packages(host: Host) -> str:
+    """Let a machine serve the packages to itself, and return their URL."""
+    pair = authority().issue("localhost")
+    host.run("cat >/root/site.pem", stdin=(pair.chain + pair.key).decode())
+    host.run("cat >>/etc/ssl/certs/ca-certificates.crt", stdin=authority().pem.decode())
+    host.run(f"systemd-run --working-directory={PACKAGES} python3 -c '{FILE_SERVER}'")
+    wait_until("it listens", lambda: host.run("ss -Htln sport 443"))
+    return "https://localhost"
+
+
+@pytest.fixture(scope="module")
+def manager(site: Site) -> Generator[Host]:
+    """Return the first node of a cluster, which Ansible has installed."""
+    with site.host("first") as host:
+        play(host, [host], [])
+        yield host
+
+
+def test_the_linters_accept_the_role_and_the_user_data(manager: Host) -> None:
+    manager.run(
+        f"cd {DEPLOY}/ansible; ansible-lint --offline --strict --profile production site.yml"
+    )
+    assert "Valid" in manager.run(f"cloud-init schema --config-file {DEPLOY}/cloud-init.yaml")
+
+
+def test_a_machine_is_added_serves_and_is_removed(site: Site, manager: Host) -> None:
+    with site.host("new") as new:
+        new.run("sed -i '1i echo Welcome!' /home/deployer/.bashrc")
+        add = f"hivewire machine add deployer@{new.address} --package {PACKAGES}"
+        said = manager.run(add)
+        for step in (f"installed {VERSION}", "kernel", "ports", "clock agrees", "1500 bytes pass"):
+            assert step in said
+        assert nodes(manager)["new"] == "Ready Active"
+        commands = new.run("cat /var/log/sudo")
+        assert "swarm join" in commands
+        assert "SWMTKN" not in commands + said
+
+        manager.run(f"hivewire service create --name web --replicas 2 -p 8080:8000 {WEB}")
+        assert "web" in manager.run("hivewire node ps new")
+        again = manager.run(add)
+        assert "already" in again
+        assert "joined" not in again
+
+        manager.run(f"hivewire machine rm deployer@{new.address}")
+        assert "new" not in nodes(manager)
+        assert manager.run("hivewire service ls --format {{.Replicas}}") == "2/2"
+        left = "find /run /usr/bin /usr/lib /var/lib -maxdepth 1 -name 'hivewire*'; nft list tables"
+        assert new.run(left) == ""
+        assert "hw-" not in new.run("ip link")
+        assert "nothing to do" in manager.run(f"hivewire machine rm root@{new.address}")
+        manager.run("hivewire service rm web")
+
+
+@pytest.mark.thorough
+def test_each_obstacle_is_named_and_its_advice_works(site: Site, manager: Host) -> None:
+    with site.host("hard") as new:
+        new.run("sed -i s/NOPASSWD:// /etc/sudoers; chpasswd", stdin=f"deployer:{PASSWORD}")
+        command = f"hivewire machine add deployer@{new.address} --manager"
+
+        def add(status: int = 1, password: str = PASSWORD) -> str:
+            return manager.run(command, stdin=password, status=status)
+
+        assert "Connection refused" in manager.run(f"{command} -o Port=23", status=1)
+        assert "give --sudo-password-stdin" in add()
+        command += " --sudo-password-stdin"
+        assert "incorrect password" in add(password="wrong")  # noqa: S106
+        assert "give --package" in add()
+        command += (
+            f" --package '{serve_packages(manager)}/hivewire_{VERSION}+py{{python}}_{{arch}}.deb'"
+        )
+
+        new.run("systemd-run --unit other python3 -m http.server 7946")
+        assert "python3 has port 7946/tcp" in add()
+        assert "hard" not in nodes(manager)
+        new.run("systemctl stop other; hivewire swarm init")
+        assert "is in another cluster" in add()
+        assert "another cluster" in manager.run(f"hivewire machine rm {new.address}", status=1)
+        new.run("hivewire swarm leave --force; systemctl stop hivewire")
+
+        rule = "add rule ip wall input udp dport 4789 meta length gt 1400 drop"
+        chain = "add chain ip wall input { type filter hook input priority 0; }"
+        new.run(f"nft 'add table ip wall; {chain}; {rule}'")
+        assert "ip link set eth0 mtu 1400" in add()
+        assert nodes(manager)["hard"] == "Ready Pause"
+        new.run("nft delete table ip wall")
+        add(status=0)
+        assert nodes(manager)["hard"] == "Ready Active Reachable"
+        check_removal_protects_data(manager, new)
+
+
+def check_removal_protects_data(manager: Host, host: Host) -> None:
+    pinned = f"--constraint node.hostname=={host.name} --mount source=rows,target=/srv"
+    manager.run(f"hivewire service create --name db {pinned} host sleep 600")
+    assert "use another" in manager.run(f"hivewire machine rm {manager.address}", status=1)
+    remove = f"hivewire machine rm {host.address}"
+    assert "no suitable node" in manager.run(f"{remove} --timeout 20s", status=1)
+    assert "--availability active" in manager.run(f"hivewire machine add {host.address}")
+    assert nodes(manager)[host.name] == "Ready Drain"
+    assert "kept the volumes rows" in manager.run(f"{remove} --force")
+    assert host.run("find /var/lib/hivewire -name rows")
+    host.run("apt-get purge -y hivewire; test ! -e /var/lib/hivewire")
+    manager.run("hivewire service rm db")
+
+
+@pytest.mark.thorough
+def test_a_newer_package_upgrades_a_node(site: Site, manager: Host, tmp_path: Path) -> None:
+    python = manager.run("python3 -V").split()[1].rpartition(".")[0]
+    package = previous_release.build_package(tmp_path / "old", python)
+    shutil.copy(package, f"/proc/{manager.pid}/root/root/old.deb")
+    with site.host("old") as old:
+        add = f"hivewire machine add {old.address} --package"
+        assert f"installed {previous_release.VERSION}" in manager.run(f"{add} /root/old.deb")
+        manager.run(f"hivewire service create --name kept --constraint node.hostname==old {WEB}")
+        tasks = manager.run("hivewire service ps -q kept")
+        command = "hivewire exec kept -- echo hello"
+        assert "too old for this" in manager.run(command, status=1)
+        assert "upgraded" in manager.run(f"{add} {PACKAGES}")
+        assert manager.run(command) == "hello"
+        assert manager.run("hivewire service ps -q kept") == tasks
+        assert "downgraded" in manager.run(f"{add} /root/old.deb", status=1)
+        manager.run(f"hivewire service rm kept; hivewire machine rm {old.address}")
+
+
+@pytest.mark.thorough
+def test_ansible_joins_machines_and_then_changes_nothing(site: Site, manager: Host) -> None:
+    with site.host("anew") as anew, site.host("worker") as worker:
+        managers = [anew, manager]  # the first in the list must not create a second cluster
+        play(manager, managers, [worker], "--check")
+        play(manager, managers, [worker], "--limit anew")
+        play(manager, managers, [worker], f"-e hivewire_packages={serve_packages(worker)}")
+        wanted = {"anew": "Ready Active Reachable", "worker": "Ready Active"}
+        wait_until("both are nodes", lambda: wanted.items() <= nodes(manager).items())
+        assert play(manager, managers, [worker]).count("changed=0") == 3
+        for host in (anew, worker):
+            manager.run(f"hivewire machine rm {host.address}")
+
+
+@pytest.mark.thorough
+def test_cloud_init_joins_a_machine(site: Site, manager: Host) -> None:
+    with site.host("cloud") as new:
+        data = (
+            new.run(f"cat {DEPLOY}/cloud-init.yaml")
+            .replace("https://packages.example.com/hivewire", serve_packages(new))
+            .replace("manager.example.com", manager.address)
+            .replace("SWMTKN-1-REPLACE-ME", manager.run("hivewire swarm join-token -q worker"))
+        )
+        seed = "/var/lib/cloud/seed/nocloud"
+        new.run(
+            f"mkdir -p {seed}; cd {seed}; echo instance-id: a >meta-data; cat >user-data",
+            stdin=data,
+        )
+        settings = {
+            "datasource_list": ["NoCloud"],
+            "network": {"config": "disabled"},
+            "cloud_init_modules": ["write-files", "runcmd"],
+            "cloud_final_modules": ["package-update-upgrade-install", "scripts-user"],
+        }
+        new.run("cat >/etc/cloud/cloud.cfg.d/99.cfg", stdin=json.dumps(settings))
+        new.run("cloud-init init --local; cloud-init init; cloud-init modules --mode final")
+        wait_until("it is a node", lambda: nodes(manager).get("cloud") == "Ready Active")
+        new.run("test ! -e /root/hivewire-join")
+        manager.run(f"hivewire machine rm {new.address}")
