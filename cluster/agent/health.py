@@ -11,6 +11,7 @@ Source: moby, daemon/health.go; the merging: moby, daemon/commit.go `merge`.
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 
 from cluster.model.container import HealthCheck
@@ -27,6 +28,9 @@ RESULTS_MAX = 5
 _SHELL = ("/bin/sh", "-c")
 _REASON_LENGTH_MAX = 200
 """Characters of a check's output that the managers are told."""
+_REASON_HEAD_LENGTH = 60
+"""Of longer output; the rest is its end, where curl and tracebacks name the cause."""
+_COLOUR = re.compile(r"\x1b\[[\d;]*[A-Za-z]")
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +97,15 @@ def trouble(report: HealthReport) -> str:
     last = report.results[-1] if report.results else None
     if last is None or last.has_passed:
         return ""
-    said = " ".join(last.output.split())[:_REASON_LENGTH_MAX] or f"exit code {last.exit_code}"
+    said = _summary(last.output) or f"exit code {last.exit_code}"
     is_over = report.health is Health.UNHEALTHY
     return f"{'unhealthy container' if is_over else 'health check failed'}: {said}"
+
+
+def _summary(output: str) -> str:
+    """Return one short line without control characters: clients print it to terminals."""
+    text = " ".join("".join(c if c.isprintable() else " " for c in _COLOUR.sub("", output)).split())
+    if len(text) <= _REASON_LENGTH_MAX:
+        return text
+    head = f"{text[:_REASON_HEAD_LENGTH]} ... "
+    return head + text[len(head) - _REASON_LENGTH_MAX :]

@@ -74,7 +74,12 @@ def _print_aligned(lines: Sequence[Sequence[str]]) -> None:
     ]
     for line in lines:
         cells = [cell.ljust(widths[i]) for i, cell in enumerate(line[:-1])]
-        click.echo("".join([*cells, *line[-1:]]).rstrip())
+        click.echo(printable("".join([*cells, *line[-1:]])).rstrip())
+
+
+def printable(text: str) -> str:
+    """Return text without control characters: tasks and workers must not drive the terminal."""
+    return "".join(character if character.isprintable() else " " for character in text)
 
 
 def short(identifier: str, *, full: bool = False) -> str:

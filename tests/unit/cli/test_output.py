@@ -104,3 +104,8 @@ def test_images_are_shown_without_digest_unless_they_have_nothing_else(
 ) -> None:
     assert image_name(image) == shown
     assert image_name(image, full=True) == image
+
+
+def test_a_cell_cannot_drive_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+    show(Table({"Error": "ERROR"}, [{"Error": "a\x1b]0;title\x07\nb"}]), "")
+    assert capsys.readouterr().out == "ERROR\na ]0;title  b\n"
