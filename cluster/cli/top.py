@@ -7,6 +7,7 @@ import json
 import os
 import select
 import shutil
+import signal
 import sys
 import termios
 import threading
@@ -21,7 +22,7 @@ import click
 from cluster.cli.client import Client
 from cluster.cli.failure import DaemonUnreachable, Failure
 from cluster.cli.options import client
-from cluster.cli.output import duration
+from cluster.cli.output import duration, printable
 
 Row = dict[str, Any]
 Tables = defaultdict[str, dict[str, Row]]
@@ -33,10 +34,12 @@ RETRY_S = 1.0
 SILENCE_S_MAX = 10.0
 MEASURE_S_MAX = 4.0
 """How long `--once` waits for the nodes' first reports."""
+NAME_LENGTH_MIN = 16
+_GAP = "  "
 _RANKS = {"critical": 0, "warning": 1}
 _STYLES = {"critical": "\x1b[1;31m", "warning": "\x1b[33m", "header": "\x1b[7m"}
-_ENTER, _LEAVE = "\x1b[?1049h\x1b[?25l", "\x1b[?25h\x1b[?1049l"
-"""To the alternate screen without a cursor, and back."""
+_ENTER, _LEAVE = "\x1b[?1049h\x1b[?25l\x1b[?7l", "\x1b[?7h\x1b[?25h\x1b[?1049l"
+"""To the alternate screen without a cursor or wrapping (some characters are wide), and back."""
 _THOUSAND = 1000
 
 
@@ -54,11 +57,13 @@ def top(*, once: bool) -> None:
         up = sum(node["level"] != "critical" for node in tables["nodes"].values())
         expected = up if tables["source"]["self"]["is_manager"] else min(up, 1)
         if len(tables["loads"]) >= expected or time.monotonic() > deadline:
-            click.echo("\n".join(text.rstrip() for text, _ in render(tables, now, sys.maxsize)))
+            click.echo("\n".join(text.rstrip() for text, _ in render(tables, now)))
             return
 
 
-def render(tables: Tables, now: float, height: int) -> list[Line]:
+def render(
+    tables: Tables, now: float, width: int = sys.maxsize, height: int = sys.maxsize
+) -> list[Line]:
     """Return a screen of at most `height` lines, without control characters; now: Unix time."""
     source = tables["source"]["self"]
     tasks = Counter(t["node"] for t in tables["tasks"].values() if t["level"] != "ended")
@@ -72,15 +77,17 @@ def render(tables: Tables, now: float, height: int) -> list[Line]:
     nodes = _table(
         ("NODE", "ROLE", "STATE", "TASKS", "CPU", "MEM", "IN B/S", "OUT B/S", "PROBLEM"),
         ((r, _node(r, tasks[k], tables["loads"].get(k))) for k, r in tables["nodes"].items()),
+        width,
     )
     services = _table(
         ("SERVICE", "READY", "CONN/S", "REQ/S", "ERR/S", "IN B/S", "OUT B/S", "UPDATE, PROBLEM"),
         ((r, _service(r, tables["traffic"].get(k, {}))) for k, r in tables["services"].items()),
+        width,
     )
     room = height - len(head)
     nodes = _cut(nodes, max(room // 3, room - len(services)))
     lines = [*head, *nodes, *_cut(services, room - len(nodes))][:height]
-    return [(_printable(text), style) for text, style in lines]
+    return [(printable(text), style) for text, style in lines]
 
 
 def _node(row: Row, tasks: int, load: Row | None) -> list[str]:
@@ -107,23 +114,37 @@ def _number(value: float) -> str:
     return f"{value:.3g}G"
 
 
-def _table(header: Sequence[str], rows: Iterable[tuple[Row, Sequence[str]]]) -> list[Line]:
+def _table(
+    header: Sequence[str], rows: Iterable[tuple[Row, Sequence[str]]], width: int
+) -> list[Line]:
+    """Return aligned rows; names are shortened to fit, and a long problem gets its own line."""
     ordered = sorted(rows, key=lambda r: (_RANKS.get(r[0]["level"], len(_RANKS)), r[0]["name"]))
-    lines = [(header, "header"), *((cells, row["level"]) for row, cells in ordered)]
-    widths = [max(len(cells[i]) for cells, _ in lines) for i in range(len(header))]
-    return [("", "ok"), *(("  ".join(map(str.ljust, cells, widths)), s) for cells, s in lines)]
+    table = [(header, "header"), *((cells, row["level"]) for row, cells in ordered)]
+    widths = [max(len(cells[i]) for cells, _ in table) for i in range(len(header) - 1)]
+    room = width - sum(len(_GAP) + each for each in widths[1:])
+    widths[0] = min(widths[0], max(room, NAME_LENGTH_MIN))
+    lines = [("", "ok")]
+    for (name, *cells, problem), style in table:
+        text = _GAP.join(map(str.ljust, (_shortened(name, widths[0]), *cells), widths))
+        if not problem or style == "header" or len(text + _GAP + problem) <= width:
+            lines.append((text + _GAP + problem, style))
+        else:
+            lines += [(text, style), (_GAP + _shortened(problem, width - len(_GAP)), style)]
+    return lines
+
+
+def _shortened(text: str, length: int) -> str:
+    """Return text without its middle: the names of a stack begin alike."""
+    half = length // 2
+    return text if len(text) <= length else f"{text[: length - half - 1]}~{text[-half:]}"
 
 
 def _cut(lines: list[Line], room: int) -> list[Line]:
     if len(lines) <= room:
         return lines
     kept = max(room - 1, 0)
-    return [*lines[:kept], (f"{len(lines) - kept} more: `hivewire top --once` lists all", "ok")]
-
-
-def _printable(text: str) -> str:
-    """Return text without control characters: the output of tasks must not drive the terminal."""
-    return "".join(character if character.isprintable() else " " for character in text)
+    rows = sum(not text.startswith(_GAP) for text, _ in lines[kept:])
+    return [*lines[:kept], (f"{rows} more: `hivewire top --once` lists all", "ok")]
 
 
 def _follow(daemon: Client) -> Iterator[tuple[Tables, float]]:
@@ -148,11 +169,11 @@ class _Feed:
         self._error = ""
         threading.Thread(target=self._run, args=(daemon,), daemon=True).start()
 
-    def lines(self, height: int) -> list[Line]:
+    def lines(self, width: int, height: int) -> list[Line]:
         is_silent = time.monotonic() - self._received_at > SILENCE_S_MAX
         error = self._error or ("the daemon does not answer" if is_silent else "")
-        head = [(_printable(f"Not live: {error}"), "critical")] if error else []
-        return head + (render(*self._latest, height - len(head)) if self._latest else [])
+        head = [(printable(f"Not live: {error}"), "critical")] if error else []
+        return head + (render(*self._latest, width, height - len(head)) if self._latest else [])
 
     def _run(self, daemon: Client) -> None:
         while True:
@@ -172,7 +193,7 @@ def _show(feed: _Feed) -> None:
             width, height = shutil.get_terminal_size()
             screen = "\n".join(
                 f"{styles.get(style, '')}{text[: width - 1].ljust(width - 1)}\x1b[0m\x1b[K"
-                for text, style in feed.lines(height)
+                for text, style in feed.lines(width - 1, height)
             )
             if screen != shown:
                 click.echo(f"\x1b[H{screen}\x1b[J", nl=False)
@@ -186,6 +207,7 @@ def _full_screen() -> Generator[int]:
     """Lend the descriptor of a keyboard that gives single keys."""
     keys = sys.stdin.fileno()
     settings = termios.tcgetattr(keys)
+    signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(128 + number))
     try:
         tty.setcbreak(keys)
         click.echo(_ENTER, nl=False)

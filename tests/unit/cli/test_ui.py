@@ -60,8 +60,9 @@ async def test_top_outside_of_a_cluster_says_so(outside: Shell) -> None:
     assert "in no cluster" in await outside.run("top")
 
 
-async def test_top_fits_a_terminal_puts_problems_first_and_quits(shell: Shell) -> None:
-    for name in "abcdefghz":
+@pytest.mark.parametrize("end", ["q", "SIGTERM"])
+async def test_top_fits_a_terminal_puts_problems_first_and_quits(shell: Shell, end: str) -> None:
+    for name in ("a" * 50 + "-end", *"bcdefghz"):
         shell.backend.rejection = "bad\x1b]0;title\x07" if name == "z" else ""
         await shell.run("service", "create", "-d", "--name", name, "host", "true")
     ours, theirs = os.openpty()
@@ -70,15 +71,19 @@ async def test_top_fits_a_terminal_puts_problems_first_and_quits(shell: Shell) -
         *(sys.executable, "-m", "cluster.cli.main", "-H", f"unix://{shell.socket}", "top"),
         stdin=theirs,
         stdout=theirs,
-        env={**os.environ, "LINES": "10", "COLUMNS": "120"},
+        env={**os.environ, "LINES": "11", "COLUMNS": "80"},
     )
     os.close(theirs)
     screen = b""
-    while b"6 more" not in screen:
+    while b" more" not in screen:
         screen += await asyncio.to_thread(os.read, ours, 4096)
-    os.write(ours, b"q")
+    if end == "q":
+        os.write(ours, b"q")
+    else:
+        top.terminate()
 
-    assert await top.wait() == 0
+    assert await top.wait() == (0 if end == "q" else 143)
+    assert all(part in screen for part in (b"a-end ", b"OUT B/S", b"6 more"))
     assert b"z.1 on n1 is rejected: bad ]0;title" in screen
     assert termios.tcgetattr(ours) == settings
     os.close(ours)
