@@ -184,6 +184,13 @@ function Wires({ services, boxes }: { services: Service[]; boxes: Map<string, Bo
   );
 }
 
+/** A name that loses its beginning if it is too long: those of a stack begin alike. */
+const Name = ({ text }: { text: string }) => (
+  <strong dir="rtl">
+    <bdi dir="ltr">{text}</bdi>
+  </strong>
+);
+
 function Hub({ id, box }: { id: string; box: Box }) {
   const network = cluster.networks.value.get(id);
   // Within a network both ends count each byte.
@@ -191,7 +198,7 @@ function Hub({ id, box }: { id: string; box: Box }) {
     store.sum(cluster.traffic.value.values(), (row) => row.networks?.[id]) / (network ? 2 : 1);
   const label = (
     <>
-      <strong>{network?.name ?? "outside"}</strong>
+      <Name text={network?.name ?? "outside"} />
       <small>
         {byteRate(bytes)}
         {network?.is_encrypted && " · encrypted"}
@@ -199,7 +206,7 @@ function Hub({ id, box }: { id: string; box: Box }) {
     </>
   );
   return network ? (
-    <a class="hub" href={`#/network/${id}`} {...placed(id, box)}>
+    <a class="hub" title={network.name} href={`#/network/${id}`} {...placed(id, box)}>
       {label}
     </a>
   ) : (
@@ -220,7 +227,7 @@ function Card(props: { service: Service; box: Box; tasks?: Task[]; traffic?: Tra
         {...placed(service.id, box)}
       >
         <span>
-          <strong>{service.name}</strong> {service.ready}/{service.desired}
+          <Name text={service.name} /> {service.ready}/{service.desired}
         </span>
         <span>
           <Dots tasks={tasks} max={Math.floor(box.width / 36)} />
@@ -238,6 +245,7 @@ function caption(service: Service, tasks?: Task[], traffic?: Traffic): string {
     if (!worst || worst.state === "running") return service.problem;
     return `replica ${worst.name.slice(service.name.length + 1)} ${worst.state}`;
   }
+  if (!tasks && service.desired && service.ready === service.desired) return "completed";
   const entry = service.web_names[0] ?? service.ports[0]?.replace(/(\d+).*/, ":$1");
   return [entry, traffic?.connections && `${count(traffic.connections)} conn/s`]
     .filter(Boolean)

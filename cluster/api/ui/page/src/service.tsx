@@ -76,7 +76,11 @@ function Summary({ service }: { service: Service }) {
           <ActionButton
             label="Restart"
             subject={name}
-            effect="All replicas are replaced, as in a rolling update."
+            effect={
+              service.mode.endsWith("job")
+                ? "The whole job runs again, also if it has completed."
+                : "All replicas are replaced, as in a rolling update."
+            }
             body={{ action: "restart", id, version }}
           />
           {service.can_roll_back && (
@@ -120,7 +124,7 @@ function Replicas({ id, detail }: { id: string; detail: Detail }) {
           const health =
             replica?.health === "none"
               ? "no health check"
-              : [replica?.health, replica?.check_output].filter(Boolean).join(": ");
+              : [replica?.health, plain(replica?.check_output)].filter(Boolean).join(": ");
           return (
             <tr key={task.id} class={task.level}>
               <th scope="row" title={task.id}>
@@ -135,7 +139,7 @@ function Replicas({ id, detail }: { id: string; detail: Detail }) {
               </td>
               <td class="text">{task.problem || (task.level !== "ended" && health)}</td>
               <td class="text">
-                <code>{plain(replica?.last_line)}</code>
+                <code class="excerpt">{plain(replica?.last_line)}</code>
               </td>
             </tr>
           );
