@@ -32,6 +32,8 @@ RETRY_S = 3.0
 MEMBERS_PERIOD_S = 1.0
 PAUSE_S = 0.25
 """After each report, so that a node that floods is slowed down."""
+BYTES_PER_S_MAX = 256 * 1024
+"""Of one node's reports: decoding a hostile megabyte takes a tenth of a second."""
 
 
 class Collector(Generic[Report]):
@@ -98,4 +100,4 @@ class Collector(Generic[Report]):
                 raise Unavailable(f"status {status}")
             async for line in lines(call.body_untrusted()):
                 await take(decode_untrusted(line, self._kind))
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(max(PAUSE_S, len(line) / BYTES_PER_S_MAX))

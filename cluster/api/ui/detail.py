@@ -41,7 +41,9 @@ async def watch_service(
             if (task := tasks.get(TaskId(line.task))) and task.node == node:
                 # A node that is asked again repeats lines: they get the keys that they had.
                 key = f"{line.task} {line.at}"
-                new[f"{key} {len(new)}" if key in new else key] = line
+                # Lines dated in the future would push out those of all other nodes for good.
+                dated = Line(line.task, min(line.at, backend.now()), line.text)
+                new[f"{key} {len(new)}" if key in new else key] = dated
         if new:
             logs = dict(sorted((logs | new).items(), key=lambda item: item[1].at)[-LOG_LINES_MAX:])
 

@@ -8,6 +8,7 @@ from ipaddress import IPv4Network
 
 from msgspec.structs import replace
 
+from cluster.api.lookup import node_name
 from cluster.api.ui.reports import NodeReport, ServiceReport, Traffic
 from cluster.api.ui.rows import BalancerRow, Tables, TaskRow
 from cluster.model.ids import NodeId, ServiceId, TaskId
@@ -15,6 +16,11 @@ from cluster.model.service import Endpoint, PublishMode
 from cluster.state.snapshot import Snapshot
 from dataplane.addressing import gateway_subnet
 from dataplane.driver import port_target, vip_target
+
+VARIANTS_MAX = 8
+"""Differing sets of backends that are compared, for one node and target."""
+SURPLUS_MAX = 64
+"""Backends that are compared beyond the number of tasks: a hostile node may send 100,000."""
 
 
 def targets_of(endpoint: Endpoint | None) -> list[str]:
@@ -101,11 +107,13 @@ def _behind(
     found: dict[str, TaskRow] = {}
     # Addresses are used again: the task that serves comes last, and wins.
     for key, row in sorted(tasks.items(), key=lambda item: item[1].is_serving):
-        host, node = snapshot.tasks[TaskId(key)].gateway_host, snapshot.nodes.get(NodeId(row.node))
+        task, node = snapshot.tasks[TaskId(key)], snapshot.nodes.get(NodeId(row.node))
+        is_global = not task.slot
+        named = replace(row, name=f"{row.name} on {node_name(node)}") if node and is_global else row
         if scope in row.addresses:
-            found[row.addresses[scope]] = row
-        elif scope not in snapshot.networks and node is not None and host:
-            found[str(gateway_subnet(node.index, pool)[host])] = row
+            found[row.addresses[scope]] = named
+        elif scope not in snapshot.networks and node is not None and task.gateway_host:
+            found[str(gateway_subnet(node.index, pool)[task.gateway_host])] = named
     return found
 
 
@@ -115,6 +123,7 @@ def _compare(
     def named(addresses: Iterable[str]) -> list[str]:
         return sorted(behind[a].name if a in behind else a for a in addresses)
 
+    held = [each[: len(behind) + SURPLUS_MAX] for each in held[:VARIANTS_MAX]]
     desired = {address for address, row in behind.items() if row.is_serving}
     anywhere = set[str]().union(*held)
     missing = desired - anywhere.intersection(*held)

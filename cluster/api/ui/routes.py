@@ -35,6 +35,8 @@ HEARTBEAT_S = 2.0
 """An event without changes comes after this long, so that both ends notice a dead connection."""
 STREAMS_MAX = {"cluster": 32, "service": 8, "report": 32}
 """Open at one time, by kind. Each stream of a service has its own connection to every node."""
+ADMIN_STREAMS = 2
+"""The last of each kind, which read-only users cannot take."""
 _STATIC = Path(__file__).with_name("static")
 _FILES = {
     "": "text/html",
@@ -118,8 +120,9 @@ class Ui:
         run: Callable[[Write], Awaitable[None]],
         content_type: str = "text/event-stream",
     ) -> web.StreamResponse:
-        if self._streams[kind] >= STREAMS_MAX[kind]:
-            raise Unavailable(f"{STREAMS_MAX[kind]} such views are open on this node; close one")
+        limit = STREAMS_MAX[kind] - (ADMIN_STREAMS if is_read_only(request) else 0)
+        if self._streams[kind] >= limit:
+            raise Unavailable(f"{self._streams[kind]} such views are open on this node; close one")
         self._streams[kind] += 1
         try:
             return await stream_written(request, _HEADERS | {"Content-Type": content_type}, run)

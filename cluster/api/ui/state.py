@@ -15,6 +15,7 @@ from ipaddress import IPv4Network
 from cluster.api.lookup import node_name
 from cluster.api.ui.rows import EventRow, Level, NetworkRow, NodeRow, ServiceRow, TaskRow, Update
 from cluster.api.ui.timeline import failures, has_failed, replica_name
+from cluster.control.slot_updates import EligibleNodes
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.network import Network
 from cluster.model.node import Node, NodeState
@@ -28,6 +29,7 @@ RECENT_S = 120.0
 """How long a restart or a rollback stays a warning: a crash loop looks fine between two crashes."""
 _RESERVED_ADDRESSES = 3
 """Network, gateway and broadcast."""
+_FAILED = ("failed", "rejected")
 _UPDATES: Mapping[UpdateState, Level] = {
     UpdateState.UPDATING: "warning",
     UpdateState.PAUSED: "critical",
@@ -148,7 +150,8 @@ class ServiceRows:
         for key in snapshot.services.keys() | snapshot.tasks.by_service.keys():
             service = snapshot.services.get(key)
             group = snapshot.tasks.by_service.get(key, NO_TASKS)
-            inputs = (service, group, lost, snapshot.certificates)
+            nodes = snapshot.nodes if service and service.spec.mode.is_global else None
+            inputs = (service, group, lost, snapshot.certificates, nodes)
             entry = self._entries.get(key)
             if entry is None or entry.inputs != inputs or now >= entry.valid_until:
                 tasks = task_rows(group.values(), lost, now)
@@ -179,12 +182,17 @@ def _service_row(
     spec, status, endpoint = service.spec, service.update_status, service.endpoint
     group = snapshot.tasks.by_service.get(service.id, NO_TASKS)
     current = [tasks[t.id] for t in group.values() if t.spec_version == service.spec_version]
-    completed = sum(row.state == "complete" for row in current) if spec.mode.is_job else 0
+    completed = [row for row in current if spec.mode.is_job and row.state == "complete"]
     live = [row for row in tasks.values() if row.level != "ended"]
-    ready = completed if spec.mode.is_job else sum(row.state == "running" for row in live)
-    desired = len({row.node for row in live}) + completed if spec.mode.is_global else spec.replicas
+    ready = len(completed) if spec.mode.is_job else sum(row.state == "running" for row in live)
+    judged, desired = list(tasks.values()), spec.replicas
+    if spec.mode.is_global:  # on a node that is drained or excluded, nothing replaces a failed task
+        usable = EligibleNodes(snapshot).usable(spec.task.placement)
+        judged = [row for row in judged if row.level != "ended" or row.node in usable]
+        wanted = {row.node for row in judged if row.level != "ended" or row.state in _FAILED}
+        desired = len(wanted | {row.node for row in completed})
     certificate, certificate_error = _certificate(service, snapshot)
-    found = [*_update_problems(service, now), *_task_problems(service, tasks.values(), snapshot)]
+    found = [*_update_problems(service, now), *_task_problems(service, judged, snapshot)]
     if certificate_error:
         found.append(("warning", f"certificate: {certificate_error}"))
     level, problem = min(found, key=lambda each: each[0] != "critical", default=_FINE)
@@ -235,7 +243,8 @@ def _task_problems(
     def describe(row: TaskRow) -> str:
         node = snapshot.nodes.get(NodeId(row.node))
         place = f" on {node_name(node)}" if node else ""
-        return f"{row.name}{place} is {row.state}: {row.problem}".removesuffix(": ")
+        verb = "has" if row.state == "failed" else "is"
+        return f"{row.name}{place} {verb} {row.state}: {row.problem}".removesuffix(": ")
 
     found: list[_Problem] = [
         (row.level, describe(row)) for row in tasks if row.level in ("warning", "critical")
@@ -247,7 +256,7 @@ def _task_problems(
     may_end = spec.mode.is_job or spec.task.restart.condition is not RestartCondition.ANY
     alive = sum(row.level != "ended" or (may_end and row.state == "complete") for row in last)
     if spec.mode.is_global or alive < spec.replicas:
-        found.extend(("critical", describe(r)) for r in last if r.state in ("failed", "rejected"))
+        found.extend(("critical", describe(r)) for r in last if r.state in _FAILED)
     if spec.mode is ServiceMode.REPLICATED and alive < spec.replicas:
         found.append(("warning", f"{spec.replicas - alive} of its replicas are missing"))
     return found

@@ -12,6 +12,7 @@ from aiohttp import ClientResponse
 
 from cluster.api.access import ROLE_HEADER
 from cluster.api.ui.collector import CONNECTIONS_MAX
+from cluster.api.ui.routes import STREAMS_MAX
 from cluster.dispatch.connections import DIAL_BACKS_MAX
 from cluster.model.ids import NodeId
 from cluster.model.node import Role
@@ -124,3 +125,29 @@ async def test_a_reader_gets_the_page_with_a_strict_policy(outside: Caller) -> N
             assert response.headers["Content-Security-Policy"].startswith("default-src 'none'")
             assert await response.read()
     await outside.refused("GET", f"{LIVE}/..%2F..%2Fswarm", 404)
+
+
+async def test_readers_leave_views_for_administrators(api: Caller) -> None:
+    callers: list[dict[str, str]] = [*[READER] * STREAMS_MAX["service"], {}]
+    views = [await api.client.get(f"{LIVE}/x", headers=headers) for headers in callers]
+    for view in views:
+        view.close()
+    assert [view.status for view in views[-2:]] == [503, 200]
+
+
+async def test_log_lines_from_the_future_do_not_stay_the_newest() -> None:
+    backend, node = Connecting(), NodeId("w1")
+    async with serving(backend) as api:
+        await api.post("/swarm/init", {})
+        await backend.propose([PutNode(make_node(node, "w1", Role.WORKER, 2))])
+        await api.post("/services/create", service_spec(Mode={"Replicated": {"Replicas": 2}}), 201)
+        (task,) = (task for task in backend.snapshot().tasks.values() if task.node == node)
+        async with api.client.get(f"{LIVE}/{task.service}") as viewer:
+            with await backend.ends.get() as worker:
+                worker.sendall(
+                    b'HTTP/1.1 200 OK\r\n\r\n{"lines":[{"task":"%s","at":1e17,"text":""}],'
+                    b'"backends":{},"replicas":{},"certificate_expires_at":null}\n'
+                    % task.id.encode()
+                )
+                (line,) = (await next_with(viewer, "logs"))["logs"].values()
+        assert line["at"] <= backend.now()

@@ -20,7 +20,7 @@ from cluster.api.ui.worker_snapshot import worker_snapshot
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import ClusterId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.meta import Meta
-from cluster.model.node import Role
+from cluster.model.node import Availability, Role
 from cluster.model.service import (
     Endpoint,
     Service,
@@ -82,7 +82,7 @@ def row_of(snapshot: Snapshot, *lost: str) -> ServiceRow:
         ([replace(RUNNING, is_opening=True)], "warning: web.1 on w1 is starting"),
         ([FAILED, TaskStatus(TaskState.READY)], "critical: web.1 on w1 is restarting: exit 1"),
         ([FAILED, RUNNING], "warning: web.1 on w1 is running: restarted after exit 1"),
-        ([FAILED], "critical: web.1 on w1 is failed: exit 1"),
+        ([FAILED], "critical: web.1 on w1 has failed: exit 1"),
         ([RUNNING, FAILED], "ok: "),  # start-first: the old task goes on
     ],
 )
@@ -170,3 +170,25 @@ def test_a_worker_sees_replicas_elsewhere_through_gossip() -> None:
 def test_the_timeline_drops_its_oldest() -> None:
     many = {str(at): EventRow(at, "fault", "", "") for at in range(timeline.EVENTS_MAX + 1)}
     assert many.keys() - timeline.extended({}, many).keys() == {"0"}
+
+
+def test_a_global_task_that_failed_counts_only_while_its_node_should_run_one() -> None:
+    service = replace(SERVICE, spec=replace(SERVICE.spec, mode=ServiceMode.GLOBAL))
+    rows, snapshot = ServiceRows(), cluster(task(1, FAILED, slot=0), service=service)
+    rows.update(snapshot, frozenset(), 1)
+    assert (rows.services[WEB].level, rows.services[WEB].desired) == ("critical", 1)
+    node = snapshot.nodes[NODE]
+    drained = replace(node, spec=replace(node.spec, availability=Availability.DRAIN))
+    rows.update(replace(snapshot, nodes={NODE: drained}), frozenset(), 1)
+    assert (rows.services[WEB].level, rows.services[WEB].desired) == ("ok", 0)
+
+
+def test_a_balancer_row_is_bounded_and_names_global_tasks_by_node() -> None:
+    snapshot = cluster(task(1, slot=0))
+    held = [[f"{i}.{j}" for j in range(200)] for i in range(50)]
+    reports = {NODE: ServiceReport({"net/10.0.0.99": held}, {}, [], None)}
+    rows = task_rows(snapshot.tasks.values(), (), 0)
+    (row,) = service_tables(WEB, rows, reports, snapshot, GATEWAY_POOL)["balancers"].values()
+    assert isinstance(row, BalancerRow)
+    assert 0 < len(row.unexpected) < 1000
+    assert row.missing == ["web on w1"]
