@@ -88,7 +88,8 @@ browser: setup $(PAGE)/node_modules
 	cd $(PAGE) && npm test --silent
 
 $(PAGE)/node_modules: $(PAGE)/package-lock.json
-	cd $(PAGE) && npm ci --silent --no-audit --no-fund --ignore-scripts
+	@command -v npm >/dev/null || { echo 'needs Node.js 18 or later and npm: apt install nodejs npm' >&2; exit 1; }
+	cd $(PAGE) && npm ci --loglevel error --engine-strict --no-audit --no-fund --ignore-scripts
 	@touch $@
 
 # One package for each Python: Debian 12 has 3.11, Ubuntu 24.04 has 3.12, Debian 13 has 3.13.
