@@ -78,8 +78,9 @@ CONNECTIONS_MAX = 128
 """Event streams and logs that are followed included."""
 METRICS_CONNECTIONS_MAX = 32
 """Of those who read the metrics over TCP, and of strangers there."""
-SHUTDOWN_TIMEOUT_S = 2.0
-"""How long open requests may go on when the server stops."""
+SHUTDOWN_TIMEOUT_S = 0.1
+"""How long open requests may go on when the server stops. Streams never end by themselves, and
+gossip has stopped already: a daemon that lingers in an upgrade is taken for dead."""
 
 
 def make_app(backend: Backend, events: Events, requests: Requests) -> web.Application:

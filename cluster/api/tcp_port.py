@@ -41,8 +41,6 @@ HANDSHAKE_S = 5.0
 ACCEPT_PAUSE_S = 0.1
 """After the machine had no descriptor left for a connection."""
 REVIEW_S = 1.0
-SHUTDOWN_S = 2.0
-"""How long a request may go on after its connection has ended."""
 _NO_USER = "this certificate is no user's any more: an administrator can `hivewire user add` again"
 
 
@@ -111,8 +109,8 @@ class TcpPort:
             auto_decompress=False,
         )
         ours, theirs = socket.socketpair()
+        transport, _ = await asyncio.get_running_loop().connect_accepted_socket(server, theirs)
         try:
-            await asyncio.get_running_loop().connect_accepted_socket(server, theirs)
             async with TaskGroup() as group:
                 bridging = group.create_task(tls.bridge(ours))
                 while not bridging.done():
@@ -121,7 +119,7 @@ class TcpPort:
                         bridging.cancel()
         finally:
             ours.close()
-            await server.shutdown(SHUTDOWN_S)
+            transport.close()  # its request may go on, as that of `docker exec --detach` does
 
     def _make_request(
         self, fingerprint: bytes, message: RawRequestMessage, *rest: object

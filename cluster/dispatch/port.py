@@ -40,8 +40,9 @@ ACCEPT_PAUSE_S = 0.1
 """After the machine had no descriptor left for a connection."""
 KEPT_S = 15.0
 """How long a connection may wait for its next request: well above `calls.KEPT_S`."""
-SHUTDOWN_S = 1.0
-"""How long requests under way may take when the port closes."""
+SHUTDOWN_S = 0.1
+"""How long requests under way may take when the port closes; dial-backs never end by themselves."""
+TLS_SHUTDOWN_S = 1.0
 
 ProtocolFactory = Callable[[], asyncio.Protocol]
 
@@ -159,7 +160,7 @@ class ControlPort:
                 accepted,
                 ssl=self._context,
                 ssl_handshake_timeout=self._handshake_s,
-                ssl_shutdown_timeout=SHUTDOWN_S,
+                ssl_shutdown_timeout=TLS_SHUTDOWN_S,
             )
         except OSError as error:
             self._failed += 1
