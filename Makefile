@@ -8,7 +8,7 @@ export PATH := $(CURDIR)/$(BIN):$(PATH)
 PAGE := cluster/api/ui/page
 NAME ?=
 SECONDS ?= 600
-ROUNDS ?= 100
+MINUTES ?= 30
 PYTHONS ?= 3.11 3.12 3.13
 AS_ROOT := $(if $(filter 0,$(shell id -u)),tests/machines)
 
@@ -22,7 +22,7 @@ help:
 	@echo "make bench   measure against peers (one: make bench NAME=commits|overlay|vip|ingress|...)"
 	@echo "make package deb and rpm, for each of PYTHONS (3.11 3.12 3.13), in dist/"
 	@echo "make ui      build the live page from its source; make browser: test it (npm, Chromium)"
-	@echo "make chaos   long sweeps of the simulators; real daemons in ROUNDS (100) of random faults"
+	@echo "make chaos   long sweeps of the simulators; real daemons in MINUTES (30) of random faults"
 	@echo "make fuzz    fuzz every decoder for SECONDS (600) each (one: make fuzz NAME=gossip_body|...)"
 
 # Daemons start from compiled code also where the environment forbids writing it at run time.
@@ -69,7 +69,7 @@ vm: setup
 chaos: setup
 	HIVEWIRE_SEEDS=1000 $(BIN)/python -m pytest tests/sim -n auto --timeout 3600
 	HIVEWIRE_EXAMPLES=2000 $(BIN)/python -m pytest tests/unit -n auto --timeout 3600
-	HIVEWIRE_ROUNDS=$(ROUNDS) $(BIN)/python -m pytest tests/chaos --log-cli-level INFO
+	HIVEWIRE_MINUTES=$(MINUTES) $(BIN)/python -m pytest tests/chaos --log-cli-level INFO
 
 # atheris has no wheel for every platform, so it is not among the development requirements.
 fuzz: setup

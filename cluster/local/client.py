@@ -136,10 +136,10 @@ class Load:
         self.count = 0
         self._seen: collections.deque[tuple[float, str]] = collections.deque(maxlen=5000)
 
-    def run(self) -> None:
-        """Send them."""
+    def run(self, pause_s: float = 0.0) -> None:
+        """Send them, with a pause before each."""
         for node in itertools.cycle(self._layout.nodes):
-            if self.stopping.is_set():
+            if self.stopping.wait(pause_s):
                 return
             begun = time.monotonic()
             self.count += 1

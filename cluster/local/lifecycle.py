@@ -82,7 +82,7 @@ def start(
             is_host_writable=is_host_writable,
         )
         save(layout)
-        supervisor = _spawn_supervisor(layout)
+        supervisor = spawn_supervisor(layout)
         try:
             _wait_until_ready(layout, supervisor, progress)
         except KeyboardInterrupt:
@@ -133,9 +133,7 @@ def stop(layout: Layout, *, keep_logs: bool = False) -> None:
     """
     with contextlib.suppress(ClusterError):
         ask(layout.control_socket, Request(do="stop"))
-    holder = _holder(layout)
-    if holder is not None:
-        _kill_and_wait(holder)
+    kill_supervisor(layout)
     _remove_groups(layout)
     wait_until_free(layout.host_network)
     _open_directories(layout.directory)
@@ -219,7 +217,15 @@ def _is_answering(layout: Layout) -> bool:
     return True
 
 
-def _spawn_supervisor(layout: Layout) -> int:
+def kill_supervisor(layout: Layout) -> None:
+    """Kill the supervisor, and with it every process and namespace of the cluster; files stay."""
+    holder = _holder(layout)
+    if holder is not None:
+        _kill_and_wait(holder)
+
+
+def spawn_supervisor(layout: Layout) -> int:
+    """Start the supervisor, which starts all daemons; return the pid of its `unshare`."""
     command = ["unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child"]
     command += user_namespace()
     command += [sys.executable, "-P", "-m", "cluster.local.supervisor", str(layout.directory)]

@@ -2,16 +2,38 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import random
+import shutil
 import signal
 import subprocess
+from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
+from typing import assert_never
 
+from cluster.ca.certificates import BACKDATE_S
 from cluster.local.control import Request, ask
 from cluster.local.layout import Layout, LocalNode
+from cluster.local.lifecycle import kill_supervisor, spawn_supervisor
 from dataplane.kernel.nft import chain_block, replace_table
-from tests.e2e.lab import daemon_of, supervisor_of
+from tests.chaos.clocks import set_clock
+from tests.chaos.disks import Disk
+from tests.e2e.lab import daemon_of, fill, supervisor_of
+
+_POWER_LOSS = 0.1
+"""Share of the rounds."""
+_OFFSETS_S = (30, 3000, 2 * 86400, 400 * 86400)
+"""More than the heartbeats' grace; than any delay; than certificates are backdated; are valid."""
+_PACKETS = {
+    "all": "",
+    "tcp": "ip protocol tcp",
+    "udp": "ip protocol udp",
+    "large": "ip length > 600",
+    "a third": "numgen random mod 3 0",
+}
+"""What a cut drops -> its match in nftables."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,7 +42,7 @@ class Killed:
 
     node: str
     tasks: bool
-    """The tasks too, as in a power cut."""
+    """The tasks too."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,95 +54,182 @@ class Frozen:
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """No packet gets from any node of `sources` to any of `targets`."""
+    """Packets from any node of `sources` to any of `targets` are dropped."""
 
     sources: tuple[str, ...]
     targets: tuple[str, ...]
     both_ways: bool
+    packets: str = "all"
+    """Which ones: a key of `_PACKETS`."""
 
 
-_POWER_CUT = 0.08
-"""Share of the rounds."""
+@dataclass(frozen=True, slots=True)
+class DiskFull:
+    """The node's disk has no room left. Has no effect where nodes have no disks of their own."""
 
-Fault = Killed | Frozen | Cut
+    node: str
+
+
+@dataclass(frozen=True, slots=True)
+class ClockSet:
+    """The daemon's wall clock jumps, and jumps back at the end."""
+
+    node: str
+    offset_s: int
+
+
+@dataclass(frozen=True, slots=True)
+class PowerLoss:
+    """At the round's end all nodes reboot: processes, networks and unflushed data are lost."""
+
+
+Fault = Killed | Frozen | Cut | DiskFull | ClockSet | PowerLoss
 
 
 def choose(rng: random.Random, managers: list[str], workers: list[str]) -> list[Fault]:
-    """Return what befalls a cluster in one round: one to three faults, or no power."""
-    if rng.random() < _POWER_CUT:
-        return [Killed(node, tasks=True) for node in managers + workers]
-    faults = [_choose_one(rng, managers, workers) for _ in range(rng.choice((1, 1, 2, 3)))]
-    hit: set[str] = set()
-    chosen: list[Fault] = []
-    for fault in faults:  # a node dies or freezes once
-        if isinstance(fault, Cut):
-            chosen.append(fault)
-        elif fault.node not in hit:
-            hit.add(fault.node)
-            chosen.append(fault)
-    return chosen
+    """Return the faults of one round: one to four at once, and sometimes a power loss on top."""
+    chosen: dict[object, Fault] = {}
+    for _ in range(rng.choice((1, 2, 2, 3, 4))):
+        fault = _choose_one(rng, managers, workers)
+        # A node dies or freezes once.
+        chosen.setdefault(fault.node if isinstance(fault, Killed | Frozen) else fault, fault)
+    if rng.random() < _POWER_LOSS:
+        return [*(f for f in chosen.values() if isinstance(f, DiskFull | ClockSet)), PowerLoss()]
+    return list(chosen.values())
 
 
 def _choose_one(rng: random.Random, managers: list[str], workers: list[str]) -> Fault:
-    nodes = managers + workers
-    both_ways = rng.random() < 0.6
-    kind = rng.choice(
-        ("kill", "kill", "freeze", "managers", "managers", "halves", "pair", "worker")
-    )
-    match kind:
+    node = rng.choice(2 * managers + workers)
+    match rng.choice(("kill", "kill", "freeze", "disk", "clock", "clock", "cut", "cut", "cut")):
         case "kill":
-            return Killed(rng.choice(nodes), tasks=rng.random() < 0.5)
+            return Killed(node, tasks=rng.random() < 0.5)
         case "freeze":
-            return Frozen(rng.choice(nodes))
-        case "managers":  # they are parted from each other, not from the workers
-            return _cut(rng, managers, both_ways)
-        case "halves":
-            return _cut(rng, nodes, both_ways)
-        case "pair":
-            return _cut(rng, rng.sample(nodes, 2), both_ways)
+            return Frozen(node)
+        case "disk":
+            return DiskFull(node)
+        case "clock":
+            return ClockSet(node, rng.choice((-1, 1)) * rng.choice(_OFFSETS_S))
         case _:
-            return Cut((rng.choice(workers),), tuple(managers), both_ways)
+            return _choose_cut(rng, managers, workers)
 
 
-def _cut(rng: random.Random, nodes: list[str], both_ways: bool) -> Cut:
-    side = set(rng.sample(nodes, rng.randint(1, len(nodes) - 1)))
-    sources = tuple(node for node in nodes if node in side)
-    return Cut(sources, tuple(node for node in nodes if node not in side), both_ways)
+def _choose_cut(rng: random.Random, managers: list[str], workers: list[str]) -> Cut:
+    """Return a cut between a worker and the managers, or among managers, all nodes, or two."""
+    both_ways = rng.random() < 0.6
+    packets = "all" if rng.random() < 0.5 else rng.choice(list(_PACKETS))
+    if rng.random() < 0.2:
+        return Cut((rng.choice(workers),), tuple(managers), both_ways, packets)
+    nodes = rng.choice((managers, managers, managers + workers, rng.sample(managers + workers, 2)))
+    sources = tuple(sorted(rng.sample(nodes, rng.randint(1, len(nodes) - 1))))
+    return Cut(sources, tuple(node for node in nodes if node not in sources), both_ways, packets)
+
+
+def bystanders(layout: Layout, faults: Sequence[Fault]) -> set[str]:
+    """Return the nodes whose tasks these faults are no reason to touch.
+
+    A full disk, a clock that invalidates certificates, and a partial cut may or may not take a node
+    or a link out: a bystander is one in either case.
+    """
+    cases: list[tuple[Killed | Frozen | Cut | None, ...]] = []
+    for fault in faults:
+        match fault:
+            case PowerLoss():
+                return set()
+            case ClockSet() if abs(fault.offset_s) < BACKDATE_S:
+                pass
+            case ClockSet() | DiskFull():
+                cases.append((Frozen(fault.node), None))
+            case Cut() if fault.packets != "all":
+                cases.append((fault, None))
+            case _:
+                cases.append((fault,))
+    everybody = {node.name for node in layout.nodes}
+    return everybody.intersection(*(_connected(layout, c) for c in itertools.product(*cases)))
+
+
+def _connected(layout: Layout, faults: Sequence[Fault | None]) -> set[str]:
+    """Return the running nodes that reach all managers of every connected majority.
+
+    Where there is no such majority, and so nobody to decide anything: those that no fault concerns.
+    """
+    stopped = {fault.node for fault in faults if isinstance(fault, Killed | Frozen)}
+    cuts = [fault for fault in faults if isinstance(fault, Cut)]
+
+    def joined(one: str, other: str) -> bool:
+        return not any(
+            (one in cut.sources and other in cut.targets)
+            or (other in cut.sources and one in cut.targets)
+            for cut in cuts
+        )
+
+    running = [node.name for node in layout.nodes if node.name not in stopped]
+    managers = [name for name in running if name.startswith("m")]
+    leading = {
+        manager
+        for majority in itertools.combinations(managers, layout.managers // 2 + 1)
+        if all(joined(*pair) for pair in itertools.combinations(majority, 2))
+        for manager in majority
+    }
+    if leading:
+        return {name for name in running if all(joined(name, m) for m in leading)}
+    return {name for name in running if not any(name in (*c.sources, *c.targets) for c in cuts)}
 
 
 class Faults:
     """Brings faults about in a local cluster and ends them."""
 
-    def __init__(self, layout: Layout) -> None:
+    def __init__(self, layout: Layout, disks: Sequence[Disk]) -> None:
         self._layout = layout
-        self._killed: list[str] = []
-        self._frozen: list[int] = []
+        self._disks = disks
 
-    def begin(self, faults: list[Fault]) -> None:
-        """Bring them about, all at once."""
-        self._set_cuts([fault for fault in faults if isinstance(fault, Cut)])
-        for fault in faults:
-            if isinstance(fault, Killed):
-                request = Request(do="kill", node=fault.node, tasks=fault.tasks)
-                ask(self._layout.control_socket, request)
-                self._killed.append(fault.node)
-            elif isinstance(fault, Frozen):
-                daemon = daemon_of(self._layout, self._layout.node(fault.node))
+    def begin(self, faults: Sequence[Fault]) -> ExitStack:
+        """Bring them about; they last until the result is closed."""
+        with ExitStack() as undo:
+            if cuts := [fault for fault in faults if isinstance(fault, Cut)]:
+                self._set_cuts(cuts)
+                undo.callback(self._set_cuts, [])
+            for fault in faults:
+                if not isinstance(fault, Cut):
+                    self._begin_one(fault, undo)
+            return undo.pop_all()
+
+    def _begin_one(
+        self, fault: Killed | Frozen | DiskFull | ClockSet | PowerLoss, undo: ExitStack
+    ) -> None:
+        layout = self._layout
+        match fault:
+            case Killed():
+                ask(layout.control_socket, Request(do="kill", node=fault.node, tasks=fault.tasks))
+                undo.callback(ask, layout.control_socket, Request(do="start", node=fault.node))
+            case Frozen():
+                daemon = daemon_of(layout, layout.node(fault.node))
                 os.kill(daemon, signal.SIGSTOP)
-                self._frozen.append(daemon)
+                undo.callback(os.kill, daemon, signal.SIGCONT)
+            case DiskFull():
+                if self._disks:
+                    ballast = fill(layout.data_root(layout.node(fault.node)))
+                    undo.callback(ballast.unlink, missing_ok=True)
+            case ClockSet():
+                set_clock(layout, fault.node, fault.offset_s)
+                undo.callback(set_clock, layout, fault.node, 0)
+            case PowerLoss():
+                undo.callback(self._power_cycle)
+            case _:
+                assert_never(fault)
 
-    def end(self) -> None:
-        """End what `begin` brought about."""
-        while self._frozen:
-            os.kill(self._frozen.pop(), signal.SIGCONT)
-        while self._killed:
-            ask(self._layout.control_socket, Request(do="start", node=self._killed.pop()))
-        self._set_cuts([])
+    def _power_cycle(self) -> None:
+        kill_supervisor(self._layout)
+        for disk in self._disks:
+            disk.lose_power()
+        for node in self._layout.nodes:  # a machine has this in memory
+            shutil.rmtree(self._layout.data_root(node) / "run", ignore_errors=True)
+        spawn_supervisor(self._layout)
 
     def _set_cuts(self, cuts: list[Cut]) -> None:
         """Let the bridge that all nodes are on drop just what these cuts say."""
         rules = [
-            f"ip saddr {_set(self._layout, source)} ip daddr {_set(self._layout, target)} drop"
+            f"ip saddr {_set(self._layout, source)} ip daddr {_set(self._layout, target)} "
+            f"{_PACKETS[cut.packets]} drop"
             for cut in cuts
             for source, target in _ways(cut)
         ]

@@ -1,24 +1,26 @@
-"""Real daemons under random faults: after each all is right again, and bystanders were not hurt.
+"""Real daemons under random faults, while clients of all managers read and write.
 
-`HIVEWIRE_ROUNDS` sets how many rounds there are, `HIVEWIRE_SEED` what befalls the cluster in them,
-`HIVEWIRE_MANAGERS` and `HIVEWIRE_WORKERS` how large it is.
-A seed does not replay how the daemons race, but what was done to them, and for how long.
+`docs/chaos.md` lists the faults, the checks and the settings.
 """
 
 from __future__ import annotations
 
-import http.client
 import itertools
 import json
 import logging
 import os
 import random
 import shutil
+import statistics
 import sys
+import threading
 import time
-from collections.abc import Generator
+from collections import Counter
+from collections.abc import Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -26,33 +28,64 @@ import pytest
 
 from cluster.local.client import Api, Load
 from cluster.local.layout import Layout, LocalNode
-from cluster.model.errors import ClusterError
 from cluster.runtime.supervised import supervisor_pid
 from tests.chaos import watch
-from tests.chaos.faults import Cut, Fault, Faults, Frozen, Killed, choose
+from tests.chaos.allocations import Allocations
+from tests.chaos.clocks import settable_clocks
+from tests.chaos.disks import own_disks
+from tests.chaos.faults import (
+    ClockSet,
+    Cut,
+    DiskFull,
+    Fault,
+    Faults,
+    Frozen,
+    Killed,
+    PowerLoss,
+    bystanders,
+    choose,
+)
+from tests.chaos.linearizability import Call, Read, Write, first_violation
+from tests.chaos.register import INITIAL, NO_ANSWER, Register
 from tests.e2e import lab
 
 logger = logging.getLogger(__name__)
 
-ROUNDS = int(os.environ.get("HIVEWIRE_ROUNDS", "1"))
-SEED = int(os.environ.get("HIVEWIRE_SEED", "1"))
+MINUTES = float(os.environ.get("HIVEWIRE_MINUTES", "0"))
+SEED = int(os.environ.get("HIVEWIRE_SEED") or (random.getrandbits(32) if MINUTES else 1))
 MANAGERS = int(os.environ.get("HIVEWIRE_MANAGERS", "3"))
-WORKERS = int(os.environ.get("HIVEWIRE_WORKERS", "5"))
+WORKERS = int(os.environ.get("HIVEWIRE_WORKERS", "2"))
 REPLICAS = 4
 REPLICAS_MAX = watch.ANSWERS_KEPT // 2
-WATCHED_PER_S = 80
+WATCHED_PER_S = 30
 """Looks of all tasks of `watch` together: their own work must not overload the machine."""
 FAULT_S = (1.0, 25.0)
-SETTLED_S_MAX = 30.0 * max(1.0, (MANAGERS + WORKERS) / 8)
+HEALED_S_MAX = 60.0 * max(1.0, (MANAGERS + WORKERS) / 8)
 """All nodes share one machine: whatever changes, each has its work of it."""
-CALM_S = 2.0
+CALM_S = 2.0 if MINUTES else 1.0
 REQUEST_S = 0.5
 """What begins later than so long before the next fault may meet it."""
+READ_PAUSE_S, WRITE_PAUSE_S, ALLOCATE_PAUSE_S, REQUEST_PAUSE_S = 0.15, 0.4, 1.5, 0.1
+"""Mean pauses of each client."""
+FIRST_ROUNDS: list[tuple[list[Fault], float]] = [
+    (
+        [
+            Cut(("m1",), ("m2", "m3"), both_ways=True),
+            ClockSet("m2", 3000),
+            Frozen("w1"),
+            Killed("w2", tasks=False),
+        ],
+        3.0,
+    ),
+    ([DiskFull("m1"), PowerLoss()], 1.0),
+]
+"""Every kind of fault, and for how many seconds. The first leader is m1."""
 
 pytestmark = [
     lab.needs_namespaces,
     pytest.mark.skipif(not shutil.which("nft"), reason="needs nft to cut links"),
-    pytest.mark.timeout(120 + 90 * ROUNDS),
+    pytest.mark.skipif(not shutil.which("cc"), reason="needs a C compiler to set clocks"),
+    pytest.mark.timeout(300 + 60 * MINUTES),
 ]
 
 
@@ -69,6 +102,7 @@ class World:
     """The cluster, and what was asked of it."""
 
     layout: Layout
+    faults: Faults
     seen: Path
     """Where the tasks of `watch` write what they see."""
     wanted: set[Asked]
@@ -98,9 +132,16 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Generator[World]:
     logs = tmp_path_factory.mktemp("logs")
     seen = directory.with_name(directory.name + "-seen")
     seen.mkdir(mode=0o700)
+    directory.mkdir(mode=0o700)
+    planned = Layout(directory, MANAGERS, WORKERS)
+    planned.supervisor_log.touch()  # as if kept from an earlier cluster: other files may be there
     try:
-        with lab.local_cluster(directory, MANAGERS, WORKERS, is_host_writable=True) as layout:
-            made = World(layout, seen, {Asked(REPLICAS, "")})
+        with (
+            settable_clocks(planned, logs),
+            own_disks(planned, logs) as disks,
+            lab.local_cluster(directory, MANAGERS, WORKERS, is_host_writable=True) as layout,
+        ):
+            made = World(layout, Faults(layout, disks), seen, {Asked(REPLICAS, "")})
             api = made.api("m1")
             lab.create_web(api, replicas=REPLICAS, port=8080, user="0")
             pause_s = (MANAGERS + WORKERS) / WATCHED_PER_S
@@ -138,6 +179,9 @@ def trouble(world: World) -> str:
     replicas, drained = now = asked(world.api("m1"))
     if now not in world.wanted:
         return f"{now} is asked for, acknowledged was {world.wanted}"
+    update = json.loads(world.api("m1").call("GET", "/services/web")).get("UpdateStatus", {})
+    if update.get("State") == "updating":
+        return f"the update has not ended: {update}"
     web = {task.id for task in world.api("m1").running("web")}
     watchers = {task.id for task in world.api("m1").running("watch")}
     places = len(world.layout.nodes) - bool(drained)
@@ -177,35 +221,6 @@ def _trouble_of(world: World, node: LocalNode, web: set[str]) -> str:
     return ""
 
 
-def bystanders(world: World, faults: list[Fault]) -> set[str]:
-    """Return the nodes whose tasks these faults are no reason to touch.
-
-    They run, and have ways to all managers of every majority that all have ways to each other; or,
-    where there is no such majority and so nobody to decide anything, no fault concerns them.
-    """
-    stopped = {fault.node for fault in faults if isinstance(fault, Killed | Frozen)}
-    cuts = [fault for fault in faults if isinstance(fault, Cut)]
-
-    def joined(one: str, other: str) -> bool:
-        return not any(
-            (one in cut.sources and other in cut.targets)
-            or (other in cut.sources and one in cut.targets)
-            for cut in cuts
-        )
-
-    running = [node.name for node in world.layout.nodes if node.name not in stopped]
-    managers = [name for name in running if name.startswith("m")]
-    leading = {
-        manager
-        for majority in itertools.combinations(managers, MANAGERS // 2 + 1)
-        if all(joined(*pair) for pair in itertools.combinations(majority, 2))
-        for manager in majority
-    }
-    if leading:
-        return {name for name in running if all(joined(name, m) for m in leading)}
-    return {name for name in running if not any(name in (*c.sources, *c.targets) for c in cuts)}
-
-
 def act(world: World, rng: random.Random) -> str:
     """Ask the cluster for something and return what; a cluster without a leader may refuse it.
 
@@ -233,7 +248,7 @@ def act(world: World, rng: random.Random) -> str:
                     availability = "drain" if wanted.drained else "active"
                     name = wanted.drained or now.drained
                     api.update("nodes", name, Availability=availability)
-        except (ClusterError, OSError):
+        except NO_ANSWER:
             continue
         world.wanted = {wanted}
         return f"{kind}: {wanted}"
@@ -243,65 +258,135 @@ def act(world: World, rng: random.Random) -> str:
 def force(api: Api, number: int) -> None:
     """Let all tasks of `web` be replaced, as `service update --force` does."""
     template = json.loads(api.call("GET", "/services/web"))["Spec"]["TaskTemplate"]
-    api.update("services", "web", TaskTemplate={**template, "ForceUpdate": number})
+    brisk = {"Parallelism": 2, "Monitor": 10**9}
+    api.update(
+        "services", "web", TaskTemplate={**template, "ForceUpdate": number}, UpdateConfig=brisk
+    )
+
+
+def test_a_clock_is_set_for_one_daemon_only(world: World) -> None:
+    def days_ahead(node: str) -> int:
+        told = json.loads(world.api(node).call("GET", "/info"))["SystemTime"]
+        return round((datetime.fromisoformat(told) - datetime.now(UTC)).total_seconds() / 86400)
+
+    with world.faults.begin([ClockSet("w1", 86400)]):
+        assert (days_ahead("w1"), days_ahead("m1")) == (1, 0)
+    assert days_ahead("w1") == 0
 
 
 def test_everything_is_right_after_random_faults(world: World) -> None:
-    rng = random.Random(SEED)
-    faults = Faults(world.layout)
+    logger.warning("HIVEWIRE_SEED=%d", SEED)
+    load, register = Load(world.layout), Register(world.layout)
     managers = [node.name for node in world.managers]
-    workers = [node.name for node in world.layout.nodes if not node.is_manager]
-    load = Load(world.layout)
+    allocations = [Allocations(world.api(m), m, random.Random(f"{SEED} {m}")) for m in managers]
+    steps: list[tuple[Callable[[], None], float]] = [
+        *((partial(register.read, manager), READ_PAUSE_S) for manager in managers),
+        *((partial(register.write, manager), WRITE_PAUSE_S) for manager in managers),
+        *((client.step, ALLOCATE_PAUSE_S) for client in allocations),
+    ]
     calms: list[tuple[float, float]] = []
-    with ThreadPoolExecutor(1) as pool:
-        running = pool.submit(load.run)
+    healed_s: list[float] = []
+    with ThreadPoolExecutor(len(steps) + 1) as pool:
+        clients = [pool.submit(repeat, step, pause_s, load.stopping) for step, pause_s in steps]
+        clients.append(pool.submit(load.run, REQUEST_PAUSE_S))
         try:
-            for number in range(ROUNDS):
-                chosen = choose(rng, managers, workers)
-                logger.info("round %d: %s", number, chosen)
-                one_round(world, faults, chosen, rng)
-                since = time.monotonic()
-                time.sleep(CALM_S)  # what is measured here is time
-                calms.append((since, time.monotonic()))
+            for number, (faults, duration_s, wishes) in enumerate(rounds(world)):
+                logger.info("round %d, %.1f s: %s", number, duration_s, faults)
+                healed_s.append(one_round(world, faults, duration_s, wishes))
+                calms.append(calm(register, managers))
                 assert not failed_in_calm(load, calms)
+                if any(client.done() for client in clients):
+                    break
         finally:
             load.stopping.set()
-            faults.end()
-        running.result()
+    check_history(register)
+    for ended in clients:
+        ended.result()
+    for client in allocations:
+        client.check()
+    changes = sum(client.acknowledged for client in allocations)
+    assert changes
     assert not failed_in_calm(load, calms)
+    logger.info("%d creations and removals, none lost, nothing given twice", changes)
     logger.info("%d of %d requests failed, none in calm", len(load.failures), load.count)
+    logger.info(
+        "healed in %.1f s (median), %.1f at most", statistics.median(healed_s), max(healed_s)
+    )
     for node in world.layout.nodes:
         assert "Traceback" not in world.layout.log(node).read_text(), node.name
 
 
-def one_round(world: World, faults: Faults, chosen: list[Fault], rng: random.Random) -> None:
-    """Bring faults about, end them, and check that all is right again and bystanders unharmed."""
+def repeat(step: Callable[[], None], pause_s: float, stopping: threading.Event) -> None:
+    while not stopping.wait(random.uniform(0, 2 * pause_s)):
+        step()
+
+
+def rounds(world: World) -> Generator[tuple[list[Fault], float, random.Random | None]]:
+    """Yield each round's faults, their seconds, and what chooses a change to ask for meanwhile."""
+    for faults, duration_s in FIRST_ROUNDS:
+        yield faults, duration_s, None
+    managers = [node.name for node in world.managers]
+    workers = [node.name for node in world.layout.nodes if not node.is_manager]
+    rng, deadline = random.Random(SEED), time.monotonic() + 60 * MINUTES
+    while time.monotonic() < deadline:
+        yield choose(rng, managers, workers), rng.uniform(*FAULT_S), rng
+
+
+def one_round(
+    world: World, faults: list[Fault], duration_s: float, wishes: random.Random | None
+) -> float:
+    """Inject faults, end them, and check the bystanders; return the seconds until all was right."""
     before = world.tasks()
-    faults.begin(chosen)
-    begun = time.monotonic()
-    wish = act(world, rng)
-    duration = rng.uniform(*FAULT_S)
-    logger.info("for %.1f s; asked: %s", duration, wish or "nothing")
-    time.sleep(max(0.0, begun + duration - time.monotonic()))
-    faults.end()
-    healed = time.monotonic()
-    last = ""
+    with world.faults.begin(faults):
+        begun = time.monotonic()
+        wish = act(world, wishes) if wishes else ""
+        logger.info("asked: %s", wish or "nothing")
+        time.sleep(max(0.0, begun + duration_s - time.monotonic()))
+    ended = time.monotonic()
     while last := trouble_or_error(world):
-        assert time.monotonic() < healed + SETTLED_S_MAX, last
-        time.sleep(0.05)
-    logger.info("settled after %.1f s", time.monotonic() - healed)
+        assert time.monotonic() < ended + HEALED_S_MAX, last
+        time.sleep(0.25)
+    healed_s = time.monotonic() - ended
+    logger.info("healed after %.1f s", healed_s)
     world.wanted = {asked(world.api("m1"))}
     if not wish:
         after = world.tasks()
-        lost = {n: before[n] - after[n] for n in bystanders(world, chosen)}
+        lost = {n: before[n] - after[n] for n in bystanders(world.layout, faults)}
         assert not any(lost.values()), lost
+    return healed_s
+
+
+def calm(register: Register, managers: list[str]) -> tuple[float, float]:
+    """Inject nothing until every manager has taken a write; return from when until when."""
+    since = time.monotonic()
+    time.sleep(CALM_S)  # what is measured here is time
+    lab.wait_until(
+        "every manager takes writes",
+        lambda: {c.manager for c in register.acknowledged() if c.ended_at > since} == set(managers),
+    )
+    return since, time.monotonic()
+
+
+def check_history(register: Register) -> None:
+    """Check that it is linearizable, and that it would not be with one stale read more."""
+    history, writes = register.history, register.acknowledged()
+    if wrong := first_violation(history, INITIAL):
+        near = [c for c in history if wrong.started_at - 2 < c.started_at < wrong.ended_at]
+        pytest.fail("\n".join(map(str, ["not linearizable:", wrong, "among:", *near])))
+    write = writes[len(writes) // 2]
+    assert isinstance(write.operation, Write)
+    after = write.ended_at + 1e-6
+    stale = Call(Read(write.operation.expected), after, after)
+    assert first_violation([*history, stale], INITIAL) == stale
+    kinds = Counter(type(call.operation).__name__ for call in history)
+    logger.info("linearizable: %s, %d writes acknowledged", dict(kinds), len(writes))
 
 
 def trouble_or_error(world: World) -> str:
     """Return `trouble`, or why it cannot be told."""
     try:
         return trouble(world)
-    except (ClusterError, OSError, ValueError, http.client.HTTPException) as error:
+    except (*NO_ANSWER, ValueError) as error:
         return repr(error)
 
 

@@ -11,7 +11,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Generator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
@@ -82,6 +82,18 @@ def mounted(place: Path, how: Sequence[str]) -> Generator[None]:
     finally:
         subprocess.run(["umount", "--lazy", place], check=True)
         shutil.rmtree(place.parent, ignore_errors=True)
+
+
+def fill(place: Path) -> Path:
+    """Take all the room that is left on a `mounted` file system; return the file that has it."""
+    assert place.is_mount()
+    ballast = place / "ballast"
+    with ballast.open("wb") as file:
+        for size in (1 << 20, 1 << 12):
+            with suppress(OSError):
+                while True:
+                    os.posix_fallocate(file.fileno(), ballast.stat().st_size, size)
+    return ballast
 
 
 def api_of(layout: Layout, name: str) -> Api:

@@ -12,7 +12,6 @@ import subprocess
 import sys
 from collections.abc import Generator
 from contextlib import suppress
-from pathlib import Path
 
 import pytest
 
@@ -39,19 +38,6 @@ def layout() -> Generator[Layout]:
         yield made
 
 
-def fill(place: Path) -> Path:
-    """Take all the room that is left, and return the file that has it."""
-    ballast = place / "ballast"
-    with ballast.open("wb", buffering=0) as file:
-        for size in (1 << 20, 1 << 12, 1):
-            try:
-                while file.write(bytes(size)) == size:
-                    pass
-            except OSError:
-                continue
-    return ballast
-
-
 def test_only_the_manager_stops_without_room_and_it_comes_back(layout: Layout) -> None:
     m1, m2 = (Api(layout.socket(layout.node(name))) for name in ("m1", "m2"))
     assert lab.leader(m1) == "m1"
@@ -70,7 +56,7 @@ def test_only_the_manager_stops_without_room_and_it_comes_back(layout: Layout) -
         return str(json.loads(m1.call("GET", "/info"))["Swarm"]["Error"])
 
     write(m1, "before")
-    ballast = fill(layout.data_root(layout.node("m1")))
+    ballast = lab.fill(layout.data_root(layout.node("m1")))
     numbers = itertools.count()
 
     def a_write_ends_it() -> str:

@@ -1,0 +1,119 @@
+"""A client that creates and removes services and networks, and checks what they are given.
+
+Invariants: an object exists from its acknowledged creation until its removal, and not afterwards;
+it keeps what it was given; no two objects have one port, address, subnet or VNI at the same time.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+from collections import Counter
+from contextlib import suppress
+from random import Random
+
+from cluster.local.client import Api
+from cluster.model.task import TaskState, is_ended
+from tests.chaos.register import NO_ANSWER
+
+OBJECTS_MAX = 4
+"""Of one client."""
+PORTS = (0, 0, 9001, 9002)
+"""0: the cluster chooses. All clients compete for the others."""
+
+Holdings = dict[str, list[str]]
+"""Path of an object in the API -> what it was given."""
+
+
+class Allocations:
+    """The client of one manager; for one thread."""
+
+    def __init__(self, api: Api, manager: str, rng: Random) -> None:
+        self._api = api
+        self._prefix = f"by-{manager}-"
+        self._rng = rng
+        self._numbers = itertools.count()
+        self._present: Holdings = {}
+        self._removed: set[str] = set()
+        self.acknowledged = 0
+        """Creations and removals."""
+
+    def step(self) -> None:
+        """Check, then create or remove one object. Raises AssertionError."""
+        with suppress(*NO_ANSWER):
+            self.check()
+            if len(self._present) < OBJECTS_MAX:
+                self._create()
+            else:
+                path = next(iter(self._present))
+                del self._present[path]  # without an answer it may stay or go
+                self._api.call("DELETE", path)
+                self._removed.add(path)
+            self.acknowledged += 1
+
+    def check(self) -> None:
+        """Check the invariants. Raises AssertionError, or one of `NO_ANSWER`."""
+        before, tasks, services = self._services(), self._tasks(), self._services()
+        found = services | self._networks()
+        _check_unique(found)
+        # What a service had before and after the tasks were listed, it had at that moment.
+        _check_unique(tasks | {path: before[path] for path in before.keys() & services.keys()})
+        assert not (back := self._removed & found.keys()), f"removed, and back: {back}"
+        for path, given in self._present.items():
+            assert path in found, f"acknowledged, and lost: {path}"
+            assert given in ([], found[path]), f"{path} had {given}, and has {found[path]}"
+            self._present[path] = found[path]
+        for path in found.keys() - self._present.keys():
+            if self._prefix in path:  # left by a call without an answer
+                with suppress(*NO_ANSWER):
+                    self._api.call("DELETE", path)
+
+    def _create(self) -> None:
+        name = f"{self._prefix}{next(self._numbers)}"
+        service: dict[str, object] = {
+            "TaskTemplate": {
+                "ContainerSpec": {"Image": "host", "Command": ["true"]},
+                "Networks": [{"Target": "shop"}],
+            },
+            "Mode": {"Replicated": {"Replicas": 0}},
+            "EndpointSpec": {
+                "Ports": [{"TargetPort": 80, "PublishedPort": self._rng.choice(PORTS)}]
+            },
+        }
+        kind = self._rng.choice(("services", "services", "networks"))
+        spec = service if kind == "services" else {"Driver": "overlay"}
+        self._api.call("POST", f"/{kind}/create", {"Name": name, **spec})
+        self._present[f"/{kind}/{name}"] = []
+
+    def _services(self) -> Holdings:
+        return {
+            f"/services/{service['Spec']['Name']}": [
+                *(f"{p['PublishedPort']}/{p['Protocol']}" for p in endpoint.get("Ports", ())),
+                *(virtual["Addr"] for virtual in endpoint.get("VirtualIPs", ())),
+            ]
+            for service in json.loads(self._api.call("GET", "/services"))
+            for endpoint in (service["Endpoint"],)
+        }
+
+    def _tasks(self) -> Holdings:
+        return {
+            f"/tasks/{task['ID']}": [a["Addresses"][0] for a in task.get("NetworksAttachments", ())]
+            for task in json.loads(self._api.call("GET", "/tasks"))
+            if not is_ended(TaskState[task["Status"]["State"].upper()])
+        }
+
+    def _networks(self) -> Holdings:
+        return {
+            f"/networks/{network['Name']}": [
+                *(config["Subnet"] for config in network["IPAM"]["Config"] or ()),
+                *(f"VNI {vni}" for key, vni in network["Options"].items() if "vxlanid" in key),
+            ]
+            for network in json.loads(self._api.call("GET", "/networks"))
+            if network["Scope"] == "swarm"
+        }
+
+
+def _check_unique(holdings: Holdings) -> None:
+    counts = Counter(itertools.chain(*holdings.values()))
+    twice = [given for given, count in counts.items() if count > 1]
+    assert not twice, f"given twice: {twice} in {holdings}"

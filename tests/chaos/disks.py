@@ -1,0 +1,57 @@
+"""Gives each node a small ext4 file system, which can fill up and lose power. Needs root."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import struct
+import subprocess
+from collections.abc import Generator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from cluster.local.layout import Layout
+from tests.e2e import lab
+
+DISK_BYTES = 128 << 20
+_EXT4_IOC_SHUTDOWN = 0x8004587D
+_NO_LOG_FLUSH = struct.pack("I", 2)
+"""EXT4_GOING_FLAGS_NOLOGFLUSH: neither data nor journal are written any more (as xfstests do)."""
+
+
+@dataclass(frozen=True, slots=True)
+class Disk:
+    """An image, and where it is mounted."""
+
+    image: Path
+    place: Path
+
+    def lose_power(self) -> None:
+        """Lose all that was not flushed, and mount the rest. Its users must have ended."""
+        directory = os.open(self.place, os.O_RDONLY)
+        try:
+            fcntl.ioctl(directory, _EXT4_IOC_SHUTDOWN, _NO_LOG_FLUSH)
+        finally:
+            os.close(directory)
+        subprocess.run(["umount", "--lazy", self.place], check=True)
+        # Any mount namespace made meanwhile still holds the old file system: mount a copy.
+        copy = self.image.with_suffix(".copy")
+        subprocess.run(["cp", "--sparse=always", self.image, copy], check=True)
+        copy.replace(self.image)
+        subprocess.run(["mount", "-o", "loop", self.image, self.place], check=True)
+
+
+@contextmanager
+def own_disks(layout: Layout, scratch: Path) -> Generator[list[Disk]]:
+    """Mount a disk at each node's data root while the block runs; none without root."""
+    nodes = layout.nodes if os.geteuid() == 0 else ()
+    disks = [Disk(scratch / f"{node.name}.ext4", layout.data_root(node)) for node in nodes]
+    with ExitStack() as stack:
+        for disk in disks:
+            disk.image.touch()
+            stack.callback(disk.image.unlink)
+            os.truncate(disk.image, DISK_BYTES)
+            subprocess.run(["mkfs.ext4", "-q", "-F", "-b", "4096", disk.image], check=True)
+            stack.enter_context(lab.mounted(disk.place, ("-o", "loop", str(disk.image))))
+        yield disks
