@@ -2,6 +2,18 @@
 
 from __future__ import annotations
 
+SKEW_S_MAX = 5.0
+"""A manager's timestamp that is further in the future comes from a wrong clock, its or ours."""
+
+
+def wait_start(timestamp: float, now: float) -> float:
+    """Return from when to count a wait that began at a manager's `timestamp` (unix seconds).
+
+    How long ago a timestamp in the future was made is unknown. The wait is over then: otherwise it
+    would last for as long as a clock was wrong by, which may be years.
+    """
+    return timestamp if timestamp <= now + SKEW_S_MAX else 0.0
+
 
 class Clock:
     """Answers questions about deadlines, and remembers the next of them."""

@@ -44,6 +44,8 @@ class IncrementalBatch:
         """Services that wait for an address or a port."""
         self._due: dict[ServiceId, float] = {}
         """When time alone may ask for something, unix seconds."""
+        self._now = 0.0
+        """Of the last look."""
 
     def decide(self, snapshot: Snapshot, now: float) -> list[Change]:
         """Return what is to be done next; call again when that is done, or `next_wakeup` is."""
@@ -51,7 +53,10 @@ class IncrementalBatch:
             self._changed |= changed_services(self._seen, snapshot)
             self._changed |= self._short
             self._seen = snapshot
-        self._changed |= dict.fromkeys(i for i, at in self._due.items() if at <= now)
+        was_set_back, self._now = now < self._now, now
+        self._changed |= dict.fromkeys(
+            i for i, at in self._due.items() if at <= now or was_set_back
+        )
         looked_at = self._take(snapshot)
         changes = batch.decide_all(snapshot, now, self._rng, looked_at, self._addresses)
         if changes:

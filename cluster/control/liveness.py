@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
+from cluster.control.clock import wait_start
 from cluster.model.cluster import HEARTBEAT_PERIOD_S
 from cluster.model.ids import NodeId
 from cluster.model.node import Node, NodeState, Role
@@ -72,7 +73,7 @@ def decide(snapshot: Snapshot, evidence: Evidence, now: float) -> list[Change]:
 def next_wakeup(snapshot: Snapshot, evidence: Evidence, now: float) -> float | None:
     """Return the seconds (> 0) until silence alone brings the next node down; None: none is up."""
     due = [
-        _down_at(snapshot, node, evidence) - now
+        _down_at(snapshot, node, evidence, now) - now
         for node in snapshot.nodes.values()
         if node.state is not NodeState.DOWN
     ]
@@ -97,7 +98,7 @@ def _is_forgotten(node: Node, now: float) -> bool:
 
 
 def _state(snapshot: Snapshot, node: Node, evidence: Evidence, now: float) -> NodeState:
-    if now >= _down_at(snapshot, node, evidence):
+    if now >= _down_at(snapshot, node, evidence, now):
         return NodeState.DOWN
     if _is_missed_by_both(node.id, evidence):
         has_reports = now >= evidence.started_at + REPORTS_AFTER_S
@@ -113,11 +114,11 @@ def _is_missed_by_both(node: NodeId, evidence: Evidence) -> bool:
     return node in evidence.dead and not (sighting and sighting.has_session)
 
 
-def _down_at(snapshot: Snapshot, node: Node, evidence: Evidence) -> float:
+def _down_at(snapshot: Snapshot, node: Node, evidence: Evidence, now: float) -> float:
     """Return when `node` is DOWN unless it is heard of before."""
     sighting = evidence.sightings.get(node.id)
     heard_at = sighting.last_heard_at if sighting else 0.0
-    known_since = max(heard_at, evidence.started_at, node.meta.created_at)
+    known_since = max(heard_at, evidence.started_at, wait_start(node.meta.created_at, now))
     return known_since + _grace_s(snapshot)
 
 

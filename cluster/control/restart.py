@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from cluster.control.slots import Slot
+from cluster.control.slots import Slot, by_our_clock, made_at
 from cluster.model.service import RestartCondition, RestartPolicy
-from cluster.model.task import Task, TaskState
+from cluster.model.task import TaskState
 
 ENDED_BY_ITSELF = frozenset({TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED})
 """States of a task that nobody stopped."""
@@ -24,7 +24,7 @@ def restart_at(policy: RestartPolicy, slot: Slot, now: float) -> float | None:
         return None
     if policy.condition is RestartCondition.ON_FAILURE and task.status.state is TaskState.COMPLETE:
         return None
-    ended_at = _ended_at(task, now)
+    ended_at = by_our_clock(task, task.status.timestamp, now)
     if policy.attempts_max and _attempts(policy, slot, ended_at) >= policy.attempts_max:
         return None
     return ended_at + policy.delay_s
@@ -41,16 +41,6 @@ def _attempts(policy: RestartPolicy, slot: Slot, ended_at: float) -> int:
     tasks = [t for t in slot.tasks if t.spec == spec and t.desired_state < TaskState.REMOVE]
     since = ended_at - policy.window_s if policy.window_s else float("-inf")
     return sum(
-        previous.status.state in ENDED_BY_ITSELF and task.meta.created_at >= since
+        previous.status.state in ENDED_BY_ITSELF and made_at(task) >= since
         for previous, task in pairwise(tasks)
     )
-
-
-def _ended_at(task: Task, now: float) -> float:
-    """Return when `task` ended, by our clock as well as it can be told.
-
-    The node's clock said so. One that is ahead would postpone the restart for as long, one that is
-    behind would skip the delay: the time of creation, by a manager's clock, bounds both.
-    """
-    created_at = task.meta.created_at
-    return created_at if task.status.timestamp > now else max(task.status.timestamp, created_at)

@@ -17,9 +17,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from cluster.control.clock import Clock
+from cluster.control.clock import Clock, wait_start
 from cluster.control.restart import ENDED_BY_ITSELF, restart_at
-from cluster.control.slots import Slot, is_outdated, is_serving, is_wanted, serving_since
+from cluster.control.slots import Slot, is_outdated, is_serving, is_wanted, made_at, serving_since
 from cluster.model.service import (
     FailureAction,
     RestartCondition,
@@ -135,7 +135,7 @@ class Rollout:
             return is_over and restart_at(self._service.spec.task.restart, slot, now) is None
         if task.status.state < TaskState.ASSIGNED and not task.is_update:
             # Nobody found a place for it before the update either.
-            return self._clock.is_past(task.meta.created_at + max(served_s, PLACING_S))
+            return self._clock.is_past(wait_start(made_at(task), now) + max(served_s, PLACING_S))
         return False
 
     def _failure(self, slot: Slot) -> Task | None:
@@ -157,7 +157,7 @@ class Rollout:
         limit_s = UNPLACED_MAX_S
         if state >= TaskState.ASSIGNED:
             limit_s = START_MAX_S + (task.spec.health.start_period_s or 0.0)
-        return self._clock.is_past(task.meta.created_at + limit_s)
+        return self._clock.is_past(made_at(task) + limit_s)
 
     def _give_up(
         self, status: UpdateStatus, *, can_roll_back: bool

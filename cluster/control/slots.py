@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
+from cluster.control.clock import wait_start
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.service import PortSpec, Service, TaskSpec, host_ports
 from cluster.model.task import Task, TaskState, TaskStatus, is_ended
@@ -77,14 +78,27 @@ def is_serving(task: Task) -> bool:
     return task.status.state is TaskState.RUNNING and not task.status.is_opening
 
 
-def serving_since(task: Task, now: float) -> float:
-    """Return since when `task` has served, by our clock as well as it can be told.
+def made_at(task: Task) -> float:
+    """Return what the leader's clock showed when it made `task`, unix seconds.
 
-    Its node's clock said so. The time of creation, by a manager's clock, bounds one that is behind,
-    and takes the place of one that is ahead.
+    `created_at` orders a slot's tasks: it stays in the future once a clock was there.
     """
-    created_at = task.meta.created_at
-    return created_at if task.serving_since > now else max(task.serving_since, created_at)
+    return task.meta.updated_at or task.meta.created_at
+
+
+def by_our_clock(task: Task, reported_at: float, now: float) -> float:
+    """Return when something happened to `task` that its node dates `reported_at`.
+
+    The time of creation, by a manager's clock, bounds a node's clock that is behind, and takes the
+    place of one that is ahead.
+    """
+    earliest = wait_start(made_at(task), now)
+    return earliest if reported_at > now else max(reported_at, earliest)
+
+
+def serving_since(task: Task, now: float) -> float:
+    """Return since when `task` has served, by our clock as well as it can be told."""
+    return by_our_clock(task, task.serving_since, now)
 
 
 def is_over(task: Task) -> bool:

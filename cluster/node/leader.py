@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from random import Random
@@ -51,7 +52,8 @@ class Leader:
 
     async def run(self) -> None:
         """Lead until cancelled. The replica must have all that was committed before."""
-        started_at = self._clock()
+        monotonic = asyncio.get_running_loop().time
+        begun = monotonic()
         logger.info("leading: index=%d", self._replica.snapshot().index)
         tasks = IncrementalBatch(self._rng)
 
@@ -61,6 +63,7 @@ class Leader:
             if snapshot.nodes is nodes and 0 <= now - looked_at < LIVENESS_PERIOD_S:
                 return ()  # a task has changed
             self._alive = (snapshot.nodes, now)
+            started_at = now - (monotonic() - begun)  # the wall clock may have been set since
             return liveness.decide(snapshot, self._evidence(started_at), now)
 
         with (

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from cluster.control.address_usage import UsageIndex
 from cluster.control.batch import decide_all
 from cluster.control.incremental import SOON_S, IncrementalBatch
+from cluster.control.rollout import is_updating
 from tests.unit.control.test_properties import NODES, perform, steps
 from tests.unit.control.world import ROUNDS_MAX, World
 
@@ -53,6 +54,23 @@ def test_a_service_waits_for_an_address_that_another_one_has() -> None:
     world.handle("\n".join(f"report web.{slot}#1 shutdown" for slot in range(1, 5)))
     settle(world, loops)
     assert "late db=10.9.0." in world.handle("services")
+
+
+def test_a_clock_that_was_ahead_does_not_postpone_restarts() -> None:
+    world, loops = World(), IncrementalBatch(Random(1))
+    world.handle(f"{SETUP}\nat 9000\nservice web\nrun\nreport web.1#1 failed")
+    assert settle(world, loops) == 5
+    world.handle("at 5")
+    assert settle(world, loops) is None
+    world.handle("run\nreport web.1#2 failed at=5.1")
+    assert settle(world, loops) == 5  # nor does it do away with later delays
+
+
+def test_a_clock_that_was_ahead_does_not_hold_an_update_up() -> None:
+    world = World()
+    world.handle(f"{SETUP}\nservice web replicas=2\nrun")
+    world.handle("at 9000\nservice web replicas=2 image=v2\nrun\nat 10\nrun\nat 15\nrun")
+    assert not any(map(is_updating, world.snapshot.services.values()))
 
 
 @settings(max_examples=60, deadline=None)
