@@ -2,7 +2,8 @@
 
 A certificate is renewed at a random point between 50 and 80 % of its life (swarmkit ca/renewer.go),
 so that nodes that joined together do not come back together; at once when the cluster wishes
-another role of the node than its certificate names. Failures are retried, ever more slowly.
+another role of the node than its certificate names, or when it is not valid yet: a clock was ahead
+when it was issued. Failures are retried, ever more slowly.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ RETRY_S_MIN = 1.0
 RETRY_S_MAX = 300.0
 RENEWALS_APART_S = 1.0
 """Least time between two renewals, whatever role the manager answers with."""
-_LOOK_S_MAX = 3600.0
+_LOOK_S_MAX = 5.0
 """Longest sleep: the wall clock may jump while we wait."""
 
 
@@ -37,7 +38,7 @@ def renew_after_s(identity: PeerIdentity, wished: Role, now: float, fraction: fl
     now: unix time. fraction: the point of its life, LIFE_FRACTION_MIN..LIFE_FRACTION_MAX, drawn
     once per certificate.
     """
-    if identity.role is not wished:
+    if identity.role is not wished or now < identity.not_before:
         return 0.0
     issued = min(identity.not_before + BACKDATE_S, identity.not_after)
     return max(0.0, issued + fraction * (identity.not_after - issued) - now)
@@ -82,13 +83,13 @@ async def keep_renewed(
                 logger.warning("certificate not renewed, will retry: error=%s", error)
                 await asyncio.sleep(retry_after_s(failures, rng))
                 continue
-            failures = 0
             fraction = rng.uniform(LIFE_FRACTION_MIN, LIFE_FRACTION_MAX)
             wait_s = RENEWALS_APART_S
             logger.info(
                 "certificate renewed: role=%s not_after=%d", identity.role, identity.not_after
             )
             on_renewed(identity)
+        failures = 0
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(min(wait_s, _LOOK_S_MAX)):
                 await changed.wait()

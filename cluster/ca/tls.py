@@ -122,7 +122,8 @@ def identity_of(
 
     The handshake has checked that the cluster's CA signed it.
 
-    max_expired_s: for how long after its end the certificate is still taken.
+    max_expired_s: for how long after its end the certificate is still taken. Any such grace
+    also admits one that is not valid yet, which its node has to replace as well.
 
     Raises:
         CertificateError: the certificate is of another cluster, or its time is over.
@@ -137,6 +138,8 @@ def identity_of(
             f"the certificate of node {identity.node} is of cluster {identity.cluster}, "
             f"this is {cluster}"
         )
+    if max_expired_s:
+        now = max(now, identity.not_before)
     check_time(identity, min(now, max(identity.not_after, now - max_expired_s)))
     return identity
 

@@ -290,10 +290,13 @@ async def test_another_manager_than_the_one_called_is_not_believed(world: World)
 # Expired certificates.
 
 
-async def test_an_expired_certificate_only_renews(world: World, manager: Manager) -> None:
-    expired = world.certify(Role.WORKER, now=real_clock() - 10 * 86400)
+@pytest.mark.parametrize(("days", "words"), [(-10, "expired on"), (10, "valid only from")])
+async def test_a_certificate_out_of_its_time_only_renews(
+    world: World, manager: Manager, days: int, words: str
+) -> None:
+    expired = world.certify(Role.WORKER, now=real_clock() + days * 86400)
     await world.add_node(expired, Role.WORKER)
-    with pytest.raises(Forbidden, match="expired on"):
+    with pytest.raises(Forbidden, match=words):
         await open_session(expired, manager.at)
     async with expired.peers() as peers:
         renewed = await peers.renew([manager.at], new_request().csr)

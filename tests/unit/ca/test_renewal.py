@@ -15,6 +15,7 @@ from cluster.ca.renewal import RETRY_S_MAX, keep_renewed, renew_after_s, retry_a
 from cluster.model.errors import Unavailable
 from cluster.model.ids import ClusterId, NodeId
 from cluster.model.node import Role
+from tests.unit.virtual_time import virtual
 
 NOW = 1_800_000_000.0
 LIFE_S = 90 * 24 * 3600.0
@@ -87,3 +88,33 @@ async def test_the_loop_renews_for_a_new_role_and_survives_failures(tmp_path: Pa
     loaded, _ = directory.load(NOW)
     assert loaded.ca == roots
     assert loaded.key != first.key
+
+
+@virtual
+async def test_a_certificate_from_a_clock_that_was_ahead_is_replaced(tmp_path: Path) -> None:
+    root, directory, now = new_root_ca(NOW), CertificateDirectory(tmp_path), NOW + 2 * LIFE_S
+    role, renewed = Role.MANAGER, list[PeerIdentity]()
+
+    async def renew(csr: bytes) -> bytes:
+        return issue(root, csr, node=NODE, role=role, cluster=CLUSTER, now=now, validity_s=LIFE_S)
+
+    first = new_request()
+    directory.save(Credentials(root.certificate, await renew(first.csr), first.key))
+    async with asyncio.TaskGroup() as group:
+        loop = group.create_task(
+            keep_renewed(
+                directory,
+                wished_role=lambda: role,
+                is_issuer_current=lambda: True,
+                changed=asyncio.Event(),
+                renew=renew,
+                on_renewed=renewed.append,
+                clock=lambda: now,
+                rng=Random(1),
+            )
+        )
+        await asyncio.sleep(1)
+        now = NOW
+        await asyncio.sleep(10)
+        loop.cancel()
+    assert renewed == [replace(FRESH, role=role)]
