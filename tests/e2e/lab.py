@@ -26,7 +26,6 @@ from cluster.model.errors import ClusterError
 
 T = TypeVar("T")
 WAIT_S = 30.0
-OUTAGE_S = 2.0
 ASK = """
 import sys, dns.message, dns.query
 response = dns.query.udp(dns.message.make_query(sys.argv[1], "A"), "127.0.0.11", timeout=5)
@@ -107,21 +106,20 @@ def managers(api: Api) -> set[str]:
 
 @contextmanager
 def asking(layout: Layout, name: str) -> Generator[None]:
-    """Ask the service at a node's published port all the while: it answers within `OUTAGE_S`.
+    """Ask the service at a node's published port all the while: no request may fail.
 
-    Not at once: a node without a free processor may refuse connections while it begins anew.
+    Begins with the first answer: tasks run before they listen, and until then the port refuses.
     """
-    has_ended, outages = threading.Event(), list[str]()
+    node = layout.node(name)
+    wait_until("the service answers", lambda: ask_web(layout, node, ""))
+    has_ended, outages, begun = threading.Event(), list[str](), time.monotonic()
 
     def ask_on() -> None:
-        answered_at = time.monotonic()
         while not has_ended.wait(0.02):
             try:
-                ask_web(layout, layout.node(name), "")
-                answered_at = time.monotonic()
+                ask_web(layout, node, "")
             except (OSError, ClusterError) as error:
-                if time.monotonic() - answered_at > OUTAGE_S:
-                    outages.append(repr(error))
+                outages.append(f"after {time.monotonic() - begun:.2f} s: {error!r}")
 
     asker = threading.Thread(target=ask_on)
     asker.start()
@@ -177,6 +175,7 @@ def create_web(
     name: str = "web",
     network: str = "shop",
     user: str = "",
+    listens_late: bool = False,
 ) -> None:
     """Create the demo's web service on a network, which is made if missing; port: 0 for none."""
     networks = json.loads(api.call("GET", "/networks"))
@@ -186,6 +185,8 @@ def create_web(
         {"Protocol": p, "TargetPort": 80, "PublishedPort": port} for p in ("tcp", "udp") if port
     ]
     command = [sys.executable, "-I", "-S", whoami.__file__, "80"]
+    if listens_late:  # as on an overloaded machine
+        command = ["sh", "-c", 'sleep 1; exec "$@"', "sh", *command]
     api.call(
         "POST",
         "/services/create",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
@@ -43,6 +44,9 @@ def test_all_nodes_get_certificates_of_the_new_root(tmp_path: Path) -> None:
             over = "an old root certificate is over"
             return all(over in layout.log(node).read_text() for node in layout.nodes)
 
+        def trusted() -> str:
+            return str(json.loads(api.call("GET", "/swarm"))["TLSInfo"]["TrustRoot"]).strip()
+
         with asking(layout, "w1"):
             docker("swarm", "ca", "--rotate", "--quiet")
             wait_until("it is replaced", is_done)
@@ -62,6 +66,7 @@ def test_all_nodes_get_certificates_of_the_new_root(tmp_path: Path) -> None:
                 ask(layout.control_socket, Request(do="start", node=name))
             ask(layout.control_socket, Request(do="start", node="w1"))
             wanted = root.certificate.decode().strip()
-            wait_until("it is replaced", lambda: docker("swarm", "ca") == wanted, seconds=60)
+            # Not by `docker`, which must succeed: there is no leader until m2 or m3 is back.
+            wait_until("it is replaced", lambda: trusted() == wanted, seconds=60)
         wait_until("all manage", lambda: managers(api) == {"m1", "m2", "m3"})
         wait_until("all run", lambda: len(api.running("web")) == 3)

@@ -32,7 +32,7 @@ SECRETS = ("raft", "raft.key")
 @pytest.fixture(scope="module")
 def layout() -> Generator[Layout]:
     with local_cluster(short_directory(), managers=1, workers=2) as made:
-        create_web(api_of(made, "m1"), replicas=3, port=8080)
+        create_web(api_of(made, "m1"), replicas=3, port=8080, listens_late=True)
         yield made
 
 
