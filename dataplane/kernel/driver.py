@@ -220,8 +220,12 @@ class KernelDriver:
         return {port for port in found if port[1] != names.RESOLVER_LISTENER[1]}
 
     async def close(self) -> None:
-        """See `Driver.close`."""
+        """See `Driver.close`. Waits for a cancelled application: the next driver would not."""
         async with self._lock:
+            await asyncio.to_thread(self._drop_state)
+
+    def _drop_state(self) -> None:
+        with self._running:
             self._state = None
 
     async def invalidate(self) -> None:
