@@ -353,7 +353,10 @@ async def _errors_as_bodies(request: web.Request, handler: Handler) -> web.Strea
     except ClusterError as error:
         refuse(request.path, remote_address(request), error)
         kind = type(error).__name__
-        return _error(_STATUS.get(kind, HTTPStatus.INTERNAL_SERVER_ERROR), kind, str(error))
+        response = _error(_STATUS.get(kind, HTTPStatus.INTERNAL_SERVER_ERROR), kind, str(error))
+        if isinstance(error, Forbidden):
+            response.force_close()  # only a new connection shows a renewed certificate
+        return response
     except MalformedMessage as error:
         refuse(request.path, remote_address(request), error)
         return _error(HTTPStatus.BAD_REQUEST, "Invalid", f"malformed request: {error}")

@@ -283,6 +283,8 @@ class SessionServer:
                 if self._loop.time() - reported_at >= OUT_OF_TOUCH_S:
                     self._lose_touch(error)
             else:
+                if self._is_out_of_touch:
+                    logger.info("in touch with the leader again")
                 reported_at, self._is_out_of_touch = self._loop.time(), False
             await asyncio.sleep(CHANGES_S)
             try:

@@ -21,6 +21,7 @@ from cluster.dispatch.calls import NotThatManager, call, http_session
 from cluster.dispatch.channel import Channel, ChannelClosed, CloseCode
 from cluster.dispatch.join import join
 from cluster.dispatch.messages import ManagerAddress, Registration
+from cluster.dispatch.peers import Peers
 from cluster.dispatch.requests import JOIN_PATH, LogQuery, RenewRequest, SightingReport
 from cluster.model.errors import Conflict, Forbidden, Invalid, Unavailable
 from cluster.model.ids import ClusterId, NodeId
@@ -303,6 +304,21 @@ async def test_a_certificate_out_of_its_time_only_renews(
     identity = read_identity_untrusted(renewed)
     assert identity.node == expired.node
     assert identity.not_after > real_clock()
+
+
+async def test_a_kept_connection_does_not_hide_a_renewed_certificate(
+    world: World, manager: Manager
+) -> None:
+    """A follower reports every second: its connection would outlive any certificate."""
+    old = world.certify(Role.MANAGER, now=real_clock() - 10 * 86400)
+    await world.add_node(old, Role.MANAGER)
+    contexts = old.contexts()
+    async with http_session() as session:
+        peers = Peers(session, contexts)
+        with pytest.raises(Forbidden, match="expired on"):
+            await peers.report_sightings(manager.at, SightingReport(()))
+        contexts.reload(world.certify(Role.MANAGER, node=old.node).directory)
+        await peers.report_sightings(manager.at, SightingReport(()))
 
 
 async def test_too_long_expired_or_removed_does_not_even_renew(
