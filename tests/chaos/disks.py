@@ -14,7 +14,7 @@ from pathlib import Path
 from cluster.local.layout import Layout
 from tests.e2e import lab
 
-DISK_BYTES = 128 << 20
+DISK_BYTES = 256 << 20
 _EXT4_IOC_SHUTDOWN = 0x8004587D
 _NO_LOG_FLUSH = struct.pack("I", 2)
 """EXT4_GOING_FLAGS_NOLOGFLUSH: neither data nor journal are written any more (as xfstests do)."""

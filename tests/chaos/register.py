@@ -8,19 +8,23 @@ from __future__ import annotations
 import http.client
 import itertools
 import json
+import logging
 import math
 import time
+from collections import Counter
+
+import pytest
 
 from cluster.local.layout import Layout
 from cluster.model.errors import ClusterError
-from tests.chaos.linearizability import Call, Read, Refused, Write
+from tests.chaos.linearizability import Call, Read, Refused, Write, first_violation
 from tests.e2e.lab import api_of
+
+logger = logging.getLogger(__name__)
 
 INITIAL = "initial"
 NO_ANSWER = (ClusterError, OSError, http.client.HTTPException)
 _PATH = "/configs/register"
-_PADDING = "x" * 2000
-"""Makes the Raft log grow, so that a manager soon notices a full disk."""
 
 
 class Register:
@@ -32,7 +36,9 @@ class Register:
         self._last_read: dict[str, tuple[str, int]] = {}
         """Manager -> value and version."""
         self.history: list[Call] = []
-        api_of(layout, "m1").call("POST", "/configs/create", _spec(INITIAL))
+        self.padding_bytes = 0
+        """Added to each write."""
+        api_of(layout, "m1").call("POST", "/configs/create", self._spec(INITIAL))
 
     def read(self, manager: str) -> None:
         """Read at a manager. A read that fails says nothing, and is not recorded."""
@@ -55,7 +61,7 @@ class Register:
         write = Write(expected, f"{manager}-{next(self._numbers)}")
         api, started_at = api_of(self._layout, manager), time.monotonic()
         try:
-            api.call("POST", f"{_PATH}/update?version={version}", _spec(write.value))
+            api.call("POST", f"{_PATH}/update?version={version}", self._spec(write.value))
             call = Call(write, started_at, time.monotonic(), manager)
         except NO_ANSWER as error:
             if "update out of sequence" in str(error):
@@ -68,6 +74,21 @@ class Register:
         """Return the writes that succeeded."""
         return [c for c in self.history if isinstance(c.operation, Write) and c.ended_at < math.inf]
 
+    def _spec(self, value: str) -> dict[str, object]:
+        labels = {"value": value, "padding": "x" * self.padding_bytes}
+        return {"Name": "register", "Data": "eA==", "Labels": labels}
 
-def _spec(value: str) -> dict[str, object]:
-    return {"Name": "register", "Data": "eA==", "Labels": {"value": value, "padding": _PADDING}}
+
+def check_history(register: Register) -> None:
+    """Check that it is linearizable, and that it would not be with one stale read more."""
+    history, writes = register.history, register.acknowledged()
+    if wrong := first_violation(history, INITIAL):
+        near = [c for c in history if wrong.started_at - 2 < c.started_at < wrong.ended_at]
+        pytest.fail("\n".join(map(str, ["not linearizable:", wrong, "among:", *near])))
+    write = writes[len(writes) // 2]
+    assert isinstance(write.operation, Write)
+    after = write.ended_at + 1e-6
+    stale = Call(Read(write.operation.expected), after, after)
+    assert first_violation([*history, stale], INITIAL) == stale
+    kinds = Counter(type(call.operation).__name__ for call in history)
+    logger.info("linearizable: %s, %d writes acknowledged", dict(kinds), len(writes))

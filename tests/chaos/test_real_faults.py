@@ -15,7 +15,6 @@ import statistics
 import sys
 import threading
 import time
-from collections import Counter
 from collections.abc import Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -45,8 +44,7 @@ from tests.chaos.faults import (
     bystanders,
     choose,
 )
-from tests.chaos.linearizability import Call, Read, Write, first_violation
-from tests.chaos.register import INITIAL, NO_ANSWER, Register
+from tests.chaos.register import NO_ANSWER, Register, check_history
 from tests.e2e import lab
 
 logger = logging.getLogger(__name__)
@@ -67,6 +65,8 @@ REQUEST_S = 0.5
 """What begins later than so long before the next fault may meet it."""
 READ_PAUSE_S, WRITE_PAUSE_S, ALLOCATE_PAUSE_S, REQUEST_PAUSE_S = 0.15, 0.4, 1.5, 0.1
 """Mean pauses of each client."""
+PADDING_BYTES = 32 * 1024
+"""Of writes while a disk is full: a manager notices that once its log has grown by 256 KiB."""
 FIRST_ROUNDS: list[tuple[list[Fault], float]] = [
     (
         [
@@ -202,6 +202,9 @@ def _trouble_told_by(world: World, manager: LocalNode) -> str:
     leaders = sum(status.get("Leader", False) for status in standing)
     if leaders != 1 or any(status["Reachability"] != "reachable" for status in standing):
         return f"{manager.name} has managers {standing}"
+    log = world.layout.log(manager).read_text().rpartition("control port open")[2]
+    if "out of touch with the leader, sessions end" in log.rpartition("in touch with")[2]:
+        return f"{manager.name} serves no nodes: the leader does not hear it"
     return ""
 
 
@@ -292,6 +295,8 @@ def test_everything_is_right_after_random_faults(world: World) -> None:
         try:
             for number, (faults, duration_s, wishes) in enumerate(rounds(world)):
                 logger.info("round %d, %.1f s: %s", number, duration_s, faults)
+                is_full = any(isinstance(fault, DiskFull) for fault in faults)
+                register.padding_bytes = PADDING_BYTES if is_full else 0
                 healed_s.append(one_round(world, faults, duration_s, wishes))
                 calms.append(calm(register, managers))
                 assert not failed_in_calm(load, calms)
@@ -365,21 +370,6 @@ def calm(register: Register, managers: list[str]) -> tuple[float, float]:
         lambda: {c.manager for c in register.acknowledged() if c.ended_at > since} == set(managers),
     )
     return since, time.monotonic()
-
-
-def check_history(register: Register) -> None:
-    """Check that it is linearizable, and that it would not be with one stale read more."""
-    history, writes = register.history, register.acknowledged()
-    if wrong := first_violation(history, INITIAL):
-        near = [c for c in history if wrong.started_at - 2 < c.started_at < wrong.ended_at]
-        pytest.fail("\n".join(map(str, ["not linearizable:", wrong, "among:", *near])))
-    write = writes[len(writes) // 2]
-    assert isinstance(write.operation, Write)
-    after = write.ended_at + 1e-6
-    stale = Call(Read(write.operation.expected), after, after)
-    assert first_violation([*history, stale], INITIAL) == stale
-    kinds = Counter(type(call.operation).__name__ for call in history)
-    logger.info("linearizable: %s, %d writes acknowledged", dict(kinds), len(writes))
 
 
 def trouble_or_error(world: World) -> str:
