@@ -360,12 +360,17 @@ def _open(data: bytes, bytes_max: int, kinds: int) -> tuple[int, msgspec.Raw]:
     return tag, body
 
 
+def is_reportable(status: TaskStatus) -> bool:
+    """Return whether a node may report this status; only managers set the others."""
+    return TaskState.ACCEPTED <= status.state <= TaskState.REJECTED
+
+
 def _check_statuses(statuses: tuple[StatusReport, ...]) -> None:
     if not 1 <= len(statuses) <= STATUSES_MAX:
         raise MalformedMessage(f"{len(statuses)} statuses in one batch")
     for report in statuses:
         status = report.status
-        if not TaskState.ACCEPTED <= status.state <= TaskState.REJECTED:
+        if not is_reportable(status):
             raise MalformedMessage(f"a node cannot say that a task is {status.state.name}")
         if not math.isfinite(status.timestamp):
             raise MalformedMessage("a status has no time")

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Mapping
 from itertools import islice
 
-from cluster.dispatch.messages import STATUSES_MAX, StatusReport, cut_texts
+from cluster.dispatch.messages import STATUSES_MAX, StatusReport, cut_texts, is_reportable
 from cluster.model.ids import TaskId
 from cluster.model.task import TaskStatus
 
@@ -26,8 +26,12 @@ class StatusOutbox:
         return len(self._waiting)
 
     def put(self, statuses: Mapping[TaskId, TaskStatus]) -> None:
-        """Tell these, in place of earlier statuses of the same tasks."""
-        self._waiting.update({task: cut_texts(status) for task, status in statuses.items()})
+        """Tell these, in place of earlier statuses of the same tasks.
+
+        A restarted agent also has statuses that it took from the managers, such as ORPHANED. They
+        are dropped: each would end this session, and every later one.
+        """
+        self._waiting |= {task: cut_texts(s) for task, s in statuses.items() if is_reportable(s)}
         if self._waiting:
             self._has_some.set()
 

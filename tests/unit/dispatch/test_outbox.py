@@ -1,0 +1,16 @@
+"""What a node reports of its tasks."""
+
+from __future__ import annotations
+
+import pytest
+
+from cluster.dispatch.outbox import StatusOutbox
+from cluster.model.ids import TaskId
+from cluster.model.task import TaskState, TaskStatus
+
+
+@pytest.mark.parametrize("state", [TaskState.ASSIGNED, TaskState.ORPHANED])
+async def test_a_state_that_only_managers_set_is_not_reported_back(state: TaskState) -> None:
+    outbox, failed = StatusOutbox(), TaskStatus(TaskState.FAILED)
+    outbox.put({TaskId("a"): TaskStatus(state), TaskId("b"): failed})
+    assert [report.status for report in await outbox.next_batch()] == [failed]
