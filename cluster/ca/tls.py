@@ -128,7 +128,9 @@ def identity_of(
     Raises:
         CertificateError: the certificate is of another cluster, or its time is over.
     """
-    tls = None if transport is None else transport.get_extra_info("ssl_object")
+    if transport is None or transport.is_closing():  # CPython may have let go of its TLS then
+        return None
+    tls = transport.get_extra_info("ssl_object")
     der = None if tls is None else tls.getpeercert(binary_form=True)
     if not der:
         return None

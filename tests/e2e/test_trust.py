@@ -15,7 +15,7 @@ import pytest
 
 from cluster.ca.certificates import new_request, new_root_ca, read_identity_untrusted
 from cluster.ca.files import CertificateDirectory
-from cluster.ca.tls import ALPN_RAFT, pinning_context
+from cluster.ca.tls import ALPN_RAFT, identity_of, pinning_context
 from cluster.ca.tokens import TOKEN_LENGTH
 from cluster.dispatch.calls import NotThatManager, call, http_session
 from cluster.dispatch.channel import Channel, ChannelClosed, CloseCode
@@ -71,6 +71,15 @@ async def first_word(certified: Certified, manager: ManagerAddress) -> CloseCode
             await channel.receive()
         await channel.close(CloseCode.NORMAL, "")
         return CloseCode(told.value.code or 0)
+
+
+async def test_a_closing_connection_is_nobodys(world: World, manager: Manager) -> None:
+    host, _, port = manager.address.rpartition(":")
+    _, writer = await asyncio.open_connection(host, int(port), ssl=pinning_context())
+    writer.close()
+    writer.close()  # after the second time, asking the transport raises AttributeError
+    assert identity_of(writer.transport, cluster=world.cluster.id, now=real_clock()) is None
+    await writer.wait_closed()
 
 
 # Joining.
