@@ -69,7 +69,9 @@ class World:
 def test_a_liar_changes_nothing_but_its_own_rows(seed: int) -> None:
     world = World(seed)
     net, rng = world.net, Random(seed)
-    for _ in range(_ATTACKS):
+    for count in range(10 * _ATTACKS):  # with some seeds the first ones forge nothing that matters
+        if count >= _ATTACKS and any(n.machine.counters.refused_forged for n in world.honest):
+            break
         world.liar.attack()
         net.run(rng.expovariate(10))
         world.check()
