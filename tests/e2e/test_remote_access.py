@@ -183,4 +183,11 @@ def test_port_forward_to_a_process_that_has_left_its_namespaces(laptop: Laptop) 
         "ctypes.CDLL(None).pthread_exit(0)"
     )
     laptop(f"hivewire service create -d --name ending host {sys.executable} -c '{program}'")
-    lab.wait_until("refused", lambda: "cannot enter" in laptop("hivewire port-forward ending 1", 1))
+    manager = Client(lab.api_of(laptop.layout, "m1").address)
+
+    def refusal() -> str:
+        with pytest.raises(Refused) as refused:
+            manager.upgrade("/containers/ending.1/port-forward", {"port": "1"})
+        return refused.value.reason
+
+    lab.wait_until("refused", lambda: "cannot enter" in refusal())
