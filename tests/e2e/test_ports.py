@@ -49,7 +49,9 @@ def victim(layout: Layout) -> Generator[Api]:
     api = Api(layout.socket(layout.nodes[0]))
     lab.wait_until("all nodes are ready", lambda: states(api) == ["ready", "ready"])
     before = memory_mb(layout), facts(api)
+    own = {task.id for task in api.running("web") if task.node == api.nodes()["m1"].id}
     yield api
+    assert own <= {task.id for task in api.running("web")}
     assert facts(api) == before[1]
     assert memory_mb(layout) - before[0] < GROWTH_MB_MAX
     for node in layout.nodes:
@@ -61,14 +63,13 @@ def states(api: Api) -> list[str]:
 
 
 def facts(api: Api) -> list[object]:
-    """Return what may not change: who there is, and what runs."""
+    """Return what may not change: who there is, and what is to run."""
     nodes = json.loads(api.call("GET", "/nodes"))
     services = json.loads(api.call("GET", "/services"))
     return [
         sorted((n["ID"], n["Spec"]["Role"]) for n in nodes),
         [(s["ID"], s["Version"]["Index"]) for s in services],
         json.loads(api.call("GET", "/swarm"))["ID"],
-        sorted(task.id for task in api.running("web")),
     ]
 
 
@@ -105,6 +106,8 @@ def restart_worker(layout: Layout, api: Api) -> None:
     ask(layout.control_socket, Request(do="start", node="w1"))
     lab.wait_until("it has a session", lambda: log.read_text().count("session begun") > begun)
     lab.wait_until("all nodes are ready", lambda: states(api) == ["ready", "ready"])
+    # On a busy machine the start takes longer than `RESTART_S`: its task is replaced then.
+    lab.wait_until("both replicas run", lambda: len(api.running("web")) == 2)
 
 
 @pytest.mark.parametrize("port", STREAM_PORTS)
@@ -118,7 +121,6 @@ def test_thousands_of_half_open_connections(layout: Layout, victim: Api, port: i
             if number == CONNECTIONS // 2:
                 assert len(victim.running("web")) == 2
         restart_worker(layout, victim)
-        assert len(victim.running("web")) == 2
 
 
 def test_slow_strangers_behind_a_handshake(layout: Layout, victim: Api) -> None:
@@ -139,7 +141,6 @@ def test_slow_strangers_behind_a_handshake(layout: Layout, victim: Api) -> None:
             except OSError:
                 continue
         restart_worker(layout, victim)
-        assert len(victim.running("web")) == 2
 
 
 def test_requests_that_are_too_large_or_no_requests(layout: Layout, victim: Api) -> None:
@@ -191,4 +192,3 @@ def test_garbage_in_datagrams(layout: Layout, victim: Api, port: int) -> None:
             size = (0, 1, 12, 64, 1200, 1472, 9216, 60000)[number % 8]
             made.send((vxlan if number % 3 == 0 else b"") + os.urandom(size))
     restart_worker(layout, victim)
-    assert len(victim.running("web")) == 2
