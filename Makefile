@@ -36,10 +36,10 @@ $(VENV)/.ready: pyproject.toml deploy/requirements-dev.txt deploy/setup
 demo: setup
 	@$(BIN)/python -m tests.registry $(BIN)/python -m cluster.local.demo
 
-# Clusters of real daemons mostly wait: three at a time, each with the tests of one file.
+# Clusters of real daemons mostly wait: two at a time, each with the tests of one file.
 test: setup
 	$(BIN)/python -m pytest tests/netns tests/sim tests/unit -n 3 --dist worksteal
-	$(BIN)/python -m pytest $(AS_ROOT) tests/chaos tests/e2e -n 3 --dist loadfile --no-loadscope-reorder -m 'not thorough'
+	$(BIN)/python -m pytest $(AS_ROOT) tests/chaos tests/e2e -n 2 --dist loadfile --no-loadscope-reorder -m 'not thorough'
 
 check: setup lint types
 	$(BIN)/python -m pytest tests/sim tests/unit -n auto
