@@ -4,7 +4,7 @@
 
 | part | share |
 |---|---|
-| own files, tasks, sandboxes: what nobody outside can open | a quarter |
+| own files, tasks, sandboxes, dial-backs: what no stranger can open | a quarter |
 | gossip's handshakes and streams | as `gossip.transport` says |
 | clients of the API, and readers of metrics over TCP | as `api.server` says |
 | port 2377 | the rest, but no more than `PortLimits` says |
