@@ -97,9 +97,9 @@ def trouble(report: HealthReport) -> str:
     last = report.results[-1] if report.results else None
     if last is None or last.has_passed:
         return ""
-    said = _summary(last.output) or f"exit code {last.exit_code}"
+    reason = _summary(last.output) or f"exit code {last.exit_code}"
     is_over = report.health is Health.UNHEALTHY
-    return f"{'unhealthy container' if is_over else 'health check failed'}: {said}"
+    return f"{'unhealthy container' if is_over else 'health check failed'}: {reason}"
 
 
 def _summary(output: str) -> str:

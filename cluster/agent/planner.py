@@ -220,18 +220,18 @@ def _tunnels(
     lost: Mapping[NodeId, str],
     nodes: Mapping[NodeId, NodeInfo],
 ) -> dict[NodeId, Address]:
-    def tunnel_to(node: NodeId, said: str) -> Address | None:
-        told = nodes[node].data_address if node in nodes else ""
+    def tunnel_to(node: NodeId, gossiped: str) -> Address | None:
+        registered = nodes[node].data_address if node in nodes else ""
         # What the node says of itself is fresher than what the managers last heard.
-        return _address(said) or _address(told)
+        return _address(gossiped) or _address(registered)
 
     tunnels: dict[NodeId, Address] = {}
-    for node, said in live.items():
-        if node != own and (tunnel := tunnel_to(node, said)) is not None:
+    for node, gossiped in live.items():
+        if node != own and (tunnel := tunnel_to(node, gossiped)) is not None:
             tunnels[node] = tunnel
     taken = {*tunnels.values(), _address(nodes[own].data_address)}
-    for node, said in lost.items():
-        tunnel = tunnel_to(node, said)
+    for node, gossiped in lost.items():
+        tunnel = tunnel_to(node, gossiped)
         # A machine may have come back as another node.
         if node in nodes and tunnel is not None and tunnel not in taken:
             tunnels[node] = tunnel
