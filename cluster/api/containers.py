@@ -36,7 +36,7 @@ from cluster.control.standalone import RemoveContainer
 from cluster.model.container import NodeNetwork
 from cluster.model.errors import Conflict, Invalid, NotFound, Unimplemented
 from cluster.model.ids import NodeId, ServiceId, TaskId
-from cluster.model.task import Task, container_id, is_standalone, task_name
+from cluster.model.task import Task, container_id, is_standalone, slot_name, task_name
 from cluster.runtime.base import RuntimeFailure
 
 _FILTERS = frozenset({
@@ -224,7 +224,7 @@ def find_container(backend: Backend, text: str) -> tuple[LocalTasks, Task]:
     found = (
         [task for task in tasks if container_id(task.id) == text]
         or [task for task in tasks if task_name(task) == name]
-        or [task for task in running if f"{task.service_name}.{task.slot or task.node}" == name]
+        or [task for task in running if slot_name(task) == name]
         or [task for task in tasks if text and container_id(task.id).startswith(text)]
     )
     if not found:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, cast
 from aiohttp import web
 
 from cluster.api.logs import content_type
-from cluster.api.streaming import stream
+from cluster.api.streaming import pieces_of, stream
 from cluster.model.logs import LogStream
 from cluster.runtime.base import Streams
 from cluster.task_group import TaskGroup
@@ -165,7 +165,7 @@ async def pass_through(
 
     async def pass_input(reader: asyncio.StreamReader) -> None:
         with suppress(OSError):  # the peer reads no more; its output still counts
-            while data := await reader.read(READ_BYTES_MAX):
+            async for data in pieces_of(reader):
                 peer.write(data)
                 await peer.drain()
             peer.write_eof()
@@ -231,7 +231,7 @@ async def _upgraded(
 
 async def _pass_input(reader: asyncio.StreamReader, program: Streams) -> None:
     """Give a program what its client types."""
-    while data := await reader.read(READ_BYTES_MAX):
+    async for data in pieces_of(reader):
         await program.write(data)
     await program.close_input()
 

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 
 from cluster.api.access import NODE_PATH, ROLE_HEADER, USER_HEADER, is_read_only
+from cluster.api.archives import STAT_HEADER
 from cluster.api.backend import Backend
 from cluster.api.containers import find_container
 from cluster.api.exchange import Route, require_manager
@@ -38,6 +39,7 @@ from cluster.model.task import (
     TaskState,
     container_id,
     is_standalone,
+    slot_name,
     task_name,
 )
 from cluster.state.snapshot import Snapshot
@@ -53,7 +55,7 @@ _REQUEST_HEADERS = (
     "Accept", "Content-Length", "Content-Type", "Transfer-Encoding", "X-Registry-Auth",
     ROLE_HEADER, USER_HEADER,
 )  # fmt: skip
-_RESPONSE_HEADERS = ("content-length", "x-docker-container-path-stat")
+_RESPONSE_HEADERS = ("content-length", STAT_HEADER.lower())
 
 
 class NodeProxy:
@@ -153,10 +155,7 @@ def find_remote_task(snapshot: Snapshot, name: str) -> Task | None:
         and not is_standalone(task)
         and (
             name == task_name(task)
-            or (
-                task.status.state is TaskState.RUNNING
-                and name == f"{task.service_name}.{task.slot or task.node}"
-            )
+            or (task.status.state is TaskState.RUNNING and name == slot_name(task))
         )
     ]
     # A task on a lost node stays RUNNING beside the one that has replaced it.

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from cluster.cli.client import segment
-from cluster.cli.endpoint import CA_FILE, CERTIFICATE_FILE, KEY_FILE
+from cluster.cli.endpoint import CA_FILE, CERTIFICATE_FILE, KEY_FILE, TLS_PORT
 from cluster.cli.failure import Failure, for_each
 from cluster.cli.options import client, format_option
 from cluster.cli.output import Table, show
@@ -60,7 +60,7 @@ def add(*, name: str, role: str, expiry: int, output: Path | None) -> None:
     host, port = engine.text("APIListen.Host"), engine.number("APIListen.Port")
     if host in ("", "0.0.0.0", "::"):  # noqa: S104
         host = engine.text("Swarm.NodeAddr")
-    url = f"tcp://{f'[{host}]' if ':' in host else host}:{port or 2376}"
+    url = f"tcp://{f'[{host}]' if ':' in host else host}:{port or TLS_PORT}"
     files = f"ca={CA_FILE},cert={CERTIFICATE_FILE},key={KEY_FILE}"
     click.echo(
         f"Added {name} ({role}) until {made.text('ExpiresAt')}. "

@@ -20,12 +20,12 @@ from cluster.compose.tree import ComposeError
 from cluster.migration.service import extra_hosts, user_labels
 from cluster.migration.source import Source, attachments, is_overlay, supported
 from cluster.migration.stack_file import NO_NETWORK, StackFile
+from cluster.model.container import ENGINE_SOCKETS
 from cluster.model.errors import ClusterError
 from cluster.model.network import ENCRYPTED_OPTION
 
 _FILE = "/stack.yml"
 _VNI_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
-_DOCKER_SOCKETS = ("/var/run/docker.sock", "/run/docker.sock")
 _DOCKER_ROOT = "/var/lib/docker"
 
 
@@ -111,7 +111,7 @@ def _cautions(spec: Fields) -> Iterator[str]:
     for mount in task.fields("ContainerSpec").items("Mounts"):
         kind, path = mount.text("Type"), mount.text("Source")
         is_remote = mount.fields("VolumeOptions").fields("DriverConfig").text_map("Options")
-        if path in _DOCKER_SOCKETS:
+        if path in ENGINE_SOCKETS:
             yield f"{path} leads to hivewire's API, not to Docker's"
         elif path.startswith(_DOCKER_ROOT):
             yield f"{path} holds nothing of hivewire's containers and volumes"

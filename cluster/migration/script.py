@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 
 from cluster.api.docker_json.fields import Fields
 from cluster.migration.source import Source, is_overlay, supported
+from cluster.model.cluster import DEFAULT_ADDRESS_POOL, DEFAULT_SUBNET_SIZE
 
 _HEAD = """\
 #!/bin/sh
@@ -97,8 +98,8 @@ def _nodes(nodes: list[Fields]) -> Iterator[str]:
 
 def _ingress(network: Fields, swarm: Fields) -> str:
     """Return the commands that replace the ingress network, unless `swarm init` makes the same."""
-    pool = next(iter(swarm.texts("DefaultAddrPool")), "10.0.0.0/8")
-    default = f"{pool.partition('/')[0]}/{swarm.integer('SubnetSize') or 24}"
+    pool = next(iter(swarm.texts("DefaultAddrPool")), DEFAULT_ADDRESS_POOL[0])
+    default = f"{pool.partition('/')[0]}/{swarm.integer('SubnetSize') or DEFAULT_SUBNET_SIZE}"
     subnets = [config.text("Subnet") for config in network.fields("IPAM").items("Config")]
     if (network.text("Name"), subnets, network.text_map("Options")) == ("ingress", [default], {}):
         return ""

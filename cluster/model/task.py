@@ -105,7 +105,12 @@ def task_name(task: Task) -> str:
     """
     if is_standalone(task):
         return task.service_name
-    return f"{task.service_name}.{task.slot or task.node or '?'}.{task.id}"
+    return f"{slot_name(task)}.{task.id}"
+
+
+def slot_name(task: Task) -> str:
+    """Return `<service>.<slot>`: the part of `task_name` that a task shares with its successors."""
+    return f"{task.service_name}.{task.slot or task.node or '?'}"
 
 
 def container_id(task: TaskId) -> str:

@@ -16,6 +16,7 @@ from cluster.api.lookup import node_name
 from cluster.api.ui.rows import EventRow, Level, NetworkRow, NodeRow, ServiceRow, TaskRow, Update
 from cluster.api.ui.timeline import failures, has_failed, replica_name
 from cluster.control.slot_updates import EligibleNodes
+from cluster.control.slots import SlotKey, slot_key
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.network import Network
 from cluster.model.node import Node, NodeState
@@ -76,9 +77,9 @@ def network_row(network: Network) -> NetworkRow:
 def task_rows(tasks: Collection[Task], lost: Collection[str], now: float) -> dict[str, TaskRow]:
     """Return the rows of one service's tasks; lost: ids of nodes that are down or unreachable."""
     rows: dict[str, TaskRow] = {}
-    latest: dict[int | str | None, Task] = {}
+    latest: dict[SlotKey, Task] = {}
     for task in sorted(tasks, key=lambda task: task.meta.created_at):
-        slot = task.slot or task.node
+        slot = slot_key(task)
         state, level, problem = _diagnose(task, latest.get(slot), lost, now)
         latest[slot] = task
         is_open = task.status.state is TaskState.RUNNING and not task.status.is_opening
