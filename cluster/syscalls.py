@@ -1,4 +1,4 @@
-"""The Linux calls that Python 3.11 lacks, through the C library; nothing is decided here.
+"""The Linux calls that Python 3.11, or some builds of Python, lack; through the C library.
 
 Lean: see `runtime.launch`. Every function raises OSError with the call's errno.
 Source: the manual pages mount(2), mount_setattr(2), umount2(2), pivot_root(2), setns(2),
@@ -31,6 +31,8 @@ MS_PRIVATE = 1 << 18
 MS_SLAVE = 1 << 19
 MNT_DETACH = 2
 
+P_PIDFD = 3
+
 _PR_SET_DUMPABLE = 4
 _PR_SET_NAME = 15
 _PR_CAPBSET_DROP = 24
@@ -39,6 +41,7 @@ _PR_CAP_AMBIENT = 47
 _PR_CAP_AMBIENT_CLEAR_ALL = 4
 _CAPABILITY_VERSION_3 = 0x20080522
 
+_PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
 _OPEN_TREE, _MOVE_MOUNT, _OPENAT2, _MOUNT_SETATTR = 428, 429, 437, 442
 """The same on every processor, as all calls since Linux 5.1."""
 _AT_FDCWD = -100
@@ -71,6 +74,16 @@ def unshare(flags: int) -> None:
 def setns(descriptor: int, kind: int) -> None:
     """Enter the namespace that `descriptor` refers to."""
     _check(_libc.setns(ctypes.c_int(descriptor), ctypes.c_int(kind)), "setns")
+
+
+def pidfd_open(pid: int) -> int:
+    """Return a close-on-exec descriptor that refers to a process (pidfd_open(2))."""
+    return _call("pidfd_open", _PIDFD_OPEN, pid, 0)
+
+
+def pidfd_send_signal(pidfd: int, number: int) -> None:
+    """Send a signal to the process that `pidfd` refers to (pidfd_send_signal(2))."""
+    _call("pidfd_send_signal", _PIDFD_SEND_SIGNAL, pidfd, number, None, 0)
 
 
 def mount(source: str, target: str, kind: str, flags: int, data: str = "") -> None:

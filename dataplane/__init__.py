@@ -16,6 +16,7 @@ Modules:
     driver: what every driver must do
     ingress: the edge, which ends TLS for published services
     kernel: namespaces, bridges, VXLAN and nftables
+    memfd: anonymous files in memory
     memory: a driver for tests and the simulator
     plan: the desired state
     speaker: WireGuard in user space, for kernels without it

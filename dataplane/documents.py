@@ -11,6 +11,8 @@ import os
 import socket
 from collections.abc import Sequence
 
+from dataplane.memfd import memfd_create
+
 DESCRIPTORS_MAX = 250
 """That go with one document; the kernel takes 253 in all (SCM_MAX_FD)."""
 _PACKET = b"\0"
@@ -23,7 +25,7 @@ def send(connection: socket.socket, document: bytes, descriptors: Sequence[int] 
     Raises:
         OSError: the other side has gone, or does not read.
     """
-    with os.fdopen(os.memfd_create("document"), "wb") as file:
+    with os.fdopen(memfd_create("document"), "wb") as file:
         file.write(document)
         file.flush()
         sent = [file.fileno(), *descriptors]

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 
 from cluster.ca.certificates import ROOT_VALIDITY_S, issue_for_api, new_request
 from cluster.model.cluster import RootCa
+from dataplane.memfd import memfd_create
 
 
 def server_context(root: RootCa, hosts: Iterable[str], now: float) -> ssl.SSLContext:
@@ -26,7 +27,7 @@ def server_context(root: RootCa, hosts: Iterable[str], now: float) -> ssl.SSLCon
     context.verify_mode = ssl.CERT_REQUIRED
     context.num_tickets = 0
     context.load_verify_locations(cadata=root.certificate.decode())
-    with os.fdopen(os.memfd_create("key"), "wb", buffering=0) as file:
+    with os.fdopen(memfd_create("key"), "wb", buffering=0) as file:
         file.write(certificate + request.key)
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
     return context

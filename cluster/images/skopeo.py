@@ -14,6 +14,7 @@ from typing import Protocol
 import msgspec
 
 from cluster.images.image import ImageFailure
+from dataplane.memfd import memfd_create
 
 PROGRAM = "skopeo"
 VERBS = ("copy", "inspect", "login")
@@ -108,7 +109,7 @@ async def _talk(process: asyncio.subprocess.Process, call: Call, on_line: OnLine
 @contextmanager
 def _file_in_memory(content: bytes) -> Generator[int]:
     """Lend a file that has no name."""
-    with os.fdopen(os.memfd_create("auth"), "wb") as file:
+    with os.fdopen(memfd_create("auth"), "wb") as file:
         file.write(content)
         file.flush()
         yield file.fileno()

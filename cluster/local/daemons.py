@@ -124,9 +124,8 @@ def start_daemon(cluster: LocalCluster, node: LocalNode) -> None:
     ]
 
     def spawn() -> int:
-        return os.posix_spawn(
-            sys.executable, arguments, os.environ, file_actions=actions, setsid=True
-        )
+        # Some Python builds lack posix_spawn(setsid=True).
+        return os.posix_spawnp("setsid", ["setsid", *arguments], os.environ, file_actions=actions)
 
     try:
         cluster.pids[node.name] = run_in_namespace(cluster.namespace(node), spawn)

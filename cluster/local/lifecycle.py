@@ -251,14 +251,15 @@ def _spawn(layout: Layout, command: list[str]) -> int:
     `cluster.py`, which would run in place of ours, as root where root calls.
     """
     environment = {k: v for k, v in os.environ.items() if not k.startswith("PYTHON")}
-    command = ["env", "--chdir=/", *command]
+    # Some Python builds lack posix_spawn(setsid=True).
+    command = ["setsid", "env", "--chdir=/", *command]
     flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
     actions = [
         (os.POSIX_SPAWN_OPEN, 0, "/dev/null", os.O_RDONLY, 0),
         (os.POSIX_SPAWN_OPEN, 1, str(layout.supervisor_log), flags, 0o600),
         (os.POSIX_SPAWN_DUP2, 1, 2),
     ]
-    return os.posix_spawnp(command[0], command, environment, file_actions=actions, setsid=True)
+    return os.posix_spawnp(command[0], command, environment, file_actions=actions)
 
 
 def _wait_until_ready(layout: Layout, supervisor: int, progress: Callable[[str], object]) -> None:

@@ -81,7 +81,7 @@ def _enter(pid: int) -> None:
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
     os.umask(0o022)
     syscalls.set_undumpable()
-    syscalls.setns(os.pidfd_open(pid), syscalls.CLONE_NEWNS)
+    syscalls.setns(syscalls.pidfd_open(pid), syscalls.CLONE_NEWNS)
     syscalls.set_capabilities(_CAPABILITIES)
 
 

@@ -63,7 +63,7 @@ def run(launch: Launch, daemon: socket.socket, supervisor: int, streams: Sequenc
         daemon.sendall(reason.replace(b"\n", b" ") + b"\n")
         return 1
     daemon.sendall(b"%d\n" % command)
-    ended = os.pidfd_open(command)
+    ended = syscalls.pidfd_open(command)
     poll = select.poll()
     poll.register(ended, select.POLLIN)
     poll.register(daemon, select.POLLIN | select.POLLHUP)
@@ -83,7 +83,7 @@ def _first_process(directory: str, supervisor: int) -> int:
     helper = os.fork()
     if helper == 0:
         try:
-            socket.send_fds(theirs, [b"\0"], [os.pidfd_open(pid)])
+            socket.send_fds(theirs, [b"\0"], [syscalls.pidfd_open(pid)])
         finally:
             os._exit(0)
     theirs.close()

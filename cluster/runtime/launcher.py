@@ -16,6 +16,7 @@ import socket
 import sys
 from pathlib import Path
 
+from cluster import syscalls
 from cluster.runtime import terminal
 from cluster.runtime.base import RuntimeFailure
 from cluster.runtime.commands import Command, CommandStreams
@@ -99,7 +100,7 @@ class Launcher:
         if self._control is not None:
             self._control.close()
             self._control = None
-            await wait_for_end(os.pidfd_open(self._pid))
+            await wait_for_end(syscalls.pidfd_open(self._pid))
 
     def _running_zygote(self) -> socket.socket:
         if self._control is None:
@@ -139,7 +140,7 @@ async def wait_for_end(pidfd: int) -> None:
 
 def _reap(pidfd: int) -> None:
     with contextlib.suppress(ChildProcessError):
-        os.waitid(os.P_PIDFD, pidfd, os.WEXITED | os.WNOHANG)
+        os.waitid(syscalls.P_PIDFD, pidfd, os.WEXITED | os.WNOHANG)
 
 
 async def _ask(zygote: socket.socket, request: bytes) -> bytes:

@@ -8,7 +8,6 @@ upgrade. Run as a program of its own, for only a process without threads can ent
 from __future__ import annotations
 
 import asyncio
-import os
 import sys
 from pathlib import Path
 
@@ -47,6 +46,6 @@ async def remount(pid: int, source: Path, target: str) -> str:
 def main(pid: str, source: str, target: str) -> None:
     """Do it; what was there is let go."""
     copy = syscalls.copy_mount(source)
-    syscalls.setns(os.pidfd_open(int(pid)), syscalls.CLONE_NEWNS)
+    syscalls.setns(syscalls.pidfd_open(int(pid)), syscalls.CLONE_NEWNS)
     syscalls.unmount(target, syscalls.MNT_DETACH)
     syscalls.place_mount(copy, target)

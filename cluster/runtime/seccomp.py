@@ -23,6 +23,7 @@ from enum import IntEnum
 from functools import lru_cache
 
 from cluster.runtime.base import RuntimeFailure
+from dataplane.memfd import memfd_create
 
 LIBRARY = "libseccomp.so.2"
 ALLOWED = {
@@ -249,7 +250,7 @@ def _add_rule(library: ctypes.CDLL, context: ctypes.c_void_p, rule: _Rule) -> No
 
 
 def _export(library: ctypes.CDLL, context: ctypes.c_void_p) -> bytes:
-    file = os.memfd_create("filter")
+    file = memfd_create("filter")
     try:
         if library.seccomp_export_bpf(context, file):
             raise RuntimeFailure(f"{LIBRARY} could not compile the filter of tasks")

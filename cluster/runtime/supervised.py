@@ -34,6 +34,7 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol, TypeVar
 
+from cluster import syscalls
 from cluster.images.image import Image
 from cluster.model.container import is_container_image, is_engine_socket
 from cluster.model.errors import ClusterError
@@ -355,7 +356,7 @@ class SupervisedRuntime:
         """Kill a supervisor, and with it, by the kernel, everything of its task."""
         if (pidfd := _open_supervisor(directory)) is not None:
             with contextlib.suppress(ProcessLookupError):
-                signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+                syscalls.pidfd_send_signal(pidfd, signal.SIGKILL)
             os.close(pidfd)
 
 
@@ -377,7 +378,7 @@ def _send_signal(pidfd: int, number: int) -> None:
     """Send a signal to a task: what would kill the supervisor is said in another way."""
     with contextlib.suppress(ProcessLookupError):
         is_kill = number == signal.SIGKILL
-        signal.pidfd_send_signal(pidfd, supervisor.KILL_ALL if is_kill else number)
+        syscalls.pidfd_send_signal(pidfd, supervisor.KILL_ALL if is_kill else number)
 
 
 def _has_ended(directory: Path) -> bool:
@@ -388,7 +389,7 @@ def _open_supervisor(directory: Path) -> int | None:
     """Return a pidfd of the task's supervisor; None: the task does not run."""
     while pid := supervisor_pid(directory):
         try:
-            pidfd = os.pidfd_open(pid)
+            pidfd = syscalls.pidfd_open(pid)
         except ProcessLookupError:
             continue  # it ended in between and gave up its lock
         if supervisor_pid(directory) == pid:

@@ -19,6 +19,7 @@ from dataplane.companion.messages import (
 )
 from dataplane.detached import connect, kill
 from dataplane.dns.zone import Names, NetworkNames
+from dataplane.memfd import memfd_create
 
 ANSWER_S_MAX = 15.0
 """A companion that takes longer hangs: it answers within a millisecond, but for a machine that is
@@ -91,7 +92,7 @@ class Client:
 
 def _file_with(content: bytes) -> BinaryIO:
     """Return a file in memory that goes with its last descriptor."""
-    file = os.fdopen(os.memfd_create("names"), "wb")
+    file = os.fdopen(memfd_create("names"), "wb")
     file.write(content)
     file.flush()
     return file

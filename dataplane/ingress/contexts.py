@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from typing import BinaryIO
 
 from dataplane.ingress.routes import Credential, Speech
+from dataplane.memfd import memfd_create
 
 CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20"
 """Of TLS 1.2; those of 1.3 are all sound."""
@@ -68,7 +69,7 @@ def server_context(credential: Credential, speech: Speech) -> ssl.SSLContext:
 
 
 def _in_memory(content: bytes) -> BinaryIO:
-    file = os.fdopen(os.memfd_create("credential"), "wb")
+    file = os.fdopen(memfd_create("credential"), "wb")
     file.write(content)
     file.flush()
     return file

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from cluster import syscalls
 from cluster.images.image import ImageConfig
 from cluster.model.container import ContainerOptions, Ulimit
 from cluster.model.logs import LogStream
@@ -112,7 +113,7 @@ async def test_a_terminal(task: Task) -> None:
 
 async def test_who_hangs_up_ends_the_command(task: Task) -> None:
     command = await task.runtime.execute(task.execution, ExecSpec(("sleep", "1000")))
-    pidfd = os.pidfd_open(command.pid)
+    pidfd = syscalls.pidfd_open(command.pid)
     await command.close()
     ended = asyncio.Event()
     asyncio.get_running_loop().add_reader(pidfd, ended.set)
