@@ -1,26 +1,52 @@
-"""What all suites share: a slow machine is no failure; in CI as root, a skip is one."""
+"""Settings of all suites, and the handling of prerequisites (`tests.prerequisites`)."""
 
 from __future__ import annotations
 
 import os
+import sys
+from collections import Counter
 
 import pytest
 from hypothesis import settings
 
-# A deadline measures what else the machine has to do: pytest's time-out finds what hangs.
+from tests.prerequisites import MARKER, require
+
+NO_SKIPS = "HIVEWIRE_NO_SKIPS"
+"""Environment variable, set by CI, that makes a skipped test fail the run."""
+
+# No deadline, because it would measure the machine's load. pytest's timeout detects hangs.
 settings.register_profile(
     "hivewire", deadline=None, max_examples=int(os.environ.get("HIVEWIRE_EXAMPLES", "40"))
 )
 settings.load_profile("hivewire")
 
+# deploy/setup unpacks some programs into the virtual environment, and Debian omits the sbin
+# directories from an ordinary user's PATH.
+os.environ["PATH"] += f":{sys.prefix}/bin:/usr/sbin:/sbin"
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    for mark in item.iter_markers(MARKER):
+        require(*mark.args)
+
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    if os.environ.get("HIVEWIRE_NO_SKIPS") and terminalreporter.stats.get("skipped"):
-        terminalreporter.write_line("skipped tests count as failures here", red=True)
+    reasons = Counter(
+        str(report.longrepr[2]).removeprefix("Skipped: ")
+        for report in terminalreporter.stats.get("skipped", ())
+    )
+    if not reasons:
+        return
+    terminalreporter.section("skipped tests")
+    for reason, count in reasons.most_common():
+        terminalreporter.write_line(f"{count:5}  {reason}")
+    if os.environ.get(NO_SKIPS):
+        terminalreporter.write_line(f"{NO_SKIPS} is set: skipped tests fail the run", red=True)
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:
     reporter = session.config.pluginmanager.get_plugin("terminalreporter")
     skipped = isinstance(reporter, pytest.TerminalReporter) and reporter.stats.get("skipped")
-    if os.environ.get("HIVEWIRE_NO_SKIPS") and skipped and session.exitstatus == 0:
+    if os.environ.get(NO_SKIPS) and skipped and session.exitstatus == 0:
         session.exitstatus = pytest.ExitCode.TESTS_FAILED

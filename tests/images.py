@@ -1,25 +1,13 @@
-"""Images for tests: directories of this machine, and when real ones can be pulled."""
+"""Images for tests: directories of this machine."""
 
 from __future__ import annotations
 
-import os
 import shutil
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
-import pytest
-
 from cluster.images.image import Image, ImageConfig, ImageFailure, OnProgress
-from cluster.images.skopeo import PROGRAM
-from tests.registry.images import why_not
-
-needs_images = [
-    pytest.mark.skipif(shutil.which(PROGRAM) is None, reason="needs skopeo"),
-    pytest.mark.skipif(bool(why_not()), reason=why_not() or "never"),
-    pytest.mark.skipif(os.geteuid() != 0, reason="layers are unpacked as root of some namespace"),
-]
-"""For tests that pull from the registry on loopback (`tests.registry`)."""
 
 
 class DirectoryImages:

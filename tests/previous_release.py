@@ -3,26 +3,28 @@
 from __future__ import annotations
 
 import os
-import shutil
+import shlex
 import subprocess
 import sys
 from pathlib import Path
 
-import pytest
+from tests.prerequisites import Prerequisite, require, succeeds
 
 VERSION = "0.1.0"
 COMMIT = "c9ad150d55f4a8b92ba2ba55b550fa8c69575032"
 CHECKOUT = Path(__file__).parents[1]
+_HISTORY = Prerequisite(
+    "the previous release in the Git history",
+    "use a full clone, or run `git fetch --unshallow`",
+    succeeds(shlex.join(["git", "-C", str(CHECKOUT), "cat-file", "-e", COMMIT])),
+)
 
 
 def unpack(directory: Path) -> Path:
     """Write its code into a new directory, and return that; skip the test without the history."""
-    if shutil.which("git") is None:
-        pytest.skip("needs git")
+    require(_HISTORY)
     command = ["git", "-C", str(CHECKOUT), "archive", COMMIT, "--", ".", ":!tests", ":!bench"]
-    archive = subprocess.run(command, capture_output=True, check=False)
-    if archive.returncode:
-        pytest.skip(f"needs a clone with commit {COMMIT[:7]}: {archive.stderr.decode().strip()}")
+    archive = subprocess.run(command, capture_output=True, check=True)
     directory.mkdir()
     subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
     return directory

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from cluster.local.layout import Layout
 from tests.e2e import lab
+from tests.prerequisites import LOOP_DEVICES
 
 DISK_BYTES = 256 << 20
 _EXT4_IOC_SHUTDOWN = 0x8004587D
@@ -44,8 +45,8 @@ class Disk:
 
 @contextmanager
 def own_disks(layout: Layout, scratch: Path) -> Generator[list[Disk]]:
-    """Mount a disk at each node's data root while the block runs; none without root."""
-    nodes = layout.nodes if os.geteuid() == 0 else ()
+    """Mount a disk at each node's data root while the block runs, if loop devices work."""
+    nodes = layout.nodes if LOOP_DEVICES.is_met else ()
     disks = [Disk(scratch / f"{node.name}.ext4", layout.data_root(node)) for node in nodes]
     with ExitStack() as stack:
         for disk in disks:

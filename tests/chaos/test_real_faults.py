@@ -46,6 +46,7 @@ from tests.chaos.faults import (
 )
 from tests.chaos.register import NO_ANSWER, Register, check_history
 from tests.e2e import lab
+from tests.prerequisites import LOCAL_CLUSTER, program, requires
 
 logger = logging.getLogger(__name__)
 
@@ -75,9 +76,7 @@ FIRST_ROUNDS: list[tuple[list[Fault], float]] = [
 """Every kind of fault, and for how many seconds; they end in reverse. The first leader is m1."""
 
 pytestmark = [
-    lab.needs_namespaces,
-    pytest.mark.skipif(not shutil.which("nft"), reason="needs nft to cut links"),
-    pytest.mark.skipif(not shutil.which("cc"), reason="needs a C compiler to set clocks"),
+    requires(LOCAL_CLUSTER, program("nft"), program("cc")),
     pytest.mark.timeout(300 + 60 * MINUTES),
 ]
 

@@ -15,8 +15,6 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
-import pytest
-
 from cluster.local import whoami
 from cluster.local.client import Api, ask_web
 from cluster.local.control import Request, ask
@@ -31,20 +29,6 @@ import sys, dns.message, dns.query
 response = dns.query.udp(dns.message.make_query(sys.argv[1], "A"), "127.0.0.11", timeout=5)
 print(*(record for answer in response.answer for record in answer))
 """
-
-
-def why_not() -> str:
-    """Return why no local cluster can run here, empty if one can."""
-    probe = ["unshare", "--net", "--mount", "--pid", "--fork"]
-    if os.geteuid() != 0:
-        probe += ["--user", "--map-root-user"]
-    if not shutil.which("unshare"):
-        return "needs unshare (util-linux)"
-    done = subprocess.run([*probe, "true"], capture_output=True, check=False)
-    return "" if done.returncode == 0 else "needs root or unprivileged user namespaces"
-
-
-needs_namespaces = pytest.mark.skipif(bool(why_not()), reason=why_not() or "never")
 
 
 @contextmanager

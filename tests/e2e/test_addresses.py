@@ -20,15 +20,15 @@ from tests.e2e.lab import (
     local_cluster,
     managers,
     namespaces,
-    needs_namespaces,
     short_directory,
     states,
     supervisor_of,
     wait_until,
 )
 from tests.e2e.test_backup import serves
+from tests.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = [needs_namespaces, pytest.mark.timeout(180)]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
 
 
 @contextmanager

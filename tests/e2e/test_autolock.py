@@ -17,13 +17,13 @@ from tests.e2e.lab import (
     create_web,
     local_cluster,
     managers,
-    needs_namespaces,
     short_directory,
     wait_until,
 )
 from tests.e2e.test_docker_cli import Docker
+from tests.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = [needs_namespaces, pytest.mark.timeout(180)]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
 KEY = re.compile(r"SWMKEY-1-[A-Za-z0-9+/]{43}")
 
 

@@ -17,15 +17,15 @@ from tests.e2e.lab import (
     api_of,
     create_web,
     local_cluster,
-    needs_namespaces,
     short_directory,
     states,
     wait_until,
 )
 from tests.e2e.test_lost_quorum import what_stays
+from tests.prerequisites import LOCAL_CLUSTER, requires
 
 REPLICAS = 3
-pytestmark = [needs_namespaces, pytest.mark.timeout(180)]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
 
 
 def serves(layout: Layout, api: Api) -> bool:

@@ -15,13 +15,13 @@ from tests.e2e.lab import (
     create_web,
     local_cluster,
     managers,
-    needs_namespaces,
     short_directory,
     wait_until,
 )
 from tests.e2e.test_docker_cli import Docker
+from tests.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = [needs_namespaces, pytest.mark.timeout(180)]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
 
 
 def test_all_nodes_get_certificates_of_the_new_root(tmp_path: Path) -> None:

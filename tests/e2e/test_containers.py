@@ -12,17 +12,11 @@ import pytest
 from docker import DockerClient
 
 from cluster.local.layout import Layout
-from tests.e2e.lab import needs_namespaces, wait_until
+from tests.e2e.lab import wait_until
 from tests.e2e.test_docker_cli import Docker
-from tests.images import needs_images
+from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 
-pytestmark = [
-    needs_namespaces,
-    *needs_images,
-    pytest.mark.timeout(180),
-    pytest.mark.skipif(shutil.which("docker") is None, reason="needs the docker command"),
-    pytest.mark.skipif(shutil.which("crun") is None, reason="needs crun"),
-]
+pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.timeout(180)]
 NODES = ("manager", "worker")
 
 

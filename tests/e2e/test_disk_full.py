@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import itertools
 import json
-import os
 import subprocess
 import sys
 from collections.abc import Generator
@@ -20,12 +19,9 @@ from cluster.local.control import Request, ask
 from cluster.local.layout import Layout
 from cluster.model.errors import ClusterError
 from tests.e2e import lab
+from tests.prerequisites import LOCAL_CLUSTER, NAMESPACES, requires
 
-pytestmark = [
-    lab.needs_namespaces,
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root to mount a small file system"),
-    pytest.mark.timeout(180),
-]
+pytestmark = [requires(LOCAL_CLUSTER, NAMESPACES), pytest.mark.timeout(180)]
 DISK_MB = 24
 REPLICAS = 4
 

@@ -16,12 +16,9 @@ import pytest
 from cluster.local.client import Api
 from cluster.local.layout import Layout
 from tests.e2e import lab
+from tests.prerequisites import LOCAL_CLUSTER, LOOP_DEVICES, requires
 
-pytestmark = [
-    lab.needs_namespaces,
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root to mount a file system"),
-    pytest.mark.timeout(180),
-]
+pytestmark = [requires(LOCAL_CLUSTER, LOOP_DEVICES), pytest.mark.timeout(180)]
 DISK_BYTES = 64 << 20
 REPLICAS = 4
 SENT_AWAY = "sessions end: error=the disk of this manager does not answer"

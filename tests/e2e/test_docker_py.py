@@ -11,9 +11,10 @@ import docker.types
 import pytest
 
 from cluster.local.layout import Layout
-from tests.e2e.lab import local_cluster, needs_namespaces, short_directory, wait_until
+from tests.e2e.lab import local_cluster, short_directory, wait_until
+from tests.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = [needs_namespaces, pytest.mark.timeout(180)]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
 
 
 @pytest.fixture(scope="module")

@@ -11,10 +11,10 @@ import pytest
 from cluster.local import probe
 from cluster.local.client import Api
 from cluster.local.layout import Layout
-from cluster.model.errors import ClusterError
 from tests.e2e import lab
+from tests.prerequisites import LOCAL_CLUSTER, TUN, requires
 
-pytestmark = [lab.needs_namespaces, pytest.mark.timeout(180)]
+pytestmark = [requires(LOCAL_CLUSTER, TUN), pytest.mark.timeout(180)]
 
 
 @pytest.fixture(scope="module")
@@ -24,15 +24,10 @@ def layout() -> Generator[Layout]:
 
 
 def encrypted_ingress(api: Api) -> None:
-    """Make the ingress network anew, encrypted; skip where that cannot be."""
+    """Replace the ingress network with an encrypted one."""
     body = {"Name": "ingress", "Driver": "overlay", "Ingress": True, "Options": {"encrypted": ""}}
     api.call("DELETE", "/networks/ingress")
-    try:
-        api.call("POST", "/networks/create", body)
-    except ClusterError as error:
-        if "/dev/net/tun" not in str(error):
-            raise
-        pytest.skip("this user can open no TUN device")
+    api.call("POST", "/networks/create", body)
 
 
 def test_a_service_in_an_encrypted_network(layout: Layout) -> None:

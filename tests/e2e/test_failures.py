@@ -20,12 +20,12 @@ from tests.e2e.lab import (
     create_web,
     daemon_of,
     local_cluster,
-    needs_namespaces,
     short_directory,
     wait_until,
 )
+from tests.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = [needs_namespaces, pytest.mark.timeout(180)]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
 REPLICAS = 4
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import subprocess
 from collections.abc import Generator
 from itertools import cycle
@@ -13,13 +12,10 @@ from urllib.request import urlopen
 import pytest
 
 from cluster.local.layout import Layout
-from tests.e2e.lab import local_cluster, needs_namespaces, short_directory, wait_until
+from tests.e2e.lab import local_cluster, short_directory, wait_until
+from tests.prerequisites import DOCKER, LOCAL_CLUSTER, requires
 
-pytestmark = [
-    needs_namespaces,
-    pytest.mark.timeout(180),
-    pytest.mark.skipif(shutil.which("docker") is None, reason="needs the docker command"),
-]
+pytestmark = [requires(LOCAL_CLUSTER, DOCKER), pytest.mark.timeout(180)]
 PORT = 8080
 RETRIES = 2
 REACTION_S = 1.0

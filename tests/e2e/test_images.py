@@ -3,29 +3,22 @@
 from __future__ import annotations
 
 import json
-import shutil
 from pathlib import Path
 
 import pytest
 from docker import DockerClient, errors
 
 from cluster.local.layout import Layout
-from tests.e2e.lab import needs_namespaces, wait_until
+from tests.e2e.lab import wait_until
 from tests.e2e.test_docker_cli import Docker
-from tests.images import needs_images
+from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 from tests.registry.server import (
     PASSWORD,
     USER,
     Registry,
 )
 
-pytestmark = [
-    needs_namespaces,
-    *needs_images,
-    pytest.mark.timeout(180),
-    pytest.mark.skipif(shutil.which("docker") is None, reason="needs the docker command"),
-    pytest.mark.skipif(shutil.which("crun") is None, reason="needs crun"),
-]
+pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.timeout(180)]
 
 
 def image_of(docker: Docker, service: str) -> str:

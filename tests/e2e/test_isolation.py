@@ -16,8 +16,9 @@ import pytest
 from cluster.local.client import Api
 from cluster.local.layout import Layout
 from tests.e2e import lab
+from tests.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = [lab.needs_namespaces, pytest.mark.timeout(180)]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
 NETWORKS = ("red", "blue")
 FIRST_NAME_S_MAX = 4.0
 """An unknown name where a node does not know yet that no upstream resolver answers. The C library

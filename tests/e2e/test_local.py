@@ -28,13 +28,13 @@ from tests.e2e.lab import (
     daemon_of,
     local_cluster,
     namespaces,
-    needs_namespaces,
     resolve,
     short_directory,
     wait_until,
 )
+from tests.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = [needs_namespaces, pytest.mark.timeout(180)]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
 CLI = (sys.executable, "-m", "cluster.cli.main")
 PORT = 8080
 BAD_PACKETS = 'hivewire_gossip_packets_bad_total{reason="malformed"}'

@@ -22,8 +22,9 @@ from cluster.local.client import Api
 from cluster.local.control import Request, ask, ask_with_socket
 from cluster.local.layout import UNDERLAY_CLIENTS, Layout
 from tests.e2e import lab
+from tests.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = [lab.needs_namespaces, pytest.mark.timeout(180)]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
 CONNECTIONS = 2000
 GROWTH_MB_MAX = 48
 """Of the daemon's memory under all of it: 128 handshakes at 200 KB, and what asyncio keeps."""

@@ -37,6 +37,7 @@ from dataplane.kernel.netns import create_namespace, delete_namespace, run_in_na
 from dataplane.kernel.nftables import LibraryNft
 from dataplane.plan import Interface, Name, Network, NodePlan, Sandbox
 from tests.images import DirectoryImages, copy_programs
+from tests.prerequisites import CGROUPS, NAMESPACES, OTHER_USERS, require, requires
 
 _numbers = itertools.count(1)
 ROOT = Path(__file__).parents[2]
@@ -96,9 +97,7 @@ CAP_NET_ADMIN = 12
 
 @pytest.fixture(autouse=True)
 def _namespaces() -> None:
-    probe = ["unshare", "--mount", "--pid", "--uts", "--ipc", "--fork", "true"]
-    if subprocess.run(probe, check=False, capture_output=True).returncode:
-        pytest.skip("no namespaces: run as root or under `unshare -Urnm`")
+    require(NAMESPACES)
 
 
 @pytest.fixture
@@ -480,7 +479,7 @@ async def test_a_task_is_told_why_its_program_is_not_there(
         await run(runtime, execution(str(program)))
 
 
-@pytest.mark.skipif(os.geteuid() != 0 or not has_other_users(), reason="needs another user")
+@requires(OTHER_USERS)
 async def test_a_program_that_only_others_may_run_is_no_unshared_one(
     tmp_path: Path, runtime: SupervisedRuntime
 ) -> None:
@@ -527,8 +526,7 @@ async def test_any_user_may_take_port_80(runtime: SupervisedRuntime, namespace: 
 
 
 async def test_a_fork_bomb_stays_small(runtime: SupervisedRuntime) -> None:
-    if not Cgroups.detect().version:
-        pytest.skip("no writable cgroups")
+    require(CGROUPS)
     text = "for i in $(seq 40); do sleep 9 & done; wait"
     ended, lines = await run(runtime, replace(script(text), pids_max=20))
     assert ended.code != 0
@@ -547,8 +545,7 @@ async def test_other_users(runtime: SupervisedRuntime) -> None:
 
 
 async def test_running_out_of_memory_is_told(runtime: SupervisedRuntime) -> None:
-    if not Cgroups.detect().version:
-        pytest.skip("no writable cgroups")
+    require(CGROUPS)
     text = "head -c 200000000 /dev/zero | tail > /dev/null; exit 9"
     task = replace(script(text), memory_bytes_max=30_000_000, nano_cpus_max=1_000_000_000)
     ended, _ = await run(runtime, task)

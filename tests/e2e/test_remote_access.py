@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Generator
@@ -17,16 +16,10 @@ from cluster.cli.failure import Refused
 from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.local.layout import Layout
 from tests.e2e import lab
-from tests.images import needs_images
+from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 from tests.registry.server import Registry, write_registries_conf
 
-pytestmark = [
-    lab.needs_namespaces,
-    *needs_images,
-    pytest.mark.timeout(180),
-    pytest.mark.skipif(shutil.which("docker") is None, reason="needs the docker command"),
-    pytest.mark.skipif(shutil.which("crun") is None, reason="needs crun"),
-]
+pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.timeout(180)]
 CLIENTS = pytest.mark.parametrize("client", ["docker", "hivewire"])
 
 

@@ -19,12 +19,12 @@ from tests.e2e.lab import (
     broken_into,
     create_web,
     local_cluster,
-    needs_namespaces,
     short_directory,
     wait_until,
 )
+from tests.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = [needs_namespaces, pytest.mark.timeout(180)]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
 REPLICAS = 4
 MANAGERS = ("m1", "m2", "m3")
 WATCHED_S = 3.0

@@ -17,14 +17,14 @@ from tests.e2e.lab import (
     create_web,
     local_cluster,
     managers,
-    needs_namespaces,
     short_directory,
     states,
     wait_until,
 )
 from tests.e2e.test_docker_cli import Docker
+from tests.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = [needs_namespaces, pytest.mark.timeout(180)]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
 SECRETS = ("raft", "raft.key")
 """What only managers have on their disks."""
 

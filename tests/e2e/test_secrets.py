@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -11,18 +10,12 @@ from pathlib import Path
 import pytest
 
 from cluster.local.layout import Layout
-from tests.e2e.lab import needs_namespaces, wait_until
+from tests.e2e.lab import wait_until
 from tests.e2e.test_docker_cli import FAST, Docker
-from tests.registry.images import why_not
+from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, LOCAL_CLUSTER, requires
 
-_MISSING = [it for it in ("docker", "crun", "skopeo") if shutil.which(it) is None]
-pytestmark = [
-    needs_namespaces,
-    pytest.mark.timeout(180),
-    pytest.mark.skipif(bool(_MISSING or why_not()), reason=f"needs {_MISSING or why_not()}"),
-]
+pytestmark = [requires(LOCAL_CLUSTER, DOCKER), pytest.mark.timeout(180)]
 IS_ROOT = os.geteuid() == 0
-needs_root = pytest.mark.skipif(not IS_ROOT, reason="crun needs a cgroup2 that root can mount")
 QUICK = ("--update-monitor", "500ms", "--stop-grace-period", "500ms")
 DATA = "never-on-a-disk"
 SHOW = (
@@ -31,7 +24,9 @@ SHOW = (
 )
 
 
-@pytest.mark.parametrize("image", ["host", pytest.param("alpine", marks=needs_root)])
+@pytest.mark.parametrize(
+    "image", ["host", pytest.param("alpine", marks=requires(CLUSTER_CONTAINERS))]
+)
 def test_tasks_read_them_and_get_new_ones(
     docker: Docker, layout: Layout, tmp_path: Path, image: str
 ) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 import sys
 import threading
@@ -16,19 +15,13 @@ from pathlib import Path
 import pytest
 
 from cluster.local.layout import Layout
-from tests.e2e.lab import needs_namespaces, wait_until
+from tests.e2e.lab import wait_until
 from tests.e2e.test_docker_cli import Docker
-from tests.images import needs_images
+from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 from tests.unit.migration import test_command
 from tests.unit.migration.recorded import docker_api, recorded
 
-pytestmark = [
-    needs_namespaces,
-    *needs_images,
-    pytest.mark.timeout(180),
-    pytest.mark.skipif(shutil.which("docker") is None, reason="needs the docker command"),
-    pytest.mark.skipif(shutil.which("crun") is None, reason="needs crun"),
-]
+pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.timeout(180)]
 STACKS = Path(__file__).parents[1] / "data/stacks"
 
 

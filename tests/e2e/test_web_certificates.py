@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import http.client
 import json
-import shutil
 import ssl
 import sys
 from pathlib import Path
@@ -16,14 +15,11 @@ from cluster.local.client import Api
 from cluster.local.control import Request, ask, ask_with_socket
 from cluster.local.layout import Layout, LocalNode
 from cluster.model.errors import ClusterError
-from tests.e2e.lab import leader, local_cluster, needs_namespaces, short_directory, wait_until
+from tests.e2e.lab import leader, local_cluster, short_directory, wait_until
 from tests.e2e.pebble import DIRECTORY, Pebble, running_pebble
+from tests.prerequisites import LOCAL_CLUSTER, program, requires
 
-pytestmark = [
-    needs_namespaces,
-    pytest.mark.skipif(not shutil.which("pebble"), reason="needs pebble (apt install pebble)"),
-    pytest.mark.timeout(180),
-]
+pytestmark = [requires(LOCAL_CLUSTER, program("pebble")), pytest.mark.timeout(180)]
 NAMES = ["app.example.com", "www.example.com"]
 VALIDATION_S = 5
 LABELS = {"hivewire.https": ",".join(NAMES), "hivewire.https.port": "80"}

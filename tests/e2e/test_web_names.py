@@ -17,9 +17,10 @@ from cluster.local.control import Request, ask_with_socket
 from cluster.local.layout import UNDERLAY_CLIENTS, Layout, LocalNode
 from cluster.model.errors import ClusterError
 from tests.e2e import lab
+from tests.prerequisites import LOCAL_CLUSTER, requires
 from tests.unit.ingress.authority import authority
 
-pytestmark = [lab.needs_namespaces, pytest.mark.timeout(180)]
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
 NAME = "app.example.com"
 
 

@@ -14,12 +14,9 @@ import pytest
 
 from cluster.node.rootless import HOLDER_FILE, NODE_FILE
 from tests.e2e import lab
+from tests.prerequisites import LOCAL_CLUSTER, program, requires
 
-pytestmark = [
-    lab.needs_namespaces,
-    pytest.mark.timeout(60),
-    pytest.mark.skipif(shutil.which("pasta") is None, reason="needs pasta (package passt)"),
-]
+pytestmark = [requires(LOCAL_CLUSTER, program("pasta")), pytest.mark.timeout(60)]
 
 
 def test_somebody_holds_the_namespaces_while_there_is_a_daemon() -> None:

@@ -39,10 +39,11 @@ from cluster.model.version import VERSION
 from tests import previous_release
 from tests.e2e import lab
 from tests.e2e.test_encryption import encrypted_ingress
+from tests.prerequisites import LOCAL_CLUSTER, TUN, requires
 from tests.unit.ingress.authority import authority
 
 logger = logging.getLogger(__name__)
-pytestmark = [lab.needs_namespaces, pytest.mark.thorough, pytest.mark.timeout(600)]
+pytestmark = [requires(LOCAL_CLUSTER, TUN), pytest.mark.thorough, pytest.mark.timeout(600)]
 PAUSE_S = 0.01
 PYTHON = (sys.executable, "-I", "-S")
 """For tasks."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import resource
-import shutil
 import socket
 import subprocess
 from collections.abc import Generator
@@ -19,6 +18,7 @@ from dataplane.kernel.channel import NETLINK_NETFILTER, Channel, NetlinkError
 from dataplane.kernel.listeners import listening_programs, open_ports
 from dataplane.kernel.nftables import CommandNft, LibraryNft, Nft, NftError
 from dataplane.kernel.rtnetlink import list_links, make_bridge, set_address, set_link, set_route
+from tests.prerequisites import program, requires
 
 
 @pytest.fixture
@@ -94,7 +94,7 @@ def test_first_refusal_of_a_batch_is_raised_and_the_rest_is_done(place: Path) ->
         pytest.param(
             CommandNft(),
             id="command",
-            marks=pytest.mark.skipif(shutil.which("nft") is None, reason="needs the nft command"),
+            marks=requires(program("nft")),
         ),
     ],
 )

@@ -3,21 +3,16 @@
 from __future__ import annotations
 
 import re
-import shutil
 import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from bench.lab import inside
 from tests.netns.conftest import NEEDS_TUNNELS
 from tests.netns.sealed import two_sealed_nodes
+from tests.prerequisites import program, requires
 
-pytestmark = [
-    NEEDS_TUNNELS,
-    pytest.mark.skipif(shutil.which("iperf3") is None, reason="needs iperf3"),
-]
+pytestmark = [requires(program("iperf3")), NEEDS_TUNNELS]
 COMMAND = (sys.executable, "-m", "bench.two_hosts")
 
 

@@ -5,20 +5,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import shutil
 import signal
 import subprocess
 from pathlib import Path
 
-import pytest
-
 from cluster.node import way_out
 from dataplane.kernel.netns import create_namespace, delete_namespace, run_in_namespace
+from tests.prerequisites import TUN, program, requires
 
-pytestmark = pytest.mark.skipif(
-    shutil.which("pasta") is None or not os.access("/dev/net/tun", os.R_OK | os.W_OK),
-    reason="needs pasta (package passt) and /dev/net/tun",
-)
+pytestmark = requires(program("pasta"), TUN)
 
 
 def connect_machine() -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import re
-import shutil
 import subprocess
 from collections.abc import Iterator
 from itertools import takewhile
@@ -16,6 +15,7 @@ import pytest
 import cluster
 import dataplane
 from cluster.cli.main import main
+from tests.prerequisites import DOCKER, requires
 
 ROOTS = [Path(package.__file__ or "").parent for package in (cluster, dataplane)]
 QUOTED = re.compile(r"""["`'](?:echo \S+ \| )?((?:docker|hivewire) [a-z][^"`']*)["`']""")
@@ -62,7 +62,7 @@ def test_hivewire_has_what_messages_name(command: str) -> None:
     assert known.issuperset(options(words)), command
 
 
-@pytest.mark.skipif(shutil.which("docker") is None, reason="needs the docker command")
+@requires(DOCKER)
 @pytest.mark.parametrize("command", [each for each in ADVICE if each.startswith("docker")])
 def test_docker_has_what_messages_name(command: str) -> None:
     verbs = list(takewhile(re.compile("[a-z]+").fullmatch, command.split()))

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import os
-import platform
 import random
-import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Generator
+from dataclasses import replace
 
 import pytest
 
 from cluster.model.version import VERSION
+from tests.prerequisites import NAMESPACES, OTHER_USERS, Prerequisite, program, requires, succeeds
 from tests.vm import kernels, systems
 from tests.vm.cluster import Cluster
 from tests.vm.machine import CHECKOUT, FILE_SERVERS, Machine
@@ -20,25 +20,32 @@ from tests.vm.machine import CHECKOUT, FILE_SERVERS, Machine
 ALL_KERNELS = "HIVEWIRE_KERNELS"
 """Set to `all`: every kernel that apt offers, and every Debian; else the oldest."""
 
-
-def _obstacle() -> str:
-    if os.geteuid() != 0:
-        return "needs root"
-    if platform.machine() != "x86_64":
-        return "needs an x86-64 host: the machines run its programs"
-    tools = (
-        "qemu-system-x86_64", "busybox", "depmod", "mkfs.ext4", "docker", "apt-get", "pasta",
-        "mmdebstrap",
-    )  # fmt: skip
-    missing = [tool for tool in tools if not shutil.which(tool)]
-    if not any(path.exists() for path in FILE_SERVERS):
-        missing.append("virtiofsd")
-    if missing:
-        return (
-            f"needs {', '.join(missing)} (Debian: qemu-system-x86 virtiofsd busybox-static kmod"
-            " e2fsprogs docker.io passt mmdebstrap)"
-        )
-    return "" if kernels.releases() else "needs Debian's kernels: apt-get update finds them"
+_INSTALL = "run `deploy/setup vm`"
+_PROGRAMS = (
+    "qemu-system-x86_64",
+    "busybox",
+    "depmod",
+    "mkfs.ext4",
+    "docker",
+    "pasta",
+    "mmdebstrap",
+)
+_VIRTUAL_MACHINES = Prerequisite(
+    "Debian's kernel packages",
+    "run `apt-get update`",
+    kernels.releases,
+    (
+        NAMESPACES,
+        OTHER_USERS,
+        Prerequisite(
+            "an x86-64 host with apt",
+            "use Debian on x86-64",
+            succeeds("apt-get --version; test $(uname -m) = x86_64"),
+        ),
+        *(replace(program(name), remedy=_INSTALL) for name in _PROGRAMS),
+        Prerequisite("virtiofsd", _INSTALL, lambda: any(path.exists() for path in FILE_SERVERS)),
+    ),
+)
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -47,8 +54,8 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         "debian": lambda: list(systems.PYTHONS),
     }
     for fixture in choices.keys() & set(metafunc.fixturenames):
-        if obstacle := _obstacle():
-            skipped = pytest.param("", marks=pytest.mark.skip(reason=obstacle), id="no kernel")
+        if not _VIRTUAL_MACHINES.is_met:
+            skipped = pytest.param("", marks=requires(_VIRTUAL_MACHINES), id="no kernel")
             metafunc.parametrize(fixture, [skipped], indirect=True, scope="module")
             continue
         offered = choices[fixture]()

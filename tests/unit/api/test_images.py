@@ -11,13 +11,13 @@ import msgspec
 import pytest
 
 from cluster.images.store import ImageStore
-from tests.images import needs_images
+from tests.prerequisites import IMAGES, requires
 from tests.registry.images import image_of
 from tests.registry.server import Registry
 from tests.unit.api.caller import ALICE, Caller, filters
 from tests.unit.api.memory_backend import MemoryBackend
 
-pytestmark = needs_images
+pytestmark = requires(IMAGES)
 
 
 @pytest.fixture(autouse=True)

@@ -12,7 +12,7 @@ from cluster.images.reference import parse_reference
 from cluster.images.store import ImageStore
 from cluster.images.words import explain
 from cluster.model.errors import Forbidden, NotFound, Unavailable
-from tests.images import needs_images
+from tests.prerequisites import IMAGES, requires
 from tests.registry.server import PASSWORD, USER, Registry
 from tests.unit.api.caller import ALICE, Caller, call_with
 from tests.unit.api.memory_backend import MemoryBackend
@@ -21,7 +21,7 @@ from tests.unit.api.memory_backend import MemoryBackend
 class TestDistribution:
     """`GET /distribution/NAME/json`."""
 
-    pytestmark = needs_images
+    pytestmark = requires(IMAGES)
 
     @pytest.fixture(autouse=True)
     def _use_registry(self, backend: MemoryBackend, image_store: ImageStore) -> None:

@@ -8,10 +8,10 @@ import pytest
 
 from cluster.cli.image import size
 from cluster.images.store import ImageStore
-from tests.images import needs_images
+from tests.prerequisites import IMAGES, requires
 from tests.unit.cli.conftest import Shell
 
-pytestmark = needs_images
+pytestmark = requires(IMAGES)
 
 
 async def test_images(outside: Shell, image_store: ImageStore) -> None:

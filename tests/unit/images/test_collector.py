@@ -17,9 +17,9 @@ from cluster.images.store import LOCK, ImageStore
 from cluster.model.errors import Conflict
 from cluster.private_file import write_private
 from cluster.task_group import TaskGroup
-from tests.images import needs_images
+from tests.prerequisites import IMAGES, requires
 
-pytestmark = needs_images
+pytestmark = requires(IMAGES)
 
 
 def now() -> float:

@@ -16,11 +16,11 @@ from cluster.images.registry import Registry
 from cluster.images.relay import Relay, serve
 from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.images.store import ImageStore
-from tests.images import needs_images
+from tests.prerequisites import IMAGES, requires
 from tests.registry.server import Registry as LoopbackRegistry
 from tests.registry.server import write_registries_conf
 
-pytestmark = needs_images
+pytestmark = requires(IMAGES)
 
 
 @pytest.fixture

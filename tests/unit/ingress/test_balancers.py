@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import shutil
 import socket
 import ssl
 from collections.abc import AsyncGenerator
@@ -21,6 +20,7 @@ from dataplane.ingress.proxy_protocol import (
     write_proxy_header,
 )
 from dataplane.ingress.routes import EdgeBackend, EdgeRoute, Speech
+from tests.prerequisites import program, requires
 from tests.unit.ingress.authority import authority
 from tests.unit.ingress.site import (
     LOOPBACK,
@@ -137,7 +137,7 @@ async def test_redirects_behind_a_balancer(site: Site) -> None:
         assert status in (await reader.read())[:20]
 
 
-@pytest.mark.skipif(not shutil.which("haproxy"), reason="needs haproxy (apt install haproxy)")
+@requires(program("haproxy"))
 @pytest.mark.parametrize(("version", "option"), [(1, "send-proxy-v2"), (2, "send-proxy")])
 async def test_haproxy_agrees_on_both_sides(
     site: Site, tmp_path: Path, version: int, option: str

@@ -15,6 +15,7 @@ from cluster.cli.main import main
 from cluster.local.layout import make_layout, save
 from cluster.local.lifecycle import start, stop
 from cluster.model.errors import Invalid
+from tests.prerequisites import OTHER_USERS, requires
 
 
 def test_a_directory_with_others_files_is_refused(tmp_path: Path) -> None:
@@ -30,7 +31,7 @@ def test_a_directory_that_others_may_write_to_is_refused(tmp_path: Path) -> None
         start(tmp_path, 1, 0, progress=lambda _: None)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can make files of other users")
+@requires(OTHER_USERS)
 def test_links_of_another_user_lead_nowhere(tmp_path: Path) -> None:
     directory, target = tmp_path / "hive", tmp_path / "target"
     directory.mkdir()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -14,6 +13,7 @@ import pytest
 from cluster.api.exposition import Kind, collect
 from cluster.compose.reader import read_yaml
 from cluster.node.metrics.manager import CLUSTER
+from tests.prerequisites import program, requires
 from tests.unit import test_advice
 from tests.unit.control.world import World
 from tests.unit.node.test_metrics import SUBJECTS, Filler, everything, values
@@ -26,7 +26,7 @@ DASHBOARD: Any = json.loads(ALERTS.with_name("dashboard.json").read_text())
 TARGETS = [target for panel in DASHBOARD["panels"] for target in panel.get("targets", ())]
 PROMETHEUS_LABELS = {"job", "instance", "le", "alertname", "alertstate"}
 
-needs_promtool = pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool")
+needs_promtool = requires(program("promtool"))
 
 
 def promtool(*arguments: str | Path) -> None:

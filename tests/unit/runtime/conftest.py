@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
-import subprocess
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from pathlib import Path
@@ -15,6 +13,7 @@ from cluster.runtime.base import Execution, Runtime, ignore
 from cluster.runtime.memory import MemoryRuntime
 from cluster.runtime.supervised import SupervisedRuntime
 from tests.images import DirectoryImages, copy_programs, directory_image
+from tests.prerequisites import CONTAINERS, NAMESPACES, require
 
 
 class _ContainerRuntime(SupervisedRuntime):
@@ -39,9 +38,7 @@ def _contained(execution: Execution) -> Execution:
 
 @pytest.fixture(scope="session")
 def _namespaces() -> None:
-    probe = ["unshare", "--mount", "--pid", "--uts", "--ipc", "--fork", "true"]
-    if subprocess.run(probe, check=False, capture_output=True).returncode:
-        pytest.skip("no namespaces: run as root or under `unshare -Urnm`")
+    require(NAMESPACES)
 
 
 @pytest.fixture(scope="session")
@@ -63,8 +60,7 @@ async def process_runtime(tmp_path: Path, _namespaces: None) -> AsyncIterator[Su
 async def container_runtime(
     tmp_path: Path, tools: Path, _namespaces: None
 ) -> AsyncIterator[SupervisedRuntime]:
-    if not shutil.which("crun") or not shutil.which("tini-static"):
-        pytest.skip("no crun to start containers, or no tini-static")
+    require(CONTAINERS)
     images = DirectoryImages(tools=directory_image([tools]))
     runtime = _ContainerRuntime(tmp_path / "tasks", images=images)
     yield runtime

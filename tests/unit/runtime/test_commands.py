@@ -14,15 +14,15 @@ from cluster.images.image import ImageConfig
 from cluster.model.container import ContainerOptions, Ulimit
 from cluster.model.logs import LogStream
 from cluster.runtime.base import ExecSpec, Execution, RuntimeFailure
-from cluster.runtime.id_map import has_user
 from cluster.runtime.supervised import SupervisedRuntime
 from tests.images import DirectoryImages, copy_programs, directory_image
+from tests.prerequisites import OTHER_USERS, requires
 
 SHELL = ("sh", "-c")
 OWN_NAMESPACES = {
     str(Path(f"/proc/self/ns/{name}").readlink()) for name in ("mnt", "pid", "uts", "ipc")
 }
-needs_users = pytest.mark.skipif(not has_user(1000), reason="needs root: other users")
+needs_users = requires(OTHER_USERS)
 
 
 @pytest.fixture(scope="session")

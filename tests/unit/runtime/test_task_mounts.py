@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
@@ -19,10 +18,11 @@ from cluster.syscalls import MNT_DETACH
 from cluster.volumes.mounts import TaskMounts
 from cluster.volumes.store import VolumeStore
 from tests.images import DirectoryImages, copy_programs, directory_image
+from tests.prerequisites import CONTAINERS, NAMESPACES, OTHER_USERS, require, requires
 
 MS_SHARED = 1 << 20
 SHOW = ("sh", "-c")
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root: owners, mounts")
+needs_root = requires(NAMESPACES, OTHER_USERS)
 
 
 class Node:
@@ -78,8 +78,8 @@ def image(tmp_path_factory: pytest.TempPathFactory) -> Path:
 async def node(
     request: pytest.FixtureRequest, tmp_path: Path, image: Path, _namespaces: None
 ) -> AsyncIterator[Node]:
-    if request.param == "container" and not shutil.which("crun"):
-        pytest.skip("no crun to start containers")
+    if request.param == "container":
+        require(CONTAINERS)
     names = {"host": "host", "directory": str(image), "container": "tools"}
     node = Node(tmp_path, image, names[request.param])
     yield node

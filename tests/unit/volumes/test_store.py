@@ -12,8 +12,9 @@ import pytest
 from cluster.model.errors import FailedPrecondition
 from cluster.volumes.catalogue import Wanted
 from cluster.volumes.store import Attached, VolumeStore
+from tests.prerequisites import NAMESPACES, OTHER_USERS, requires
 
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root: mounts, owners")
+needs_root = requires(NAMESPACES, OTHER_USERS)
 ROOT = (0, 0)
 
 
