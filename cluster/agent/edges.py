@@ -125,7 +125,8 @@ def credentials(
     found: dict[str, Credential] = {}
     for name in {route.credential for port in ports for route in port.routes} - {""}:
         pair, *client_ca = (contents[FileId(secret)].data for secret in name.split())
-        found[name] = Credential(pair, pair, *client_ca)
+        if all(client_ca):  # an empty CA would admit everyone; no credential admits no one
+            found[name] = Credential(pair, pair, *client_ca)
     return found
 
 

@@ -39,6 +39,7 @@ from cluster.model.ids import FileId, new_id
 from cluster.model.meta import Meta
 from cluster.model.service import Service
 from cluster.state.changes import DeleteFile, PutFile, RelabelFile
+from cluster.state.https import secrets_by_name
 from cluster.state.snapshot import Snapshot
 
 PREFIX = "/hivewire"
@@ -81,7 +82,10 @@ class Files:
         require_manager(self._backend.membership())
         spec = read_file_spec(self._kind, await read_body_untrusted(request))
         check_file_name(spec.name)
-        file = self._new(spec, await fresh_snapshot(self._backend))
+        snapshot = await fresh_snapshot(self._backend)
+        file = self._new(spec, snapshot)
+        if file.name not in secrets_by_name(snapshot):  # a duplicate is rejected as a conflict
+            check_new_secret(file, snapshot, self._backend.now())
         if query_flag(request, DRY_RUN):
             return answer({})
         await self._backend.propose([PutFile(file)])

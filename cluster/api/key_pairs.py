@@ -17,8 +17,8 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from cluster.model.errors import Invalid
-from cluster.model.file import FileKind
-from cluster.model.https import LABEL, Https
+from cluster.model.https import Https
+from cluster.state.https import certificate_names, covers, missing_secret, secrets_by_name
 from cluster.state.snapshot import Snapshot
 
 _UNREADABLE = (ValueError, TypeError, UnsupportedAlgorithm)
@@ -30,10 +30,10 @@ def check_key_pair(https: Https, snapshot: Snapshot, now: float) -> None:
     Raises:
         Invalid: one is missing, is no key pair, has expired, or is for other names.
     """
-    secrets = {f.name: f.data for f in snapshot.files.values() if f.kind is FileKind.SECRET}
-    for name in filter(None, (https.secret, https.client_ca)):
-        if name not in secrets:
-            raise Invalid(f"secret {name} of label {LABEL}.tls or .client-ca does not exist")
+    files = secrets_by_name(snapshot)
+    if problem := missing_secret(https, files):
+        raise Invalid(problem)
+    secrets = {name: file.data for name, file in files.items()}
     if https.client_ca:
         _certificates(https.client_ca, secrets[https.client_ca])
     if not https.secret:
@@ -50,8 +50,8 @@ def check_key_pair(https: Https, snapshot: Snapshot, now: float) -> None:
     if datetime.fromtimestamp(now, UTC) > certificate.not_valid_after_utc:
         raise Invalid(f"the certificate in secret {https.secret} expired on "
                       f"{certificate.not_valid_after_utc:%Y-%m-%d}")  # fmt: skip
-    covered = _names(certificate)
-    missing = [name for name in https.names if not _is_covered(name, covered)]
+    covered = certificate_names(secrets[https.secret])
+    missing = [name for name in https.names if not covers(covered, name)]
     if missing:
         raise Invalid(
             f"the certificate in secret {https.secret} is for {', '.join(sorted(covered))}, "
@@ -68,15 +68,3 @@ def _certificates(name: str, data: bytes) -> list[x509.Certificate]:
 
 def _encoded(key: PublicKeyTypes) -> bytes:
     return key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
-
-
-def _names(certificate: x509.Certificate) -> set[str]:
-    try:
-        extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
-    except x509.ExtensionNotFound:
-        return set()
-    return {name.lower() for name in extension.value.get_values_for_type(x509.DNSName)}
-
-
-def _is_covered(name: str, covered: set[str]) -> bool:
-    return name in covered or f"*.{name.partition('.')[2]}" in covered

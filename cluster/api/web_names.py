@@ -11,6 +11,7 @@ from cluster.model.https import LABEL, PORT, Https, balancers_of
 from cluster.model.ids import ServiceId
 from cluster.model.service import ServiceSpec
 from cluster.model.web_certificate import certificate_key
+from cluster.state.https import https_problem, name_conflict
 from cluster.state.snapshot import Snapshot
 
 
@@ -46,8 +47,6 @@ def check_web_names(
             )
     for other in others:
         held = other.spec.https
-        if held is not None and (both := sorted({*https.names} & {*held.names})):
-            raise FailedPrecondition(f"{both[0]} is the name of service {other.spec.name} already")
         if held is not None and balancers_of((https, held)) != balancers_of((held, https)):
             raise FailedPrecondition(
                 f"balancers are for all names at port {PORT}, and service {other.spec.name} has "
@@ -65,11 +64,14 @@ def check_web_names(
     # A certificate that has expired since is no reason to refuse another replica.
     known = snapshot.services.get(service_id)
     if known is None or known.spec.https != https:
+        _check_name_conflict(spec, snapshot)
         _check_secrets(https, snapshot, now, is_rehearsal=is_rehearsal)
 
 
 def certificate_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
-    """Return why there is no certificate for a service's names yet, if a try has failed."""
+    """Return why a service's HTTPS settings are unsafe, or why its certificate order failed."""
+    if problem := https_problem(spec, snapshot):
+        return [problem]
     if spec.https is None or not spec.https.is_automatic:
         return []
     found = snapshot.certificates.get(certificate_key(spec.https.names))
@@ -80,10 +82,11 @@ def certificate_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
 
 
 def check_new_secret(new: ClusterFile, snapshot: Snapshot, now: float) -> None:
-    """Check the secret that is to take the place of the one of its name; now: Unix time.
+    """Check a secret that is created, or replaces the one of its name; now: Unix time.
 
     Raises:
         Invalid: a service has its certificate from there, and this one will not do.
+        FailedPrecondition: An HTTP/2 service would cover a hostname of another service.
     """
     if new.kind is not FileKind.SECRET:
         return
@@ -92,7 +95,15 @@ def check_new_secret(new: ClusterFile, snapshot: Snapshot, now: float) -> None:
     for service in snapshot.services.values():
         https = service.spec.https
         if https is not None and new.name in (https.secret, https.client_ca):
-            _check_secrets(https, after, now)
+            # If both of its secrets are missing, they are created one at a time.
+            _check_secrets(https, after, now, is_rehearsal=True)
+            if new.name == https.secret and https.speech == "h2":
+                _check_name_conflict(service.spec, after)
+
+
+def _check_name_conflict(spec: ServiceSpec, snapshot: Snapshot) -> None:
+    if conflict := name_conflict(spec, snapshot):
+        raise FailedPrecondition(conflict)
 
 
 def _check_secrets(

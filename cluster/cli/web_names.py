@@ -90,6 +90,8 @@ def shown_names(item: Document, *, full: bool) -> list[str]:
     if len(names) > len(shown):
         shown[-1] += f" and {len(names) - len(shown)} more"
     state = item.text("Certificate.State")
-    if state and state != "issued":
+    if error := item.text("HttpsError"):
+        shown[-1] += f" (not served: {error})"
+    elif state and state != "issued":
         shown[-1] += f" (certificate {state})"
     return shown

@@ -39,6 +39,7 @@ from cluster.model.service import Service
 from cluster.model.task import Task, TaskState, is_standalone
 from cluster.state.apply import apply
 from cluster.state.changes import Change
+from cluster.state.https import https_problem
 from cluster.state.ports import can_roll_back
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
@@ -112,7 +113,7 @@ def _decide_service(look: _Look, service: Service, tasks: Sequence[Task]) -> lis
     else:
         layout = _replicated_layout(look, service, tasks, updates)
     rollout = Rollout(service, layout.tended, look.clock)
-    step = rollout.next_step(can_roll_back=can_roll_back(look.snapshot, service))
+    step = rollout.next_step(lambda: _rollback_problem(look.snapshot, service))
     if step is not None:  # a rollback may ask for other slots
         after = apply(look.snapshot, [step], look.snapshot.index + 1)
         return [
@@ -121,6 +122,16 @@ def _decide_service(look: _Look, service: Service, tasks: Sequence[Task]) -> lis
         ]
     changes = [*layout.changes, *updates.update(layout.tended, rollout)]
     return changes + [updates.new_task(key) for key in layout.vacant]
+
+
+def _rollback_problem(snapshot: Snapshot, service: Service) -> str | None:
+    """Return why the previous spec cannot be restored, or None if it can."""
+    message, previous = "the previous spec cannot be restored", service.previous_spec
+    if previous is None or not can_roll_back(snapshot, service):
+        return message
+    if previous.https != service.spec.https and (problem := https_problem(previous, snapshot)):
+        return f"{message}: {problem}"
+    return None
 
 
 def _decide_job(

@@ -14,7 +14,7 @@ Source: swarmkit manager/orchestrator/update/updater.go (states, messages, what 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from cluster.control.clock import Clock, wait_start
@@ -78,10 +78,12 @@ class Rollout:
             else {}
         )
 
-    def next_step(self, *, can_roll_back: bool) -> SetUpdateStatus | RollBackService | None:
+    def next_step(
+        self, rollback_problem: Callable[[], str | None]
+    ) -> SetUpdateStatus | RollBackService | None:
         """Return how the update goes on as a whole; None: as it did.
 
-        can_roll_back: the previous spec is there, and can be had again.
+        rollback_problem: returns why the previous spec cannot be restored, or None if it can.
         """
         service, status = self._service, self._service.update_status
         if status is None:
@@ -94,7 +96,7 @@ class Rollout:
         config = self._config
         too_many = len(self._failed) > config.failure_ratio_max * len(self._slots)
         if self._failed and too_many and config.failure_action is not FailureAction.CONTINUE:
-            return self._give_up(status, can_roll_back=can_roll_back)
+            return self._give_up(status, rollback_problem)
         if all(self._is_up(slot, config.monitor_s) for slot in self._slots):
             return self._complete(status)
         return None
@@ -160,7 +162,7 @@ class Rollout:
         return self._clock.is_past(made_at(task) + limit_s)
 
     def _give_up(
-        self, status: UpdateStatus, *, can_roll_back: bool
+        self, status: UpdateStatus, rollback_problem: Callable[[], str | None]
     ) -> SetUpdateStatus | RollBackService:
         task = next(iter(self._failed.values()))
         reason = f"due to failure or early termination of task {task.id}"
@@ -169,10 +171,10 @@ class Rollout:
         service, now = self._service, self._clock.now
         is_rollback = _is_rollback(service)
         if self._config.failure_action is FailureAction.ROLLBACK and not is_rollback:
-            if can_roll_back:
+            if (problem := rollback_problem()) is None:
                 state, message = UpdateState.ROLLBACK_STARTED, f"update rolled back {reason}"
                 return RollBackService(service.id, UpdateStatus(state, now, message), status)
-            reason += "; the previous spec cannot be restored"
+            reason += f"; {problem}"
         state = UpdateState.ROLLBACK_PAUSED if is_rollback else UpdateState.PAUSED
         message = f"{'rollback' if is_rollback else 'update'} paused {reason}"
         return SetUpdateStatus(service.id, UpdateStatus(state, status.started_at, message), status)

@@ -32,7 +32,6 @@ from cluster.model.assignment import (
     NodeInfo,
     ServiceInfo,
 )
-from cluster.model.file import FileKind
 from cluster.model.https import ACME_PROTOCOL, balancers_of
 from cluster.model.ids import ClusterId, FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.meta import Meta
@@ -41,6 +40,7 @@ from cluster.model.service import Endpoint, EndpointMode, Service
 from cluster.model.task import Task, TaskStatus, is_ended, is_standalone
 from cluster.model.web_certificate import Challenge, ChallengeType, certificate_key
 from cluster.state.files import references
+from cluster.state.https import covers_other_service, missing_secret, secrets_by_name
 from cluster.state.snapshot import Snapshot, differing
 from cluster.state.tasks import NO_TASKS, Group
 
@@ -270,7 +270,7 @@ def _https(snapshot: Snapshot) -> tuple[HttpsInfo, ...]:
     """Return the services with names on the web, the oldest first; then the challenges for names.
 
     A service whose certificate is not there yet is not served: a self-signed one would teach people
-    to click warnings away.
+    to click warnings away. Nor is a service whose client CA is missing, which would admit everyone.
     """
     found = [
         (service.meta.created_at, service.id, https)
@@ -279,17 +279,19 @@ def _https(snapshot: Snapshot) -> tuple[HttpsInfo, ...]:
     ]
     if not found:
         return ()
-    secrets = {f.name: f.id for f in snapshot.files.values() if f.kind is FileKind.SECRET}
+    secrets = secrets_by_name(snapshot)
     services: list[HttpsInfo] = []
     for _, service, https in sorted(found, key=lambda each: each[:2]):
-        secret = secrets.get(https.secret)
-        client_ca = secrets.get(https.client_ca) if https.client_ca else None
+        if missing_secret(https, secrets):
+            continue
+        secret = secrets[https.secret].id if https.secret else None
+        client_ca = secrets[https.client_ca].id if https.client_ca else None
         whole = HttpsInfo(
             service, https.names, https.speech, secret, client_ca, https.proxy_protocol
         )
         if https.is_automatic:
             services += _with_certificates(whole, snapshot)
-        elif secret is not None or https.is_passed:
+        else:
             services.append(whole)
     by_tls = (it for it in _challenges(snapshot) if it.type is ChallengeType.TLS_ALPN)
     return (*services, *map(_challenge, by_tls))
@@ -313,6 +315,9 @@ def _with_certificates(https: HttpsInfo, snapshot: Snapshot) -> Iterator[HttpsIn
         yield replace(https, secret=own.file)
         return
     issued = (it for it in snapshot.certificates.values() if it.credential)
+    if https.speech == "h2":
+        spec = snapshot.services[https.service].spec
+        issued = (it for it in issued if not covers_other_service(it.names, spec, snapshot))
     left = https.names
     for older in sorted(issued, key=lambda it: it.expires_at, reverse=True):
         if names := tuple(name for name in left if name in older.names):

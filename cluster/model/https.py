@@ -86,6 +86,11 @@ def read_https(labels: Mapping[str, str], ports: tuple[int, ...]) -> Https | Non
     is_passed = tls == PASSTHROUGH
     if is_passed and options.get("client-ca"):
         raise Invalid(f"{LABEL}.client-ca has no effect where the tasks speak TLS themselves")
+    if options.get("client-ca") == "":  # typically an unset variable in a Compose file
+        raise Invalid(
+            f"invalid label {LABEL}.client-ca '': expected the name of a secret; "
+            "remove the label to serve clients without a certificate"
+        )
     version = options.get("proxy-protocol", "0")
     if version not in ("0", "1", "2"):
         raise Invalid(f"label {LABEL}.proxy-protocol is 1 or 2, not {version!r}")

@@ -32,6 +32,7 @@ WARN_AGAIN_S = 600.0
 WARNINGS_MAX = 20
 """At one look."""
 _WARNINGS = {
+    Failure.CREDENTIAL: "failed to load the certificate, its key or the client CA",
     Failure.NO_REPLICA: "no task of the service serves",
     Failure.CONNECTION_REFUSED: f"its tasks do not listen on the port of label {LABEL}.port",
     Failure.CONNECTION_TIMEOUT: f"its tasks do not answer on the port of label {LABEL}.port",

@@ -7,6 +7,7 @@ Modules:
     changes: what can be changed, and when it is refused
     codec: changes and snapshots as bytes
     files: what is refused of secrets and configs
+    https: checks HTTPS settings against secrets and other services
     ports: which service holds a published port
     snapshot: all objects at one Raft index
     tasks: the table of all tasks, by service and by node

@@ -63,7 +63,7 @@ def server_context(credential: Credential, speech: Speech) -> ssl.SSLContext:
         # Without a password OpenSSL would ask for it at the terminal.
         context.load_cert_chain(_path(chain), _path(key), password="")
     if credential.client_ca:
-        context.load_verify_locations(cadata=credential.client_ca.decode("ascii"))
+        context.load_verify_locations(cadata=credential.client_ca.decode("ascii", "ignore"))
         context.verify_mode = ssl.CERT_REQUIRED
     return context
 

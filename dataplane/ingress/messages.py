@@ -111,7 +111,8 @@ def encode_request(request: Request) -> bytes:
             "do": request.do,
             "ports": list(map(_plain_port, request.ports)),
             "credentials": [
-                [part.decode() for part in (one.chain, one.key, one.client_ca)]
+                # Binary data in one secret must not keep the previous routes in effect.
+                [part.decode(errors="replace") for part in (one.chain, one.key, one.client_ca)]
                 for one in request.credentials
             ],
             "listeners": request.listeners,

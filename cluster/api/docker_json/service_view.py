@@ -31,6 +31,7 @@ from cluster.model.service import (
 )
 from cluster.model.task import TaskState
 from cluster.model.web_certificate import certificate_key
+from cluster.state.https import missing_secret, secrets_by_name
 from cluster.state.snapshot import Snapshot
 
 
@@ -61,6 +62,9 @@ def service_view(
     view["Endpoint"] = _endpoint(service, snapshot)
     if service.spec.https is not None and service.spec.https.is_automatic:
         view["Certificate"] = _certificate(service.spec.https, snapshot)
+    https = service.spec.https
+    if https is not None and (problem := missing_secret(https, secrets_by_name(snapshot))):
+        view["HttpsError"] = problem
     if service.spec.mode.is_job:
         view["JobStatus"] = {
             "JobIteration": {"Index": service.spec_version},

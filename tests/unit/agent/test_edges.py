@@ -59,3 +59,8 @@ def test_a_secret_has_key_and_certificate_in_one() -> None:
     assert secrets_of((SITE,)) == contents.keys()
     (found,) = credentials(edge_ports((SITE,), (), taken=()), contents).values()
     assert (found.chain, found.key, found.client_ca) == (b"pair", b"pair", b"ca")
+
+
+def test_empty_client_ca_yields_no_credential() -> None:
+    contents = {FileId("pair"): FileContent(b"pair"), FileId("ca"): FileContent(b"")}
+    assert credentials(edge_ports((SITE,), (), taken=()), contents) == {}

@@ -61,3 +61,8 @@ def test_a_digest_is_of_all_parts() -> None:
 def test_nodes_and_sandboxes_are_not_shown_to_replicas() -> None:
     clients = "192.0.2.1", "100.64.1.2", "127.0.0.1", "::1", "192.0.2.2"
     assert [client for client in clients if SHOWN.is_shown(client)] == ["192.0.2.2"]
+
+
+def test_binary_client_ca_is_neither_an_error_nor_dropped() -> None:
+    request = Request(Do.APPLY, credentials=(Credential(b"chain", b"key", b"\xff"),))
+    assert decode_request(encode_request(request)).credentials[0].client_ca

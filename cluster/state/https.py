@@ -1,0 +1,117 @@
+"""Checks a service's HTTPS settings against the secrets and services of the cluster (pure).
+
+Labels refer to secrets by name, so settings that were valid when they were stored can be invalid
+when they take effect. The API, the orchestrator and the dispatcher share these checks.
+
+`apply` must not call them: managers of the previous release do not, and their state would diverge.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from functools import lru_cache
+
+from cluster.model.file import ClusterFile, FileKind
+from cluster.model.https import LABEL, Https
+from cluster.model.service import ServiceSpec
+from cluster.state.snapshot import Snapshot
+
+_CACHED_CERTIFICATES_MAX = 256
+
+
+def secrets_by_name(snapshot: Snapshot) -> dict[str, ClusterFile]:
+    """Return the cluster's secrets, without its configs."""
+    return {file.name: file for file in snapshot.files.values() if file.kind is FileKind.SECRET}
+
+
+def missing_secret(https: Https, secrets: Mapping[str, ClusterFile]) -> str | None:
+    """Return an error message if the certificate or the client CA is not among `secrets`."""
+    for option, name in (("tls", https.secret), ("client-ca", https.client_ca)):
+        if name and name not in secrets:
+            return f"secret {name} of label {LABEL}.{option} does not exist"
+    return None
+
+
+def https_problem(spec: ServiceSpec, snapshot: Snapshot) -> str | None:
+    """Return an error message if the HTTPS settings of `spec` are unsafe in this cluster."""
+    if spec.https is None:
+        return None
+    return missing_secret(spec.https, secrets_by_name(snapshot)) or name_conflict(spec, snapshot)
+
+
+def name_conflict(spec: ServiceSpec, snapshot: Snapshot) -> str | None:
+    """Return an error message if `spec` and another service could get each other's requests.
+
+    That happens if they share a hostname, or if one uses HTTP/2 with a certificate that covers a
+    hostname of the other: browsers reuse an HTTP/2 connection for all names in its certificate
+    (RFC 9113, 9.1.1), whereas the proxy routes whole connections.
+    """
+    if spec.https is None:
+        return None
+    secrets = secrets_by_name(snapshot)
+    for other, https in _other_services(spec, snapshot):
+        if shared := sorted({*spec.https.names} & {*https.names}):
+            return f"{shared[0]} is the name of service {other} already"
+        conflict = _h2_conflict(spec.name, spec.https, other, https, secrets)
+        if conflict := conflict or _h2_conflict(other, https, spec.name, spec.https, secrets):
+            return conflict
+    return None
+
+
+def covers_other_service(names: Collection[str], spec: ServiceSpec, snapshot: Snapshot) -> bool:
+    """Return whether a certificate for `names` covers a hostname of a service other than `spec`."""
+    own = spec.https.names if spec.https else ()
+    return any(_overlap(names, own, https.names) for _, https in _other_services(spec, snapshot))
+
+
+def covers(names: Collection[str], hostname: str) -> bool:
+    """Return whether `names` has the hostname or its wildcard (RFC 9525, 6.3)."""
+    return hostname in names or f"*.{hostname.partition('.')[2]}" in names
+
+
+@lru_cache(maxsize=_CACHED_CERTIFICATES_MAX)
+def certificate_names(pem: bytes) -> frozenset[str]:
+    """Return the DNS names of the first certificate, in lower case; none if it is unreadable."""
+    from cryptography import x509  # noqa: PLC0415  (slow to import, and rarely needed)
+
+    try:
+        extensions = x509.load_pem_x509_certificates(pem)[0].extensions
+        names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except (
+        ValueError,
+        x509.DuplicateExtension,
+        x509.ExtensionNotFound,
+        x509.InvalidVersion,
+        x509.UnsupportedGeneralNameType,
+    ):
+        return frozenset()
+    return frozenset(it.lower().removesuffix(".") for it in names.get_values_for_type(x509.DNSName))
+
+
+def _other_services(spec: ServiceSpec, snapshot: Snapshot) -> Iterator[tuple[str, Https]]:
+    for service in snapshot.services.values():
+        if service.spec.https is not None and service.spec.name != spec.name:
+            yield service.spec.name, service.spec.https
+
+
+def _h2_conflict(
+    service: str, https: Https, other: str, other_https: Https, secrets: Mapping[str, ClusterFile]
+) -> str | None:
+    if https.speech != "h2" or https.secret not in secrets:
+        return None
+    names = certificate_names(secrets[https.secret].data)
+    overlap = _overlap(names, https.names, other_https.names)
+    if not overlap:
+        return None
+    return (
+        f"service {service} has {LABEL}.speaks=h2 and its certificate (secret {https.secret}) "
+        f"covers {min(overlap)} of service {other}, so browsers would send requests for {other} "
+        f"to {service}: give {service} a certificate for its own hostnames only"
+    )
+
+
+def _overlap(certified: Collection[str], own: Collection[str], other: Collection[str]) -> set[str]:
+    """Return the certified hostnames that are routed to `other`; exact names precede wildcards."""
+    return {name for name in other if covers(certified, name)} | {
+        name for name in certified if name not in own and covers(other, name)
+    }
