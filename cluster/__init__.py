@@ -15,6 +15,7 @@ Modules:
     consensus: Raft: the only door to pysyncobj
     control: the managers' control loops, as pure functions
     dispatch: port 2377: joining, sessions between nodes and managers
+    file_tree: walks, measures and removes untrusted directory trees
     images: container images: pulled, unpacked, collected
     local: a cluster of several nodes on one machine
     migration: a Docker Swarm -> stack files and a script (pure)

@@ -49,6 +49,7 @@ _AT_EMPTY_PATH = 0x1000
 _AT_RECURSIVE = 0x8000
 _OPEN_TREE_CLONE = 1
 _MOVE_MOUNT_F_EMPTY_PATH = 4
+_RESOLVE_NO_XDEV = 1
 _RESOLVE_NO_SYMLINKS = 4
 _MOUNT_ATTR_RDONLY, _MOUNT_ATTR_NOSUID, _MOUNT_ATTR_NODEV = 1, 2, 4
 _KEYCTL_AND_SECCOMP = {"x86_64": (250, 317), "ppc64le": (271, 358), "s390x": (280, 348)}
@@ -122,6 +123,12 @@ def open_without_links(path: str) -> int:
     """Return a descriptor that names `path`, and opens nothing; a link anywhere in it: ELOOP."""
     how = struct.pack("<3Q", os.O_PATH | os.O_CLOEXEC, 0, _RESOLVE_NO_SYMLINKS)
     return _call(path, _OPENAT2, _AT_FDCWD, os.fsencode(path), how, len(how))
+
+
+def open_in_mount(directory: int, name: str, flags: int) -> int:
+    """Open `name` relative to `directory`; a link fails with ELOOP, a mount point with EXDEV."""
+    how = struct.pack("<3Q", flags | os.O_CLOEXEC, 0, _RESOLVE_NO_SYMLINKS | _RESOLVE_NO_XDEV)
+    return _call(name, _OPENAT2, directory, os.fsencode(name), how, len(how))
 
 
 def mount_copy(descriptor: int, target: str, *, is_recursive: bool) -> None:

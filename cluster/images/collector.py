@@ -14,6 +14,7 @@ import shutil
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
+from cluster.file_tree import remove_tree
 from cluster.images.image import ImageFailure
 from cluster.images.inventory import FULL, StoredImage, expired, find
 from cluster.images.locks import locked_soon
@@ -55,6 +56,9 @@ class Collector:
                 removed = await asyncio.to_thread(self.collect, clock())
             except OSError as error:
                 logger.warning("images cannot be cleaned up, will retry: %s", error)
+                continue
+            except Exception:  # housekeeping must never stop the daemon
+                logger.exception("image cleanup failed unexpectedly, will retry")
                 continue
             if removed.freed_bytes:
                 names = " ".join(removed.names)
@@ -136,7 +140,7 @@ class Collector:
         for lock in (self._store.directory / "pulls").glob("*.lock"):
             with locked_soon(lock) as is_alone:
                 if is_alone:
-                    shutil.rmtree(lock.with_suffix(""), ignore_errors=True)
+                    remove_tree(lock.with_suffix(""), ignore_errors=True)
                     lock.unlink()
                 is_quiet &= is_alone
         return is_quiet

@@ -13,11 +13,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import shutil
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from cluster.file_tree import remove_tree
 from cluster.images.image import ImageFailure
 from cluster.images.locks import locked
 
@@ -61,10 +61,10 @@ class Layers:
         """Delete a layer and return how many bytes it had; nobody may use it, or unpack one."""
         size = self.size_bytes(chain)
         fresh = self._directory / f"{chain}.new"
-        shutil.rmtree(fresh, ignore_errors=True)
+        remove_tree(fresh, ignore_errors=True)
         with contextlib.suppress(FileNotFoundError):  # it was begun only
             (self._directory / chain).rename(fresh)  # what is half deleted must not count
-        shutil.rmtree(fresh, ignore_errors=True)
+        remove_tree(fresh, ignore_errors=True)
         for end in ("size", "lock"):
             (self._directory / f"{chain}.{end}").unlink(missing_ok=True)
         return size
@@ -87,7 +87,7 @@ class Layers:
                 await asyncio.to_thread(os.sync)
                 (fresh / "diff").rename(self._directory / chain)
             finally:
-                await asyncio.to_thread(shutil.rmtree, fresh, ignore_errors=True)
+                await asyncio.to_thread(remove_tree, fresh, ignore_errors=True)
 
 
 async def _unpack(archive: Path, fresh: Path, below: Sequence[str], lock: int) -> int:
@@ -114,5 +114,5 @@ async def _unpack(archive: Path, fresh: Path, below: Sequence[str], lock: int) -
 
 
 def _renew(fresh: Path) -> None:
-    shutil.rmtree(fresh, ignore_errors=True)
+    remove_tree(fresh, ignore_errors=True)
     fresh.mkdir(mode=0o755)

@@ -20,13 +20,13 @@ import contextlib
 import hashlib
 import logging
 import os
-import shutil
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
 import msgspec
 
+from cluster.file_tree import remove_tree
 from cluster.images.catalog import Catalog, Entry
 from cluster.images.image import Image, ImageFailure, OnProgress, Progress
 from cluster.images.inventory import Layer, StoredImage
@@ -210,7 +210,7 @@ class ImageStore:
     ) -> Entry:
         layout = self.directory / "pulls" / _key(pinned)
         for attempt in range(1, ATTEMPTS + 1):
-            shutil.rmtree(layout, ignore_errors=True)
+            remove_tree(layout, ignore_errors=True)
             try:
                 await self._fetch(pinned, layout, auth, on_progress, lock)
                 async with locked(self.directory / LOCK, is_shared=True):
@@ -221,7 +221,7 @@ class ImageStore:
                 if attempt == ATTEMPTS:
                     raise
             finally:
-                await asyncio.to_thread(shutil.rmtree, layout, ignore_errors=True)
+                await asyncio.to_thread(remove_tree, layout, ignore_errors=True)
         raise AssertionError("the last attempt returns or raises")
 
     async def _fetch(

@@ -17,13 +17,13 @@ import gzip
 import io
 import os
 import resource
-import shutil
 import struct
 import sys
 import tarfile
 from typing import BinaryIO
 
 from cluster import syscalls
+from cluster.file_tree import remove_tree
 
 MEMORY_BYTES_MAX = 1024 * 1024 * 1024
 """An archive's headers can ask for any amount."""
@@ -207,7 +207,7 @@ def _remove_below(directory: str, name: str) -> None:
 
 def _remove(path: str) -> None:
     if os.path.isdir(path) and not os.path.islink(path):
-        shutil.rmtree(path)
+        remove_tree(path)
     elif os.path.lexists(path):
         os.unlink(path)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-import shutil
 import signal
 import socket
 import stat
@@ -17,6 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TextIO
 
+from cluster.file_tree import remove_tree
 from cluster.local.control import Request, ask
 from cluster.local.host_network import hold_free, wait_until_free
 from cluster.local.layout import Layout, command_for, load, make_layout, save
@@ -136,7 +136,6 @@ def stop(layout: Layout, *, keep_logs: bool = False) -> None:
     kill_supervisor(layout)
     _remove_groups(layout)
     wait_until_free(layout.host_network)
-    _open_directories(layout.directory)
     if not keep_logs:
         _delete_tree(layout.directory)
         return
@@ -149,19 +148,18 @@ def stop(layout: Layout, *, keep_logs: bool = False) -> None:
 
 def _delete_tree(directory: Path) -> None:
     """Delete a directory, also what tasks of an ordinary user's cluster left as other users."""
-    shutil.rmtree(directory, ignore_errors=True)
+    remove_tree(directory, ignore_errors=True)
     if directory.exists():
-        command = ["unshare", *user_namespace(), "rm", "-rf", "--", str(directory)]
+        command = [
+            "unshare",
+            *user_namespace(),
+            "rm",
+            "-rf",
+            "--one-file-system",
+            "--",
+            str(directory),
+        ]
         subprocess.run(command, check=False, capture_output=True)
-
-
-def _open_directories(directory: Path) -> None:
-    """Let an ordinary user delete what tasks closed, and overlays, whose own have mode 0."""
-    for path, names, _ in os.walk(directory):  # a directory is entered after its turn here
-        for child in (Path(path, name) for name in names):
-            if not child.is_symlink() and not os.access(child, os.R_OK | os.W_OK | os.X_OK):
-                with contextlib.suppress(OSError):
-                    child.chmod(0o700)
 
 
 def _claim_directory(layout: Layout) -> None:

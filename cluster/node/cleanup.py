@@ -7,9 +7,9 @@ disk stays: a later daemon finds the node as after a restart of the machine.
 from __future__ import annotations
 
 import asyncio
-import shutil
 from pathlib import Path
 
+from cluster.file_tree import remove_tree
 from cluster.node.agent import TASKS_DIRECTORY
 from cluster.node.config import NodeConfig
 from cluster.node.daemon import hold_data_root
@@ -35,7 +35,7 @@ async def clean(config: NodeConfig) -> None:
     for path in config.run_root.iterdir():
         if path.is_socket():
             kill(path)
-    shutil.rmtree(config.run_root)
+    remove_tree(config.run_root)
 
 
 async def _stop_tasks(directory: Path) -> None:

@@ -25,7 +25,6 @@ import asyncio
 import contextlib
 import fcntl
 import os
-import shutil
 import signal
 import struct
 from collections.abc import AsyncGenerator, Callable, Sequence
@@ -35,6 +34,7 @@ from pathlib import Path
 from typing import Protocol, TypeVar
 
 from cluster import syscalls
+from cluster.file_tree import remove_tree
 from cluster.images.image import Image
 from cluster.model.container import is_container_image, is_engine_socket
 from cluster.model.errors import ClusterError
@@ -174,7 +174,7 @@ class SupervisedRuntime:
                     prepare.keep_mounts(directory, mounts)
         except (ClusterError, OSError, RuntimeFailure) as error:
             await self._release_mounts(execution.task_id)
-            shutil.rmtree(directory, ignore_errors=True)
+            remove_tree(directory, ignore_errors=True)
             if isinstance(error, RuntimeFailure):
                 raise
             if isinstance(error, ClusterError):
@@ -280,7 +280,7 @@ class SupervisedRuntime:
         await self.stop(task_id, signal="SIGKILL", grace_s=KILL_TIMEOUT_S)
         await self._remove_groups(task_id)
         await self._release_mounts(task_id)
-        await _delete_tree(self._task_directory(task_id))
+        await asyncio.to_thread(remove_tree, self._task_directory(task_id))
 
     async def adopt(self) -> Sequence[str]:
         """See `Runtime.adopt`."""
@@ -410,23 +410,3 @@ def supervisor_pid(directory: Path) -> int:
         return 0 if kind == fcntl.F_UNLCK else int(pid)
     finally:
         os.close(file)
-
-
-async def _delete_tree(directory: Path) -> None:
-    """Delete `directory` and all in it, giving way now and then: a task's layer can be large."""
-    # Overlays make these with mode 0. Only where no task can write: it could lead us elsewhere.
-    layer = directory / prepare.LAYER
-    for work in (*layer.glob("work/work"), *layer.glob("disks/*/work/work")):
-        work.chmod(0o700)
-    for path, _, files in os.walk(directory, topdown=False):
-        _delete_directory(Path(path), files)
-        await asyncio.sleep(0)
-
-
-def _delete_directory(path: Path, files: Sequence[str]) -> None:
-    """Delete a directory that holds nothing but `files` and links."""
-    for name in files:
-        (path / name).unlink()
-    for link in path.iterdir():
-        link.unlink()  # to a directory, which is why it was not among the files
-    path.rmdir()

@@ -11,9 +11,7 @@ copy that was cut off is made again.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
-import shutil
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -23,6 +21,7 @@ from pathlib import Path
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
+from cluster.file_tree import measure_tree, remove_tree
 from cluster.model.errors import FailedPrecondition
 from cluster.volumes.catalogue import Catalogue, Volume, Wanted
 from cluster.volumes.commands import run
@@ -103,7 +102,7 @@ class VolumeStore:
 
     async def size_bytes(self, name: str) -> int:
         """Return how much a volume's files hold."""
-        return await asyncio.to_thread(_size_bytes, self._catalogue.data(name))
+        return (await asyncio.to_thread(measure_tree, self._catalogue.data(name))).size_bytes
 
     async def attach(self, task: str, wanted: Sequence[Wanted]) -> dict[str, Attached]:
         """Return a volume for each target, with its files in their place.
@@ -193,7 +192,7 @@ class VolumeStore:
 
     async def _delete_files(self) -> None:
         for path in await self._do(self._catalogue.deleted):
-            await asyncio.to_thread(shutil.rmtree, path, ignore_errors=True)
+            await asyncio.to_thread(remove_tree, path, ignore_errors=True)
 
 
 async def _mount(system: FileSystem, where: Path) -> str:
@@ -217,13 +216,3 @@ async def _address(host: str) -> str:
             f"the server {host!r} of a volume is not found: {error}"
         ) from error
     return str(found[0][4][0])
-
-
-def _size_bytes(directory: Path) -> int:
-    sizes: dict[tuple[int, int], int] = {}
-    for path, _, files in os.walk(directory):
-        for name in files:
-            with contextlib.suppress(FileNotFoundError):  # a task has deleted it meanwhile
-                file = os.lstat(f"{path}/{name}")
-                sizes[file.st_dev, file.st_ino] = file.st_size
-    return sum(sizes.values())

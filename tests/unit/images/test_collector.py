@@ -18,6 +18,7 @@ from cluster.model.errors import Conflict
 from cluster.private_file import write_private
 from cluster.task_group import TaskGroup
 from tests.prerequisites import IMAGES, requires
+from tests.unit.trees import nest
 
 pytestmark = requires(IMAGES)
 
@@ -138,3 +139,28 @@ async def test_a_daemon_removes_now_and_then(
             await asyncio.sleep(0.01)
         running.cancel()
     assert image_store.find("nginx:1.27") is None
+
+
+def test_deeply_nested_layer_is_removed(image_store: ImageStore) -> None:
+    layer = Path(image_store.layers.path("unused"))
+    layer.mkdir(parents=True)
+    nest(layer, 1100)
+    Collector(image_store).collect(now())
+    assert not files(image_store)
+
+
+async def test_collector_continues_after_unexpected_error(
+    image_store: ImageStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cluster.images.collector.PERIOD_S", 0)
+    rounds = asyncio.Semaphore(0)
+
+    def failing_clock() -> float:
+        rounds.release()
+        raise RecursionError
+
+    async with TaskGroup() as group:
+        running = group.create_task(Collector(image_store).run(failing_clock))
+        for _ in range(2):
+            await rounds.acquire()
+        running.cancel()

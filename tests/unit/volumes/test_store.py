@@ -13,6 +13,7 @@ from cluster.model.errors import FailedPrecondition
 from cluster.volumes.catalogue import Wanted
 from cluster.volumes.store import Attached, VolumeStore
 from tests.prerequisites import NAMESPACES, OTHER_USERS, requires
+from tests.unit.trees import nest
 
 needs_root = requires(NAMESPACES, OTHER_USERS)
 ROOT = (0, 0)
@@ -115,3 +116,13 @@ async def test_volumes_without_a_name_go_with_their_task(store: VolumeStore) -> 
     await store.release("task")
     assert not volume.path.exists()
     assert await store.volumes() == []
+
+
+async def test_deeply_nested_volume_is_measured_and_removed(
+    store: VolumeStore, tmp_path: Path
+) -> None:
+    volume = await attach(store, "task", "")
+    nest(volume.path, 3000, b"12345")
+    assert await store.size_bytes(volume.name) == 5
+    await store.release("task")
+    assert not list((tmp_path / "node").rglob("d"))
