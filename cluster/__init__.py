@@ -11,11 +11,13 @@ Modules:
     ca: certificates, join tokens, TLS contexts
     cli: the `hivewire` command
     compose: Compose files -> requests to the API (pure)
+    confinement: confines helper processes to the root of an image or a task
     connection: a connection that is counted as somebody's
     consensus: Raft: the only door to pysyncobj
     control: the managers' control loops, as pure functions
     dispatch: port 2377: joining, sessions between nodes and managers
     file_tree: walks, measures and removes untrusted directory trees
+    image_attributes: the extended attributes that an image may set
     images: container images: pulled, unpacked, collected
     local: a cluster of several nodes on one machine
     migration: a Docker Swarm -> stack files and a script (pure)

@@ -30,6 +30,7 @@ MS_REC = 16384
 MS_PRIVATE = 1 << 18
 MS_SLAVE = 1 << 19
 MNT_DETACH = 2
+UMOUNT_NOFOLLOW = 8
 
 P_PIDFD = 3
 
@@ -51,7 +52,7 @@ _OPEN_TREE_CLONE = 1
 _MOVE_MOUNT_F_EMPTY_PATH = 4
 _RESOLVE_NO_XDEV = 1
 _RESOLVE_NO_SYMLINKS = 4
-_MOUNT_ATTR_RDONLY, _MOUNT_ATTR_NOSUID, _MOUNT_ATTR_NODEV = 1, 2, 4
+_MOUNT_ATTR_RDONLY, _MOUNT_ATTR_NOSUID, _MOUNT_ATTR_NODEV, _MOUNT_ATTR_NOEXEC = 1, 2, 4, 8
 _KEYCTL_AND_SECCOMP = {"x86_64": (250, 317), "ppc64le": (271, 358), "s390x": (280, 348)}
 """The two calls' numbers by processor; all younger ones share `_GENERIC`."""
 _GENERIC = (219, 277)
@@ -117,6 +118,11 @@ def make_nosuid(target: str) -> None:
 def make_nodev(target: str) -> None:
     """Let nobody open devices at `target` and below; other flags stay."""
     _set_mount_attribute(target, _MOUNT_ATTR_NODEV)
+
+
+def make_noexec(target: str) -> None:
+    """Forbid executing or mapping code from `target` and the mounts below it."""
+    _set_mount_attribute(target, _MOUNT_ATTR_NOEXEC)
 
 
 def open_without_links(path: str) -> int:

@@ -56,18 +56,38 @@ def top_of(path: str) -> str:
 def pack(path: str, top: str, stream: IO[bytes]) -> None:
     """Write a file or a tree under the name `top`. Raises OSError.
 
-    Links stay links. Left out are files deleted meanwhile, and the content of /proc and /sys.
+    Links stay links. Left out are devices, sockets, files deleted meanwhile, and the content of
+    /proc and /sys.
     """
     with tarfile.open(fileobj=stream, mode="w|", bufsize=PIECE_BYTES) as archive:
-        _add(archive, path, top)
-
-
-def _add(archive: tarfile.TarFile, path: str, name: str) -> None:
-    archive.add(path, name, recursive=False)
-    if stat.S_ISDIR(os.lstat(path).st_mode) and os.path.realpath(path) not in ("/proc", "/sys"):
-        for child in sorted(Path(path).iterdir()):
+        pending = _add(archive, path, top)
+        while pending:
             with suppress(FileNotFoundError):
-                _add(archive, str(child), f"{name}/{child.name}")
+                pending += _add(archive, *pending.pop())
+
+
+def _add(archive: tarfile.TarFile, path: str, name: str) -> list[tuple[str, str]]:
+    """Write one entry, and return the paths and names of its children, last first."""
+    if stat.S_IFMT(os.lstat(path).st_mode) in (stat.S_IFSOCK, stat.S_IFCHR, stat.S_IFBLK):
+        return []
+    entry = archive.gettarinfo(path, name)
+    if entry.isreg():
+        with open(path, "rb", opener=_open_regular) as content:
+            archive.addfile(entry, content)
+    elif not (entry.ischr() or entry.isblk()):  # it may have been replaced meanwhile
+        archive.addfile(entry)
+    if not entry.isdir() or os.path.realpath(path) in ("/proc", "/sys"):
+        return []
+    return [(str(it), f"{name}/{it.name}") for it in sorted(Path(path).iterdir(), reverse=True)]
+
+
+def _open_regular(path: str, flags: int) -> int:
+    """Open a regular file. A task can replace it with a device or a FIFO at any time."""
+    descriptor = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY, 0o600)
+    if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+        os.close(descriptor)
+        raise OSError(errno.EINVAL, "not a regular file", path)
+    return descriptor
 
 
 def unpack_untrusted(stream: IO[bytes], destination: Destination) -> None:
@@ -107,8 +127,7 @@ def _make(
     if entry.issym():
         path.symlink_to(entry.linkname)
     elif (content := archive.extractfile(entry)) is not None:
-        flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW
-        with os.fdopen(os.open(path, flags, 0o600), "wb") as file:
+        with open(path, "wb", opener=_open_regular) as file:
             shutil.copyfileobj(content, file)
     _set_attributes(path, entry, destination)
 

@@ -14,7 +14,6 @@ from __future__ import annotations
 import errno
 import json
 import os
-import resource
 import stat
 import sys
 import tarfile
@@ -22,37 +21,27 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Literal
 
-from cluster import syscalls
+from cluster.confinement import FILE_CAPABILITIES, confine, helper_command, task_root
 from cluster.tar_stream import Destination, pack, top_of, unpack_untrusted
 
 Verb = Literal["stat", "pack", "unpack", "unpack-as-task"]
 """The last one gives all files to the task's user; `unpack` keeps the stream's owners."""
-MEMORY_BYTES_MAX = 1024**3
-_CAPABILITIES = 0b11011
-"""CHOWN, DAC_OVERRIDE, FOWNER, FSETID."""
 _GO_MODES = {stat.S_IFREG: 0, stat.S_IFDIR: 1 << 31, stat.S_IFLNK: 1 << 27}
 _GO_IRREGULAR = 1 << 19
 """Go's fs.FileMode, which Docker's clients read."""
-_PROGRAM = """\
-import sys
-sys.path.insert(0, sys.argv[1])
-sys.modules.update(pwd=None, grp=None)  # the C library loads modules to look names up
-from cluster.runtime.archiver import main
-main(*sys.argv[2:])
-"""
 
 
 def command(pid: int, verb: Verb, path: str) -> tuple[str, ...]:
     """Return the command line for a path in the file system of process `pid`."""
-    root = str(Path(__file__).resolve().parents[2])
-    return (sys.executable, "-I", "-S", "-X", "utf8", "-c", _PROGRAM, root, str(pid), verb, path)
+    return helper_command(__name__, str(pid), verb, path)
 
 
 def main(pid: str, verb: Verb, path: str) -> None:
     """Do it, and end the process."""
     try:
         user = _user_of(pid)
-        _enter(int(pid))
+        os.umask(0o022)
+        confine(task_root(int(pid)), FILE_CAPABILITIES)
         sys.stdout.write(json.dumps(_describe(path)) + "\n")
         sys.stdout.flush()
         if verb == "pack":
@@ -73,16 +62,6 @@ def _user_of(pid: str) -> tuple[int, int]:
     lines = Path("/proc", pid, "status").read_bytes().split(b"\n")
     uid, gid = (int(line.split()[1]) for line in lines if line.startswith((b"Uid:", b"Gid:")))
     return uid, gid
-
-
-def _enter(pid: int) -> None:
-    sys.meta_path.clear()
-    sys.tracebacklimit = 0  # a traceback reads source files
-    resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
-    os.umask(0o022)
-    syscalls.set_undumpable()
-    syscalls.setns(syscalls.pidfd_open(pid), syscalls.CLONE_NEWNS)
-    syscalls.set_capabilities(_CAPABILITIES)
 
 
 def _describe(path: str) -> dict[str, object]:

@@ -8,19 +8,15 @@ upgrade. Run as a program of its own, for only a process without threads can ent
 from __future__ import annotations
 
 import asyncio
-import sys
+import os
+import stat
+from asyncio.subprocess import DEVNULL, PIPE
 from pathlib import Path
 
 from cluster import syscalls
+from cluster.confinement import CAP_SYS_ADMIN, FILE_CAPABILITIES, confine, helper_command, task_root
 
 TIMEOUT_S = 10.0
-_ROOT = Path(__file__).resolve().parents[2]
-_PROGRAM = """\
-import sys
-sys.path.insert(0, sys.argv[1])
-from cluster.runtime.remount import main
-main(*sys.argv[2:])
-"""
 
 
 async def remount(pid: int, source: Path, target: str) -> str:
@@ -28,9 +24,9 @@ async def remount(pid: int, source: Path, target: str) -> str:
 
     pid: on this node.
     """
-    arguments = ("-I", "-c", _PROGRAM, str(_ROOT), str(pid), str(source), target)
+    command = helper_command(__name__, str(pid), str(source), target)
     process = await asyncio.create_subprocess_exec(
-        sys.executable, *arguments, stderr=asyncio.subprocess.PIPE
+        *command, stdin=DEVNULL, stdout=DEVNULL, stderr=PIPE, env={}
     )
     try:
         async with asyncio.timeout(TIMEOUT_S):
@@ -46,6 +42,12 @@ async def remount(pid: int, source: Path, target: str) -> str:
 def main(pid: str, source: str, target: str) -> None:
     """Do it; what was there is let go."""
     copy = syscalls.copy_mount(source)
-    syscalls.setns(syscalls.pidfd_open(int(pid)), syscalls.CLONE_NEWNS)
-    syscalls.unmount(target, syscalls.MNT_DETACH)
-    syscalls.place_mount(copy, target)
+    root = task_root(int(pid), changes_mounts=True)
+    confine(root, CAP_SYS_ADMIN | FILE_CAPABILITIES, keep=(copy,))
+    # The task controls this path, and could point it at a mount that protects the node (/proc/sys).
+    directory, name = os.path.split(os.path.realpath(target))
+    os.chdir(directory)
+    if stat.S_IFMT(os.lstat(name).st_mode) != stat.S_IFMT(os.fstat(copy).st_mode):
+        raise ValueError(f"invalid mount point {target!r}: expected a socket")
+    syscalls.unmount(name, syscalls.MNT_DETACH | syscalls.UMOUNT_NOFOLLOW)
+    syscalls.place_mount(copy, name)

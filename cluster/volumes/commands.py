@@ -7,13 +7,13 @@ import contextlib
 from asyncio.subprocess import DEVNULL, PIPE
 
 
-async def run(*arguments: str, timeout_s: float) -> str:
+async def run(*arguments: str, timeout_s: float, environment: dict[str, str] | None = None) -> str:
     """Run a program and return why it failed, its first line of errors; empty: it did not.
 
     Killed when it takes longer than `timeout_s`, or nobody waits for it any more.
     """
     process = await asyncio.create_subprocess_exec(
-        *arguments, stdin=DEVNULL, stdout=DEVNULL, stderr=PIPE
+        *arguments, stdin=DEVNULL, stdout=DEVNULL, stderr=PIPE, env=environment
     )
     try:
         async with asyncio.timeout(timeout_s):

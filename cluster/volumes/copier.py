@@ -1,61 +1,110 @@
-"""Copies what an image has at a mount point into a new volume; a process of its own.
+"""Copies an image's files at a mount point into a new volume, as a confined helper process.
 
-Run by `store` with the arguments TARGET DESTINATION LAYER…, topmost layer first. It mounts the
-layers where only it sees them, opens TARGET from inside, so that no link of the image leads out of
-it, and becomes cp(1), which follows none. Lean: a task waits for it.
+Its root is the image, read-only. Its working directory is a detached mount of the volume, which has
+no parent. A link therefore leads to nothing writable outside the volume, even if another task
+changes the volume during the copy. Devices and sockets are not copied.
 """
-# ruff: noqa: PTH123
+# ruff: noqa: PTH101, PTH102, PTH108, PTH112, PTH123, PTH211
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import os
-import sys
+import shutil
+import stat
+from functools import partial
 
-from cluster import syscalls
-from cluster.syscalls import CLONE_NEWNS, MS_PRIVATE, MS_RDONLY, MS_REC
+from cluster import image_attributes, syscalls
+from cluster.confinement import CAP_SETFCAP, FILE_CAPABILITIES, Root, confine, image_root
+from cluster.file_tree import Entry, walk
 
 _ALL_IDS = 2**32 - 1
 
 
-def main(target: str, destination: str, layers: list[str]) -> None:
-    """Copy, and end the process."""
-    try:
-        _copy(target, destination, layers)
-    except OSError as error:
-        sys.exit(str(error))
+def main(target: str, destination: str, *layers: str) -> None:
+    """Copy the directory `target` of an image, if it exists, into `destination`.
 
-
-def _copy(target: str, destination: str, layers: list[str]) -> None:
-    """Become the program that copies; return: the image has no such directory."""
-    outside = os.open("/", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    if len(layers) > 1:
-        _merge(layers)
-    os.chroot(layers[0])
-    try:
-        source = os.open(target, os.O_RDONLY | os.O_DIRECTORY)
-    except (FileNotFoundError, NotADirectoryError):
+    Args:
+        target: Absolute path in the image.
+        destination: The volume's directory on the node.
+        *layers: The image's directories, topmost first.
+    """
+    has_all_ids = _has_all_ids()
+    volume = syscalls.copy_mount(destination)
+    confine(_root(layers), FILE_CAPABILITIES | CAP_SETFCAP, keep=(volume,))
+    os.fchdir(volume)
+    source = f"/{target}/."
+    if not os.path.isdir(source):
         return
-    os.fchdir(outside)
-    os.chroot(".")
-    os.set_inheritable(source, True)
-    # A user namespace may lack the owners of a directory's files: they are the task's user then.
-    owners = ",ownership" if _has_all_ids() else ""
-    kept = f"--preserve=mode,timestamps,links,xattr{owners}"
-    copy = ("cp", "-dR", kept, f"/proc/self/fd/{source}/.", f"{destination}/")
-    os.execvp(copy[0], copy)  # noqa: S606  (that is the point)
+    parts: list[str] = []
+    copies: dict[tuple[int, int], str] = {}
+    for entry in walk(source, _skip_mounts):
+        parts[entry.depth :] = [entry.name]
+        path = "/".join(parts)
+        if stat.S_ISDIR(entry.status.st_mode) and not entry.is_leaving:
+            with contextlib.suppress(FileExistsError):  # the top, or left by an interrupted copy
+                os.mkdir(path, 0o700)
+        elif entry.is_leaving or _copy_file(entry, path, copies):
+            # A user namespace may lack the owners: the files then belong to the task's user.
+            if has_all_ids:
+                os.lchown(path, entry.status.st_uid, entry.status.st_gid)
+            _copy_metadata(f"{source}/{path}", entry.status, path)
 
 
-def _merge(layers: list[str]) -> None:
-    """Show the whole image on its topmost layer's directory, to this process alone."""
-    syscalls.unshare(CLONE_NEWNS)
-    syscalls.mount("none", "/", "", MS_REC | MS_PRIVATE)
+def _skip_mounts(error: OSError) -> None:
+    if error.errno != errno.EXDEV:
+        raise error
+
+
+def _copy_file(entry: Entry, path: str, copies: dict[tuple[int, int], str]) -> bool:
+    """Copy anything but a directory; return False if its type is not copied.
+
+    `copies` maps the device and inode of each hard-linked file to its first copy.
+    """
+    kind, inode = stat.S_IFMT(entry.status.st_mode), (entry.status.st_dev, entry.status.st_ino)
+    if kind not in (stat.S_IFREG, stat.S_IFLNK, stat.S_IFIFO):
+        return False
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(path)
+    if inode in copies:
+        os.link(copies[inode], path, follow_symlinks=False)
+    elif kind == stat.S_IFLNK:
+        os.symlink(os.readlink(entry.name, dir_fd=entry.parent), path)
+    elif kind == stat.S_IFIFO:
+        os.mkfifo(path)
+    else:
+        opener = partial(os.open, dir_fd=entry.parent)
+        with open(entry.name, "rb", opener=opener) as original, open(path, "xb") as copy:
+            shutil.copyfileobj(original, copy)
+    if entry.status.st_nlink > 1:
+        copies.setdefault(inode, path)
+    return True
+
+
+def _copy_metadata(source: str, status: os.stat_result, path: str) -> None:
+    if not stat.S_ISLNK(status.st_mode):
+        os.chmod(path, stat.S_IMODE(status.st_mode))
+        try:
+            for name in filter(image_attributes.is_allowed, os.listxattr(source)):
+                os.setxattr(path, name, os.getxattr(source, name), follow_symlinks=False)
+        except OSError as error:
+            if error.errno != errno.ENOTSUP:
+                raise
+    os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns), follow_symlinks=False)
+
+
+def _root(layers: tuple[str, ...]) -> Root:
+    """Return the merged image, to be entered from the working directory that this sets."""
+    if len(layers) == 1:
+        return image_root(layers[0], is_read_only=True)
     # Options end at 4096 bytes, and an image may have 127 layers: name them from where they are.
     base = os.path.commonpath(layers)
     os.chdir(base)
     options = "lowerdir=" + ":".join(os.path.relpath(layer, base) for layer in layers)
     if not _has_all_ids():
         options += ",userxattr"  # where the unpacker had to note there what a layer deletes
-    syscalls.mount("overlay", layers[0], "overlay", MS_RDONLY, options)
+    return image_root(layers[0], options, is_read_only=True)
 
 
 def _has_all_ids() -> bool:

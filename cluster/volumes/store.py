@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -21,6 +20,7 @@ from pathlib import Path
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
+from cluster.confinement import helper_command
 from cluster.file_tree import measure_tree, remove_tree
 from cluster.model.errors import FailedPrecondition
 from cluster.volumes.catalogue import Catalogue, Volume, Wanted
@@ -30,13 +30,6 @@ from cluster.volumes.driver import BoundDirectory, FileSystem, backing
 MOUNT_TIMEOUT_S = 60.0
 """For a server that does not answer; Docker waits for ever."""
 COPY_TIMEOUT_S = 3600.0
-_PACKAGE_ROOT = Path(__file__).resolve().parents[2]
-_COPIER = """\
-import sys
-sys.path.insert(0, sys.argv[1])
-from cluster.volumes.copier import main
-main(sys.argv[2], sys.argv[3], sys.argv[4:])
-"""
 
 T = TypeVar("T")
 
@@ -180,10 +173,8 @@ class VolumeStore:
     async def _copy(self, volume: Attached, target: str, layers: Sequence[str]) -> None:
         note = partial(self._catalogue.set_being_filled, volume.name)
         await self._do(partial(note, is_being_filled=True))
-        trouble = await run(
-            sys.executable, "-I", "-S", "-c", _COPIER, str(_PACKAGE_ROOT), target,
-            str(volume.path), *layers, timeout_s=COPY_TIMEOUT_S,
-        )  # fmt: skip
+        command = helper_command("cluster.volumes.copier", target, str(volume.path), *layers)
+        trouble = await run(*command, timeout_s=COPY_TIMEOUT_S, environment={})
         if trouble:
             raise FailedPrecondition(
                 f"cannot copy {target} of the image to volume {volume.name}: {trouble}"
