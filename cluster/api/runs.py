@@ -55,7 +55,7 @@ class Runs:
         """Prepare a container; clients pull its image when they hear that it is not here."""
         body = await read_body_untrusted(request)
         spec = read_run(body)
-        if is_container_image(spec.image) and self._backend.images.find(spec.image) is None:
+        if is_container_image(spec.image) and not await self._backend.images.restore(spec.image):
             raise NotFound(f"No such image: {spec.image}")
         task_id = TaskId(new_id(self._backend.rng))
         name = request.query.get("name", "").removeprefix("/") or f"run-{task_id[:12]}"

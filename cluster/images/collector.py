@@ -18,7 +18,6 @@ from cluster.file_tree import remove_tree
 from cluster.images.image import ImageFailure
 from cluster.images.inventory import FULL, StoredImage, expired, find
 from cluster.images.locks import locked_soon
-from cluster.images.manifest import chains
 from cluster.images.reference import Reference
 from cluster.images.removal import names_to_remove
 from cluster.images.store import LOCK, ImageStore
@@ -125,8 +124,9 @@ class Collector:
             has_room = self._disk_used() <= FULL
             for entry, _ in store.catalog.entries():
                 try:
-                    layers.update(chains(store.describe(entry).diff_ids))
-                    blobs.update(store.blobs_of(entry, with_layers=has_room))
+                    layers.update(store.layers_of(store.describe(entry)))
+                    with_layers = has_room or store.image(entry) is None  # to unpack it again
+                    blobs.update(store.blobs_of(entry, with_layers=with_layers))
                 except (ImageFailure, FileNotFoundError):
                     store.catalog.remove(entry.reference)  # it is damaged: the next pull mends it
             freed = sum(store.layers.remove(name) for name in store.layers.names() - layers)

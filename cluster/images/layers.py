@@ -2,10 +2,11 @@
 
     layers/CHAIN           the files
     layers/CHAIN.size      how many bytes they have
+    layers/CHAIN.blob      digest of the latest blob that was verified to contain them
     layers/CHAIN.new/      what is being unpacked
 
-Invariant: a layer that has its final name is whole and on the disk; one that was interrupted is
-begun anew.
+Invariant: a layer that has its final name matches its diff ID, and is whole and on the disk; one
+that was interrupted is begun anew.
 """
 
 from __future__ import annotations
@@ -13,22 +14,28 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import sys
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
+from cluster.confinement import helper_command
 from cluster.file_tree import remove_tree
 from cluster.images.image import ImageFailure
 from cluster.images.locks import locked
 
 UNPACK_TIMEOUT_S = 3600.0
-_PACKAGE_ROOT = Path(__file__).resolve().parents[2]
-_PROGRAM = """\
-import sys
-sys.path.insert(0, sys.argv[1])
-from cluster.images.unpack import run
-run()
-"""
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """The archive that an image supplies for a layer."""
+
+    blob: str
+    """Digest of the blob, as the manifest lists it."""
+    archive: Path
+    """The blob's content, plain or compressed with gzip."""
+    diff_id: str
+    """Digest that the image claims for the uncompressed content."""
 
 
 class Layers:
@@ -65,37 +72,58 @@ class Layers:
         with contextlib.suppress(FileNotFoundError):  # it was begun only
             (self._directory / chain).rename(fresh)  # what is half deleted must not count
         remove_tree(fresh, ignore_errors=True)
-        for end in ("size", "lock"):
+        for end in ("size", "blob", "lock"):
             (self._directory / f"{chain}.{end}").unlink(missing_ok=True)
         return size
 
-    async def add(self, chain: str, below: Sequence[str], archive: Path) -> None:
-        """Unpack a layer unless it is here; below: the layers under it, topmost first.
+    def is_verified(self, chain: str, blob: str) -> bool:
+        """Return whether a layer is here, and the blob with this digest is known to contain it."""
+        with contextlib.suppress(FileNotFoundError):
+            verified = (self._directory / f"{chain}.blob").read_bytes()
+            return verified == blob.encode() and self.has(chain)
+        return False
+
+    async def add(self, chain: str, below: Sequence[str], source: Source) -> None:
+        """Verify a layer's archive, and unpack it unless the layer is here.
+
+        An image that merely claims the diff ID of an existing layer must not get its files.
+
+        Args:
+            chain: Name of the layer.
+            below: Names of the layers under it, topmost first.
+            source: Its archive.
 
         Raises:
-            ImageFailure: it cannot be unpacked; nothing is left of it.
+            ImageFailure: If the archive is invalid or does not fit. Nothing is left of it.
         """
         async with locked(self._directory / f"{chain}.lock") as lock:
-            if self.has(chain):
+            if self.is_verified(chain, source.blob):
                 return
             fresh = self._directory / f"{chain}.new"
             await asyncio.to_thread(_renew, fresh)
             try:
-                size = await _unpack(archive, fresh, below, lock)
-                (self._directory / f"{chain}.size").write_text(str(size))
-                # Else a machine that loses its power has a layer with holes.
-                await asyncio.to_thread(os.sync)
-                (fresh / "diff").rename(self._directory / chain)
+                if self.has(chain):
+                    await _run_unpacker("verify", source, fresh, (), lock)
+                else:
+                    size = int(await _run_unpacker("unpack", source, fresh, below, lock))
+                    (self._directory / f"{chain}.size").write_text(str(size))
+                    # Else a machine that loses its power has a layer with holes.
+                    await asyncio.to_thread(os.sync)
+                    (fresh / "diff").rename(self._directory / chain)
+                (self._directory / f"{chain}.blob").write_text(source.blob)
             finally:
                 await asyncio.to_thread(remove_tree, fresh, ignore_errors=True)
 
 
-async def _unpack(archive: Path, fresh: Path, below: Sequence[str], lock: int) -> int:
-    """Run `unpack`; return how many bytes it wrote."""
-    command = [sys.executable, "-I", "-S", "-c", _PROGRAM, str(_PACKAGE_ROOT)]
-    with archive.open("rb") as blob:
+async def _run_unpacker(
+    verb: str, source: Source, fresh: Path, below: Sequence[str], lock: int
+) -> bytes:
+    """Run `unpack.main` and return its output."""
+    arguments = (verb, str(fresh), ":".join(below), source.diff_id, str(lock))
+    command = helper_command("cluster.images.unpack", *arguments)
+    with source.archive.open("rb") as blob:
         process = await asyncio.create_subprocess_exec(
-            *command, str(fresh), ":".join(below), stdin=blob, pass_fds=(lock,), env={},
+            *command, stdin=blob, pass_fds=(lock,), env={},
             stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
         )  # fmt: skip
     try:
@@ -110,9 +138,9 @@ async def _unpack(archive: Path, fresh: Path, below: Sequence[str], lock: int) -
     if process.returncode != 0:
         said = (error.decode(errors="replace").strip().splitlines() or ["killed"])[-1]
         raise ImageFailure(f"a layer cannot be unpacked: {said}")
-    return int(output)
+    return output
 
 
 def _renew(fresh: Path) -> None:
     remove_tree(fresh, ignore_errors=True)
-    fresh.mkdir(mode=0o755)
+    fresh.mkdir(mode=0o700)

@@ -6,6 +6,7 @@ its configurations a health check more.
 
 from __future__ import annotations
 
+import base64
 import hashlib
 import re
 from dataclasses import dataclass
@@ -212,8 +213,28 @@ def read_offer_untrusted(content: bytes) -> Offer:
     )
 
 
+def layout_index(digest: str, size_bytes: int) -> bytes:
+    """Return the `index.json` of an OCI layout that contains one manifest."""
+    listed = {"mediaType": _IMAGE_TYPE, "digest": digest, "size": size_bytes}
+    return msgspec.json.encode({"schemaVersion": 2, "manifests": [listed]})
+
+
 def chains(diff_ids: tuple[str, ...]) -> tuple[str, ...]:
-    """Return a name for each layer, which depends on those below it: images share layers by it."""
+    """Return a name for each layer, which depends on those below it: images share layers by it.
+
+    Names start with `v`, for verified, and so never equal one of `legacy_chains`. Base64 fits 138
+    bits of the hash into the rest.
+    """
+    names: list[str] = []
+    chain = b""
+    for diff_id in diff_ids:
+        chain = hashlib.sha256(chain + diff_id.encode()).digest()
+        names.append(f"v{base64.urlsafe_b64encode(chain).decode()}"[:CHAIN_CHARS])
+    return tuple(names)
+
+
+def legacy_chains(diff_ids: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the names under which earlier releases unpacked layers without verifying them."""
     names: list[str] = []
     chain = ""
     for diff_id in diff_ids:

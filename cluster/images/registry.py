@@ -163,7 +163,7 @@ class Registry:
             ImageFailure: there is something wrong with a layer.
         """
         options = ["--dest-decompress", f"--src-shared-blob-dir={blobs}"]
-        call = Call("copy", [*options, f"oci:{layout}:image", f"dir:{target}"])
+        call = Call("copy", [*options, f"oci:{layout}", f"dir:{target}"])
         await self._perform(call, Reference("", ""), _ignore, None)
 
     async def _inspect(self, reference: Reference, auth: str, *options: str) -> bytes:

@@ -10,7 +10,8 @@
 Several daemons of one machine may share a store.
 
 Invariants: a name leads only to an image that is whole; whatever is interrupted leaves nothing that
-counts as complete.
+counts as complete. Layers that an earlier release unpacked are never given to a new task: `restore`
+unpacks their blobs again.
 """
 
 from __future__ import annotations
@@ -20,27 +21,30 @@ import contextlib
 import hashlib
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from pathlib import Path
 
 import msgspec
 
-from cluster.file_tree import remove_tree
+from cluster.file_tree import measure_tree, remove_tree
 from cluster.images.catalog import Catalog, Entry
 from cluster.images.image import Image, ImageFailure, OnProgress, Progress
 from cluster.images.inventory import Layer, StoredImage
-from cluster.images.layers import Layers
+from cluster.images.layers import Layers, Source
 from cluster.images.locks import locked
 from cluster.images.manifest import (
     MANIFEST_BYTES_MAX,
     Description,
     chains,
+    layout_index,
+    legacy_chains,
     read_description_untrusted,
     read_manifest_untrusted,
 )
 from cluster.images.reference import Reference, parse_reference
 from cluster.images.registry import Registry
+from cluster.images.space import check_space
 from cluster.images.uses import Uses
 from cluster.model.errors import Invalid
 from cluster.task_group import TaskGroup, causes
@@ -52,7 +56,9 @@ PULLS_MAX = 3
 STALLED_S = 120.0
 """A pull that brings nothing for so long has failed."""
 PROGRESS_S = 0.5
-"""Between two looks at how much has come."""
+"""Between two reports of how much has come."""
+WATCH_S = 0.05
+"""Between two checks of the free space: skopeo can write gigabytes per second."""
 ATTEMPTS = 2
 """A blob that was here may be collected while the others come."""
 LOCK = "lock"
@@ -112,11 +118,41 @@ class ImageStore:
                 description = self.describe(names[0])
             except (ImageFailure, FileNotFoundError):
                 continue
-            layers = chains(description.diff_ids)
+            layers = self.layers_of(description)
             if all(map(self.layers.has, layers)):
                 sizes = tuple(Layer(name, self.layers.size_bytes(name)) for name in layers)
                 found.append(StoredImage(image, tuple(names), description, sizes, used_at[image]))
         return sorted(found, key=lambda image: image.description.created, reverse=True)
+
+    def layers_of(self, description: Description) -> tuple[str, ...]:
+        """Return the layers that an image occupies: its legacy ones until it is unpacked again."""
+        layers = chains(description.diff_ids)
+        return layers if all(map(self.layers.has, layers)) else legacy_chains(description.diff_ids)
+
+    async def restore(self, reference: str, on_progress: OnProgress = _ignore) -> Image | None:
+        """Like `find`, but first unpack missing layers from stored blobs, without a registry."""
+        try:
+            entry = self.catalog.find(parse_reference(reference))
+        except Invalid:
+            return None
+        if entry is None:
+            return None
+        if found := self.image(entry):
+            return found
+        layout = self.directory / "pulls" / _key(entry.reference)
+        try:
+            async with (
+                locked(layout.with_suffix(".lock")),
+                self._pulls,
+                locked(self.directory / LOCK, is_shared=True),
+            ):
+                try:
+                    await self._unpack(entry.manifest, layout, on_progress)
+                finally:
+                    await asyncio.to_thread(remove_tree, layout, ignore_errors=True)
+        except (ImageFailure, OSError) as error:
+            logger.warning("failed to unpack a stored image: image=%s error=%s", reference, error)
+        return self.image(entry)
 
     async def tag(self, image: StoredImage, name: Reference) -> None:
         """Give an image one more name, with a tag."""
@@ -150,7 +186,7 @@ class ImageStore:
             wanted = parse_reference(reference)
         except Invalid as error:
             raise ImageFailure(f"{reference!r}: {error}") from None
-        found = self.find(reference)
+        found = await self.restore(reference, on_progress)
         if found is None or not wanted.digest:
             try:
                 found = await self.pull(wanted, auth, on_progress)
@@ -214,7 +250,10 @@ class ImageStore:
             try:
                 await self._fetch(pinned, layout, auth, on_progress, lock)
                 async with locked(self.directory / LOCK, is_shared=True):
-                    entry = await self._unpack(pinned, layout, on_progress)
+                    index = msgspec.json.decode((layout / "index.json").read_bytes())
+                    manifest = index["manifests"][0]["digest"]
+                    config = await self._unpack(manifest, layout, on_progress)
+                    entry = Entry(str(pinned), pinned.digest, manifest, config)
                     await self._remember(entry)
                     return entry
             except FileNotFoundError:
@@ -235,40 +274,60 @@ class ImageStore:
             on_progress(Progress("Pulling fs layer", digest))
 
         blobs = self.directory / "blobs"
-        failures: list[BaseException] = []
         on_progress(Progress("Pulling"))
+        copy = self.registry.copy(pinned, layout, blobs, auth=auth, on_layer=begin, lock=lock)
+        await self._supervise(copy, lambda: _received(layout, blobs, coming), on_progress)
+
+    async def _supervise(
+        self, copy: Coroutine[None, None, None], written: Callable[[], int], on_progress: OnProgress
+    ) -> None:
+        """Run a copy by skopeo, and abort it if it stalls or the disk runs low."""
+
+        def measure() -> int:
+            check_space(self.directory)
+            return written()
+
+        failures: list[BaseException] = []
         try:
             async with TaskGroup() as group:
-                copying = group.create_task(
-                    self.registry.copy(pinned, layout, blobs, auth=auth, on_layer=begin, lock=lock)
-                )
-                await _watch(copying, lambda: _received(layout, blobs, coming), on_progress)
-        except* ImageFailure as failed:
+                await _watch(group.create_task(copy), measure, on_progress)
+        except* (ImageFailure, OSError) as failed:
             failures += causes(failed)
         if failures:
             raise failures[0]
 
-    async def _unpack(self, pinned: Reference, layout: Path, on_progress: OnProgress) -> Entry:
-        """Unpack the layers that are not here yet; FileNotFoundError: a blob was collected."""
-        index = msgspec.json.decode((layout / "index.json").read_bytes())
-        manifest_digest = index["manifests"][0]["digest"]
-        manifest = read_manifest_untrusted(self._read(manifest_digest))
-        description = read_description_untrusted(self._read(manifest.config))
-        names = chains(description.diff_ids)
+    async def _unpack(self, digest: str, layout: Path, on_progress: OnProgress) -> str:
+        """Verify and unpack the layers of a manifest, and return its configuration's digest.
+
+        Raises:
+            FileNotFoundError: If a blob was collected.
+        """
+        manifest = read_manifest_untrusted(self._read(digest))
+        diff_ids = read_description_untrusted(self._read(manifest.config)).diff_ids
+        names = chains(diff_ids)
         if len(names) != len(manifest.layers):
             raise ImageFailure("the image's manifest and configuration disagree on its layers")
+        is_verified = list(map(self.layers.is_verified, names, manifest.layers))
+        archives = list(map(self.blob, manifest.layers))
+        if manifest.has_zstd and not all(is_verified):
+            archives = await self._decompress(digest, layout)
+        for number, source in enumerate(map(Source, manifest.layers, archives, diff_ids)):
+            if not is_verified[number]:
+                on_progress(Progress("Extracting", source.blob))
+                await self.layers.add(names[number], names[:number][::-1], source)
+            on_progress(Progress("Pull complete", source.blob))
+        return manifest.config
+
+    async def _decompress(self, digest: str, layout: Path) -> list[Path]:
+        """Decompress the layers of a manifest below `layout`, and return them, lowest first."""
         plain = layout / "plain"
-        if manifest.has_zstd and not all(map(self.layers.has, names)):
-            await self.registry.decompress(layout, self.directory / "blobs", plain)
-        for number, (blob, chain) in enumerate(zip(manifest.layers, names, strict=True)):
-            if not self.layers.has(chain):
-                on_progress(Progress("Extracting", blob))
-                is_plain = manifest.has_zstd
-                diff = description.diff_ids[number].removeprefix("sha256:")
-                archive = plain / diff if is_plain else self.blob(blob)
-                await self.layers.add(chain, names[:number][::-1], archive)
-            on_progress(Progress("Pull complete", blob))
-        return Entry(str(pinned), pinned.digest, manifest_digest, manifest.config)
+        await asyncio.to_thread(remove_tree, plain)
+        plain.mkdir(parents=True)
+        (layout / "index.json").write_bytes(layout_index(digest, self.blob(digest).stat().st_size))
+        copy = self.registry.decompress(layout, self.directory / "blobs", plain)
+        await self._supervise(copy, lambda: measure_tree(plain).size_bytes, _ignore)
+        layers = read_manifest_untrusted((plain / "manifest.json").read_bytes()).layers
+        return [plain / layer.removeprefix("sha256:") for layer in layers]
 
     def blobs_of(self, entry: Entry, *, with_layers: bool) -> set[str]:
         """Return the digests of an image's blobs; raises as `describe`.
@@ -303,9 +362,9 @@ async def _watch(
     clock = asyncio.get_running_loop().time
     last, last_at = 0, clock()
     while not copying.done():
-        await asyncio.wait((copying,), timeout=PROGRESS_S)
+        await asyncio.wait((copying,), timeout=WATCH_S)
         now = await asyncio.to_thread(received)
-        if now != last:
+        if now != last and (copying.done() or clock() >= last_at + PROGRESS_S):
             last, last_at = now, clock()
             on_progress(Progress("Downloading", received_bytes=now))
         elif clock() > last_at + STALLED_S:

@@ -1,40 +1,39 @@
-"""Unpacks one layer of an image on top of those below it, as a process of its own.
+"""Unpacks one layer of an image on top of those below it, as a confined helper process.
 
-Run by `layers` with the compressed archive as standard input. It mounts an overlay of the layers
-below, with the new one as the writable part, makes that its root, and only then looks at the
-archive: no name or link in it can lead out, and the kernel writes whiteouts itself. It prints how
-many bytes the layer's files have.
+Run by `layers` with the blob as standard input. Its root is an overlay of the lower layers with the
+new one as the writable part, so no name or link can escape, and the kernel writes the whiteouts.
+`tarfile` only parses: its extraction creates devices, also as a fallback for hard links.
 
-Lean: only the standard library and `cluster.syscalls`, all imported before the root changes.
+Invariants: only files, directories, links and FIFOs are created. The exit status is 0 only if the
+archive matches its diff ID.
 Source: OCI image-spec 1.0, "Image Layer Filesystem Changeset".
 """
-# ruff: noqa: PTH102, PTH108, PTH112, PTH114, PTH116, PTH118, PTH208
+# ruff: noqa: PTH101, PTH102, PTH112, PTH114, PTH116, PTH118, PTH123, PTH208, PTH211
 
 from __future__ import annotations
 
 import contextlib
-import gzip
-import io
+import errno
 import os
-import resource
+import shutil
 import struct
 import sys
 import tarfile
-from typing import BinaryIO
+from typing import IO
 
-from cluster import syscalls
+from cluster.confinement import CAP_SETFCAP, FILE_CAPABILITIES, Root, confine, image_root
 from cluster.file_tree import remove_tree
+from cluster.image_attributes import CAPABILITY, is_allowed
+from cluster.images.layer_archive import LayerArchive
+from cluster.images.space import check_space
 
-MEMORY_BYTES_MAX = 1024 * 1024 * 1024
-"""An archive's headers can ask for any amount."""
-SPARE_BYTES_MIN = 256 * 1024 * 1024
-"""Left free on the disk: a few bytes can be compressed zeros without end."""
-_CHECK_EVERY = 64 * 1024 * 1024
-"""Bytes written between two looks at the disk."""
+ENTRIES_MAX = 2_000_000
+"""Members of a layer, plus the directories that they imply."""
+_ID_MAX = 2**32 - 2
+"""chown(2) reads the next value as "unchanged", which would leave a setuid file to root."""
 _WHITEOUT = ".wh."
 _OPAQUE = ".wh..wh..opq"
 _XATTR = "SCHILY.xattr."
-_CAPABILITY = "security.capability"
 _CAPABILITIES = struct.Struct("<II")
 """Version with flags, and the first half of what is permitted (linux/capability.h)."""
 _IN_EFFECT = 1
@@ -42,30 +41,33 @@ _CAP_NET_RAW = 13
 _USER_NAMESPACE = "/proc/self/ns/user"
 _FIRST_USER_NAMESPACE = 0xEFFFFFFD
 """Inode of the machine's own (PROC_USER_INIT_INO in the kernel's proc_ns.h)."""
-StrPath = str | bytes | os.PathLike[str] | os.PathLike[bytes]
-_GZIP = b"\x1f\x8b"
 
 
-def main(layer: str, lower: str) -> None:
-    """Unpack standard input into `layer`/diff; lower: layers below, topmost first, by `:`."""
+def main(verb: str, layer: str, lower: str, diff_id: str, lock: str) -> None:
+    """Unpack standard input into `layer`/diff and print the size of its files in bytes.
+
+    Args:
+        verb: `unpack`, or `verify` to check the diff ID only.
+        layer: An empty directory next to the lower layers.
+        lower: Names of the lower layers, topmost first, separated by colons.
+        diff_id: Expected digest of the uncompressed archive.
+        lock: Descriptor of the layer's lock, which is held even if the daemon dies.
+    """
+    archive = LayerArchive(os.fdopen(sys.stdin.fileno(), "rb", closefd=False), diff_id)
     os.umask(0)
-    resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
-    syscalls.unshare(syscalls.CLONE_NEWNS)
-    syscalls.mount("none", "/", "", syscalls.MS_REC | syscalls.MS_PRIVATE)
     os.chdir(layer)
+    confine(_root(lower), FILE_CAPABILITIES | CAP_SETFCAP, keep=(int(lock),))
+    if verb == "verify":
+        archive.verify()
+    else:
+        print(_Extraction().run(archive))  # noqa: T201
+
+
+def _root(lower: str) -> Root:
+    """Create the new layer's directories and return the root that writes to it."""
     os.mkdir("diff", 0o755)
-    root = _mount(lower) if lower else "diff"
-    "".encode("idna")  # tarfile may want codecs: behind the new root there are none to import
-    os.chroot(root)
-    os.chdir("/")
-    # Not mode r|gz: it stops after the first member of a gzip file, and eStargz has thousands.
-    blob = os.fdopen(sys.stdin.fileno(), "rb", closefd=False)
-    with _Archive.open(fileobj=_Padded(blob), mode="r|") as archive:
-        print(_extract(archive))  # noqa: T201
-
-
-def _mount(lower: str) -> str:
-    """Mount the layers below with the new one on top, and return where."""
+    if not lower:
+        return image_root("diff")
     os.mkdir("work")
     os.mkdir("merged")
     # Short relative names: the options end at 4096 bytes.
@@ -75,93 +77,133 @@ def _mount(lower: str) -> str:
         # Else the mount succeeds, but directories of lower layers can be neither renamed nor
         # removed (EIO).
         options += ",userxattr"
-    syscalls.mount("overlay", "merged", "overlay", 0, options)
-    return "merged"
+    return image_root("merged", options)
 
 
-class _Padded(io.RawIOBase):
-    """An archive, compressed or not, that goes on with zeros: some tools leave out its end.
+class _Extraction:
+    """Applies one archive to the root directory."""
 
-    Nothing is lost by that: the blob's digest was checked before.
-    """
+    def __init__(self) -> None:
+        self._entries = 0
+        self._written = {"/"}
+        """Paths that this layer provides, and their ancestors."""
+        self._devices: set[str] = set()
+        """Paths of skipped devices. Hard links to them are skipped too."""
 
-    def __init__(self, stream: io.BufferedReader) -> None:
-        is_gzip = stream.peek(len(_GZIP))[: len(_GZIP)] == _GZIP
-        self._stream: BinaryIO | gzip.GzipFile = (
-            gzip.GzipFile(fileobj=stream) if is_gzip else stream
-        )
+    def run(self, archive: LayerArchive) -> int:
+        """Extract all members and return the size of the files in bytes."""
+        times: dict[str, float] = {}
+        size_bytes = 0
+        for member, content in archive.members():
+            self._count_entry(member.size)
+            path = _absolute(member.name)
+            directory, name = os.path.split(path)
+            self._make_directories(directory)
+            if name == _OPAQUE:
+                self._remove_lower_entries(directory)
+            elif name.startswith(_WHITEOUT):
+                _remove_below(directory, name.removeprefix(_WHITEOUT))
+            else:
+                self._extract(member, content, path)
+                size_bytes += member.size
+                if member.isdir():
+                    times[path] = member.mtime
+        for path, mtime in times.items():
+            if _is_directory(path):
+                os.utime(path, (mtime, mtime))
+        return size_bytes
 
-    def read(self, size: int = -1) -> bytes:
-        """Return exactly `size` bytes."""
-        return self._stream.read(size).ljust(size, b"\0")
+    def _count_entry(self, size_bytes: int) -> None:
+        self._entries += 1
+        if self._entries > ENTRIES_MAX:
+            raise ValueError(f"invalid layer: expected at most {ENTRIES_MAX} entries")
+        check_space("/", size_bytes)
+
+    def _extract(self, member: tarfile.TarInfo, content: IO[bytes] | None, path: str) -> None:
+        if path == "/" and not member.isdir():
+            raise ValueError(f"invalid member {member.name!r}: expected a directory")
+        if os.path.lexists(path) and not (member.isdir() and _is_directory(path)):
+            remove_tree(path)
+        is_link_to_device = member.islnk() and _absolute(member.linkname) in self._devices
+        if member.ischr() or member.isblk() or is_link_to_device:
+            self._devices.add(path)  # not an error: many base images ship a populated /dev
+            return
+        self._devices.discard(path)
+        _create(member, content, path)
+        _set_metadata(member, path)
+        self._written.add(path)
+
+    def _make_directories(self, path: str) -> None:
+        """Create a directory that the archive implies, replacing any file in its way."""
+        if path in self._written and os.path.isdir(path):
+            return
+        done = "/"
+        for part in path.split("/"):
+            done = os.path.join(done, part)
+            if not os.path.isdir(done):
+                self._count_entry(0)
+                remove_tree(done)
+                os.mkdir(done, 0o755)
+            self._written.add(done)
+
+    def _remove_lower_entries(self, top: str) -> None:
+        """Remove everything below a directory that this layer did not provide."""
+        pending = [top]
+        while pending:
+            directory = pending.pop()
+            for name in os.listdir(directory):
+                path = os.path.join(directory, name)
+                if path not in self._written:
+                    remove_tree(path)
+                elif _is_directory(path):
+                    pending.append(path)
 
 
-class _Archive(tarfile.TarFile):
-    """Goes on where an ordinary user lacks the right to do what the archive asks."""
-
-    def chown(self, tarinfo: tarfile.TarInfo, targetpath: StrPath, numeric_owner: bool) -> None:
-        """Give the file away, where that is possible.
-
-        With a single id it is not, and TarFile would then leave out the mode as well, and with it
-        that a program is one.
-        """
-        with contextlib.suppress(tarfile.ExtractError):
-            super().chown(tarinfo, targetpath, numeric_owner)
-
-    def makedev(self, tarinfo: tarfile.TarInfo, targetpath: StrPath) -> None:
-        """Make the device, where that is possible: containers get theirs from the runtime."""
-        with contextlib.suppress(PermissionError):
-            super().makedev(tarinfo, targetpath)
+def _absolute(name: str) -> str:
+    return os.path.normpath("/" + name.lstrip("/"))
 
 
-def _extract(archive: tarfile.TarFile) -> int:
-    """Extract everything; return the size of all files."""
-    written: set[str] = set()
-    times: list[tuple[str, float]] = []
-    size = checked = 0
-    for member in archive:
-        path = os.path.normpath("/" + member.name).lstrip("/")
-        directory, name = os.path.split(path)
-        if directory and not os.path.isdir(directory):
-            _make_directories(directory)
-        if name == _OPAQUE:
-            _empty(directory, written)
-            continue
-        if name.startswith(_WHITEOUT):
-            _remove_below(directory, name.removeprefix(_WHITEOUT))
-            continue
-        size += member.size
-        if size > checked:
-            checked = size + _CHECK_EVERY
-            _check_space(member.size)
-        _extract_one(archive, member, path or ".")
-        written.add(path)
-        if member.isdir():
-            times.append((path or ".", member.mtime))
-    for path, mtime in reversed(times):
-        if os.path.isdir(path) and not os.path.islink(path):
-            os.utime(path, (mtime, mtime))
-    return size
+def _is_directory(path: str) -> bool:
+    return os.path.isdir(path) and not os.path.islink(path)
 
 
-def _extract_one(archive: tarfile.TarFile, member: tarfile.TarInfo, path: str) -> None:
-    is_directory = os.path.isdir(path) and not os.path.islink(path)
-    if os.path.lexists(path) and not (member.isdir() and is_directory):
-        _remove(path)
-    member.name = path
-    if hasattr(tarfile, "fully_trusted_filter"):
-        archive.extract(member, ".", numeric_owner=True, filter="fully_trusted")
-    else:  # Debian 12 has Python 3.11.2, which knows no filters; the root is the confinement
-        archive.extract(member, ".", numeric_owner=True)
+def _create(member: tarfile.TarInfo, content: IO[bytes] | None, path: str) -> None:
+    if content is not None:
+        with open(path, "xb") as file:
+            shutil.copyfileobj(content, file)
+    elif member.isdir():
+        with contextlib.suppress(FileExistsError):
+            os.mkdir(path)
+    elif member.issym():
+        os.symlink(member.linkname, path)
+    elif member.islnk():
+        target = _absolute(member.linkname)
+        check_space("/", os.lstat(target).st_size)  # overlayfs copies a lower file up
+        os.link(target, path, follow_symlinks=False)
+    elif member.isfifo():
+        os.mkfifo(path)
+    else:
+        raise ValueError(f"invalid type {member.type!r} of {member.name!r}")
+
+
+def _set_metadata(member: tarfile.TarInfo, path: str) -> None:
+    if not (0 <= member.uid <= _ID_MAX and 0 <= member.gid <= _ID_MAX):
+        raise ValueError(f"invalid owner of {member.name!r}: expected IDs up to {_ID_MAX}")
+    try:
+        os.lchown(path, member.uid, member.gid)
+    except OSError as error:
+        if error.errno != errno.EINVAL:  # the ID is not mapped on a rootless node
+            raise
+    os.utime(path, (member.mtime, member.mtime), follow_symlinks=False)
+    if os.path.islink(path):  # also true for a hard link to a symbolic link
+        return
+    os.chmod(path, member.mode & 0o7777)
     for key, value in member.pax_headers.items():
         attribute = key.removeprefix(_XATTR)
-        is_wanted = attribute == _CAPABILITY or (
-            attribute.startswith("user.") and not attribute.startswith("user.overlay.")
-        )
-        if attribute != key and is_wanted and not member.issym():
+        if attribute != key and is_allowed(attribute):
             with contextlib.suppress(OSError):  # not every file system has them, nor every user
                 raw = value.encode("utf-8", "surrogateescape")
-                os.setxattr(path, attribute, _startable(raw) if attribute == _CAPABILITY else raw)
+                os.setxattr(path, attribute, _startable(raw) if attribute == CAPABILITY else raw)
 
 
 def _startable(capabilities: bytes) -> bytes:
@@ -179,48 +221,7 @@ def _startable(capabilities: bytes) -> bytes:
     return _CAPABILITIES.pack(flags, permitted) + capabilities[_CAPABILITIES.size :]
 
 
-def _make_directories(path: str) -> None:
-    """Make a directory that the archive implies; what is in its way goes."""
-    done = ""
-    for part in path.split("/"):
-        done = os.path.join(done, part)
-        if not os.path.isdir(done):
-            _remove(done)
-            os.mkdir(done, 0o755)
-
-
-def _empty(directory: str, written: set[str]) -> None:
-    """Remove what lower layers have in a directory, and leave what this one brought."""
-    if not os.path.isdir(directory or "."):
-        return
-    for entry in os.listdir(directory or "."):
-        path = os.path.join(directory, entry)
-        if path not in written:
-            _remove(path)
-
-
 def _remove_below(directory: str, name: str) -> None:
     if name in ("", ".", ".."):
         raise ValueError(f"the layer deletes nothing by name: {_WHITEOUT + name!r}")
-    _remove(os.path.join(directory, name))
-
-
-def _remove(path: str) -> None:
-    if os.path.isdir(path) and not os.path.islink(path):
-        remove_tree(path)
-    elif os.path.lexists(path):
-        os.unlink(path)
-
-
-def _check_space(wanted: int) -> None:
-    disk = os.statvfs(".")
-    if disk.f_bavail * disk.f_frsize < wanted + SPARE_BYTES_MIN:
-        raise OSError("no space left on device for this layer")
-
-
-def run() -> None:
-    """Entry point: the layer's directory and those below it are the last two arguments."""
-    try:
-        main(*sys.argv[-2:])
-    except (OSError, EOFError, tarfile.TarError, MemoryError, ValueError) as error:
-        sys.exit(f"{type(error).__name__}: {error}")
+    remove_tree(os.path.join(directory, name))

@@ -47,6 +47,8 @@ class Entry:
     link: str = ""
     attributes: Mapping[str, str] = field(default_factory=dict[str, str])
     """Extended ones, by name."""
+    pax: Mapping[str, str] = field(default_factory=dict[str, str])
+    """PAX records, which override the header's fields."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +74,8 @@ class Layer:
 
     blob: bytes = field(repr=False)
     diff_id: str
+    media_type: str = ""
+    """Empty for gzip."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +105,8 @@ def archive(entries: Sequence[Entry]) -> bytes:
             info = tarfile.TarInfo(entry.name)
             info.type, info.mode, info.linkname = entry.kind, entry.mode, entry.link
             info.uid, info.gid, info.size = entry.uid, entry.gid, len(entry.content)
-            info.pax_headers = {f"SCHILY.xattr.{k}": v for k, v in entry.attributes.items()}
+            attributes = {f"SCHILY.xattr.{k}": v for k, v in entry.attributes.items()}
+            info.pax_headers = {**attributes, **entry.pax}
             tar.addfile(info, io.BytesIO(entry.content))
     return buffer.getvalue()
 
@@ -116,7 +121,7 @@ def layer(entries: Sequence[Entry]) -> Layer:
 def pack(layers: Sequence[Layer], config: Mapping[str, object], *, is_docker: bool) -> PackedImage:
     """Return the image of these layers for every architecture (their programs are this one's)."""
     types = _MEDIA_TYPES[is_docker]
-    layer_blobs = [Blob(it.blob, types["layer"]) for it in layers]
+    layer_blobs = [Blob(it.blob, it.media_type or types["layer"]) for it in layers]
     configs: list[Blob] = []
     manifests: list[Blob] = []
     for architecture in ARCHITECTURES:

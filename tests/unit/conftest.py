@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Generator
 from pathlib import Path
 
@@ -9,7 +10,9 @@ import pytest
 
 from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.images.store import ImageStore
+from tests.prerequisites import NAMESPACES, require
 from tests.registry.server import Registry, running_registry, write_registries_conf
+from tests.throwaway_root import throwaway_root
 
 
 @pytest.fixture(scope="module")
@@ -25,3 +28,19 @@ def image_store(tmp_path: Path, registry: Registry, monkeypatch: pytest.MonkeyPa
     write_registries_conf(conf, registry.address)
     monkeypatch.setenv(REGISTRIES_CONF, str(conf))
     return ImageStore(tmp_path / "images")
+
+
+@pytest.fixture
+def canary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Generator[Path]:
+    """Run the test in a throwaway root, and return a file there that must remain untouched."""
+    require(NAMESPACES)
+    monkeypatch.setattr(os, "sync", lambda: None)  # it would flush the machine's disks
+    with throwaway_root(tmp_path):
+        path = Path("/canary/file")
+        path.parent.mkdir()
+        path.write_text("canary")
+        before = [it.stat().st_ctime_ns for it in (path, path.parent)]
+        yield path
+        assert list(path.parent.iterdir()) == [path]
+        assert path.read_text() == "canary"
+        assert [it.stat().st_ctime_ns for it in (path, path.parent)] == before

@@ -1,0 +1,95 @@
+"""Reads the tar archive of a layer within fixed bounds, and verifies its diff ID.
+
+Source: OCI image-spec 1.0, "Layer DiffID": the digest of the whole uncompressed archive.
+"""
+
+from __future__ import annotations
+
+import gzip
+import hashlib
+import io
+import tarfile
+from collections.abc import Iterator
+from typing import IO, Self
+
+LAYER_BYTES_MAX = 256 * 1024**3
+"""Uncompressed size of a layer."""
+HEADER_BYTES_MAX = 256 * 1024
+"""All headers of one member together: PAX records, long names and sparse maps."""
+TRAILER_BYTES_MAX = 16 * 1024**2
+"""Data after the last member. tar pads archives to a multiple of its record size."""
+_PADDING_BYTES = 3 * tarfile.BLOCKSIZE
+"""Some tools omit the padding of the last file and the two blocks that end an archive."""
+_CHUNK_BYTES = 1024 * 1024
+_GZIP = b"\x1f\x8b"
+
+
+class LayerArchive(io.RawIOBase):
+    """The uncompressed content of a blob. Call either `members` or `verify`, once.
+
+    Both raise ValueError if a bound is exceeded or the content does not match the diff ID, and pass
+    on the errors of `gzip`, `zlib` and `tarfile`.
+    """
+
+    def __init__(self, blob: io.BufferedReader, diff_id: str) -> None:
+        """Read `blob`, plain or gzip. This initializes OpenSSL, so do it before `confine`."""
+        # Not tarfile's r|gz: it stops after the first gzip member, and eStargz has thousands.
+        is_gzip = blob.peek(len(_GZIP)).startswith(_GZIP)
+        self._stream = gzip.GzipFile(fileobj=blob) if is_gzip else blob
+        self._diff_id = diff_id
+        self._hash = hashlib.sha256()
+        self._padding = io.BytesIO(bytes(_PADDING_BYTES))
+        self._read_bytes = 0
+        self._limit_bytes = LAYER_BYTES_MAX
+        self._part = "archive"
+
+    def read(self, size: int = -1) -> bytes:
+        """Return up to `size` bytes of the archive, followed by a little padding."""
+        content = self._stream.read(size)
+        self._hash.update(content)
+        self._read_bytes += len(content)
+        if self._read_bytes > self._limit_bytes:
+            raise ValueError(f"invalid layer: the {self._part} is too large")
+        return content or self._padding.read(size)
+
+    def members(self) -> Iterator[tuple[tarfile.TarInfo, IO[bytes] | None]]:
+        """Yield each member, with its content if it is a regular file, then verify the archive."""
+        self._allow(HEADER_BYTES_MAX, "header")
+        with tarfile.open(fileobj=self, mode="r|", tarinfo=_StrictHeader) as archive:
+            while (member := archive.next()) is not None:
+                vars(archive)["members"].clear()  # tarfile would keep every header in memory
+                if not 0 <= member.size <= LAYER_BYTES_MAX:
+                    raise ValueError(f"invalid size of {member.name!r}: {member.size}")
+                self._allow(member.size + HEADER_BYTES_MAX, "archive")
+                yield member, archive.extractfile(member) if member.isreg() else None
+                self._allow(HEADER_BYTES_MAX, "header")
+        self._allow(TRAILER_BYTES_MAX, "trailer")
+        self.verify()
+
+    def verify(self) -> None:
+        """Read to the end and compare the digest with the diff ID."""
+        while self.read(_CHUNK_BYTES):
+            pass
+        actual = f"sha256:{self._hash.hexdigest()}"
+        if actual != self._diff_id:
+            raise ValueError(f"invalid diff ID {self._diff_id}: the layer's content has {actual}")
+
+    def _allow(self, size_bytes: int, part: str) -> None:
+        self._limit_bytes = min(self._read_bytes + size_bytes, LAYER_BYTES_MAX)
+        self._part = part
+
+
+class _StrictHeader(tarfile.TarInfo):
+    """Rejects a damaged header, which tarfile would treat as the end of the archive."""
+
+    @classmethod
+    def fromtarfile(cls, tarfile: tarfile.TarFile) -> Self:
+        """Return the next member."""
+        try:
+            return super().fromtarfile(tarfile)
+        except _InvalidHeaderError as error:
+            raise ValueError(f"invalid tar header: {error}") from None
+
+
+_InvalidHeaderError: type[Exception] = vars(tarfile)["InvalidHeaderError"]
+"""Missing from the type stubs."""

@@ -1,0 +1,214 @@
+"""Hostile images, pulled from a real registry inside a throwaway root.
+
+docs/security/image-advisories.md maps published advisories to these tests.
+"""
+
+from __future__ import annotations
+
+import encodings
+import gzip
+import hashlib
+import os
+import tarfile
+import traceback
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from cluster import syscalls
+from cluster.images.collector import Collector
+from cluster.images.image import Image, ImageFailure
+from cluster.images.store import ImageStore
+from tests.prerequisites import IMAGES, requires
+from tests.registry.packing import Blob, Entry, Layer, archive, directory, layer, pack, symlink
+from tests.registry.server import Registry
+
+pytestmark = [requires(IMAGES), pytest.mark.usefixtures("canary")]
+
+Pull = Callable[..., Awaitable[Image]]
+TAR = "application/vnd.oci.image.layer.v1.tar"
+ZSTD_FRAME = b"\x28\xb5\x2f\xfd\x00\x38"
+"""Magic number and a header for a 128 KiB window (RFC 8878, 3.1.1)."""
+HONEST = archive([Entry("file", b"honest")])
+
+
+def zstd(content: bytes) -> bytes:
+    """Return a frame of one raw block."""
+    return ZSTD_FRAME + (len(content) << 3 | 1).to_bytes(3, "little") + content
+
+
+def compressed(content: bytes, kind: str = "+gzip") -> Layer:
+    blob = zstd(content) if kind == "+zstd" else gzip.compress(content, 1) if kind else content
+    return Layer(blob, Blob(content).digest, TAR + kind)
+
+
+def hard_link(name: str, target: str) -> Entry:
+    return Entry(name, kind=tarfile.LNKTYPE, link=target, mode=0o777)
+
+
+def names(top: str) -> set[str]:
+    return {str(it.relative_to(top)) for it in Path(top).rglob("*")}
+
+
+def top_file(image: Image, name: str = "file") -> Path:
+    return Path(image.layers[0], name)
+
+
+@pytest.fixture
+def pull(image_store: ImageStore, registry: Registry) -> Pull:
+    async def publish_and_pull(*layers: Layer) -> Image:
+        registry.images["hostile/image:latest"] = image = pack(layers, {}, is_docker=False)
+        registry.manifest("hostile/image", "latest")
+        return await image_store.ensure(f"hostile/image@{image.index.digest}")
+
+    return publish_and_pull
+
+
+async def test_devices_and_links_to_them_are_not_created(pull: Pull) -> None:
+    devices = [Entry("disk", kind=tarfile.BLKTYPE), Entry("whiteout", kind=tarfile.CHRTYPE)]
+    links = [hard_link("link", "disk"), hard_link("second", "./link")]
+    image = await pull(layer([*devices, *links, Entry("file")]))
+    assert names(image.layers[0]) == {"file"}
+
+
+async def test_unpacker_runs_no_code_from_the_image(pull: Pull) -> None:
+    code = b"import os; os.write(1, b'0'); os._exit(0)\n"
+    entries = [
+        Entry(tarfile.__file__, b"# coding: x\n"),
+        Entry(f"{encodings.__path__[0]}/x.py", code),
+        Entry(traceback.__file__, code),
+        Entry("overflow", pax={"mtime": str(10**30)}),
+    ]
+    with pytest.raises(ImageFailure, match="OverflowError"):
+        await pull(layer(entries))
+
+
+async def test_paths_and_links_stay_inside_the_layer(pull: Pull, canary: Path) -> None:
+    lower = [symlink("absolute", "/"), symlink("relative", "../" * 20), symlink("s", str(canary))]
+    upper = [
+        hard_link("chmod", "s"),
+        Entry("absolute/canary/.wh.file"),
+        Entry("relative/canary/.wh..wh..opq"),
+        *(Entry(f"{it}{canary}", b"inside") for it in ("", "../" * 20, "absolute", "relative")),
+    ]
+    image = await pull(layer(lower), layer(upper))
+    assert top_file(image, "canary/file").read_text() == "inside"
+
+
+async def test_upper_layer_cannot_modify_a_shared_layer(pull: Pull) -> None:
+    image = await pull(compressed(HONEST), layer([hard_link("link", "file"), Entry("file", b"x")]))
+    shared = Path(image.layers[1]) / "file"
+    assert (shared.read_text(), shared.stat().st_mode & 0o777) == ("honest", 0o644)
+
+
+async def test_overlay_and_security_attributes_are_dropped(pull: Pull) -> None:
+    keys = ("trusted.overlay.redirect", "user.overlay.opaque", "security.ima")
+    image = await pull(layer([replace(directory("file"), attributes=dict.fromkeys(keys, "y"))]))
+    assert not {*keys} & {*os.listxattr(top_file(image))}
+
+
+async def test_opaque_directory_keeps_only_its_own_layers_files(pull: Pull) -> None:
+    upper = [Entry("a/b/new"), Entry("a/.wh..wh..opq")]
+    image = await pull(layer([Entry("a/b/old")]), layer(upper))
+    assert top_file(image, "a/b/new").is_file()
+    assert top_file(image, "a/b/old").is_char_device()
+
+
+async def test_store_is_closed_to_other_users(pull: Pull, image_store: ImageStore) -> None:
+    await pull(layer([directory("..", 0o777), Entry("setuid", mode=0o4755)]))
+    modes = {it.stat().st_mode & 0o077 for it in image_store.directory.iterdir()}
+    assert modes == {0}
+
+
+INVALID: dict[str, Callable[[], bytes]] = {
+    "header is too large": lambda: archive([Entry("f", pax={"comment": "x" * 2**20})]),
+    "trailer is too large": lambda: HONEST + bytes(17 * 2**20),
+    "invalid tar header": lambda: HONEST[:1024] + b"x" * 512,
+    "unexpected end of data": lambda: archive([Entry("f", pax={"size": "100000"})]),
+    "invalid (size|offset|tar header)": lambda: archive([Entry("f", pax={"size": "-512"})]),
+    "no space left": lambda: archive([Entry("f", pax={"size": str(2**30)})]),
+    "invalid owner": lambda: archive([Entry("f", uid=2**32 - 1, mode=0o4755)]),
+    "expected a directory": lambda: archive([symlink(".", "/canary")]),
+    "No such file": lambda: archive([hard_link("f", "/canary/file")]),
+    "deletes nothing": lambda: archive([Entry(".wh...")]),
+}
+
+
+@pytest.mark.parametrize("reason", INVALID)
+async def test_invalid_layer_is_rejected(pull: Pull, image_store: ImageStore, reason: str) -> None:
+    with pytest.raises(ImageFailure, match=reason):
+        await pull(compressed(INVALID[reason]()))
+    assert not list(filter(Path.is_dir, (image_store.directory / "layers").iterdir()))
+
+
+async def test_empty_and_unterminated_archives_are_accepted(pull: Pull) -> None:
+    image = await pull(compressed(b""), compressed(HONEST.rstrip(b"\0")))
+    assert top_file(image).read_text() == "honest"
+
+
+async def test_layer_cannot_use_the_last_inodes(pull: Pull) -> None:
+    syscalls.mount("none", "/", "", syscalls.MS_REMOUNT, "nr_inodes=4400")
+    with pytest.raises(ImageFailure, match="no inodes left"):
+        await pull(layer([Entry("d/" * 400 + "f")]))
+
+
+async def test_zstd_bomb_is_stopped_before_it_is_unpacked(pull: Pull) -> None:
+    syscalls.mount("none", "/", "", syscalls.MS_REMOUNT, "size=264m")
+    zeros = (2**17 << 3 | 2).to_bytes(3, "little") + b"\0"  # a run-length block of 128 KiB
+    bomb = ZSTD_FRAME + zeros * 256 + b"\1\0\0"
+    with pytest.raises(ImageFailure, match=r"cannot be kept here.*no space left"):
+        await pull(Layer(bomb, Blob(bytes(2**25)).digest, f"{TAR}+zstd"))
+
+
+@pytest.mark.parametrize("kind", ["", "+gzip", "+zstd"])
+async def test_false_diff_id_is_rejected(pull: Pull, kind: str) -> None:
+    honest = compressed(HONEST, kind)
+    forged = replace(compressed(archive([Entry("file", b"forged")]), kind), diff_id=honest.diff_id)
+    with pytest.raises(ImageFailure):
+        await pull(forged)
+    assert top_file(await pull(honest)).read_text() == "honest"
+    with pytest.raises(ImageFailure, match="invalid diff ID"):
+        await pull(forged)  # now it would get the files of the other image
+
+
+async def test_layer_is_shared_between_compressions(pull: Pull) -> None:
+    assert (await pull(compressed(HONEST))).layers == (await pull(compressed(HONEST, ""))).layers
+
+
+async def test_blob_that_differs_from_its_digest_is_rejected(
+    image_store: ImageStore, registry: Registry
+) -> None:
+    registry.images["swapped/blob:1"] = image = pack([compressed(HONEST, "")], {}, is_docker=False)
+    registry.manifest("swapped/blob", "1")
+    registry.blobs[Blob(HONEST).digest] = Blob(HONEST.replace(b"honest", b"forged"))
+    with pytest.raises(ImageFailure, match=r"(?i)digest"):
+        await image_store.ensure(f"swapped/blob@{image.index.digest}")
+    assert not image_store.blob(Blob(HONEST).digest).exists()
+
+
+@pytest.mark.parametrize("kind", ["+gzip", "+zstd"])
+async def test_layers_of_earlier_releases_are_unpacked_again_offline(
+    pull: Pull, image_store: ImageStore, registry: Registry, tmp_path: Path, kind: str
+) -> None:
+    image = await pull(compressed(HONEST, kind))
+    old_name = hashlib.sha256(f" {Blob(HONEST).digest}".encode()).hexdigest()[:24]
+    old = top_file(image).parent.rename(image_store.layers.path(old_name))
+    (old / "file").write_text("poisoned")
+    collector = Collector(image_store)
+    collector.collect(0)
+    assert [it.id for it in image_store.stored()] == [image.id]
+    record, running = tmp_path / "task", replace(image, layers=(str(old),))
+    record.write_bytes(msgspec.json.encode(running))
+    await image_store.hold("task", running, record)
+    registry.requests.clear()
+
+    assert top_file(await image_store.ensure(image.references[0])).read_text() == "honest"
+    assert not registry.requests
+    collector.collect(0)
+    assert (old / "file").exists()
+    record.unlink()
+    collector.collect(0)
+    assert not old.exists()
