@@ -64,6 +64,9 @@ _SECCOMP_FILTER_FLAG_SPEC_ALLOW = 4
 """As runc does: before Linux 5.16 a filter would also slow its process down, against a leak between
 threads of one program (Speculative Store Bypass)."""
 _INSTRUCTION_BYTES = 8
+_BPF = {"x86_64": 321, "ppc64le": 361, "s390x": 351}.get(os.uname().machine, 280)
+_BPF_PROG_LOAD, _BPF_PROG_ATTACH = 5, 8
+_BPF_PROG_TYPE_CGROUP_DEVICE, _BPF_CGROUP_DEVICE, _BPF_F_ALLOW_MULTI = 15, 6, 2
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -115,9 +118,9 @@ def make_nosuid(target: str) -> None:
     _set_mount_attribute(target, _MOUNT_ATTR_NOSUID)
 
 
-def make_nodev(target: str) -> None:
-    """Let nobody open devices at `target` and below; other flags stay."""
-    _set_mount_attribute(target, _MOUNT_ATTR_NODEV)
+def make_nodev(target: str, *, is_recursive: bool = True) -> None:
+    """Forbid opening devices on the mount at `target`, by default also on its submounts."""
+    _set_mount_attribute(target, _MOUNT_ATTR_NODEV, _AT_RECURSIVE if is_recursive else 0)
 
 
 def make_noexec(target: str) -> None:
@@ -161,10 +164,10 @@ def place_mount(copy: int, target: str) -> None:
         os.close(copy)
 
 
-def _set_mount_attribute(target: str, attribute: int) -> None:
+def _set_mount_attribute(target: str, attribute: int, flags: int = _AT_RECURSIVE) -> None:
     attributes = struct.pack("<4Q", attribute, 0, 0, 0)
     _call(
-        target, _MOUNT_SETATTR, _AT_FDCWD, os.fsencode(target), _AT_RECURSIVE, attributes,
+        target, _MOUNT_SETATTR, _AT_FDCWD, os.fsencode(target), flags, attributes,
         len(attributes),
     )  # fmt: skip
 
@@ -230,6 +233,25 @@ def filter_calls(program: bytes) -> None:
     head = struct.pack("@HP", len(program) // _INSTRUCTION_BYTES, ctypes.addressof(code))
     flags = _SECCOMP_FILTER_FLAG_SPEC_ALLOW
     _call("seccomp", seccomp, _SECCOMP_SET_MODE_FILTER, flags, head)
+
+
+def attach_device_filter(cgroup: int, program: bytes) -> None:
+    """Attach an eBPF device filter to a v2 cgroup, in addition to the filters of its ancestors.
+
+    Args:
+        cgroup: Descriptor of the cgroup's directory. The filter lasts as long as the cgroup.
+        program: Array of `struct bpf_insn`; see bpf(2).
+    """
+    code, no_license = ctypes.create_string_buffer(program), ctypes.create_string_buffer(1)
+    count = len(program) // _INSTRUCTION_BYTES
+    addresses = ctypes.addressof(code), ctypes.addressof(no_license)
+    load = struct.pack("=IIQQ", _BPF_PROG_TYPE_CGROUP_DEVICE, count, *addresses)
+    loaded = _call("bpf", _BPF, _BPF_PROG_LOAD, load, len(load))
+    try:
+        attach = struct.pack("=4I", cgroup, loaded, _BPF_CGROUP_DEVICE, _BPF_F_ALLOW_MULTI)
+        _call("bpf", _BPF, _BPF_PROG_ATTACH, attach, len(attach))
+    finally:
+        os.close(loaded)
 
 
 def _call(subject: str, number: int, *arguments: int | bytes | None) -> int:

@@ -105,6 +105,7 @@ LOOP_DEVICES = Prerequisite(
     (NAMESPACES, program("mkfs.ext4")),
 )
 CGROUPS = Prerequisite("writable cgroups", AS_ROOT, lambda: Cgroups.detect().version)
+DEVICE_CGROUPS = Prerequisite("device cgroups", AS_ROOT, lambda: Cgroups.detect().device_parent)
 TUN = Prerequisite(
     "access to /dev/net/tun", "as root, run `chmod 666 /dev/net/tun`", succeeds(": <>/dev/net/tun")
 )

@@ -15,6 +15,7 @@ Modules:
     commands: further commands in running tasks
     console: those who are attached to a task (lean)
     container: tasks from images, as containers
+    devices: the device allowlist, for cgroup v1 and v2
     entry: enters a running task for a further command (lean)
     features: what the runtime can do on this machine
     files: secrets and configs in memory (lean)

@@ -16,6 +16,7 @@ import contextlib
 import os
 import signal
 import socket
+from collections.abc import Callable
 
 from cluster import syscalls
 from cluster.runtime import binds, files, terminal
@@ -58,24 +59,45 @@ def start(launch: Launch, source: int, output: int, errors: int) -> tuple[int, b
         return 0, str(error).encode()
     log = f"{bundle}/log"
     terminals = _listen(bundle) if launch.console == terminal.TERMINAL else None
-    arguments = [
-        *launch.arguments, "--root", f"{bundle}/state", "--log", log, "run", "--detach",
-        "--pid-file", f"{bundle}/pid", "--bundle", bundle,
-        *(("--console-socket", f"{bundle}/{_TERMINALS}") if terminals else ()),
-        os.path.basename(launch.directory),
+    crun = [*launch.arguments, "--root", f"{bundle}/state", "--log", log]
+    name, environment = os.path.basename(launch.directory), dict(launch.environment)
+    create = [
+        *crun, "create", "--pid-file", f"{bundle}/pid", "--bundle", bundle,
+        *(("--console-socket", f"{bundle}/{_TERMINALS}") if terminals else ()), name,
     ]  # fmt: skip
-    crun = os.fork()
-    if crun == 0:
-        _become(arguments, dict(launch.environment), groups, (source, output, errors))
+    is_created = _in_child(lambda: _become(create, environment, groups, (source, output, errors)))
     for group in groups:
         os.close(group)
-    _, status = os.waitpid(crun, 0)
-    if status:
+    if not is_created:
+        return 0, _reason(log)
+    with open(f"{bundle}/pid", encoding="ascii") as file:
+        pid = int(file.read())
+    if not _in_child(lambda: _restore_nodev(pid)):
+        return 0, b"failed to remount the container's root file system with nodev"
+    if not _in_child(lambda: _become([*crun, "start", name], environment, [], ())):
         return 0, _reason(log)
     if terminals:
         _pass_on(terminals, source)
-    with open(f"{bundle}/pid", encoding="ascii") as file:
-        return int(file.read()), b""
+    return pid, b""
+
+
+def _in_child(function: Callable[[], None]) -> bool:
+    """Call `function` in a child process, and return whether the child succeeded."""
+    child = os.fork()
+    if child == 0:
+        code = 127
+        try:
+            function()
+            code = 0
+        finally:
+            os._exit(code)
+    return os.waitpid(child, 0)[1] == 0
+
+
+def _restore_nodev(pid: int) -> None:
+    """Set nodev on the root of a created container: crun clears it, and OCI has no such option."""
+    syscalls.setns(os.open(f"/proc/{pid}/ns/mnt", os.O_RDONLY), CLONE_NEWNS)
+    syscalls.make_nodev("/", is_recursive=False)
 
 
 def _listen(bundle: str) -> socket.socket:
@@ -103,17 +125,14 @@ def _become(
     arguments: list[str], environment: dict[str, str], groups: list[int], streams: tuple[int, ...]
 ) -> None:
     """Join the task's groups and run crun; its standard streams become the container's."""
-    try:
-        signal.set_wakeup_fd(-1)
-        signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # see `supervisor`
-        signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
-        for number, stream in enumerate(streams):
-            os.dup2(stream, number)
-        for group in groups:
-            os.write(group, b"0")
-        os.execve(arguments[0], arguments, environment)  # noqa: S606
-    finally:
-        os._exit(127)
+    signal.set_wakeup_fd(-1)
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # see `supervisor`
+    signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
+    for number, stream in enumerate(streams):
+        os.dup2(stream, number)
+    for group in groups:
+        os.write(group, b"0")
+    os.execve(arguments[0], arguments, environment)  # noqa: S606
 
 
 def _reason(log: str) -> bytes:

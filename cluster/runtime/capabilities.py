@@ -23,7 +23,7 @@ _DEFAULT = """
 NAMES = tuple(f"CAP_{name}" for name in _NAMES.split())
 """By number, from 0."""
 DEFAULT = frozenset(f"CAP_{name}" for name in _DEFAULT.split())
-"""Docker's default set less MKNOD (no device cgroup would confine the devices made with it) and, as
+"""Docker's default set less MKNOD (not every node has a device cgroup to confine it) and, as
 Podman has it, less NET_RAW, which lets a task take over its neighbours' addresses (ARP)."""
 ALL = "ALL"
 

@@ -5,6 +5,9 @@ whether memory ran out, and removed. On a hybrid machine the controllers are tho
 below the group that the daemon itself is in; with version 2 only groups without processes may
 have controllers, so there the tasks are beside the daemon, below the root.
 
+Device access is restricted independently of the limits, in whichever hierarchy accepts the policy
+of `devices`. docs/security/task-isolation.md describes nodes on which none does.
+
 Invariant: without a writable hierarchy everything else works, only without limits; `detect` says
 so once in the log.
 Source: the kernel's admin-guide/cgroup-v1 and cgroup-v2.
@@ -15,10 +18,14 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import tempfile
 import time
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal, assert_never
+
+from cluster.runtime import devices
 
 logger = logging.getLogger(__name__)
 
@@ -43,6 +50,8 @@ class Cgroups:
     """0: nowhere."""
     parents: tuple[Path, ...] = ()
     """Directories that get one group per task: one per controller (1), or one (2)."""
+    device_parent: Path | None = None
+    """Parent of the tasks' device cgroups; may be one of `parents`. None if unavailable."""
 
     def members_files(self, name: str) -> tuple[str, ...]:
         """Return the files by which a process with one thread joins the groups of task `name`.
@@ -51,18 +60,24 @@ class Cgroups:
         which takes some milliseconds for each group.
         """
         file = "tasks" if self.version == 1 else "cgroup.procs"
-        return tuple(str(group / file) for group in self._groups(name))
+        files = {parent: parent / name / file for parent in self.parents}
+        # Tasks that an earlier release started have no device cgroup.
+        if self.device_parent and (group := self.device_parent / name).exists():
+            is_v1 = (group / "tasks").exists()
+            files[self.device_parent] = group / ("tasks" if is_v1 else "cgroup.procs")
+        return tuple(map(str, files.values()))
 
     @classmethod
     def detect(cls, mount_point: Path = MOUNT_POINT, own_groups: Path = OWN_GROUPS) -> Cgroups:
         """Return the best that this process may write to."""
+        device_parent = _detect_device_parent(mount_point, own_groups)
         for attempt in (_detect_unified, _detect_by_controller):
             with contextlib.suppress(OSError):
                 found = attempt(mount_point, own_groups)
                 if found and all(os.access(parent, os.W_OK) for parent in found.parents):
-                    return found
+                    return replace(found, device_parent=device_parent)
         logger.warning("no writable cgroups: tasks run without memory, cpu and pids limits")
-        return cls(0)
+        return cls(0, device_parent=device_parent)
 
     def create(
         self, name: str, *, memory_bytes_max: int, nano_cpus_max: int, pids_max: int
@@ -72,7 +87,7 @@ class Cgroups:
         0: no limit; for `pids_max`, PIDS_MAX.
 
         Raises:
-            OSError: the kernel refuses a limit; groups may be left behind.
+            OSError: the kernel refuses a limit or the device policy; groups may be left behind.
         """
         for group in self._groups(name):
             group.mkdir(exist_ok=True)
@@ -81,6 +96,8 @@ class Cgroups:
                 path = group / file
                 if path.exists():
                     path.write_text(value)
+        if self.device_parent:
+            devices.restrict(self.device_parent / name)
 
     def is_out_of_memory(self, name: str) -> bool:
         """Whether the kernel killed something of task `name` for its memory limit."""
@@ -109,7 +126,8 @@ class Cgroups:
                     break
 
     def _groups(self, name: str) -> list[Path]:
-        return [parent / name for parent in self.parents]
+        parents = dict.fromkeys((*self.parents, self.device_parent))
+        return [parent / name for parent in parents if parent]
 
     def _limits(self, memory_bytes_max: int, nano_cpus_max: int) -> dict[str, str]:
         """Return values by file, in the order they must be written."""
@@ -150,14 +168,38 @@ def _detect_unified(mount_point: Path, own_groups: Path) -> Cgroups | None:  # n
 
 
 def _detect_by_controller(mount_point: Path, own_groups: Path) -> Cgroups | None:
-    parents: list[Path] = []
+    parents = sorted(base / PARENT for base in _own_v1_groups(mount_point, own_groups, CONTROLLERS))
+    for parent in parents:
+        parent.mkdir(exist_ok=True)
+    return Cgroups(1, tuple(parents)) if parents else None
+
+
+def _own_v1_groups(mount_point: Path, own_groups: Path, wanted: Sequence[str]) -> Iterator[Path]:
     for line in own_groups.read_text().splitlines():
         _, controllers, own = line.split(":", 2)
-        for controller in set(CONTROLLERS) & set(controllers.split(",")):
+        for controller in set(wanted) & set(controllers.split(",")):
             # In a container, the path is relative to a root that may not be the mounted one.
             bases = [mount_point / controller / own.strip("/"), mount_point / controller]
-            for base in [base for base in bases if (base / "cgroup.procs").exists()][:1]:
-                parent = base / PARENT
-                parent.mkdir(exist_ok=True)
-                parents.append(parent)
-    return Cgroups(1, tuple(sorted(parents))) if parents else None
+            yield from [base for base in bases if (base / "cgroup.procs").exists()][:1]
+
+
+def _detect_device_parent(mount_point: Path, own_groups: Path) -> Path | None:
+    """Return the first parent in which a temporary cgroup accepts the device policy."""
+    bases = [mount_point, mount_point / "unified"]
+    with contextlib.suppress(OSError):
+        bases = [*_own_v1_groups(mount_point, own_groups, ["devices"]), *bases]
+    for base in bases:
+        with contextlib.suppress(OSError):
+            if (base / "cgroup.procs").exists():
+                _probe_device_policy(base / PARENT)
+                return base / PARENT
+    return None
+
+
+def _probe_device_policy(parent: Path) -> None:
+    parent.mkdir(exist_ok=True)
+    probe = Path(tempfile.mkdtemp(prefix=".probe-", dir=parent))
+    try:
+        devices.restrict(probe)
+    finally:
+        probe.rmdir()

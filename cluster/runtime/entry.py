@@ -21,6 +21,7 @@ from collections.abc import Sequence
 from cluster import syscalls
 from cluster.runtime import isolation
 from cluster.runtime.launch import Launch
+from cluster.runtime.rootfs import Unrunnable
 from cluster.runtime.supervisor import ALIVE, exit_code
 from cluster.syscalls import (
     CLONE_NEWCGROUP,
@@ -53,7 +54,7 @@ def run(launch: Launch, daemon: socket.socket, supervisor: int, streams: Sequenc
     failure, failed = os.pipe2(os.O_CLOEXEC)
     command = os.fork()
     if command == 0:
-        _become_command(launch, groups, streams, failed)
+        isolation.enter(launch, failed, lambda _: _prepare_command(groups, streams))
     for descriptor in (*groups, *streams, failed):
         os.close(descriptor)
     with open(failure, "rb") as reader:
@@ -95,19 +96,17 @@ def _first_process(directory: str, supervisor: int) -> int:
     return descriptors[0]
 
 
-def _become_command(
-    launch: Launch, groups: Sequence[int], streams: Sequence[int], failed: int
-) -> None:
+def _prepare_command(groups: Sequence[int], streams: Sequence[int]) -> None:
+    for ignored in (signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ):  # by Python and the zygote
+        signal.signal(ignored, signal.SIG_DFL)
+    for number, stream in enumerate(streams):
+        os.dup2(stream, number)
     try:
-        for ignored in (signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ):  # by Python and the zygote
-            signal.signal(ignored, signal.SIG_DFL)
-        for number, stream in enumerate(streams):
-            os.dup2(stream, number)
         for group in groups:
             os.write(group, b"0")
-        _take_limits()
-    finally:
-        isolation.enter(launch, failed)
+    except OSError as error:
+        raise Unrunnable(f"failed to join the task's cgroups: {error.strerror}") from error
+    _take_limits()
 
 
 def _take_limits() -> None:

@@ -44,15 +44,17 @@ _CLOSED = "it is there, but modes keep the task's user out (`--user` chooses ano
 
 def run(launch: Launch, failure: int) -> None:
     """Become the task's command; why that failed goes to descriptor `failure` as text."""
-    _try(launch, failure, _isolate)
+    enter(launch, failure, _isolate)
 
 
-def enter(launch: Launch, failure: int) -> None:
-    """Become a further command in the task whose namespaces this process is in already."""
-    _try(launch, failure, lambda _: None)
+def enter(launch: Launch, failure: int, prepare: Callable[[Launch], None]) -> None:
+    """Call `prepare`, drop privileges and execute the command. Never returns.
 
-
-def _try(launch: Launch, failure: int, prepare: Callable[[Launch], None]) -> None:
+    Args:
+        launch: The command and its settings.
+        failure: Descriptor that receives the error message if any step fails.
+        prepare: Completes the move of this process into the task's namespaces and cgroups.
+    """
     text = ""
     try:
         os.setsid()

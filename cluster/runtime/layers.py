@@ -21,6 +21,11 @@ _OPTION_CHARACTERS = ",:\\"
 """They separate an overlay's options, and older kernels let nobody escape them."""
 
 
+def is_in_user_namespace() -> bool:
+    """Return whether this process is outside of the initial user namespace."""
+    return os.stat(_USER_NAMESPACE).st_ino != _FIRST_USER_NAMESPACE  # noqa: PTH116
+
+
 def try_mount(source: str, target: str, kind: str, flags: int, data: str = "") -> bool:
     """Mount `source` on `target`; False: the kernel refused."""
     try:
@@ -71,7 +76,7 @@ def mount_image(layers: tuple[str, ...], target: str, layer: str) -> bool:
 def _mount_overlay(target: str, options: str) -> bool:
     # volatile: the layer ends with its task, so nothing need wait until it is on the disk.
     options += ",volatile"
-    if os.stat(_USER_NAMESPACE).st_ino != _FIRST_USER_NAMESPACE:  # noqa: PTH116
+    if is_in_user_namespace():
         # Else the mount succeeds, but directories of `lower` can be neither renamed nor removed.
         # The machine's root does without: before Linux 6.6, a tmpfs has no such attributes.
         options += ",userxattr"

@@ -62,6 +62,7 @@ def mount_machine(launch: Launch, root: str) -> None:
             target = resolve(root, path)
             os.makedirs(target, exist_ok=True)
             layers.mount_read_only(path, target)
+    syscalls.make_nodev(root)  # first: hidden files are /dev/null, and must stay readable
     hide(launch, root)
 
 

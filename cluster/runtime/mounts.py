@@ -73,6 +73,7 @@ def build(launch: Launch) -> None:
         mount_machine(launch, root)
     elif not mount_layered(launch.root, root, launch.layer):
         syscalls.mount(launch.root, root, "", MS_BIND | MS_REC)
+        syscalls.make_nodev(root)
     syscalls.mount("none", root, "", MS_REC | MS_PRIVATE)
     _mount_proc(root)
     _mount_devices(root)

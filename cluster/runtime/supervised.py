@@ -55,6 +55,7 @@ from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.container import ENDED_IMAGE, IMAGE, Containers, Images, image_of
 from cluster.runtime.launch import Launch
 from cluster.runtime.launcher import Launcher, wait_for_end
+from cluster.runtime.layers import is_in_user_namespace
 from cluster.runtime.logs import read_logs
 from cluster.runtime.process import Processes
 from cluster.runtime.processes import processes_of
@@ -159,6 +160,7 @@ class SupervisedRuntime:
         if (directory / supervisor.ALIVE).exists():
             return
         prepare.signal_number(execution.stop_signal)
+        self._check_device_access(execution)
         try:
             directory.mkdir(mode=0o700, exist_ok=True)
             for name, text in prepare.etc_files(execution).items():
@@ -308,6 +310,15 @@ class SupervisedRuntime:
         if not prepare.is_task_id(task_id):
             raise RuntimeFailure(f"{task_id!r} is no task id")
         return self._directory / task_id
+
+    def _check_device_access(self, execution: Execution) -> None:
+        """Reject a task that could create a device node in its /dev and open it."""
+        can_create = "CAP_MKNOD" in held_by(execution.options) and not is_in_user_namespace()
+        if can_create and self._cgroups.device_parent is None:
+            raise RuntimeFailure(
+                "failed to grant CAP_MKNOD: this node cannot create device cgroups; "
+                "drop the capability, or make /sys/fs/cgroup writable for the daemon"
+            )
 
     def _kind_of(self, execution: Execution) -> Kind:
         return self._containers if is_container_image(execution.image) else self._processes

@@ -14,6 +14,7 @@ from cluster.runtime.memory import MemoryRuntime
 from cluster.runtime.supervised import SupervisedRuntime
 from tests.images import DirectoryImages, copy_programs, directory_image
 from tests.prerequisites import CONTAINERS, NAMESPACES, require
+from tests.unit.runtime.harness import Harness
 
 
 class _ContainerRuntime(SupervisedRuntime):
@@ -45,7 +46,7 @@ def _namespaces() -> None:
 def tools(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a root directory with a shell and a few programs."""
     root = tmp_path_factory.mktemp("tools")
-    copy_programs(root, "sh", "sleep", "true")
+    copy_programs(root, "sh", "sleep", "true", "cat", "grep", "head", "ln", "ls", "mknod", "stat")
     return root
 
 
@@ -65,6 +66,14 @@ async def container_runtime(
     runtime = _ContainerRuntime(tmp_path / "tasks", images=images)
     yield runtime
     await _remove_all(runtime)
+
+
+@pytest.fixture
+async def harness(tmp_path: Path, tools: Path) -> AsyncIterator[Harness]:
+    require(CONTAINERS)
+    harness = Harness(tmp_path, tools)
+    yield harness
+    await harness.close()
 
 
 async def _remove_all(runtime: Runtime) -> None:
