@@ -16,9 +16,11 @@ Modules:
     driver: what every driver must do
     ingress: the edge, which ends TLS for published services
     kernel: namespaces, bridges, VXLAN and nftables
+    libseccomp: compiles and loads seccomp filters
     memfd: anonymous files in memory
     memory: a driver for tests and the simulator
     plan: the desired state
+    privileges: confines the DNS, WireGuard and TLS proxy processes
     speaker: WireGuard in user space, for kernels without it
     state: what a plan means for one node
 """

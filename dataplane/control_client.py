@@ -91,3 +91,4 @@ class ControlClient:
         with contextlib.suppress(ConnectionError):  # it has ended
             ask()
             receive(self._connection)
+        self._path.unlink(missing_ok=True)  # the process has no access to the directory

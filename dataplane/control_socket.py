@@ -11,7 +11,6 @@ import select
 import socket
 import sys
 from collections.abc import Callable, Sequence
-from pathlib import Path
 
 from dataplane.documents import DESCRIPTORS_MAX, receive_with, send
 
@@ -34,9 +33,8 @@ class ControlSocket:
         listening.listen(_BACKLOG)  # again: clients see the pid of who did it last (SO_PEERCRED)
         listening.setblocking(False)
         self._listening, self._answer = listening, answer
-        self._path = Path(listening.getsockname())
         # Unlike the path, it can be looked at without the daemon's rights.
-        self._name = os.open(self._path, os.O_PATH)
+        self._name = os.open(listening.getsockname(), os.O_PATH)
         self._connections: dict[int, socket.socket] = {}
         """By descriptor, the oldest first."""
         self._epoll = select.epoll()
@@ -49,11 +47,6 @@ class ControlSocket:
     def is_found(self) -> bool:
         """Return whether a daemon still finds this process by its path."""
         return os.fstat(self._name).st_nlink > 0
-
-    def remove(self) -> None:
-        """Leave the path to the next process."""
-        if self.is_found():
-            self._path.unlink()
 
     def handle_events(self) -> None:
         """Take new connections and answer requests."""

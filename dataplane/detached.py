@@ -26,6 +26,8 @@ _CREDENTIALS = struct.Struct("3i")
 def code_version(directories: Iterable[Path]) -> str:
     """Return a digest of a process's code: only an upgrade that changes it replaces the process."""
     digest = blake2b(sys.version.encode(), digest_size=4)
+    for name in ("privileges.py", "libseccomp.py"):
+        digest.update(Path(__file__).with_name(name).read_bytes())
     for directory in directories:
         for path in sorted(directory.glob("*.py")):
             digest.update(path.read_bytes())

@@ -136,8 +136,8 @@ def _start_holder(file: TextIO, node: Path) -> int:
 def forget_earlier(run_root: Path) -> None:
     """Remove by what the next daemon would find processes and networks of earlier namespaces.
 
-    It reaches none of them. The edge, which runs as another user, may live on; it ends with this,
-    and so does pasta.
+    It reaches none of them. The sidecars, which run as other users, may live on; they end with
+    this, and so does pasta.
     """
     for path in (run_root / NODE_FILE, *run_root.glob("*.sock")):
         path.unlink(missing_ok=True)

@@ -14,18 +14,13 @@ from __future__ import annotations
 
 import ctypes
 import errno
-import os
 import platform
-import struct
 from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass
-from enum import IntEnum
 from functools import lru_cache
 
 from cluster.runtime.base import RuntimeFailure
-from dataplane.memfd import memfd_create
+from dataplane.libseccomp import LIBRARY, Operator, Rule, export_filter
 
-LIBRARY = "libseccomp.so.2"
 ALLOWED = {
     "files": """
         access chdir chmod chown chown32 close close_range copy_file_range creat dup dup2 dup3
@@ -112,12 +107,6 @@ BY_CAPABILITY = {
 }
 """Calls that are allowed besides to those who hold a capability."""
 
-_ALLOW = 0x7FFF0000
-_ERRNO = 0x00050000
-_UNKNOWN = -1
-"""What the library calls a name that it never heard of (__NR_SCMP_ERROR)."""
-_OPTIMIZE = 8
-"""SCMP_FLTATR_CTL_OPTIMIZE; 2: find a call by halving, not one after the other."""
 _SECOND_ARCHITECTURES = {"x86_64": 0x40000003, "aarch64": 0x40000028}
 """SCMP_ARCH_X86 and SCMP_ARCH_ARM: 32-bit programs run on these processors, too."""
 _OCI_ARCHITECTURES = {
@@ -130,38 +119,6 @@ _PERSONALITIES = (0x0, 0x8, 0x20000, 0x20008, 0xFFFFFFFF)
 """Linux, 32-bit addresses, uname 2.6, both, and the question which one it is."""
 _AF_ALG, _AF_VSOCK = 38, 40
 """The kernel's own cryptography, and a way to the machine's virtual machines."""
-
-
-_COMPARISON = struct.Struct("@IiQQ")
-"""struct scmp_arg_cmp: argument, operator, one or two values."""
-
-
-class _Is(IntEnum):
-    """How an argument compares (enum scmp_compare)."""
-
-    LESS = 2
-    EQUAL = 4
-    GREATER = 6
-    EQUAL_MASKED = 7
-
-
-_OCI_OPERATORS = {
-    _Is.LESS: "SCMP_CMP_LT",
-    _Is.EQUAL: "SCMP_CMP_EQ",
-    _Is.GREATER: "SCMP_CMP_GT",
-    _Is.EQUAL_MASKED: "SCMP_CMP_MASKED_EQ",
-}
-
-
-@dataclass(frozen=True, slots=True)
-class _Rule:
-    """What becomes of some calls."""
-
-    names: tuple[str, ...]
-    condition: tuple[int, _Is, int, int] | None = None
-    """Argument, operator, one or two values; None: whatever the arguments."""
-    errno: int = 0
-    """0: allowed."""
 
 
 def missing() -> list[str]:
@@ -183,20 +140,11 @@ def compile_filter(capabilities: Sequence[str]) -> bytes:
     """
     if problems := missing():
         raise RuntimeFailure("; ".join(problems))
-    library = ctypes.CDLL(LIBRARY)
-    library.seccomp_init.restype = ctypes.c_void_p
-    context = ctypes.c_void_p(library.seccomp_init(ctypes.c_uint32(_ERRNO | errno.EPERM)))
-    if not context.value:
-        raise RuntimeFailure(f"{LIBRARY} knows no {platform.machine()} processor")
+    second = _SECOND_ARCHITECTURES.get(platform.machine(), 0)
     try:
-        library.seccomp_attr_set(context, _OPTIMIZE, 2)  # before 2.5: unknown, and only slower
-        if second := _SECOND_ARCHITECTURES.get(platform.machine()):
-            library.seccomp_arch_add(context, ctypes.c_uint32(second))
-        for rule in _rules(capabilities):
-            _add_rule(library, context, rule)
-        return _export(library, context)
-    finally:
-        library.seccomp_release(context)
+        return export_filter(_rules(capabilities), errno.EPERM, second)
+    except OSError as error:
+        raise RuntimeFailure(str(error)) from error
 
 
 def oci_profile(capabilities: Collection[str]) -> dict[str, object]:
@@ -206,10 +154,11 @@ def oci_profile(capabilities: Collection[str]) -> dict[str, object]:
         entry: dict[str, object] = {"names": list(rule.names), "action": "SCMP_ACT_ALLOW"}
         if rule.errno:
             entry |= {"action": "SCMP_ACT_ERRNO", "errnoRet": rule.errno}
-        if rule.condition:
-            index, operator, first, second = rule.condition
-            condition = {"index": index, "op": _OCI_OPERATORS[operator]}
-            entry["args"] = [{**condition, "value": first, "valueTwo": second}]
+        if rule.conditions:
+            entry["args"] = [
+                {"index": index, "op": f"SCMP_CMP_{op.name}", "value": first, "valueTwo": second}
+                for index, op, first, second in rule.conditions
+            ]
         syscalls.append(entry)
     return {
         "defaultAction": "SCMP_ACT_ERRNO",
@@ -220,40 +169,18 @@ def oci_profile(capabilities: Collection[str]) -> dict[str, object]:
     }
 
 
-def _rules(capabilities: Collection[str]) -> Iterator[_Rule]:
+def _rules(capabilities: Collection[str]) -> Iterator[Rule]:
     allowed = {name for names in ALLOWED.values() for name in names.split()}
     for capability in capabilities:
         allowed.update(BY_CAPABILITY.get(capability, "").split())
-    yield _Rule(tuple(sorted(allowed)))
+    yield Rule(tuple(sorted(allowed)))
     for personality in _PERSONALITIES:
-        yield _Rule(("personality",), (0, _Is.EQUAL, personality, 0))
-    yield _Rule(("socket",), (0, _Is.LESS, _AF_ALG, 0))
-    yield _Rule(("socket",), (0, _Is.EQUAL, _AF_ALG + 1, 0))
-    yield _Rule(("socket",), (0, _Is.GREATER, _AF_VSOCK, 0))
+        yield Rule(("personality",), ((0, Operator.EQ, personality, 0),))
+    yield Rule(("socket",), ((0, Operator.LT, _AF_ALG, 0),))
+    yield Rule(("socket",), ((0, Operator.EQ, _AF_ALG + 1, 0),))
+    yield Rule(("socket",), ((0, Operator.GT, _AF_VSOCK, 0),))
     if "clone" not in allowed:
         flags = 1 if platform.machine() == "s390x" else 0
-        yield _Rule(("clone",), (flags, _Is.EQUAL_MASKED, _NAMESPACES, 0))
+        yield Rule(("clone",), ((flags, Operator.MASKED_EQ, _NAMESPACES, 0),))
         # Its flags lie in memory, out of a filter's sight; the C library falls back to clone.
-        yield _Rule(("clone3",), errno=errno.ENOSYS)
-
-
-def _add_rule(library: ctypes.CDLL, context: ctypes.c_void_p, rule: _Rule) -> None:
-    array = _COMPARISON.pack(*rule.condition) if rule.condition else b""
-    action = ctypes.c_uint32(_ERRNO | rule.errno if rule.errno else _ALLOW)
-    for name in rule.names:
-        number = library.seccomp_syscall_resolve_name(name.encode())
-        if number == _UNKNOWN:
-            continue  # younger than the library: refused
-        count = 1 if rule.condition else 0
-        if library.seccomp_rule_add_array(context, action, number, count, array):
-            raise RuntimeFailure(f"{LIBRARY} refuses the rule for {name}")
-
-
-def _export(library: ctypes.CDLL, context: ctypes.c_void_p) -> bytes:
-    file = memfd_create("filter")
-    try:
-        if library.seccomp_export_bpf(context, file):
-            raise RuntimeFailure(f"{LIBRARY} could not compile the filter of tasks")
-        return os.pread(file, os.fstat(file).st_size, 0)
-    finally:
-        os.close(file)
+        yield Rule(("clone3",), errno=errno.ENOSYS)

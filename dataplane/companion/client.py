@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import BinaryIO
 
@@ -18,6 +19,7 @@ from dataplane.companion.messages import (
     encode_request,
 )
 from dataplane.detached import connect, kill
+from dataplane.dns.resolv_conf import ResolvConf
 from dataplane.dns.zone import Names, NetworkNames
 from dataplane.memfd import memfd_create
 
@@ -33,6 +35,7 @@ class Client:
         """Connect to the companion at a socket. Raises OSError: there is none."""
         self._path = path
         self._answer_s_max = answer_s_max
+        self._resolv_conf = ResolvConf()
         self._connection = connect(path)
         self._networks: Mapping[str, NetworkNames] = {}
         """What this companion was told of networks."""
@@ -59,6 +62,7 @@ class Client:
     async def stop(self) -> None:
         """Let it answer what is under way, and end."""
         await self._ask(Request(Do.STOP))
+        self._path.unlink(missing_ok=True)  # the process has no access to the directory
 
     def watch(self, gone: Callable[[], object]) -> None:
         """Call `gone` when the companion has gone, until `unwatch`; no request in between."""
@@ -75,6 +79,7 @@ class Client:
     async def _ask(
         self, request: Request, descriptors: Sequence[int] = ()
     ) -> tuple[Status, list[int]]:
+        request = replace(request, upstreams=self._resolv_conf.read())
         send(self._connection, encode_request(request), descriptors)
         try:
             async with asyncio.timeout(self._answer_s_max):
@@ -86,7 +91,7 @@ class Client:
             raise ConnectionResetError("it has ended")
         try:
             return decode_status(packet), received
-        except (ValueError, LookupError) as error:
+        except (ValueError, LookupError, TypeError, RecursionError) as error:
             raise ConnectionError(f"cannot read its answer: {error!r}") from error
 
 

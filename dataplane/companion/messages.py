@@ -39,6 +39,9 @@ class Request:
 
     do: Do
     sandbox: str = ""
+    upstreams: tuple[tuple[str, int], ...] = ()
+    """Address and port of the host's resolvers. Every request carries them, because the confined
+    process cannot read resolv.conf."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,14 +56,16 @@ class Status:
 
 def encode_request(request: Request) -> bytes:
     """Return a request as a packet."""
-    return json.dumps({"do": request.do, "sandbox": request.sandbox}).encode()
+    optional = {"upstreams": request.upstreams} if request.upstreams else {}
+    return json.dumps({"do": request.do, "sandbox": request.sandbox, **optional}).encode()
 
 
 def decode_request(packet: bytes) -> Request:
     """Return the request in a packet. Raises ValueError: it is none of this version."""
     try:
         read = json.loads(packet)
-        return Request(Do(read["do"]), read["sandbox"])
+        do, sandbox = Do(read["do"]), read["sandbox"]
+        return Request(do, sandbox, tuple((host, port) for host, port in read.get("upstreams", ())))
     except (LookupError, TypeError) as error:
         raise ValueError(f"no request: {error!r}") from error
 

@@ -15,7 +15,6 @@ import resource
 import signal
 import socket
 from dataclasses import asdict
-from pathlib import Path
 from random import SystemRandom
 
 from dataplane.companion.channel import accept, receive, send
@@ -27,8 +26,9 @@ from dataplane.companion.messages import (
     decode_request,
     encode_status,
 )
-from dataplane.dns.resolv_conf import ResolvConf
 from dataplane.dns.server import DnsServer
+from dataplane.dns.upstreams import Upstream
+from dataplane.privileges import DNS, drop_privileges
 
 logger = logging.getLogger(__name__)
 
@@ -37,6 +37,7 @@ LOG_BYTES_MAX = 1024 * 1024
 RETIRE_S_MAX = 5.0
 """For what is under way when it is told to stop: more than a question upstream takes."""
 _RETIRE_POLL_S = 0.05
+_ORPHAN_POLL_S = 5.0
 _BACKLOG = 4
 
 
@@ -49,7 +50,10 @@ def run(listening: socket.socket) -> None:
     listening.listen(_BACKLOG)  # again: clients see the pid of who did it last (SO_PEERCRED)
     gc.collect()
     gc.freeze()
-    asyncio.run(Companion(listening).run())
+    companion = Companion(listening)
+    with asyncio.Runner() as runner:  # creates the event loop, which needs a Unix socket pair
+        drop_privileges(DNS)
+        runner.run(companion.run())
 
 
 class Companion:
@@ -59,20 +63,30 @@ class Companion:
         """Serve daemons on a listening unix socket, once it runs."""
         listening.setblocking(False)
         self._listening = listening
-        self._dns = DnsServer(ResolvConf().read, SystemRandom())
+        self._socket_file = os.open(listening.getsockname(), os.O_PATH)
+        self._upstreams: tuple[Upstream, ...] = ()
+        self._dns = DnsServer(lambda: self._upstreams, SystemRandom())
         self._stopping = asyncio.Event()
 
     async def run(self) -> None:
         """Serve until a daemon says stop, and what is under way then has ended."""
         async with asyncio.TaskGroup() as group:
             accepting = group.create_task(self._accept(group))
+            watching = group.create_task(self._stop_when_orphaned())
             await self._stopping.wait()
+            watching.cancel()
             accepting.cancel()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(RETIRE_S_MAX):
                 while not self._dns.is_idle:  # noqa: ASYNC110  (bounded, once, at the end)
                     await asyncio.sleep(_RETIRE_POLL_S)
         self._dns.close()
+
+    async def _stop_when_orphaned(self) -> None:
+        """Stop once the control socket is deleted, because no daemon can find this process then."""
+        while os.fstat(self._socket_file).st_nlink:  # noqa: ASYNC110  (there is no event for it)
+            await asyncio.sleep(_ORPHAN_POLL_S)
+        self._stop()
 
     async def _accept(self, group: asyncio.TaskGroup) -> None:
         talking: asyncio.Task[None] | None = None
@@ -103,6 +117,7 @@ class Companion:
 
     async def _do(self, request: Request, descriptors: list[int]) -> tuple[int, ...]:
         """Do as asked and return the descriptors to answer with."""
+        self._upstreams = request.upstreams
         match request.do:
             case Do.NAMES:
                 with os.fdopen(descriptors[0], "rb") as file:
@@ -121,7 +136,6 @@ class Companion:
         return ()
 
     def _stop(self) -> None:
-        """Take nothing new; the name is free for the next one when the daemon has the answer."""
-        Path(self._listening.getsockname()).unlink(missing_ok=True)
+        """Stop accepting queries."""
         self._dns.retire()
         self._stopping.set()

@@ -271,7 +271,9 @@ class _Exchange:
 
 
 async def _ask_stream(upstream: Upstream, query: bytes) -> bytes:
-    reader, writer = await asyncio.open_connection(*upstream)
+    address, port = upstream
+    # As for UDP, an IPv6 zone is ignored: asyncio would need a thread, which seccomp denies.
+    reader, writer = await asyncio.open_connection(address.partition("%")[0], port)
     try:
         writer.write(len(query).to_bytes(2) + query)
         response = await reader.readexactly(int.from_bytes(await reader.readexactly(2)))

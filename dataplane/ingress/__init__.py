@@ -24,7 +24,6 @@ Modules:
     proxy: all its sockets
     proxy_protocol: who a balancer speaks for, and what replicas learn of clients
     relay: passes on what clients and replicas send
-    rights: what the process may do
     routes: what each port serves, and the certificates for it
     sides: one epoll set, and time limits
     table: which route serves a name, and which replica is next

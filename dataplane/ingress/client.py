@@ -104,7 +104,6 @@ class Edge(ControlClient):
     def stop(self) -> None:
         """Let it end, with all its connections, and return when its ports are free."""
         self._await_end(lambda: self._ask(Request(Do.STOP)))
-        self._path.unlink(missing_ok=True)
         self.close()
 
     def _ask(self, request: Request, descriptors: Sequence[int] = ()) -> Status:

@@ -13,6 +13,7 @@ from typing import BinaryIO
 
 from dataplane.ingress.routes import Credential, Speech
 from dataplane.memfd import memfd_create
+from dataplane.privileges import descriptor_path
 
 CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20"
 """Of TLS 1.2; those of 1.3 are all sound."""
@@ -76,4 +77,4 @@ def _in_memory(content: bytes) -> BinaryIO:
 
 
 def _path(file: BinaryIO) -> str:
-    return f"/proc/self/fd/{file.fileno()}"
+    return descriptor_path(file.fileno())

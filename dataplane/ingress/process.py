@@ -19,7 +19,7 @@ from dataplane.control_socket import ControlSocket, log
 from dataplane.documents import DESCRIPTORS_MAX
 from dataplane.ingress.messages import Do, Status, decode_request, encode_status
 from dataplane.ingress.proxy import Proxy
-from dataplane.ingress.rights import give_up_rights
+from dataplane.privileges import TLS_PROXY, drop_privileges
 
 GARBAGE_MAX = 50_000
 """Objects between two collections."""
@@ -39,7 +39,7 @@ def run(listening: socket.socket, version: str) -> None:
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     process = EdgeProcess(listening, Proxy(), version)
-    give_up_rights()
+    drop_privileges(TLS_PROXY)
     gc.collect()
     gc.freeze()
     gc.set_threshold(GARBAGE_MAX)  # connections leave none; looking at 100,000 of them takes 0.1 s

@@ -185,6 +185,29 @@ class KernelDriver:
         """See `Driver.tunnels`."""
         return await asyncio.to_thread(seal.read_tunnels, self._directory, now)
 
+    async def replace_unconfined_speaker(self) -> bool:
+        """Restart a privileged WireGuard process that an earlier release left running.
+
+        The new process has a new key, so call this only while a manager can distribute it.
+
+        Returns:
+            Whether no such process remains. If False, call again later.
+        """
+        async with self._lock:
+            try:
+                if not await asyncio.to_thread(seal.has_unconfined_speaker, self._directory):
+                    return True
+                if (plan := self._plan) is None:
+                    return False
+                logger.info("replacing the unconfined WireGuard process")
+                self._state = self._plan = None
+                await asyncio.to_thread(seal.stop_speaker, self._directory)
+                await self._apply_in_thread(plan)
+            except (OSError, DriverError) as error:
+                logger.warning("failed to replace the WireGuard process: error=%s", error)
+                return False
+        return True
+
     async def greet_tunnels(self) -> None:
         """See `Driver.greet_tunnels`."""
         plan = self._plan

@@ -153,12 +153,28 @@ def set_seal(
 def remove_seal(directory: Path) -> None:
     """Perform `RemoveSeal`."""
     path = sealed_path(directory)
-    if (speaker := Speaker.find(directory.parent)) is not None:
-        speaker.stop()
-        speaker.close()
+    stop_speaker(directory)
     if is_namespace(path):
         run_in_namespace(path, _remove_device)
     delete_namespace(path)
+
+
+def stop_speaker(directory: Path) -> None:
+    """Stop the WireGuard process, if one runs. Its device and private key are lost."""
+    if (speaker := Speaker.find(directory.parent)) is not None:
+        speaker.stop()
+
+
+def has_unconfined_speaker(directory: Path) -> bool:
+    """Return whether a WireGuard process runs with the daemon's privileges.
+
+    Raises:
+        OSError: If the process does not respond.
+    """
+    if (speaker := Speaker.find(directory.parent)) is None:
+        return False
+    with contextlib.closing(speaker):
+        return not speaker.status().is_confined
 
 
 def public_key(directory: Path) -> bytes:
@@ -254,9 +270,7 @@ def _give_key() -> None:
 
 
 def _start_speaker(directory: Path, seal: SealState, open_socket: OpenWire) -> None:
-    if (stale := Speaker.find(directory.parent)) is not None:  # its device is gone
-        stale.stop()
-        stale.close()
+    stop_speaker(directory)  # its device is gone
     tunnel = run_in_namespace(sealed_path(directory), _open_tun)
     try:
         with open_socket(seal.port) as wire:

@@ -69,6 +69,8 @@ class Status:
     peers: tuple[PeerState, ...] = ()
     dropped: Mapping[str, int] = field(default_factory=dict[str, int])
     """Packets and datagrams that were dropped, by reason."""
+    is_confined: bool = False
+    """False for a process of release 0.1.0, which kept the daemon's privileges."""
 
 
 def encode_request(request: Request) -> bytes:
@@ -106,7 +108,12 @@ def encode_status(status: Status) -> bytes:
         for peer in status.peers
     )
     return json.dumps(
-        {"key": status.key.hex(), "peers": list(peers), "dropped": dict(status.dropped)}
+        {
+            "key": status.key.hex(),
+            "peers": list(peers),
+            "dropped": dict(status.dropped),
+            "confined": status.is_confined,
+        }
     ).encode()
 
 
@@ -124,7 +131,9 @@ def decode_status(document: bytes) -> Status:
             )
             for peer in read["peers"]
         )
-        return Status(bytes.fromhex(read["key"]), peers, read["dropped"])
+        return Status(
+            bytes.fromhex(read["key"]), peers, read["dropped"], read.get("confined", False)
+        )
     except (LookupError, TypeError) as error:
         raise ValueError(f"no status: {error!r}") from error
 

@@ -19,6 +19,7 @@ from collections.abc import Callable, Sequence
 from time import monotonic
 
 from dataplane.control_socket import ControlSocket, log
+from dataplane.privileges import WIREGUARD, drop_privileges
 from dataplane.speaker.device import Device
 from dataplane.speaker.messages import Do, Status, decode_request, encode_status
 from dataplane.speaker.wire import Wire
@@ -40,6 +41,7 @@ def run(listening: socket.socket, tunnel: int, wire: socket.socket) -> None:
     resource.setrlimit(resource.RLIMIT_FSIZE, (FILE_BYTES_MAX, FILE_BYTES_MAX))
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core would have the private key
     speaker = SpeakerProcess(listening, tunnel, Wire(wire))
+    drop_privileges(WIREGUARD)
     gc.collect()
     gc.freeze()
     speaker.run()
@@ -132,7 +134,6 @@ class SpeakerProcess:
             case Do.SET_PEERS:
                 self._device.set_peers(request.peers, monotonic())
             case Do.STOP:
-                self._control.remove()
                 self._is_stopping = True
             case Do.STATUS:
                 pass
@@ -142,4 +143,5 @@ class SpeakerProcess:
         dropped = {
             **self._device.dropped, "unsendable": self._wire.failed, "refused": self._refused
         }  # fmt: skip
-        return Status(self._device.public_key, tuple(self._device.peers(monotonic())), dropped)
+        peers = tuple(self._device.peers(monotonic()))
+        return Status(self._device.public_key, peers, dropped, is_confined=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import socket
 import time
@@ -13,8 +14,11 @@ import pytest
 from dataplane.control_socket import CONNECTIONS_MAX
 from dataplane.kernel import netns
 from dataplane.kernel.channel import Channel
+from dataplane.kernel.driver import KernelDriver
 from dataplane.kernel.rtnetlink import remove_link
+from dataplane.plan import NodePlan, Seal, Underlay
 from dataplane.speaker.client import SOCKET, Speaker
+from dataplane.speaker.messages import Status, decode_status
 from dataplane.speaker.process import LOOK_S
 from tests.netns.conftest import NEEDS_TUNNELS
 from tests.netns.sealed import SealedNode, two_sealed_nodes
@@ -159,3 +163,29 @@ def test_a_speaker_that_nobody_can_find_ends(nodes: Nodes) -> None:
         ask_for(speaker, seconds=LOOK_S + 5)
     speaker.close()
     one.start_speaker().close()  # the device's name and the port are free
+
+
+async def test_unconfined_speaker_of_previous_release_is_replaced(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node, _ = nodes
+    monkeypatch.setattr("dataplane.kernel.seal.open_wire", node.open_wire)
+    plan = NodePlan(underlay=Underlay(1, node.address), seal=Seal(PORT))
+    announced = asyncio.Event()
+    driver = KernelDriver(node.directory, node=node.outside, on_new_key=announced.set)
+    try:
+        await driver.apply(plan)
+        old_key = driver.tunnel_key
+        announced.clear()
+        assert await driver.replace_unconfined_speaker()
+        assert driver.tunnel_key == old_key, "a confined process keeps running"
+
+        def decode_old_status(document: bytes) -> Status:
+            return decode_status(document.replace(b', "confined": true', b""))
+
+        monkeypatch.setattr("dataplane.speaker.client.decode_status", decode_old_status)
+        assert await driver.replace_unconfined_speaker()
+        assert driver.tunnel_key not in (old_key, b"")
+        assert announced.is_set()
+    finally:
+        await driver.apply(NodePlan())

@@ -10,6 +10,7 @@ import struct
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import dns.asyncquery
@@ -18,6 +19,7 @@ import pytest
 
 from dataplane.companion.client import Client
 from dataplane.companion.keeper import LOG, Keeper
+from dataplane.detached import start_detached
 from dataplane.dns.server import Sockets, open_listening_sockets
 from dataplane.plan import NodePlan
 from tests.unit.dns.test_zone import PLAN
@@ -50,13 +52,9 @@ class Node:
             running.cancel()
 
     def pids(self) -> set[int]:
-        """Return the companions that run: all have the log open."""
-        log = self.directory / LOG
-        return {
-            int(entry.name)
-            for entry in Path("/proc").iterdir()
-            if entry.name.isdigit() and target(entry / "fd" / "1") == str(log)
-        }
+        """Return the running companions; the fixture puts the log's path in their arguments."""
+        log = bytes(self.directory / LOG)
+        return {int(entry.name) for entry in Path("/proc").glob("[0-9]*") if log in argv(entry)}
 
     async def ask(self, sandbox: str, name: str = "web") -> str:
         """Return the address of a name."""
@@ -64,6 +62,13 @@ class Node:
         port = self.ports[sandbox]
         answer = await dns.asyncquery.udp(query, "127.0.0.1", port=port, timeout=WAIT_S)
         return answer.answer[0].to_text().rpartition(" ")[2]
+
+
+def argv(process: Path) -> list[bytes]:
+    try:
+        return (process / "cmdline").read_bytes().split(b"\0")
+    except OSError:
+        return []
 
 
 def target(link: Path) -> str:
@@ -84,7 +89,9 @@ async def apply(keeper: Keeper, plan: NodePlan) -> None:
 
 
 @pytest.fixture
-async def node(tmp_path: Path) -> AsyncIterator[Node]:
+async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
+    start = partial(start_detached, arguments=[str(tmp_path / LOG)])
+    monkeypatch.setattr("dataplane.companion.keeper.start_detached", start)
     made = Node(tmp_path)
     yield made
     for pid in made.pids():
@@ -98,7 +105,7 @@ async def test_names_outlive_the_daemon_and_the_next_one_goes_on(node: Node) -> 
     assert await node.ask("in-red") == "10.0.0.2"
     assert await node.ask("in-both") == "10.0.0.102"
     assert os.getsid(first) != os.getsid(0)
-    assert target(Path(f"/proc/{first}/cwd")) == "/"
+    assert target(Path(f"/proc/{first}/cwd")) == target(Path(f"/proc/{first}/root"))
     async with node.daemon() as keeper:
         node.gone = set(node.ports)  # the next daemon opens nothing
         await apply(keeper, PLAN)
@@ -190,3 +197,37 @@ async def test_junk_on_its_socket_ends_only_the_connection(node: Node) -> None:
             stranger.setblocking(False)
             assert await asyncio.get_running_loop().sock_recv(stranger, 1) == b""
     assert await node.ask("in-red") == "10.0.0.2"
+
+
+async def test_confined_process_forwards_to_the_resolvers_that_the_daemon_sends(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    loop, query = asyncio.get_running_loop(), dns.message.make_query("example.test", "A")
+    udp, tcp = open_listening_sockets(("127.0.0.1", 0))
+    udp.setblocking(False)
+
+    def read_resolvers(_: object) -> tuple[tuple[str, int], ...]:
+        return (udp.getsockname(),)
+
+    def respond(wire: bytes) -> dns.message.Message:
+        return dns.message.make_response(dns.message.from_wire(wire), recursion_available=True)
+
+    async def serve_tcp(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        wire = await reader.readexactly(int.from_bytes(await reader.readexactly(2)))
+        writer.write(respond(wire).to_wire(prepend_length=True))
+        writer.close()
+
+    async def serve_udp() -> None:
+        wire, source = await loop.sock_recvfrom(udp, 4096)
+        udp.sendto(respond(wire).to_wire(), source)
+
+    monkeypatch.setattr("dataplane.dns.resolv_conf.ResolvConf.read", read_resolvers)
+    with udp:
+        async with node.daemon() as keeper:
+            await apply(keeper, PLAN)
+        async with await asyncio.start_server(serve_tcp, sock=tcp), asyncio.TaskGroup() as group:
+            group.create_task(serve_udp())
+            for ask in (dns.asyncquery.udp, dns.asyncquery.tcp):
+                answer = await ask(query, "127.0.0.1", port=node.ports["in-red"], timeout=WAIT_S)
+                assert not answer.rcode()
+    assert not (node.directory / LOG).read_text()

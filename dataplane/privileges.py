@@ -1,0 +1,170 @@
+"""Drops the privileges of the sidecars (DNS, WireGuard, TLS proxy), which parse untrusted input.
+
+A rootless node may have a single user ID, so the confinement does not rely on file permissions: a
+sidecar sees no file system, creates no Unix socket, and cannot signal or trace another process.
+It must therefore import every module that it needs before it calls `drop_privileges`.
+
+Source: capabilities(7), user_namespaces(7), prctl(2), seccomp(2).
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import fcntl
+import importlib
+import os
+import socket
+import struct
+import sys
+import termios
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from dataplane.libseccomp import LIBRARY, Condition, Operator, Rule, load_filter
+
+_CAP_SETGID, _CAP_SETUID, _CAP_SETPCAP = 1 << 6, 1 << 7, 1 << 8
+_CAP_NET_RAW, _CAP_SYS_CHROOT, _CAP_SYS_ADMIN = 1 << 13, 1 << 18, 1 << 21
+_SETUP_CAPABILITIES = _CAP_SETGID | _CAP_SETUID | _CAP_SETPCAP | _CAP_SYS_CHROOT
+_CAPABILITY_HEADER = struct.pack("Ii", 0x20080522, 0)
+"""_LINUX_CAPABILITY_VERSION_3, for the calling thread."""
+_PR_SET_DUMPABLE, _PR_SET_KEEPCAPS, _PR_CAPBSET_DROP = 4, 8, 24
+_SOCK_TYPE_MASK = 0xF
+_SO_BINDTODEVICE = 25
+_PROC = Path("/proc/self")
+_LAZY_IMPORTS = ("array", "unicodedata")
+"""Modules that `socket` (since Python 3.14) and `traceback` import on first use."""
+
+# Lists every variant that a C library may choose, on any 64-bit CPU.
+_COMMON_CALLS = """
+    read readv pread64 write writev pwrite64 lseek close dup fstat newfstatat statx memfd_create
+    epoll_create1 epoll_ctl epoll_wait epoll_pwait epoll_pwait2 poll ppoll select pselect6
+    accept accept4 getpeername getsockname getsockopt recvfrom recvmsg sendmsg sendto shutdown
+    brk madvise mmap mprotect mremap munmap futex sched_yield getpid gettid getrandom
+    getuid geteuid getgid getegid getrusage sysinfo
+    clock_getres clock_gettime clock_nanosleep gettimeofday nanosleep time
+    rt_sigaction rt_sigprocmask rt_sigreturn sigaltstack restart_syscall exit exit_group
+"""
+
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+@dataclass(frozen=True, slots=True)
+class Profile:
+    """The privileges that one sidecar keeps."""
+
+    user_id: int
+    """Also the group ID. Debian and systemd assign none of 65520-65533, and a default /etc/subuid
+    range covers them."""
+    capabilities: int = 0
+    """Bit mask."""
+    can_connect: bool = False
+    """Whether it may create TCP and UDP sockets."""
+    extra_calls: tuple[str, ...] = ()
+
+
+DNS = Profile(65521, can_connect=True, extra_calls=("listen",))
+WIREGUARD = Profile(65522)
+TLS_PROXY = Profile(65523, _CAP_NET_RAW, can_connect=True, extra_calls=("bind", "open", "openat"))
+"""IP_TRANSPARENT requires CAP_NET_RAW; the filter denies raw sockets. OpenSSL opens certificates by
+path (see `descriptor_path`)."""
+
+
+def drop_privileges(profile: Profile) -> None:
+    """Confine this process irreversibly. It must have one thread and no open directory.
+
+    Raises:
+        OSError: If any step fails. The process must then exit.
+    """
+    ctypes.CDLL(LIBRARY)  # stays loaded after its file becomes unreachable
+    for module in _LAZY_IMPORTS:
+        importlib.import_module(module)
+    sys.path.clear()  # optional imports then fail with ImportError instead of OSError
+    held = _capability_set("CapEff")
+    kept = held & profile.capabilities
+    # A daemon always has CAP_SYS_ADMIN, so only unprivileged tests and benchmarks skip this.
+    if held & _CAP_SYS_ADMIN or held & _SETUP_CAPABILITIES == _SETUP_CAPABILITIES:
+        _clear_bounding_set()
+        _change_root_and_user(profile.user_id)
+    _check(_libc.capset(_CAPABILITY_HEADER, struct.pack("6I", kept, kept, 0, 0, 0, 0)), "capset")
+    _prctl(_PR_SET_DUMPABLE, 0)
+    # ENOSYS makes a future C library fall back from a new call to one that is listed.
+    load_filter(_rules(profile), errno.ENOSYS)
+
+
+def descriptor_path(descriptor: int) -> str:
+    """Return a path that reopens a descriptor of this process, whether it is confined or not."""
+    return f"{_PROC}/fd/{descriptor}" if _PROC.exists() else f"/{descriptor}"
+
+
+def _change_root_and_user(user_id: int) -> None:
+    has_user = _is_mapped(user_id, "uid_map") and _is_mapped(user_id, "gid_map")
+    policy = _PROC / "setgroups"
+    if not policy.exists() or policy.read_text().strip() == "allow":
+        os.setgroups([])
+    # This root contains only the files that the process already has open.
+    os.chroot(_PROC / "fd")
+    os.chdir("/")
+    if has_user:
+        _prctl(_PR_SET_KEEPCAPS, 1)
+        os.setresgid(user_id, user_id, user_id)
+        os.setresuid(user_id, user_id, user_id)
+
+
+def _is_mapped(number: int, map_name: str) -> bool:
+    path = _PROC / map_name
+    if not path.exists():  # a kernel without user namespaces
+        return True
+    ranges = (map(int, line.split()) for line in path.read_text().splitlines())
+    return any(first <= number < first + count for first, _, count in ranges)
+
+
+def _capability_set(name: str) -> int:
+    return int((_PROC / "status").read_text().partition(f"\n{name}:")[2].split()[0], 16)
+
+
+def _clear_bounding_set() -> None:
+    for capability in range(_capability_set("CapBnd").bit_length()):
+        _prctl(_PR_CAPBSET_DROP, capability)
+
+
+def _rules(profile: Profile) -> Iterator[Rule]:
+    yield Rule((*_COMMON_CALLS.split(), *profile.extra_calls))
+    yield Rule(("tgkill",), (_equals(0, os.getpid()),))  # abort(3)
+    yield Rule(("prlimit64",), (_equals(0, 0),))
+    # Neither F_SETOWN nor FIOSETOWN, which would send signals to other processes.
+    yield Rule(("fcntl",), ((1, Operator.LT, fcntl.F_SETFL + 1, 0),))
+    yield Rule(("fcntl",), (_equals(1, fcntl.F_DUPFD_CLOEXEC),))
+    for request in (termios.FIONBIO, termios.FIOCLEX, termios.FIONREAD, termios.TIOCOUTQ):
+        yield Rule(("ioctl",), (_equals(1, request),))
+    if profile.can_connect:
+        yield from _socket_rules()
+
+
+def _socket_rules() -> Iterator[Rule]:
+    yield Rule(("connect",))
+    for family in (socket.AF_INET, socket.AF_INET6):
+        for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
+            is_kind = (1, Operator.MASKED_EQ, _SOCK_TYPE_MASK, kind)
+            for protocol in (0, socket.IPPROTO_TCP, socket.IPPROTO_UDP):
+                yield Rule(("socket",), (_equals(0, family), is_kind, _equals(2, protocol)))
+    for level in (socket.IPPROTO_IP, socket.IPPROTO_IPV6, socket.IPPROTO_TCP, socket.IPPROTO_UDP):
+        yield Rule(("setsockopt",), (_equals(1, level),))
+    # Only the basic options: CAP_NET_RAW would also permit SO_MARK, which the firewall trusts.
+    is_basic = (2, Operator.LT, _SO_BINDTODEVICE, 0)
+    yield Rule(("setsockopt",), (_equals(1, socket.SOL_SOCKET), is_basic))
+
+
+def _equals(argument: int, value: int) -> Condition:
+    return argument, Operator.EQ, value, 0
+
+
+def _prctl(option: int, value: int) -> None:
+    _check(_libc.prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0))), "prctl")
+
+
+def _check(result: int, call: str) -> None:
+    if result:
+        number = ctypes.get_errno()
+        raise OSError(number, f"failed to drop privileges: {call}: {os.strerror(number)}")
