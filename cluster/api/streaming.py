@@ -105,11 +105,13 @@ async def lines(pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     Raises:
         Unavailable: a line that does not end.
     """
-    rest = b""
+    rest = bytearray()
     async for piece in pieces:
-        *whole, rest = (rest + piece).split(b"\n")
-        for line in whole:
-            yield line
+        *ends, unfinished = piece.split(b"\n")
+        for end in ends:
+            yield bytes(rest) + end
+            rest.clear()
+        rest += unfinished
         if len(rest) > LINE_BYTES_MAX:
             raise Unavailable(f"a line of more than {LINE_BYTES_MAX} bytes")
 

@@ -3,6 +3,8 @@
 `{{.Node.Hostname}}`, `{{.Service.Labels.zone}}`, `{{index .Service.Labels "com.example.zone"}}`.
 What is not offered (conditions, loops, pipes) is refused when the service is made.
 Source: swarmkit template/context.go, Go's text/template.
+
+Invariant: parsing takes linear time, because workers can submit templates.
 """
 
 from __future__ import annotations
@@ -20,8 +22,8 @@ Value = str | Mapping[str, str]
 Functions = Mapping[str, Callable[[str], str]]
 """Further functions of one text, as `{{secret "name"}}`."""
 
-_PLACEHOLDER = re.compile(r"\{\{(.*?)\}\}", re.DOTALL)
-_TRIMMED = re.compile(r"\s*(\{\{)-(?=\s)|(?<=\s)-(\}\})\s*")
+HOSTNAME_TEMPLATE_LENGTH_MAX = 1024
+"""Managers expand a hostname template for every task that they assign."""
 _FIELD = re.compile(r"\.([A-Za-z]+\.[A-Za-z]+)(?:\.([A-Za-z0-9_]+))?")
 _CALL = re.compile(r'([a-z]+)\s+(?:\.([A-Za-z]+\.[A-Za-z]+)\s+)?"((?:[^"\\]|\\.)*)"')
 _EXAMPLE_FIELDS = (
@@ -55,11 +57,18 @@ def values_of(task: Task, hostname: str, architecture: str) -> Mapping[str, Valu
 
 
 def with_hostname(task: Task, hostname: str, architecture: str) -> Task:
-    """Return a task with the host name that it has on the node with these names."""
+    """Return the task with its hostname template expanded for the given node.
+
+    An invalid template, which an earlier release may have stored, is left unchanged. It then fails
+    only its own task, when the node prepares it.
+    """
     spec = task.spec
-    if not is_template(spec.hostname):
+    if not is_template(spec.hostname) or len(spec.hostname) > HOSTNAME_TEMPLATE_LENGTH_MAX:
         return task
-    name = expand(spec.hostname, values_of(task, hostname, architecture))
+    try:
+        name = expand(spec.hostname, values_of(task, hostname, architecture))
+    except (Invalid, Unimplemented):
+        return task
     return replace(task, spec=replace(spec, hostname=name))
 
 
@@ -81,12 +90,26 @@ def expand(text: str, values: Mapping[str, Value], functions: Functions | None =
     Raises:
         Invalid, Unimplemented: see `check`.
     """
-    if not is_template(text):
-        return text
-    trimmed = _TRIMMED.sub(lambda match: match[1] or match[2], text)
-    if "{{" in _PLACEHOLDER.sub("", trimmed):
-        raise Invalid("a {{ has no }}")
-    return _PLACEHOLDER.sub(lambda match: _fill(match[1].strip(), values, functions or {}), trimmed)
+    parts: list[str] = []
+    position, trims_next = 0, False
+    while True:
+        start = text.find("{{", position)
+        literal = text[position:] if start < 0 else text[position:start]
+        if trims_next:
+            literal = literal.lstrip()
+        if start < 0:
+            return "".join((*parts, literal))
+        end = text.find("}}", start + 2)
+        if end < 0:
+            raise Invalid("a {{ has no }}")
+        action = text[start + 2 : end]
+        trims_next = action.endswith("-") and action[-2:-1].isspace()
+        if trims_next:
+            action = action[:-1]
+        if action.startswith("-") and action[1:2].isspace():
+            literal, action = literal.rstrip(), action[1:]
+        parts += (literal, _fill(action.strip(), values, functions or {}))
+        position = end + 2
 
 
 def _fill(expression: str, values: Mapping[str, Value], functions: Functions) -> str:

@@ -22,7 +22,7 @@ from cluster.model.container import HOST_IMAGE, is_container_image
 from cluster.model.errors import Invalid
 from cluster.model.file import FileKind
 from cluster.model.service import TaskSpec
-from cluster.model.templates import check, is_template
+from cluster.model.templates import HOSTNAME_TEMPLATE_LENGTH_MAX, check, is_template
 
 _INVALID = "rpc error: code = InvalidArgument desc = "
 
@@ -112,6 +112,11 @@ def _working_directory(container: Fields) -> str:
 
 def _hostname(container: Fields) -> str:
     name = container.text("Hostname")
+    if len(name) > HOSTNAME_TEMPLATE_LENGTH_MAX:
+        raise Invalid(
+            f"invalid {container.path('Hostname')}: expected at most "
+            f"{HOSTNAME_TEMPLATE_LENGTH_MAX} characters"
+        )
     check(container.path("Hostname"), name)
     if name and not is_template(name):
         check_dns_name(container.path("Hostname"), name)

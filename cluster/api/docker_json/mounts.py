@@ -101,8 +101,9 @@ def _volume(mount: Fields, source: str, target: str) -> Mount:
     check_driver(driver.text("Name"))
     driver_options = driver.text_map("Options")
     labels = options.text_map("Labels")
-    for text in (*driver_options.values(), *labels.values()):
-        check(options.path("DriverConfig" if text in driver_options.values() else "Labels"), text)
+    for key, values in (("DriverConfig", driver_options), ("Labels", labels)):
+        for text in values.values():
+            check(options.path(key), text)
     if not any(map(is_template, driver_options.values())):
         backing(driver_options)
     if options.text("Subpath"):

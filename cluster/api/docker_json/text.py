@@ -7,13 +7,16 @@ import re
 import signal
 from datetime import UTC, datetime
 
+from cluster.api.docker_json.fields import INT64_MAX
 from cluster.model.errors import Invalid
 
 NAME_LENGTH_MAX = 63
 """A DNS label's limit: a service's name is one."""
+_RFC3339_S_MAX = 253_402_300_799
+"""The last second of the year 9999."""
 _SERVICE_NAME = re.compile(r"[a-zA-Z0-9](?:[-_]*[A-Za-z0-9])*")
 """Swarm's rule (swarmkit controlapi/common.go), written so that it cannot backtrack."""
-_DNS_NAME = re.compile(r"[a-zA-Z0-9_](?:[-_.]*[A-Za-z0-9_])*")
+_DNS_NAME = re.compile(r"[a-zA-Z0-9_](?:[-.]*[A-Za-z0-9_])*")
 """Names of hosts and aliases; underscores are common in compose files."""
 _NETWORK_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]*")
 _AGO = re.compile(r"(?:(\d{1,6})h)?(?:(\d{1,6})m)?(?:(\d{1,6})s)?")
@@ -23,7 +26,7 @@ def timestamp(unix_s: float) -> str:
     """Return RFC 3339 in UTC with microseconds; Go's zero time for 0."""
     if unix_s <= 0:
         return "0001-01-01T00:00:00Z"
-    moment = datetime.fromtimestamp(unix_s, UTC)
+    moment = datetime.fromtimestamp(min(unix_s, _RFC3339_S_MAX), UTC)
     return moment.isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 
@@ -103,8 +106,8 @@ def duration(seconds: float) -> str:
 
 
 def nanoseconds(seconds: float) -> int:
-    """Return a duration as Docker writes it."""
-    return round(seconds * 1e9)
+    """Return a duration as Docker writes it, clamped to 0..INT64_MAX; NaN becomes 0."""
+    return round(min(seconds * 1e9, INT64_MAX)) if seconds > 0 else 0
 
 
 def check_service_name(name: str) -> None:

@@ -23,7 +23,7 @@ from cluster.api.docker_json.network import read_network_spec
 from cluster.api.docker_json.node import read_node_spec
 from cluster.api.docker_json.service_spec import read_service_spec
 from cluster.api.docker_json.service_view import spec_view
-from cluster.api.docker_json.text import check_service_name, whole_number
+from cluster.api.docker_json.text import check_dns_name, check_service_name, whole_number
 from cluster.api.exchange import BODY_BYTES_MAX
 from cluster.api.filters import read_filters_untrusted
 from cluster.api.server import serve
@@ -199,3 +199,9 @@ async def test_compressed_bodies_are_refused(api: Caller) -> None:
     headers = {"Content-Type": "application/json", "Content-Encoding": "gzip"}
     async with api.client.post("/services/create", data=b"{}", headers=headers) as response:
         assert response.status == 415
+
+
+def test_dns_name_check_finishes_on_many_underscores() -> None:
+    """A pattern that can match an underscore in two ways needs 2**61 steps here."""
+    with pytest.raises(Invalid):
+        check_dns_name("--name", "_" * 62 + "!")

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from cluster.model.errors import ClusterError
 from cluster.model.ids import NodeId, ServiceId, TaskId
@@ -55,3 +57,21 @@ def test_placeholders(template: str, text: str) -> None:
 def test_what_no_node_can_fill_is_refused(template: str, reason: str) -> None:
     with pytest.raises(ClusterError, match=reason):
         check("Env", template)
+
+
+def test_expand_finishes_on_a_megabyte_of_hostile_input() -> None:
+    """A quadratic parser needs hours for either text."""
+    with pytest.raises(ClusterError, match="has no"):
+        expand("{{" * 500_000, {})
+    spaces = " " * 1_000_000
+    assert expand(spaces + "x{{/**/}}", {}) == spaces + "x"
+
+
+@given(st.lists(st.sampled_from(["{{", "}}", "{", "-", " ", ".Task.ID", "/*", "index", '"', "\\"])))
+def test_expand_succeeds_whenever_check_does(tokens: list[str]) -> None:
+    text = "".join(tokens)
+    try:
+        check("Env", text)
+    except ClusterError:
+        return
+    expand(text, values_of(TASK, "node", "x86_64"))
