@@ -12,6 +12,7 @@ Modules:
     backend: what the API needs of its node
     backups: `/hivewire/backup`, all of a cluster in one file, and back
     capability_warnings: what a part of the cluster cannot fulfil of a service's wishes
+    challenges: `/hivewire/challenges`, nonces that prove which node a machine is
     container_events: what happened to the containers of this node
     containers: the tasks of this node, as containers
     disk_usage: `/system/df`, what images and volumes take of this node's disk

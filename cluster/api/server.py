@@ -26,6 +26,7 @@ from cluster.api.archives import Archives
 from cluster.api.attachments import Attachments
 from cluster.api.backend import Backend
 from cluster.api.backups import Backups
+from cluster.api.challenges import Challenges
 from cluster.api.containers import Containers
 from cluster.api.disk_usage import DiskUsage
 from cluster.api.doctor import Doctor
@@ -121,7 +122,7 @@ def _routes(backend: Backend, events: Events, requests: Requests) -> list[Route]
         Pulls(backend), DiskUsage(backend), Files(backend, FileKind.SECRET),
         Files(backend, FileKind.CONFIG), Containers(backend), Processes(backend),
         Execs(backend), Attachments(backend), Runs(backend), Backups(backend), Users(backend),
-        Archives(backend), PortForward(backend), Unsupported(),
+        Archives(backend), PortForward(backend), Challenges(), Unsupported(),
     )  # fmt: skip
     return [route for part in parts for route in part.routes()]
 

@@ -4,15 +4,18 @@ Both commands look at the machine and the cluster before each step, so they can 
 any failure.
 
 Invariant: a new node gets neither tasks nor a vote before its links are checked. Only a member can
-measure them, so it joins as a paused worker; the managers' token is never sent.
+measure them, so it joins as a paused worker; the managers' token is never sent. A machine is
+not trusted to name its own node: it must prove the ID before that node is promoted or removed.
 """
 
 from __future__ import annotations
 
+import secrets
 import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from http import HTTPStatus
 from typing import Any, TypeVar
 
 import click
@@ -34,6 +37,7 @@ LINK_CHECKS_MAX, LINK_PAUSE_S = 3, 1.0
 """A new node and the others need a moment before their links can be measured."""
 UPDATES_MAX = 5
 """Attempts to change a node whose own reports change its version meanwhile."""
+_NOT_REMOVED = "reports no membership, so no node was removed: check `hivewire node ls`"
 _ENDED = frozenset({"complete", "shutdown", "failed", "rejected", "remove", "orphaned"})
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
@@ -107,13 +111,18 @@ def add(
             checked = host.examine(remote)
             _report(remote, checked, "has not joined", force=force)
             address = join_addr or _inspect(daemon, _own_id(daemon)).text("ManagerStatus.Addr")
+            members = _node_ids(daemon)
             host.join(remote, token, [
                 "--availability=pause", f"--advertise-addr={advertise_addr}",
                 f"--listen-addr={listen_addr}", f"--data-path-addr={data_path_addr}", "--", address,
             ])  # fmt: skip
             node = _node_of(daemon, remote)
+            if not node or node in members:
+                raise remote.failure(f"invalid node ID {node!r}: expected the ID of a new node")
             _update(daemon, node, Labels={UNCHECKED: ""})
             say(remote, f"joined at {address}")
+        if manager:
+            _verify_identity(daemon, remote, node)
         _admit(daemon, remote, node, checked, force=force)
         if manager:
             _set_role(daemon, remote, node, "manager")
@@ -151,10 +160,12 @@ def remove(
     with _connect(destination, identity, ssh_option, from_stdin=sudo_password_stdin) as remote:
         if not host.has_hivewire(remote):
             say(remote, "has no hivewire: nothing to do")
+            say(remote, _NOT_REMOVED)
             return
         if node := _node_of(daemon, remote):
             if node == _own_id(daemon):
                 raise remote.failure("is the manager that this command talks to: use another one")
+            _verify_identity(daemon, remote, node)
             _set_role(daemon, remote, node, "worker")
             _update(daemon, node, Availability="drain")
             if not force:
@@ -163,7 +174,16 @@ def remove(
             remote.run("hivewire swarm leave --force")
             daemon.delete(f"/nodes/{segment(node)}", {"force": "1"})
             say(remote, f"node {node} has left the cluster")
+        else:
+            say(remote, _NOT_REMOVED)
         host.uninstall(remote, with_volumes=volumes)
+
+
+@machine.command(hidden=True)
+def challenges() -> None:
+    """Print the nonces that this node has received. `add` and `rm` run this over SSH."""
+    for challenge in client().get("/hivewire/challenges").items():
+        click.echo(challenge.text("Nonce"))
 
 
 def _connect(
@@ -186,12 +206,41 @@ def _node_of(daemon: Client, remote: Remote) -> str:
     state, node = swarm.text("LocalNodeState"), swarm.text("NodeID")
     if state == "inactive":
         return ""
-    if not node or not daemon.get("/nodes", {"filters": {"id": [node]}}).items():
+    if node not in _node_ids(daemon):
         raise remote.failure(
             "is in another cluster, or was removed from this one: "
             "`hivewire swarm leave --force` there stops its tasks and frees it"
         )
     return node
+
+
+def _node_ids(daemon: Client) -> set[str]:
+    return {node.text("ID") for node in daemon.get("/nodes").items()}
+
+
+def _verify_identity(daemon: Client, remote: Remote, node: str) -> None:
+    """Raise Failure unless the machine holds the session of `node` (see `api.challenges`)."""
+    nonce = secrets.token_hex(32)
+
+    def unproven(cause: str) -> str:
+        return (
+            f"failed to prove that it is node {node}: {cause}. Find its ID in `hivewire node ls`, "
+            "then use `hivewire node rm --force` or `hivewire node promote`"
+        )
+
+    def deliver() -> str:
+        path = f"/hivewire/nodes/{segment(node)}/hivewire/challenges"
+        try:
+            with daemon.stream(path, {"nonce": nonce}, method="POST"):
+                return ""  # the body is the node's, and is not read
+        except Refused as error:
+            if error.status == HTTPStatus.SERVICE_UNAVAILABLE:  # its daemon may just have started
+                return unproven(error.reason)
+            raise remote.failure(unproven(f"{error.reason} (is its release older?)")) from error
+
+    _wait(remote, deliver, WAIT_S)
+    if nonce not in remote.attempt("hivewire machine challenges").output.split():
+        raise remote.failure(unproven("it did not receive the nonce that was sent to that node"))
 
 
 def _admit(

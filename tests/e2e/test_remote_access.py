@@ -184,3 +184,13 @@ def test_port_forward_to_a_process_that_has_left_its_namespaces(laptop: Laptop) 
         return refused.value.reason
 
     lab.wait_until("refused", lambda: "cannot enter" in refusal())
+
+
+def test_challenge_is_readable_only_on_the_node_that_received_it(laptop: Laptop) -> None:
+    hosts = {n: f"unix://{laptop.layout.socket(laptop.layout.node(n))}" for n in ("m1", "w1")}
+    for node in hosts:
+        path = f"/hivewire/nodes/{node}/hivewire/challenges"
+        Client(hosts["m1"]).post(path, {"nonce": node})
+    for node, host in hosts.items():
+        assert laptop(f"hivewire -H {host} machine challenges") == node
+    assert "read-only" in laptop("DOCKER_CONTEXT=rob hivewire machine challenges", 1)
