@@ -33,7 +33,7 @@ from cluster.control.slots import (
     slots_of,
     stop,
 )
-from cluster.model.ids import NodeId, ServiceId
+from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.node import Availability, Node, NodeState
 from cluster.model.service import Service
 from cluster.model.task import Task, TaskState, is_standalone
@@ -56,10 +56,14 @@ def decide(
     changes: list[Change] = []
     for service_id in all_services(snapshot) if services is None else services:
         service = snapshot.services.get(service_id)
-        tasks = tuple(snapshot.tasks.by_service.get(service_id, NO_TASKS).values())
+        tasks = _replicas(snapshot, service_id)
         if service is not None:
             changes += _decide_service(look, service, tasks)
-        elif tasks and not is_standalone(tasks[0]):
+            # Earlier releases let a worker give its container the ID of a service.
+            impostor = snapshot.tasks.get(TaskId(service_id))
+            if impostor is not None and is_standalone(impostor):
+                changes += stop(impostor, TaskState.REMOVE, now)
+        else:
             changes += [c for task in tasks for c in stop(task, TaskState.REMOVE, now)]
         if len(changes) >= CHANGES_MAX:
             break
@@ -69,13 +73,18 @@ def decide(
 def due_at(snapshot: Snapshot, now: float, service_id: ServiceId) -> float | None:
     """Return when a restart or an update of a service is due that waits; None: none does."""
     service = snapshot.services.get(service_id)
-    tasks = tuple(snapshot.tasks.by_service.get(service_id, NO_TASKS).values())
+    tasks = _replicas(snapshot, service_id)
     if service is None or not (is_updating(service) or any(map(_ended_by_itself, tasks))):
         return None
     rng = Random(0)  # noqa: S311  (what is decided here is thrown away)
     look = _Look(snapshot, EligibleNodes(snapshot), Clock(now), rng)
     _decide_service(look, service, tasks)  # for the deadlines that it asks about
     return look.clock.next_at
+
+
+def _replicas(snapshot: Snapshot, service_id: ServiceId) -> list[Task]:
+    tasks = snapshot.tasks.by_service.get(service_id, NO_TASKS).values()
+    return [task for task in tasks if not is_standalone(task)]
 
 
 def _ended_by_itself(task: Task) -> bool:

@@ -74,13 +74,16 @@ def _given_up_at(node: Node) -> float:
 def _needless(snapshot: Snapshot, service_id: ServiceId) -> Iterable[Task]:
     """Return the tasks of a service that nobody needs any more."""
     tasks = snapshot.tasks.by_service.get(service_id, NO_TASKS).values()
+    container = snapshot.tasks.get(TaskId(service_id))
+    if container is not None and is_standalone(container) and container.node not in snapshot.nodes:
+        return (container,)  # if it was created after its node's removal, nothing will ever end it
     if all(is_wanted(t) and not is_ended(t.status.state) for t in tasks):
         return ()  # the usual case, at little cost
     cluster, service = snapshot.cluster, snapshot.services.get(service_id)
     limit = cluster.spec.task_history_limit if cluster else TASK_HISTORY_LIMIT
     found: dict[TaskId, Task] = {}
     for task in tasks:
-        is_over = task.desired_state >= TaskState.REMOVE or _is_spent(task, snapshot)
+        is_over = task.desired_state >= TaskState.REMOVE or _is_spent(task)
         if is_ended(task.status.state) and is_over:
             found[task.id] = task
     if service is not None:
@@ -89,12 +92,10 @@ def _needless(snapshot: Snapshot, service_id: ServiceId) -> Iterable[Task]:
     return found.values()
 
 
-def _is_spent(task: Task, snapshot: Snapshot) -> bool:
+def _is_spent(task: Task) -> bool:
     """Return whether nobody can ask for an ended task without a service any more, or wants to."""
     return is_standalone(task) and (
-        task.is_removed_at_end
-        or task.status.state is TaskState.REJECTED
-        or task.node not in snapshot.nodes
+        task.is_removed_at_end or task.status.state is TaskState.REJECTED
     )
 
 

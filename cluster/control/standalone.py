@@ -10,13 +10,13 @@ gets no secrets with them: whoever breaks into a worker can ask, too.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from dataclasses import dataclass, fields, replace
 from typing import assert_never
 
 from cluster.control.slots import stop
 from cluster.model.errors import Conflict, FailedPrecondition, Forbidden, Invalid, NotFound
-from cluster.model.ids import NodeId, ServiceId, TaskId, is_id, is_same_name
+from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId, is_id, is_same_name
 from cluster.model.meta import Meta
 from cluster.model.network import Network
 from cluster.model.service import NetworkAttachmentSpec, TaskSpec
@@ -83,7 +83,12 @@ def _own(snapshot: Snapshot, node: NodeId, task_id: TaskId) -> Task:
 
 
 def _made(snapshot: Snapshot, node: NodeId, request: MakeContainer, now: float) -> Task:
-    if not is_id(request.id) or request.id in snapshot.tasks:
+    # Tasks can outlive their service, so `by_service` has IDs that `services` does not.
+    tables: tuple[Container[str], ...] = (
+        snapshot.tasks, snapshot.tasks.by_service, snapshot.services, snapshot.nodes,
+        snapshot.networks, snapshot.files,
+    )  # fmt: skip
+    if not is_id(request.id) or any(request.id in table for table in tables):
         raise Invalid(f"{request.id!r} is no new id")
     own = [t for t in snapshot.tasks.values() if t.node == node and is_standalone(t)]
     if len(own) >= CONTAINERS_MAX:
@@ -119,6 +124,7 @@ def _made(snapshot: Snapshot, node: NodeId, request: MakeContainer, now: float) 
 def _attachments(
     snapshot: Snapshot, wishes: Iterable[NetworkAttachmentSpec]
 ) -> Iterable[NetworkAttachmentSpec]:
+    attached: set[NetworkId] = set()
     for wish in wishes:
         network = _find_network(snapshot, str(wish.target))
         if not network.spec.attachable:
@@ -126,6 +132,9 @@ def _attachments(
                 f"Could not attach to network {wish.target}: rpc error: code = PermissionDenied "
                 f"desc = network {wish.target} not manually attachable"
             )
+        if network.id in attached:
+            raise Invalid(f"network {network.spec.name} is specified multiple times")
+        attached.add(network.id)
         yield replace(wish, target=network.id)
 
 
