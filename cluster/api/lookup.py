@@ -12,7 +12,8 @@ from cluster.model.ids import TaskId
 from cluster.model.network import Network
 from cluster.model.node import Node
 from cluster.model.service import Service
-from cluster.model.task import Task, task_name
+from cluster.model.task import Task, is_standalone, task_name
+from cluster.model.text import printable
 from cluster.state.snapshot import Snapshot
 
 
@@ -47,8 +48,11 @@ def find_node(snapshot: Snapshot, text: str) -> Node:
 
 def find_task(snapshot: Snapshot, text: str) -> Task:
     """Return the task. Raises NotFound, or Invalid when it is ambiguous."""
-    by_id = snapshot.tasks.get(TaskId(text))
-    return by_id or _find("task", text, snapshot.tasks.values(), task_name)
+    if task := snapshot.tasks.get(TaskId(text)):
+        return task
+    # Workers choose the names and IDs of standalone containers, and must not shadow other tasks.
+    replicas = [task for task in snapshot.tasks.values() if not is_standalone(task)]
+    return _find("task", text, replicas, task_name)
 
 
 def find_file(snapshot: Snapshot, kind: FileKind, text: str) -> ClusterFile:
@@ -59,7 +63,7 @@ def find_file(snapshot: Snapshot, kind: FileKind, text: str) -> ClusterFile:
 
 def node_name(node: Node) -> str:
     """Return what a node is called: its given name, else its host name."""
-    return node.spec.name or node.description.hostname
+    return node.spec.name or printable(node.description.hostname)
 
 
 def _find(

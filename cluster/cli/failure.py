@@ -7,6 +7,8 @@ from typing import IO, Any
 
 import click
 
+from cluster.model.text import printable
+
 EXIT_ERROR = 1
 """The daemon refused, or the command failed."""
 EXIT_USAGE = 2
@@ -24,7 +26,8 @@ class Failure(click.ClickException):
 
     def show(self, file: IO[Any] | None = None) -> None:
         """Print the message as it is: it says itself whose error it is."""
-        click.echo(self.format_message(), file=file, err=file is None)
+        lines = self.format_message().split("\n")  # may quote an untrusted node
+        click.echo("\n".join(map(printable, lines)), file=file, err=file is None)
 
 
 class Refused(Failure):

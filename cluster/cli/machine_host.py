@@ -13,6 +13,7 @@ import click
 from cluster.cli import packages
 from cluster.cli.document import Document, decode
 from cluster.cli.ssh import Remote
+from cluster.model.text import printable
 
 # needrestart would restart the machine's other services.
 _APT = (
@@ -24,7 +25,7 @@ _RECEIVE = 'd=$(mktemp -d); trap "rm -r $d" EXIT; chmod 755 "$d"; cat >"$d/hivew
 
 def say(remote: Remote, text: str) -> None:
     """Print one step."""
-    click.echo(f"{remote.name}: {text}")
+    click.echo(f"{remote.name}: {printable(text)}")
 
 
 def has_hivewire(remote: Remote) -> bool:

@@ -11,6 +11,7 @@ import click
 
 from cluster.cli import template
 from cluster.cli.document import Document
+from cluster.model.text import printable
 
 ID_LENGTH_SHORT = 12
 _GAP = 3
@@ -75,11 +76,6 @@ def _print_aligned(lines: Sequence[Sequence[str]]) -> None:
     for line in lines:
         cells = [cell.ljust(widths[i]) for i, cell in enumerate(line[:-1])]
         click.echo(printable("".join([*cells, *line[-1:]])).rstrip())
-
-
-def printable(text: str) -> str:
-    """Return text without control characters: tasks and workers must not drive the terminal."""
-    return "".join(character if character.isprintable() else " " for character in text)
 
 
 def short(identifier: str, *, full: bool = False) -> str:

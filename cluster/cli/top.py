@@ -22,7 +22,8 @@ import click
 from cluster.cli.client import Client
 from cluster.cli.failure import DaemonUnreachable, Failure
 from cluster.cli.options import client
-from cluster.cli.output import duration, printable
+from cluster.cli.output import duration
+from cluster.model.text import printable
 
 Row = dict[str, Any]
 Tables = defaultdict[str, dict[str, Row]]

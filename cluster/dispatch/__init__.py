@@ -29,4 +29,5 @@ Modules:
     sightings: which nodes were seen alive, when and by whom
     splice: a socket's bytes over a channel, with flow control
     statuses: the statuses of many tasks as few proposals
+    write_budget: limits the rate of each node's writes to Raft
 """

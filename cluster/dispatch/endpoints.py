@@ -27,7 +27,7 @@ from aiohttp import web
 from cluster.ca.certificates import PeerIdentity
 from cluster.ca.errors import CertificateError
 from cluster.ca.tls import identity_of
-from cluster.control.standalone import decide
+from cluster.control.standalone import MakeContainer, decide
 from cluster.dispatch.admission import Admission
 from cluster.dispatch.channel import CLOSE_S, ChannelClosed, CloseCode, WebSocketChannel
 from cluster.dispatch.dial_back import DialBacks
@@ -72,6 +72,7 @@ from cluster.model.container import is_engine_socket
 from cluster.model.errors import ClusterError, Forbidden, Unavailable
 from cluster.model.ids import ClusterId, NodeId
 from cluster.model.task import TaskState, is_ended, is_standalone
+from cluster.model.text import loggable
 from cluster.state.changes import Change
 from cluster.store.replica import Replica
 from cluster.task_group import TaskGroup
@@ -118,6 +119,8 @@ class Endpoints:
     clock: Callable[[], float]
     propose: Callable[[Sequence[Change]], Awaitable[int]]
     """Commits changes, or raises a ClusterError."""
+    validate_container: Callable[[MakeContainer], None]
+    """The Engine API's own validation; raises a ClusterError."""
     api: web.Application
     """The parts of the Engine API that workers may read."""
 
@@ -173,7 +176,11 @@ class Endpoints:
         wanted = body.make or body.start or body.remove
         if wanted is None:
             raise MalformedMessage("a call about no container")
+        await self.sessions.write_budget.spend(identity.node, len(encode_body(body)))
         await self.read_barrier()
+        self.admission.member(identity)
+        if isinstance(wanted, MakeContainer):
+            self.validate_container(wanted)
         await self.propose(decide(self.replica.snapshot(), identity.node, wanted, self.clock()))
         return web.Response(status=HTTPStatus.NO_CONTENT)
 
@@ -351,14 +358,14 @@ async def _errors_as_bodies(request: web.Request, handler: Handler) -> web.Strea
     try:
         return await handler(request)
     except ClusterError as error:
-        refuse(request.path, remote_address(request), error)
+        refuse(loggable(request.path), remote_address(request), loggable(error))
         kind = type(error).__name__
         response = _error(_STATUS.get(kind, HTTPStatus.INTERNAL_SERVER_ERROR), kind, str(error))
         if isinstance(error, Forbidden):
             response.force_close()  # only a new connection shows a renewed certificate
         return response
     except MalformedMessage as error:
-        refuse(request.path, remote_address(request), error)
+        refuse(loggable(request.path), remote_address(request), loggable(error))
         return _error(HTTPStatus.BAD_REQUEST, "Invalid", f"malformed request: {error}")
     except TimeoutError:
         return _error(HTTPStatus.REQUEST_TIMEOUT, "Invalid", "the request took too long")

@@ -9,17 +9,16 @@ value or raise MalformedMessage, never anything else.
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Address, IPv4Network, ip_address
 
 import msgspec
 
 from cluster.model.assignment import Assignment, ClusterInfo, NodeInfo
-from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
+from cluster.model.ids import ID_LENGTH, FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.logs import LogOptions, LogStream
-from cluster.model.node import NodeDescription
-from cluster.model.task import TaskState, TaskStatus
+from cluster.model.node import NodeDescription, sanitized_description
+from cluster.model.task import STATUS_TEXT_LENGTH_MAX, TaskState, TaskStatus, sanitized_status
 from gossip.wire import PUBLIC_KEY_BYTES
 
 NODE_MESSAGE_BYTES_MAX = 1024 * 1024
@@ -28,8 +27,6 @@ MANAGER_MESSAGE_BYTES_MAX = 64 * 1024 * 1024
 """Largest message that a node takes from a manager: PAGE_OBJECTS objects of the largest size."""
 STATUSES_MAX = 100
 """Most statuses in one batch (swarmkit manager/dispatcher, maxBatchItems)."""
-TEXT_LENGTH_MAX = 1024
-"""Longest message or error of a status; longer ones are cut by the node."""
 NAME_LENGTH_MAX = 253
 LABELS_MAX = 100
 MACHINE_FACTS_MAX = 64
@@ -270,14 +267,15 @@ def decode_from_node_untrusted(data: bytes) -> NodeMessage:
         raise MalformedMessage(f"{NODE_MESSAGES[tag].__name__}: {error}") from error
     match message:
         case Hello():
-            check_registration(message.registration)
+            return replace(message, registration=validated_registration(message.registration))
         case StatusBatch():
-            _check_statuses(message.statuses)
+            if not 1 <= len(message.statuses) <= STATUSES_MAX:
+                raise MalformedMessage(f"{len(message.statuses)} statuses in one batch")
+            return replace(message, statuses=tuple(map(_validated_report, message.statuses)))
         case LogData() if len(message.records) > LOG_RECORDS_MAX:
             raise MalformedMessage(f"{len(message.records)} log lines in one message")
         case _:
-            pass
-    return message
+            return message
 
 
 def decode_from_manager_untrusted(data: bytes) -> ManagerMessage:
@@ -289,11 +287,14 @@ def decode_from_manager_untrusted(data: bytes) -> ManagerMessage:
         raise MalformedMessage(f"{MANAGER_MESSAGES[tag].__name__}: {error}") from error
 
 
-def check_registration(registration: Registration) -> None:
-    """Return when a node may say this of itself.
+def validated_registration(registration: Registration) -> Registration:
+    """Return a registration that is safe to store.
+
+    Control characters are replaced instead of rejected: any process on an honest node can put them
+    into its own name.
 
     Raises:
-        MalformedMessage: it may not.
+        MalformedMessage: If a field is too long or out of range.
     """
     _check_description(registration.description)
     for port in (registration.gossip_port, registration.control_port):
@@ -301,13 +302,15 @@ def check_registration(registration: Registration) -> None:
             raise MalformedMessage(f"{port} is not a port")
     try:
         for address in filter(None, (registration.address, registration.data_address)):
-            ip_address(address)
+            if ip_address(address).is_multicast or "%" in address:
+                raise MalformedMessage("invalid address: expected a unicast address without a zone")
         for address in registration.description.addresses:
             IPv4Address(address)
         for network in registration.description.networks:
             IPv4Network(network)
     except ValueError as error:
         raise MalformedMessage(str(error)) from error
+    return replace(registration, description=sanitized_description(registration.description))
 
 
 def _check_description(description: NodeDescription) -> None:
@@ -316,6 +319,7 @@ def _check_description(description: NodeDescription) -> None:
         description.os,
         description.architecture,
         description.engine_version,
+        *description.networks,
         *description.engine_labels,
         *description.engine_labels.values(),
     )
@@ -326,6 +330,9 @@ def _check_description(description: NodeDescription) -> None:
         raise MalformedMessage("the node names too many networks or ports of its machine")
     if any(len(listening.program) > NAME_LENGTH_MAX for listening in description.listening):
         raise MalformedMessage("a program's name is too long")
+    ports = description.listening
+    if not all(p.protocol in ("tcp", "udp") and 0 <= p.port <= PORT_MAX for p in ports):
+        raise MalformedMessage("invalid listening port: expected a TCP or UDP port")
     if not 0 <= description.nano_cpus < 2**60 or not 0 <= description.memory_bytes < 2**60:
         raise MalformedMessage("the node's resources make no sense")
     if len(description.tunnel_key) not in (0, TUNNEL_KEY_BYTES):
@@ -335,17 +342,6 @@ def _check_description(description: NodeDescription) -> None:
             raise MalformedMessage(f"a digest of {len(digest)} bytes")
     if len(description.gossip_key) not in (0, PUBLIC_KEY_BYTES):
         raise MalformedMessage(f"a gossip key of {len(description.gossip_key)} bytes")
-
-
-def cut_texts(status: TaskStatus) -> TaskStatus:
-    """Return the status as it may be sent."""
-    if max(len(status.message), len(status.error)) <= TEXT_LENGTH_MAX:
-        return status
-    return replace(
-        status,
-        message=status.message[:TEXT_LENGTH_MAX],
-        error=status.error[:TEXT_LENGTH_MAX],
-    )
 
 
 def _open(data: bytes, bytes_max: int, kinds: int) -> tuple[int, msgspec.Raw]:
@@ -365,14 +361,16 @@ def is_reportable(status: TaskStatus) -> bool:
     return TaskState.ACCEPTED <= status.state <= TaskState.REJECTED
 
 
-def _check_statuses(statuses: tuple[StatusReport, ...]) -> None:
-    if not 1 <= len(statuses) <= STATUSES_MAX:
-        raise MalformedMessage(f"{len(statuses)} statuses in one batch")
-    for report in statuses:
-        status = report.status
-        if not is_reportable(status):
-            raise MalformedMessage(f"a node cannot say that a task is {status.state.name}")
-        if not math.isfinite(status.timestamp):
-            raise MalformedMessage("a status has no time")
-        if max(len(status.message), len(status.error)) > TEXT_LENGTH_MAX:
-            raise MalformedMessage("a status says too much")
+def _validated_report(report: StatusReport) -> StatusReport:
+    status = report.status
+    if len(report.task) > ID_LENGTH or not report.task.isprintable():
+        raise MalformedMessage(f"invalid task ID: expected {ID_LENGTH} characters")
+    if not is_reportable(status):
+        raise MalformedMessage(f"a node cannot say that a task is {status.state.name}")
+    if max(len(status.message), len(status.error)) > STATUS_TEXT_LENGTH_MAX:
+        raise MalformedMessage("a status says too much")
+    safe = sanitized_status(status)
+    # Only the texts may differ: honest nodes of earlier releases send control characters.
+    if replace(safe, message=status.message, error=status.error) != status:
+        raise MalformedMessage("invalid status: timestamp, PID or exit code out of range")
+    return StatusReport(report.task, safe)

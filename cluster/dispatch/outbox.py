@@ -10,9 +10,9 @@ import asyncio
 from collections.abc import Mapping
 from itertools import islice
 
-from cluster.dispatch.messages import STATUSES_MAX, StatusReport, cut_texts, is_reportable
+from cluster.dispatch.messages import STATUSES_MAX, StatusReport, is_reportable
 from cluster.model.ids import TaskId
-from cluster.model.task import TaskStatus
+from cluster.model.task import TaskStatus, sanitized_status
 
 
 class StatusOutbox:
@@ -31,7 +31,9 @@ class StatusOutbox:
         A restarted agent also has statuses that it took from the managers, such as ORPHANED. They
         are dropped: each would end this session, and every later one.
         """
-        self._waiting |= {task: cut_texts(s) for task, s in statuses.items() if is_reportable(s)}
+        self._waiting |= {
+            task: sanitized_status(s) for task, s in statuses.items() if is_reportable(s)
+        }
         if self._waiting:
             self._has_some.set()
 

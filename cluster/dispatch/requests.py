@@ -5,8 +5,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import TypeVar
+from dataclasses import dataclass, field, replace
+from typing import TypeVar, cast
 
 import msgspec
 
@@ -17,7 +17,7 @@ from cluster.dispatch.messages import (
     MalformedMessage,
     ManagerAddress,
     Registration,
-    check_registration,
+    validated_registration,
 )
 from cluster.model.cluster import ENCRYPTED_PATH_PORT
 from cluster.model.ids import ClusterId, NodeId, TaskId
@@ -178,9 +178,16 @@ def decode_untrusted(data: bytes, kind: type[_B]) -> _B:
     except DECODE_ERRORS as error:
         raise MalformedMessage(f"{kind.__name__}: {error}") from error
     if isinstance(body, JoinRequest):
-        check_registration(body.registration)
+        return cast("_B", _validated_join(body))
     if isinstance(body, SightingReport):
         for sighting in body.sightings:
             if not 0.0 <= sighting.age_s < float("inf"):
                 raise MalformedMessage(f"a sighting is {sighting.age_s} s old")
     return body
+
+
+def _validated_join(request: JoinRequest) -> JoinRequest:
+    registration = validated_registration(request.registration)
+    # Only a session may register a WireGuard key: `DescribeNode` checks that it is unique.
+    description = replace(registration.description, tunnel_key=b"")
+    return replace(request, registration=replace(registration, description=description))

@@ -61,9 +61,12 @@ from cluster.dispatch.session import (
 )
 from cluster.dispatch.sightings import REPORT_AFTER_S, Sightings
 from cluster.dispatch.statuses import RETRY_S, Propose, StatusBatcher, StatusStats
+from cluster.dispatch.write_budget import WriteBudget
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.errors import ClusterError, FailedPrecondition, NotFound
 from cluster.model.ids import NodeId, new_id
+from cluster.model.text import loggable
+from cluster.state.tasks import NO_TASKS
 from cluster.store.replica import Replica
 from cluster.task_group import TaskGroup
 from gossip.timers import TokenBuckets
@@ -150,6 +153,7 @@ class SessionServer:
     ) -> None:
         """clock: unix time, seconds."""
         self.logs = LogBroker()
+        self.write_budget = WriteBudget()
         self._replica = replica
         self._propose = propose
         self._forward = forward
@@ -190,7 +194,9 @@ class SessionServer:
             hello = await self._hello(channel)
             await self._serve(channel, identity, hello, address)
         except* ChannelClosed as errors:
-            logger.info("session over: node=%s reason=%s", identity.node, first_of(errors))
+            logger.info(
+                "session over: node=%s reason=%s", identity.node, loggable(first_of(errors))
+            )
         except* (SessionEnded, MalformedMessage, TimeoutError) as errors:
             await self._end(channel, identity.node, first_of(errors))
 
@@ -460,7 +466,14 @@ class SessionServer:
                 assert_never(message)
 
     async def _commit(self, session: _Session, batch: StatusBatch) -> None:
-        await self._statuses.submit(session.node, batch.statuses)
+        await self.write_budget.spend(session.node, len(encode(batch)))
+        await self._catch_up(session)
+        tasks = self._replica.snapshot().tasks
+        assigned = tasks.by_node.get(session.node, NO_TASKS)
+        # A status for a pending task would bypass the scheduler. An unknown task may be newer than
+        # this manager's state; if it is not, applying its status changes nothing.
+        if reports := [r for r in batch.statuses if r.task in assigned or r.task not in tasks]:
+            await self._statuses.submit(session.node, reports)
         await session.send(StatusAck(batch.number))
 
     def _decode(self, data: bytes) -> NodeMessage:
@@ -478,7 +491,7 @@ class SessionServer:
                 code, reason = CloseCode.MALFORMED, str(error)
             case _:
                 code, reason = CloseCode.SILENT, "no hello in time"
-        logger.info("session ended: node=%s code=%s reason=%s", node, code.name, reason)
+        logger.info("session ended: node=%s code=%s reason=%s", node, code.name, loggable(reason))
         await channel.close(code, reason)
 
 

@@ -35,9 +35,10 @@ from cluster.model.assignment import (
 from cluster.model.https import ACME_PROTOCOL, balancers_of
 from cluster.model.ids import ClusterId, FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.meta import Meta
-from cluster.model.node import Feature, Node, Role
+from cluster.model.node import Feature, Node, Role, without_zone
 from cluster.model.service import Endpoint, EndpointMode, Service
 from cluster.model.task import Task, TaskStatus, is_ended, is_standalone
+from cluster.model.text import printable
 from cluster.model.web_certificate import Challenge, ChallengeType, certificate_key
 from cluster.state.files import references
 from cluster.state.https import covers_other_service, missing_secret, secrets_by_name
@@ -383,12 +384,12 @@ def _node_info(node: Node) -> NodeInfo:
     return NodeInfo(
         id=node.id,
         index=node.index,
-        hostname=node.description.hostname,
+        hostname=printable(node.description.hostname),
         role=node.spec.role,
         state=node.state,
-        address=node.address,
+        address=without_zone(node.address),
         gossip_port=node.gossip_port,
-        data_address=node.data_address,
+        data_address=without_zone(node.data_address),
         manager_address=node.manager_address,
         tunnel_key=node.description.tunnel_key,
         gossip_key=node.description.gossip_key,

@@ -20,6 +20,7 @@ Modules:
     service: what a user asks to run
     task: attempts at running one replica
     templates: placeholders that a task's node fills
+    text: makes untrusted text safe to print
     user: people and programs that use the API over TCP
     version: the version of hivewire
     web_certificate: certificates that the cluster orders for names on the web

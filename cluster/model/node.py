@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from cluster.model.ids import NodeId
 from cluster.model.meta import Meta
+from cluster.model.text import printable
 
 REMOVED_NODES_MAX = 1024
 """Removed nodes that are remembered; then the one removed first is forgotten. Without a
@@ -112,6 +113,24 @@ class NodeDescription:
     """SHA-256 of the roots that it trusts, as one PEM text, 32 bytes."""
     issuer: bytes = b""
     """SHA-256 of the root (PEM) that has signed its certificate, 32 bytes."""
+
+
+def sanitized_description(description: NodeDescription) -> NodeDescription:
+    """Return the description without control characters."""
+    return replace(
+        description,
+        hostname=printable(description.hostname),
+        os=printable(description.os),
+        architecture=printable(description.architecture),
+        engine_version=printable(description.engine_version),
+        engine_labels={printable(k): printable(v) for k, v in description.engine_labels.items()},
+        listening=tuple(replace(p, program=printable(p.program)) for p in description.listening),
+    )
+
+
+def without_zone(address: str) -> str:
+    """Return an IP address without its IPv6 zone, in which earlier releases stored any text."""
+    return address.partition("%")[0]
 
 
 @dataclass(frozen=True, slots=True)

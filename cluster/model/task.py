@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from hashlib import sha256
 
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.meta import Meta
 from cluster.model.service import PortSpec, TaskSpec
+from cluster.model.text import printable
 
 SHORT_ID_LENGTH = 12
+STATUS_TEXT_LENGTH_MAX = 1024
+"""Longest message or error of a status."""
+TIMESTAMP_S_MAX = 2**63 / 1e9
+"""Linux keeps the time in 64-bit nanoseconds, so no clock shows more (the year 2262)."""
+_INT32_MAX = 2**31 - 1
 
 
 class TaskState(IntEnum):
@@ -91,6 +97,19 @@ class Task:
     is_removed_at_end: bool = False
     """It is forgotten once it has ended; only where it has no service."""
     meta: Meta = Meta()
+
+
+def sanitized_status(status: TaskStatus) -> TaskStatus:
+    """Return the status with short, printable texts and numbers that every client can decode."""
+    safe = replace(
+        status,
+        timestamp=min(max(0.0, status.timestamp), TIMESTAMP_S_MAX),
+        message=printable(status.message[:STATUS_TEXT_LENGTH_MAX]),
+        error=printable(status.error[:STATUS_TEXT_LENGTH_MAX]),
+        exit_code=min(max(-_INT32_MAX, status.exit_code), _INT32_MAX),
+        pid=min(max(0, status.pid), _INT32_MAX),
+    )
+    return status if safe == status else safe
 
 
 def is_standalone(task: Task) -> bool:

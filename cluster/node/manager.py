@@ -11,6 +11,7 @@ from pathlib import Path
 from random import Random
 
 from cluster.api.backend import Backend, RaftView, Reachability
+from cluster.api.docker_json.run_spec import validate_container
 from cluster.api.events import Events
 from cluster.api.server import make_reading_app
 from cluster.ca.certificates import PeerIdentity
@@ -152,6 +153,7 @@ class Manager:
             has_caught_up=self.ready.is_set,
             clock=clock,
             propose=self.proposer.propose,
+            validate_container=validate_container,
             api=make_reading_app(backend, self._events),
         )
         self._port = ControlPort(

@@ -22,7 +22,7 @@ from cluster.control import web_certificates as control
 from cluster.model.cluster import Cluster
 from cluster.model.errors import Unavailable
 from cluster.model.https import REDIRECT_PORT, balancers_of
-from cluster.model.node import Node, NodeState
+from cluster.model.node import Node, NodeState, without_zone
 from cluster.model.web_certificate import Challenge, ChallengeType, WebCertificate
 from cluster.reconcile import reconcile
 from cluster.state.changes import DeleteCertificate, PutCertificate, PutCluster
@@ -159,7 +159,8 @@ class WebCertificates:
         up = [n for n in nodes if n.address and n.state is not NodeState.DOWN]
         if not challenges:
             return []
-        answers = await asyncio.gather(*(self._probe(n.address, challenges[-1]) for n in up))
+        probes = (self._probe(without_zone(n.address), challenges[-1]) for n in up)
+        answers = await asyncio.gather(*probes)
         return [node for node, is_there in zip(up, answers, strict=True) if not is_there]
 
 

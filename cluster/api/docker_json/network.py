@@ -12,9 +12,10 @@ from cluster.api.docker_json.text import check_network_name, timestamp, whole_nu
 from cluster.model.errors import Forbidden, Invalid, Unimplemented
 from cluster.model.ids import NetworkId, NodeId
 from cluster.model.network import ENCRYPTED_OPTION, MTU_OPTION, Network, NetworkSpec, SubnetSpec
-from cluster.model.node import NodeState
+from cluster.model.node import NodeState, without_zone
 from cluster.model.service import Endpoint
 from cluster.model.task import Attachment, Task, TaskState, task_name
+from cluster.model.text import printable
 from cluster.state.snapshot import Snapshot
 
 MTUS = range(576, 65486)
@@ -173,7 +174,7 @@ def _endpoints(network_id: NetworkId, snapshot: Snapshot) -> list[tuple[Task, At
 
 def _container(task: Task, attachment: Attachment, snapshot: Snapshot) -> Json:
     return {
-        "Name": task_name(task),
+        "Name": printable(task_name(task)),
         "EndpointID": task.id,
         "MacAddress": "",
         "IPv4Address": with_prefix(attachment.address, attachment.network, snapshot),
@@ -192,7 +193,7 @@ def _peers(
     return [
         {
             "Name": node.id[:12],
-            "IP": node.data_address or node.address,
+            "IP": without_zone(node.data_address or node.address),
             **({} if tunnels is None else _tunnel(node.id, tunnels)),
         }
         for _, node in sorted(snapshot.nodes.items())
@@ -239,7 +240,7 @@ def _service_task(task: Task, attachment: Attachment, snapshot: Snapshot) -> Jso
         "Name": task_name(task),
         "EndpointID": task.id,
         "EndpointIP": attachment.address,
-        "Info": {"Host IP": node.address if node else ""},
+        "Info": {"Host IP": without_zone(node.address) if node else ""},
     }
 
 

@@ -11,7 +11,7 @@ from cluster.api.docker_json.cluster import read_availability
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.service_view import meta_view
 from cluster.model.errors import Invalid
-from cluster.model.node import Node, NodeSpec, Role
+from cluster.model.node import Node, NodeSpec, Role, sanitized_description, without_zone
 
 _PLUGINS: tuple[Mapping[str, str], ...] = ({"Type": "Network", "Name": "overlay"},)
 
@@ -44,7 +44,7 @@ def node_view(node: Node, raft: RaftView, tls_info: Mapping[str, str]) -> Json:
     }
     if node.spec.name:
         spec["Name"] = node.spec.name
-    status: Json = {"State": node.state.value, "Addr": node.address}
+    status: Json = {"State": node.state.value, "Addr": without_zone(node.address)}
     if node.message:
         status["Message"] = node.message
     view: Json = {
@@ -63,7 +63,7 @@ def node_view(node: Node, raft: RaftView, tls_info: Mapping[str, str]) -> Json:
 
 
 def _description(node: Node, tls_info: Mapping[str, str]) -> Json:
-    description = node.description
+    description = sanitized_description(node.description)
     engine: Json = {"EngineVersion": description.engine_version}
     if description.engine_labels:
         engine["Labels"] = description.engine_labels

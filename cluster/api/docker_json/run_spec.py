@@ -7,6 +7,7 @@ translation is refused by name unless it says nothing.
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Mapping
 from dataclasses import replace
 
@@ -16,7 +17,9 @@ from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.container_spec import read_container_spec
 from cluster.api.docker_json.fields import Fields, Json, as_list, as_object
 from cluster.api.docker_json.node_network import split_networks
+from cluster.api.docker_json.service_view import task_spec_view
 from cluster.api.docker_json.text import check_dns_name
+from cluster.control.standalone import MakeContainer
 from cluster.model.errors import Invalid, Unimplemented
 from cluster.model.ids import NetworkId
 from cluster.model.service import NetworkAttachmentSpec, Resources, TaskSpec
@@ -68,7 +71,38 @@ def read_run(body: Json) -> TaskSpec:
         raise Unimplemented(
             "--publish is not offered for containers: see `docker service create --publish`"
         )
-    spec = read_container_spec(Fields(_container(config, host)))
+    return _task_spec(Fields(_container(config, host)), config, host)
+
+
+def validate_container(request: MakeContainer) -> None:
+    """Check that `POST /containers/create` could have produced a node's request.
+
+    The spec is rendered as JSON and parsed by the API's own reader. Every field must come back
+    unchanged, so a field that `docker run` cannot set is rejected without being listed here.
+
+    Raises:
+        Invalid, Unimplemented: If the API would reject the container.
+    """
+    check_dns_name("--name", request.name)
+    spec, limits = request.spec, request.spec.limits
+    view = Fields(task_spec_view(spec))
+    endpoints: Json = {
+        network.text("Target"): {"Aliases": list(network.texts("Aliases"))}
+        for network in view.items("Networks")
+    }
+    config = Fields({"NetworkingConfig": {"EndpointsConfig": endpoints}})
+    host = Fields(
+        {"NanoCPUs": limits.nano_cpus, "Memory": limits.memory_bytes, "PidsLimit": limits.pids}
+    )
+    container = view.fields("ContainerSpec").raw()
+    parsed = _task_spec(Fields(container | {"Secrets": None, "Configs": None}), config, host)
+    for field in dataclasses.fields(TaskSpec):
+        if getattr(parsed, field.name) != getattr(spec, field.name):
+            raise Invalid(f"invalid {field.name}: expected a value that `docker run` can set")
+
+
+def _task_spec(container: Fields, config: Fields, host: Fields) -> TaskSpec:
+    spec = read_container_spec(container)
     networks, own = split_networks(_networks(config, host), ())
     return replace(
         spec,

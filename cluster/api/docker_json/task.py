@@ -15,7 +15,8 @@ from cluster.api.docker_json.service_view import (
 from cluster.api.docker_json.text import timestamp
 from cluster.model.ids import NetworkId, ServiceId
 from cluster.model.service import PublishMode, TaskSpec
-from cluster.model.task import Attachment, Task, TaskState, container_id, is_ended
+from cluster.model.task import Attachment, Task, TaskState, container_id, is_ended, sanitized_status
+from cluster.model.text import printable
 from cluster.state.snapshot import Snapshot
 
 
@@ -103,11 +104,11 @@ def _taken_ports(task: Task, snapshot: Snapshot) -> str:
     }
     found = [p for p in node.description.listening if (p.protocol, p.port) in published]
     names = ", ".join(f"{p.port}/{p.protocol}{p.program and f' ({p.program})'}" for p in found)
-    return names and f"port taken on this node: {names}"
+    return names and f"port taken on this node: {printable(names)}"
 
 
 def _status(task: Task, snapshot: Snapshot) -> Json:
-    status = task.status
+    status = sanitized_status(task.status)  # an earlier release may have stored it unchecked
     view: Json = {
         "Timestamp": timestamp(status.timestamp),
         "State": state_name(status.state),

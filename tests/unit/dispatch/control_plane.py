@@ -12,6 +12,7 @@ from random import Random
 import aiohttp
 from aiohttp import web
 
+from cluster.api.docker_json.run_spec import validate_container
 from cluster.ca.authority import authority_of, new_join_tokens
 from cluster.ca.certificates import PeerIdentity, new_request, new_root_ca
 from cluster.ca.files import CertificateDirectory, Credentials
@@ -214,6 +215,7 @@ class Manager:
             has_caught_up=lambda: self.has_caught_up,
             clock=world.clock,
             propose=world.proposer.propose,
+            validate_container=validate_container,
             api=self.api(),
         )
         self.port = ControlPort(

@@ -16,7 +16,6 @@ from cluster.dispatch.messages import (
     NODE_MESSAGE_BYTES_MAX,
     NODE_MESSAGES,
     STATUSES_MAX,
-    TEXT_LENGTH_MAX,
     AssignmentDiff,
     ClusterInfoDiff,
     DialBack,
@@ -39,7 +38,6 @@ from cluster.dispatch.messages import (
     StatusBatch,
     StatusReport,
     Welcome,
-    cut_texts,
     decode_from_manager_untrusted,
     decode_from_node_untrusted,
     encode,
@@ -62,7 +60,14 @@ from cluster.model.logs import LogOptions, LogStream
 from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import NodeDescription, NodeState, Role
 from cluster.model.service import Endpoint, EndpointMode, PortSpec, TaskSpec, VirtualAddress
-from cluster.model.task import Attachment, Task, TaskState, TaskStatus
+from cluster.model.task import (
+    STATUS_TEXT_LENGTH_MAX,
+    Attachment,
+    Task,
+    TaskState,
+    TaskStatus,
+    sanitized_status,
+)
 
 TASK = Task(
     TaskId("t1"),
@@ -154,7 +159,7 @@ REFUSED: list[NodeMessage] = [
     batch(status(state=TaskState.ORPHANED)),
     batch(status(timestamp=float("nan"))),
     batch(status(timestamp=float("inf"))),
-    batch(status(error="x" * (TEXT_LENGTH_MAX + 1))),
+    batch(status(error="x" * (STATUS_TEXT_LENGTH_MAX + 1))),
     LogData(1, (RECORD,) * (LOG_RECORDS_MAX + 1)),
     Hello(replace(REGISTRATION, address="localhost")),
     Hello(replace(REGISTRATION, gossip_port=0)),
@@ -173,9 +178,9 @@ def test_what_no_node_may_say(message: NodeMessage) -> None:
 
 def test_too_long_texts_are_cut_before_they_are_sent() -> None:
     long = status(message="m" * 5000, error="ä" * 5000, exit_code=3)
-    cut = cut_texts(long)
+    cut = sanitized_status(long)
     assert (len(cut.message), len(cut.error), cut.exit_code) == (1024, 1024, 3)
-    assert cut_texts(cut) is cut
+    assert sanitized_status(cut) is cut
     decode_from_node_untrusted(encode(batch(*[cut] * STATUSES_MAX)))
 
 

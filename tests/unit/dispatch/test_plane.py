@@ -22,7 +22,7 @@ from cluster.dispatch.connections import WORKER_CONNECTIONS_MAX, PortLimits
 from cluster.dispatch.messages import LogRecord, ManagerAddress
 from cluster.dispatch.requests import LogQuery
 from cluster.model.container import ENGINE_SOCKETS, Mount, MountKind
-from cluster.model.errors import Forbidden, NotFound, Unavailable
+from cluster.model.errors import Forbidden, Invalid, NotFound, Unavailable
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.logs import LogOptions, LogStream
 from cluster.model.node import Role
@@ -350,3 +350,35 @@ async def test_closing_the_port_ends_all_connections(world: World) -> None:
             await manager.port.close()
             await wait_until(lambda: client.stats().manager is None)
             await wait_until(lambda: manager.port.stats().connections == 0)
+
+
+@pytest.mark.parametrize(
+    ("name", "spec"),
+    [
+        ("box", TaskSpec("alpine", hostname="{{" * 30_000)),
+        ("box", TaskSpec("alpine", hostname="{{.Nothing.Known}}")),
+        ("box", TaskSpec("alpine", registry_auth="e30=")),
+        ("box", TaskSpec("alpine", stop_grace_s=float("nan"))),
+        ("\x1b[2J", TaskSpec("alpine")),
+    ],
+)
+async def test_invalid_container_is_rejected_before_raft(
+    world: World, name: str, spec: TaskSpec
+) -> None:
+    manager, worker = Manager(world), world.certify(Role.WORKER)
+    async with running(manager), worker.peers() as peers:
+        await world.add_node(worker, Role.WORKER)
+        before = world.snapshot()
+        with pytest.raises(Invalid):
+            await peers.change_container([manager.at], MakeContainer(TaskId("1" * 25), name, spec))
+        assert world.snapshot() is before
+
+
+async def test_container_is_rejected_when_its_node_was_removed(world: World) -> None:
+    manager, worker = Manager(world), world.certify(Role.WORKER)
+    request = MakeContainer(TaskId("1" * 25), "box", TaskSpec("alpine"))
+    async with running(manager), worker.peers() as peers:
+        await world.add_node(worker, Role.WORKER)
+        await world.propose(DeleteNode(worker.node, timestamp=world.clock()))
+        with pytest.raises(Forbidden, match="was removed"):
+            await peers.change_container([manager.at], request)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TypeVar
 
@@ -33,6 +33,7 @@ from cluster.dispatch.messages import (
 from cluster.dispatch.requests import ReportedSighting, SightingReport
 from cluster.dispatch.server import DESCRIPTIONS, OUT_OF_TOUCH_S, SessionServer
 from cluster.dispatch.sightings import REPORT_AFTER_S
+from cluster.dispatch.write_budget import BURST_BYTES, BYTES_PER_S
 from cluster.model.assignment import ClusterInfo
 from cluster.model.errors import Unavailable
 from cluster.model.ids import ClusterId, NodeId, ServiceId, TaskId
@@ -422,3 +423,31 @@ async def test_many_changes_become_few_differences(served: Served) -> None:
     assert messages <= 10
     assert served.server.stats().sessions == 1
     await end.channel.close(CloseCode.NORMAL, "")
+
+
+async def test_status_is_dropped_unless_the_task_is_assigned_to_the_node(served: Served) -> None:
+    node, other = await served.new_node(), await served.new_node()
+    tasks = (replace(task_on(node), status=TaskStatus(TaskState.PENDING)), task_on(other, 2))
+    await served.world.propose(*map(PutTask, tasks))
+    end = await served.session(node)
+    running = TaskStatus(TaskState.RUNNING, NOW)
+    await end.send(StatusBatch(1, tuple(StatusReport(task.id, running) for task in tasks)))
+    await end.expect(StatusAck)
+    assert not [c for changes in served.proposed for c in changes if isinstance(c, ReportStatus)]
+
+
+@virtual
+async def test_status_flood_is_throttled(tmp_path: Path) -> None:
+    async with serving(tmp_path) as served:
+        end = await served.session(await served.new_node())
+        beating = served.group.create_task(end.beat())
+        status = TaskStatus(TaskState.RUNNING, NOW, "m" * 1024, "e" * 1024)
+        batch = StatusBatch(1, (StatusReport(TaskId("t1"), status),) * 100)
+        began = asyncio.get_running_loop().time()
+        for _ in range(12):
+            await end.send(batch)
+            await end.expect(StatusAck)
+            await asyncio.sleep(BEAT_S)
+        beating.cancel()
+        elapsed_s = asyncio.get_running_loop().time() - began
+    assert 12 * len(encode(batch)) <= BURST_BYTES + BYTES_PER_S * elapsed_s

@@ -1,0 +1,17 @@
+"""Makes untrusted text safe to print (pure)."""
+
+from __future__ import annotations
+
+LOGGED_LENGTH_MAX = 500
+
+
+def printable(text: str) -> str:
+    """Replace control characters with spaces, so that the text cannot control a terminal."""
+    if text.isprintable():
+        return text
+    return "".join(character if character.isprintable() else " " for character in text)
+
+
+def loggable(value: object) -> str:
+    """Return an untrusted value as one short line for a log."""
+    return printable(str(value)[:LOGGED_LENGTH_MAX])

@@ -1,0 +1,429 @@
+"""Whatever a manager accepts from a worker can be stored, scheduled, assigned and displayed.
+
+Each message has a valid sample. The tests replace its values with hostile ones, pass it through
+the manager's validation, and run the consumers of the cluster's state on the result.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import re
+from collections import defaultdict
+from collections.abc import Callable, Generator, Iterator
+from contextlib import AsyncExitStack
+from dataclasses import fields, replace
+from datetime import datetime
+from pathlib import Path
+from random import Random
+from typing import Any, get_args
+
+import msgspec
+import pytest
+from aiohttp import web
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from cluster.allocation.issue import Issuer
+from cluster.allocation.records import Phase, decode_body_untrusted
+from cluster.api.backend import TaskLogLine
+from cluster.api.docker_json.fields import as_list, as_object
+from cluster.api.docker_json.run_spec import read_run, validate_container
+from cluster.api.event_diff import event_view, events_between
+from cluster.api.exposition import collect, render
+from cluster.api.logs import frame
+from cluster.api.ui import merge, reports
+from cluster.api.ui.state import ServiceRows, node_row
+from cluster.ca.authority import authority_of, node_id_of_request_untrusted
+from cluster.ca.certificates import new_request
+from cluster.cli import top
+from cluster.control import allocation_key, standalone
+from cluster.control.batch import decide_all
+from cluster.control.standalone import MakeContainer, RemoveContainer, StartContainer
+from cluster.dispatch import messages as m
+from cluster.dispatch import requests as r
+from cluster.dispatch.admission import check_networks, described, new_node
+from cluster.dispatch.endpoints import Endpoints
+from cluster.dispatch.session import assignment_of, full_pages, view_of
+from cluster.model.assignment import Assignment
+from cluster.model.container import FileReference
+from cluster.model.errors import ClusterError, Invalid
+from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
+from cluster.model.logs import LogStream
+from cluster.model.network import Network, NetworkSpec
+from cluster.model.node import ListeningPort, NodeDescription, Role
+from cluster.model.service import NetworkAttachmentSpec, PortSpec, Service, ServiceSpec, TaskSpec
+from cluster.model.task import Task, TaskState, TaskStatus
+from cluster.node.metrics.manager import CLUSTER
+from cluster.runtime.base import LogLine
+from cluster.state import changes as c
+from cluster.state import codec
+from cluster.state.apply import apply
+from cluster.state.snapshot import Snapshot
+from dataplane.addressing import GATEWAY_POOL
+from dataplane.driver import port_target
+from tests.unit.api.caller import serving
+from tests.unit.api.memory_backend import START, MemoryBackend, make_node
+from tests.unit.dispatch.control_plane import World
+
+WORKER, SERVICE, NETWORK = NodeId("w" * 25), ServiceId("s" * 25), NetworkId("n" * 25)
+TASK, CONTAINER, NEW = TaskId("t" * 25), TaskId("c" * 25), TaskId("1" * 25)
+ESCAPE = "\x1b]0;x\x07\x9b\n"
+HOSTILE: dict[type, list[object]] = {
+    str: ["", ESCAPE, "\0", "{{", "x" * 30_000, f"::1%{ESCAPE}", SERVICE],
+    int: [-(2**63), 0, TaskState.FAILED.value, 2**63 - 1, 2**64 - 1],
+    float: [math.nan, math.inf, -1e18, 2**63 / 1e9, 1e18],
+    bytes: [b"", bytes(32), b"\xff" * 30_000],
+    bool: [False, True],
+}
+WORLD = World(Path("/nonexistent"), lambda: START)
+CSR = new_request().csr
+ATTACHED = TaskSpec("alpine", networks=(NetworkAttachmentSpec(NETWORK),))
+RUNNING = TaskStatus(TaskState.RUNNING, START)
+REGISTRATION = m.Registration(
+    NodeDescription(
+        "w1", engine_labels={"a": "b"}, networks=("192.0.2.0/24",), addresses=("192.0.2.1",),
+        listening=(ListeningPort("tcp", 8080, "nginx"),),
+    )
+)  # fmt: skip
+SPEC = read_run({
+    "Image": "alpine", "Cmd": ["sh"], "Entrypoint": ["env"], "Env": ["A"], "Labels": {"a": "b"},
+    "Hostname": "{{.Node.Hostname}}", "StopSignal": "15", "StopTimeout": 3,
+    "Healthcheck": {"Test": ["NONE"], "Interval": 1_100_000_001, "Retries": 1},
+    "NetworkingConfig": {"EndpointsConfig": {"bridge": {}, "shop": {"Aliases": ["a"]}}},
+    "HostConfig": {
+        "Binds": ["/a/../b:/b:ro", "data:/data:nocopy"], "CapAdd": ["chown"], "Memory": 2**30,
+        "Mounts": [{"Type": "tmpfs", "Target": "/t", "TmpfsOptions": {"SizeBytes": 1}}],
+        "Ulimits": [{"Name": "nofile", "Soft": 1, "Hard": -1}], "OomScoreAdj": 1, "PidsLimit": -1,
+        "Dns": ["192.0.2.53"], "ExtraHosts": ["db:host-gateway"],
+    },
+})  # fmt: skip
+SAMPLES: list[Any] = [
+    m.Hello(REGISTRATION),
+    m.Heartbeat(1),
+    m.StatusBatch(1, (m.StatusReport(TASK, RUNNING),)),
+    m.LogData(1, (m.LogRecord(TASK, LogStream.STDOUT, 1, b"line"),)),
+    m.LogEnd(1),
+    r.JoinRequest(WORLD.cluster.join_tokens.worker, CSR, REGISTRATION),
+    r.RenewRequest(CSR),
+    r.ContainerCall(make=MakeContainer(NEW, "new", SPEC)),
+    r.ContainerCall(start=StartContainer(CONTAINER)),
+    r.ContainerCall(remove=RemoveContainer(CONTAINER)),
+    reports.NodeReport(
+        reports.Load(0.5, 0.5, 1.0, 1.0, {NETWORK: 1.0}),
+        {SERVICE: reports.Traffic(connections=1.0, calls={SERVICE: 1.0})},
+        {WORKER: reports.Link("alive", 1.0, 1.0)},
+    ),
+    reports.ServiceReport(
+        {port_target("tcp", 8080): [["10.0.0.9"]]},
+        {TASK: reports.Replica("healthy", "", "")},
+        [reports.Line(TASK, START, "line")],
+        START,
+    ),
+]
+FROM_MANAGERS = {
+    r.JoinResponse, r.RenewResponse, r.RaftJoinRequest, r.RaftJoinResponse, r.SightingReport,
+    r.LogQuery, r.LogPage, r.ErrorBody,
+}  # fmt: skip
+ROUTES = {
+    r.JOIN_PATH, r.RENEW_PATH, r.SESSION_PATH, r.CONTAINERS_PATH,  # see SAMPLES
+    r.DIAL_BACK_PATH,  # reports in SAMPLES; HTTP in api/test_node_client.py
+    r.CA_PATH, r.API_PATH,  # read-only; see api/test_forwarding.py
+    r.RAFT_JOIN_PATH, r.SIGHTINGS_PATH, r.LOGS_PATH, r.NODE_API_PATH,  # managers only
+}  # fmt: skip
+LISTS = ("/nodes", "/tasks", "/services?status=1", "/networks", f"/networks/{NETWORK}?verbose=1")
+
+Get = Callable[[Snapshot, str], object]
+
+
+def commit(snapshot: Snapshot, *changes: c.Change) -> Snapshot:
+    """Apply changes as Raft does, and run the control loops until they are idle."""
+    for _ in range(10):
+        stored = codec.decode_changes(codec.encode_changes(changes))
+        snapshot = apply(snapshot, stored, snapshot.index + 1)
+        changes = tuple(decide_all(snapshot, START, Random(snapshot.index)))
+        if not changes:
+            return snapshot
+    pytest.fail("the control loops do not converge")
+
+
+def container(task_id: str, spec: TaskSpec = ATTACHED, name: str = "box") -> Task:
+    return Task(TaskId(task_id), ServiceId(task_id), name, spec, node=WORKER)
+
+
+def initial_state() -> Snapshot:
+    snapshot = commit(
+        Snapshot(),
+        c.PutCluster(WORLD.cluster),
+        c.PutNode(make_node(WORKER, "w1", Role.WORKER)),
+        c.PutNetwork(Network(NETWORK, NetworkSpec("shop", attachable=True))),
+        c.PutService(
+            Service(SERVICE, ServiceSpec("web", ATTACHED, ports=(PortSpec("tcp", 80, 8080),)))
+        ),
+        c.PutTask(Task(TASK, SERVICE, "web", ATTACHED, slot=1)),
+        c.PutTask(container(CONTAINER)),
+    )
+    key = allocation_key.decide(snapshot, bytes(32))
+    return commit(snapshot, *key, c.ReportStatus(TASK, WORKER, RUNNING))
+
+
+BASE = initial_state()
+
+
+@pytest.fixture(scope="module")
+def get() -> Generator[Get]:
+    """Yield a function that asks the real API about any snapshot."""
+    backend, stack = MemoryBackend(), AsyncExitStack()
+    runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
+    with runner, pytest.MonkeyPatch.context() as patch:
+        api = runner.run(stack.enter_async_context(serving(backend)))
+        runner.run(api.post("/swarm/init", {}))
+
+        def ask(snapshot: Snapshot, path: str) -> object:
+            patch.setattr(backend, "snapshot", lambda: snapshot)
+            return runner.run(api.get(path))
+
+        yield ask
+        runner.run(stack.aclose())
+
+
+def to_wire(message: object) -> object:
+    return msgspec.msgpack.decode(msgspec.msgpack.encode(message))
+
+
+def mutations(value: object, hostile: dict[type, list[object]]) -> Iterator[object]:
+    """Yield each copy of a decoded message that has one value replaced, or one entry added."""
+    if (mapping := as_object(value)) is not None:
+        for key, item in mapping.items():
+            yield from (mapping | {key: new} for new in mutations(item, hostile))
+        yield mapping | {ESCAPE: ESCAPE}
+    elif (items := as_list(value)) is not None:
+        for i, item in enumerate(items):
+            yield from ([*items[:i], new, *items[i + 1 :]] for new in mutations(item, hostile))
+        yield items * 2
+    else:
+        yield from hostile.get(type(value), ())
+
+
+def decode(kind: type[Any], wire: object) -> object:
+    if kind in m.NODE_MESSAGES:
+        tagged = (m.NODE_MESSAGES.index(kind), wire)
+        return m.decode_from_node_untrusted(msgspec.msgpack.encode(tagged))
+    if kind in get_args(r.Body):
+        return r.decode_untrusted(msgspec.msgpack.encode(wire), kind)
+    return reports.decode_untrusted(json.dumps(wire).encode(), kind)
+
+
+def handle(message: object) -> list[c.Change]:
+    """Return the changes that a manager proposes for a decoded message."""
+    authority = authority_of(WORLD.cluster)
+    match message:
+        case m.Hello():
+            change = described(BASE.nodes[WORKER], message.registration, "192.0.2.1")
+            return [change] if change else []
+        case m.StatusBatch():
+            return [c.ReportStatus(s.task, WORKER, s.status) for s in message.statuses]
+        case r.JoinRequest():
+            check_networks(str(GATEWAY_POOL), message.registration.description.networks)
+            node = new_node(
+                BASE, message, node=node_id_of_request_untrusted(message.csr),
+                role=authority.role_of_token_untrusted(message.token),
+                seen_address="192.0.2.2", now=START, choose=min,
+            )  # fmt: skip
+            assert not node.description.tunnel_key  # it could be another node's
+            return [c.PutNode(node)]
+        case r.ContainerCall():
+            if message.make:
+                validate_container(message.make)
+            request = message.make or message.start or message.remove
+            assert request
+            return standalone.decide(BASE, WORKER, request, START)
+        case r.RenewRequest():
+            authority.issue_untrusted(message.csr, node=WORKER, role=Role.WORKER, now=START)
+        case _:
+            display(message)
+    return []
+
+
+def display(message: object) -> None:
+    """Run the consumers of a message that is never stored."""
+    match message:
+        case m.Heartbeat():
+            m.encode(m.HeartbeatAck(message.number))
+        case m.LogData():
+            for record in message.records:
+                line = LogLine(record.stream, record.written_at_ns, record.data)
+                framed = frame(TaskLogLine(TASK, WORKER, line), SERVICE, timestamps=True)
+                datetime.fromisoformat(framed[8:].split()[0].decode())
+        case reports.NodeReport():
+            check_dashboard(BASE, {WORKER: message}, {})
+        case reports.ServiceReport():
+            check_dashboard(BASE, {}, {WORKER: message})
+        case _:
+            assert isinstance(message, m.LogEnd)  # its content is not used
+
+
+def check_dashboard(
+    snapshot: Snapshot,
+    nodes: dict[NodeId, reports.NodeReport],
+    services: dict[NodeId, reports.ServiceReport],
+) -> None:
+    rows = ServiceRows()
+    rows.update(snapshot, frozenset(), START)
+    tables = {
+        "source": {"self": {"name": "m1", "stale_since": None, "notice": ""}},
+        "nodes": {node.id: node_row(node, None, "") for node in snapshot.nodes.values()},
+        "services": rows.services,
+        "tasks": rows.tasks,
+        "events": rows.failures,
+        **merge.measured_tables(nodes, snapshot),
+        **merge.service_tables(SERVICE, rows.tasks, services, snapshot, GATEWAY_POOL),
+    }
+    received: top.Tables = defaultdict(dict)
+    received.update(json.loads(msgspec.json.encode(tables)))
+    assert all(text.isprintable() for text, _ in top.render(received, START))
+
+
+def check_json(value: object, key: str = "", *, is_printed: bool = True) -> None:
+    """Assert that values fit Go's int64 and time.Time, and that texts cannot control a terminal."""
+    for name, item in (as_object(value) or {}).items():
+        assert name.isprintable() or not is_printed
+        check_json(item, name, is_printed=is_printed)
+    for item in as_list(value) or ():
+        check_json(item, key, is_printed=is_printed)
+    if isinstance(value, int):
+        assert -(2**63) <= value < 2**63, key
+    if isinstance(value, str) and key in ("Timestamp", "CreatedAt", "UpdatedAt"):
+        assert re.fullmatch(r"\d{4}-\d\d-\d\dT[\d:.]+Z", value)
+    if isinstance(value, str) and is_printed and key != "TrustRoot":
+        assert value.isprintable(), key
+
+
+def check_consumers(snapshot: Snapshot, get: Get) -> Assignment:
+    """Run the consumers of a snapshot, and return the worker's assignment."""
+    view = view_of(codec.decode_snapshot(codec.encode_snapshot(snapshot)))
+    assignment = assignment_of(view, WORKER, Issuer())
+    sent: list[m.ManagerMessage] = [view.info, *full_pages(1, assignment)]
+    for message in sent:
+        m.decode_from_manager_untrusted(m.encode(message))
+    check_json(to_wire(view.info.nodes))
+    for path in LISTS:
+        check_json(get(snapshot, path))
+    check_json([event_view(event) for event in events_between(BASE, snapshot, START)])
+    render(collect(CLUSTER, snapshot))
+    check_dashboard(snapshot, {}, {})
+    assert not commit(snapshot, c.DeleteNode(WORKER), c.DeleteService(SERVICE)).tasks
+    return assignment
+
+
+def is_accepted(kind: type[Any], wire: object, get: Get) -> bool:
+    """Send a message. If it is accepted, assert that it does no harm."""
+    try:
+        changes = handle(decode(kind, wire))
+    except (m.MalformedMessage, ClusterError):
+        return False
+    if not changes:
+        return True
+    snapshot = commit(BASE, *changes)
+    if NEW in snapshot.tasks:
+        snapshot = commit(snapshot, c.ReportStatus(NEW, WORKER, RUNNING))
+        # Commands and variables may have control characters; only `inspect` shows them, as JSON.
+        check_json(get(snapshot, f"/tasks/{NEW}"), is_printed=False)
+    if kind is not r.ContainerCall:
+        check_json(to_wire(changes))
+        assert len(codec.encode_changes(changes)) < 4096
+    for allocations in check_consumers(snapshot, get).allocations.values():
+        for allocation in allocations:
+            decode_body_untrusted(allocation.body, Phase.SERVING)
+    return True
+
+
+def test_every_message_and_route_is_covered() -> None:
+    kinds = {*m.NODE_MESSAGES, *get_args(r.Body), *reports.Report.__constraints__}
+    assert {sample.__class__ for sample in SAMPLES} == kinds - FROM_MANAGERS
+    for field in fields(r.ContainerCall):
+        assert any(getattr(sample, field.name, None) for sample in SAMPLES)
+    parts: dict[str, Any] = {field.name: None for field in fields(Endpoints)}
+    parts["api"] = web.Application()
+    assert {it.canonical for it in Endpoints(**parts).application().router.resources()} == ROUTES
+
+
+each_sample = pytest.mark.parametrize("sample", SAMPLES, ids=lambda it: it.__class__.__name__)
+
+
+@each_sample
+def test_message_is_rejected_or_harmless_with_any_hostile_field(sample: object, get: Get) -> None:
+    assert is_accepted(type(sample), to_wire(sample), get)
+    for wire in mutations(to_wire(sample), HOSTILE):
+        is_accepted(type(sample), wire, get)
+
+
+@each_sample
+@settings(max_examples=10)
+@given(data=st.data())
+def test_message_is_rejected_or_harmless_with_random_fields(
+    sample: object, get: Get, data: st.DataObject
+) -> None:
+    wire = to_wire(sample)
+    scalars = st.tuples(st.text(), st.integers(-(2**63), 2**64 - 1), st.floats(), st.binary())
+    for _ in range(3):
+        choices = list(mutations(wire, {type(value): [value] for value in data.draw(scalars)}))
+        changed = choices[data.draw(st.integers(0, len(choices) - 1))]
+        if is_accepted(type(sample), changed, get):
+            wire = changed
+
+
+@pytest.mark.parametrize("taken", [SERVICE, WORKER, NETWORK, TASK])
+def test_container_is_rejected_with_the_id_of_another_object(taken: str) -> None:
+    with pytest.raises(Invalid, match="no new id"):
+        handle(r.ContainerCall(MakeContainer(TaskId(taken), "new", SPEC)))
+
+
+def test_container_is_rejected_with_two_addresses_in_one_network() -> None:
+    spec = replace(SPEC, networks=SPEC.networks + ATTACHED.networks)
+    with pytest.raises(Invalid, match="multiple times"):
+        handle(r.ContainerCall(MakeContainer(NEW, "new", spec)))
+
+
+@pytest.mark.parametrize("field", ["secrets", "configs"])
+def test_container_is_rejected_with_files_of_the_cluster(field: str) -> None:
+    files: dict[str, Any] = {field: (FileReference(FileId("f" * 25), "key", "key"),)}
+    with pytest.raises(Invalid, match=field):
+        handle(r.ContainerCall(MakeContainer(NEW, "new", replace(SPEC, **files))))
+
+
+STORED: dict[str, c.Change] = {
+    "template": c.PutTask(container(NEW, replace(ATTACHED, hostname="{{"))),
+    "name": c.PutTask(container(NEW, name=ESCAPE * 1000)),
+    "duration": c.PutTask(container(NEW, replace(ATTACHED, stop_grace_s=math.nan))),
+    "service-id": c.PutTask(container(SERVICE)),
+    "removed-node": c.PutTask(replace(container(NEW), node=NodeId("gone"))),
+    "timestamp": c.ReportStatus(TASK, WORKER, replace(RUNNING, timestamp=1e18)),
+    "status": c.ReportStatus(
+        TASK, WORKER, TaskStatus(TaskState.FAILED, -1e300, ESCAPE, ESCAPE, 2**64 - 1, 2**64 - 1)
+    ),
+    "description": c.DescribeNode(
+        id=WORKER,
+        description=NodeDescription(ESCAPE, listening=(ListeningPort("tcp", 8080, ESCAPE),)),
+        address="::1%\0",
+        gossip_port=7946,
+        data_address="::1%\0",
+        manager_address="",
+    ),
+}
+
+
+@pytest.mark.parametrize("name", STORED)
+def test_invalid_object_of_an_earlier_release_is_harmless_and_removable(
+    name: str, get: Get
+) -> None:
+    snapshot = commit(commit(BASE, STORED[name]), c.ReportStatus(NEW, WORKER, RUNNING))
+    assert TASK in check_consumers(snapshot, get).tasks
+    for task in snapshot.tasks.values():
+        check_json(get(snapshot, f"/tasks/{task.id}"))
+
+
+def test_stored_container_with_a_service_id_takes_no_replica_slot() -> None:
+    snapshot = commit(BASE, c.DeleteTask(TASK), STORED["service-id"])
+    assert [task.slot for task in snapshot.tasks.by_service[SERVICE].values()] == [1]
