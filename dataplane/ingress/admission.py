@@ -161,6 +161,7 @@ class Admission:
             self._refuse(client, Failure.UNKNOWN_NAME, UNRECOGNIZED_NAME)
             return
         client.target, route = target, target.route
+        client.server_name = hello.route
         if not route.credential:
             self._admit(client)
             return

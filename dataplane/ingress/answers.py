@@ -14,6 +14,7 @@ CHALLENGE_PATH = "/.well-known/acme-challenge/"
 _LAST = b"Connection: close\r\nContent-Length: 0\r\n\r\n"
 BAD_REQUEST = b"HTTP/1.1 400 Bad Request\r\n" + _LAST
 REQUEST_TIMEOUT = b"HTTP/1.1 408 Request Timeout\r\n" + _LAST
+MISDIRECTED_REQUEST = b"HTTP/1.1 421 Misdirected Request\r\n" + _LAST
 NOT_FOUND = b"HTTP/1.1 404 Not Found\r\n" + _LAST
 
 _REQUEST_LINE = re.compile(rb"([A-Z]+) (/[!-~]*) HTTP/1\.[01]\r\n")

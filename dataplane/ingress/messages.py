@@ -41,6 +41,8 @@ class Failure(StrEnum):
     TOO_MANY_OF_ADDRESS = "too_many_of_address"
     """Handshakes at once of one client address."""
     MALFORMED_REQUEST = "malformed_request"
+    MISDIRECTED_REQUEST = "misdirected_request"
+    """The request's host does not belong to the service that SNI selected."""
     PASSED_OVER = "passed_over"
     """A replica refused or did not answer; the next one was tried."""
     NO_REPLICA = "no_replica"

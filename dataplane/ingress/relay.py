@@ -12,9 +12,10 @@ import contextlib
 import socket
 import ssl
 from collections.abc import Callable
+from functools import partial
 
-from dataplane.ingress.answers import BAD_REQUEST
-from dataplane.ingress.heads import STATUS_BYTES, Heads, MalformedRequest
+from dataplane.ingress.answers import BAD_REQUEST, MISDIRECTED_REQUEST
+from dataplane.ingress.heads import STATUS_BYTES, Heads, MalformedRequest, MisdirectedRequestError
 from dataplane.ingress.messages import Failure
 from dataplane.ingress.routes import Speech
 from dataplane.ingress.sides import IN, OUT, Side, Sides, State
@@ -53,7 +54,8 @@ class Relay:
             client.heads.reconnected()
         elif client.target.route.speech is Speech.HTTP and client.has_tls:
             ends = client.ends
-            client.heads = Heads(ends.client, ends.server_port)
+            owns = partial(client.table.is_same_service, client.server_name)
+            client.heads = Heads(ends.client, ends.server_port, owns)
         self._watch(replica, client)
         self._watch(client, replica)
         if client.heads is not None and client.heads.is_partial:
@@ -143,6 +145,10 @@ class Relay:
             except MalformedRequest:
                 side.target.failures[Failure.MALFORMED_REQUEST] += 1
                 self.answer(side, BAD_REQUEST)
+                return
+            except MisdirectedRequestError:
+                side.target.failures[Failure.MISDIRECTED_REQUEST] += 1
+                self.answer(side, MISDIRECTED_REQUEST)
                 return
         self._send(peer, side, data)
         if heads is not None and heads.needs_connection:

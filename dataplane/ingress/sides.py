@@ -56,13 +56,15 @@ class Side:
 
     __slots__ = (
         "address", "candidates", "due", "events", "failure", "fd", "heads", "held", "introduced",
-        "is_ended", "is_ending", "peer", "sock", "state", "table", "target",
+        "is_ended", "is_ending", "peer", "server_name", "sock", "state", "table", "target",
     )  # fmt: skip
 
     def __init__(self, sock: socket.socket, state: State, table: RouteTable) -> None:
         """Take over a socket that never waits."""
         self.sock, self.fd, self.state, self.table = sock, sock.fileno(), state, table
         self.target: Target = table.unrouted
+        self.server_name = ""
+        """The name that selected a TLS client's route (SNI)."""
         self.peer: Side | None = None
         self.candidates: tuple[EdgeBackend, ...] = ()
         """Of a replica: itself, then those to try after it."""

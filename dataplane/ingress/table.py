@@ -91,6 +91,19 @@ class RouteTable:
         targets = self._targets
         return targets.get(name) or targets.get("*." + name.partition(".")[2]) or targets.get("")
 
+    def is_same_service(self, server_name: str, host: str) -> bool:
+        """Return whether a request's host has the tasks and credential of the TLS server name."""
+        if host == server_name:
+            return True
+        one, other = self.find(server_name), self.find(host)
+        if one is None or other is None:
+            return False
+        return one is other or (
+            bool(one.route.backends)
+            and one.route.backends == other.route.backends
+            and one.route.credential == other.route.credential
+        )
+
     def stats(self, port: int) -> Iterator[RouteStats]:
         """Return the counters of each route; those without one count for the empty name."""
         unrouted = self.unrouted.failures

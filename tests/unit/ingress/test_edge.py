@@ -49,6 +49,10 @@ async def ask(client: Streams, request: bytes = GET) -> bytes:
     return await reader.readexactly(int(head.split(b"Content-Length: ")[1].split(b"\r\n")[0]))
 
 
+def get(host: str, target: str = "/") -> bytes:
+    return f"GET {target} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode()
+
+
 def web(*backends: EdgeBackend, name: str = "app.test") -> EdgeRoute:
     return EdgeRoute(name, tuple(sorted(backends)), Speech.HTTP, APP.digest)
 
@@ -156,7 +160,7 @@ async def test_names_choose_certificate_and_route(site: Site) -> None:
         wild = EdgeRoute("*.app.test", (two,), Speech.HTTP, any_name.digest)
         site.apply(web(one), wild, credentials=(APP, any_name))
         assert (await ask(await site.connect("app.test"))).startswith(b"one")
-        assert (await ask(await site.connect("b.app.test"))).startswith(b"two")
+        assert (await ask(await site.connect("b.app.test"), get("b.app.test"))).startswith(b"two")
         with pytest.raises(ssl.SSLError, match=r"(?i)unrecognized.name"):
             await site.connect("other.test")
     assert site.failures() == {"unknown_name": 1}
@@ -171,7 +175,8 @@ async def test_client_certificates_are_demanded(site: Site, tmp_path: Path) -> N
         for context in (client_context(), _with_certificate("test", tmp_path)):
             with pytest.raises((ssl.SSLError, ConnectionError)):
                 await ask(await site.connect("closed.test", context))
-        assert await ask(await site.connect("closed.test", _with_certificate("staff", tmp_path)))
+        staff = await site.connect("closed.test", _with_certificate("staff", tmp_path))
+        assert await ask(staff, get("closed.test"))
     assert site.failures("closed.test") == {"handshake": 2}
 
 
@@ -253,6 +258,29 @@ async def test_malformed_requests_are_answered(site: Site) -> None:
         assert (await site.ask(b"GET / HTTP/1.1\nHost: a\r\n\r\n")).startswith(b"HTTP/1.1 400 ")
         assert await ask(await site.connect())
     assert site.failures("app.test") == {"malformed_request": 1}
+
+
+async def test_request_is_rejected_when_host_is_not_the_services(site: Site) -> None:
+    async with replica(answering("one")) as one:
+        other = web(NOBODY, name="other.app.test")
+        site.apply(web(one), web(one, name="*.app.test"), other, credentials=(APP,))
+        for request, status in (
+            (get("APP.test.:8443"), 200),
+            (get("www.app.test"), 200),
+            (get("app.test", "https://app.test/x"), 200),
+            (get("evil.example"), 421),
+            (get("other.app.test"), 421),
+            (get("app.test", "HTTP://evil.example/"), 421),
+            (get("app.test", "https://app.test@evil.example/"), 400),
+            (get("app.test", "ftp://evil.example/"), 400),
+            (get("app.test:evil.example"), 400),
+            (get("evil#.app.test"), 400),
+        ):
+            reader, writer = client = await site.connect()
+            assert await ask(client)
+            writer.write(request)
+            assert (await reader.readline()).startswith(b"HTTP/1.1 %d " % status), request
+    assert site.failures("app.test") == {"misdirected_request": 3, "malformed_request": 4}
 
 
 async def test_key_and_certificates_may_be_in_one(site: Site) -> None:

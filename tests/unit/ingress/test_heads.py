@@ -22,7 +22,7 @@ UPGRADE = b"GET /ws HTTP/1.1\r\nHost: a.test\r\nConnection: Upgrade\r\nUpgrade: 
 
 
 def heads() -> Heads:
-    return Heads("192.0.2.7", 443)
+    return Heads("192.0.2.7", 443, lambda _: True)
 
 
 def edited(request: bytes) -> bytes:
@@ -53,8 +53,20 @@ def test_removes_what_clients_claim() -> None:
     assert heads().feed_untrusted(GET[:-2] + claims + b"\r\n") == edited(GET)
 
 
+@pytest.mark.parametrize(
+    "name", [b"X.Forwarded.For", b"x~real+ip", b"Transfer_Encoding", b"Content.Length"]
+)
+def test_reserved_field_is_removed_with_any_punctuation(name: bytes) -> None:
+    assert heads().feed_untrusted(GET[:-2] + name + b": 1\r\n\r\n") == edited(GET)
+
+
+@pytest.mark.parametrize("name", [b"X-Forwarded-For", b"X.Real.IP", b"Host", b"Content-Length"])
+def test_reserved_field_is_removed_from_trailers(name: bytes) -> None:
+    assert heads().feed_untrusted(CHUNKED[:-2] + name + b": 1\r\n\r\n") == edited(CHUNKED)
+
+
 def test_names_ipv6_clients_as_the_standards_want() -> None:
-    passed = Heads("2001:db8::1", 443).feed_untrusted(GET)
+    passed = Heads("2001:db8::1", 443, lambda _: True).feed_untrusted(GET)
     assert b"X-Forwarded-For: 2001:db8::1\r\n" in passed
     assert b'Forwarded: for="[2001:db8::1]";' in passed
 
