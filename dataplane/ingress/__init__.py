@@ -7,7 +7,8 @@ certificates. The edge goes on when the daemon ends, and the next daemon finds i
     a web client ──► admission ──► connector ──► relay ──► a replica
 
 Invariants: a client's connection has a replica's connection to itself; certificates and keys are in
-memory only. Pure are `answers`, `heads`, `hello`, `messages`, `proxy_protocol`, `routes`, `table`.
+memory only. Pure are `answers`, `heads`, `hello`, `messages`, `proxy_protocol`, `routes`, `shares`,
+`table`.
 
 Modules:
     admission: from a new connection to the end of its TLS handshake
@@ -16,6 +17,7 @@ Modules:
     connector: finds a replica that accepts
     contexts: TLS with the certificates of each name
     datagrams: UDP ports, on nodes without root
+    deadlines: inactivity limits of established connections
     heads: tells replicas the client's address, in each request
     hello: reads which name a client asks for
     keeper: starts, feeds and ends the edge, for the daemon
@@ -25,6 +27,8 @@ Modules:
     proxy_protocol: who a balancer speaks for, and what replicas learn of clients
     relay: passes on what clients and replicas send
     routes: what each port serves, and the certificates for it
+    scheduler: shares CPU time among client addresses
+    shares: selects the connection to evict when a limit is reached
     sides: one epoll set, and time limits
     table: which route serves a name, and which replica is next
     transparent: sockets with their clients' addresses

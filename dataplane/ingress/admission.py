@@ -23,13 +23,15 @@ from dataplane.ingress.proxy_protocol import (
 )
 from dataplane.ingress.relay import AGAIN, Relay
 from dataplane.ingress.routes import Speech
+from dataplane.ingress.scheduler import Scheduler
+from dataplane.ingress.shares import holder_of
 from dataplane.ingress.sides import IN, ONCE, Side, Sides, State
 from dataplane.ingress.table import RouteTable
 
-ACCEPTS_MAX = 32
+ACCEPTS_MAX = 256
 """New connections that are taken at once."""
 GREETINGS_MAX = 4096
-"""Clients that have not passed the handshake."""
+"""Clients that have not passed the handshake. One more evicts from the address that has most."""
 ADDRESS_GREETINGS_MAX = GREETINGS_MAX // 2
 """The same of one client address, so that nobody alone can keep all others out. A whole company may
 come from one: at a tenth of a second each, these are 20,000 new connections a second, and a
@@ -45,39 +47,42 @@ class Admission:
     """Clients that are not admitted yet."""
 
     def __init__(
-        self, sides: Sides, contexts: Contexts, connector: Connector, relay: Relay, sides_max: int
+        self,
+        sides: Sides,
+        contexts: Contexts,
+        connector: Connector,
+        relay: Relay,
+        scheduler: Scheduler,
     ) -> None:
         """Pass clients on to the connector."""
         self._sides, self._contexts = sides, contexts
         self._connector, self._relay = connector, relay
-        self._sides_max = sides_max
+        self._scheduler = scheduler
         self._buffer = bytearray(HEAD_BYTES_MAX)
 
-    def accept(self, listener: socket.socket, table: RouteTable) -> None:
-        """Take new connections."""
+    def accept(self, listener: socket.socket, table: RouteTable, clients_max: int) -> None:
+        """Queue new connections; beyond `clients_max`, evict from the address that has most."""
+        sides = self._sides
         for _ in range(ACCEPTS_MAX):
             try:
                 sock, (address, *_) = listener.accept()
             except OSError:  # there is none, or it has gone
                 return
-            if len(self._sides) > self._sides_max or self._sides.greeting >= GREETINGS_MAX:
-                table.unrouted.failures[Failure.TOO_MANY] += 1
-                sock.close()
-                continue
             sock.setblocking(False)
             is_balancer = table.is_balancer(address)
             client = Side(sock, State.INTRODUCTION if is_balancer else State.GREETING, table)
-            self._sides.add(client)
-            self._sides.limit(client, GREETING_S_MAX)
-            try:
-                if is_balancer:
-                    self.meet(client)
-                elif self._is_one_too_many(client, address):
-                    self._sides.close(client)
-                else:
-                    self.greet(client)
-            except OSError:
-                self._sides.close(client)
+            sides.add(client)
+            sides.charge(client, holder_of(address))
+            if not is_balancer and self._is_one_too_many(client):
+                sides.close(client)
+            else:
+                sides.limit(client, GREETING_S_MAX)
+                self._scheduler.add(client, IN)
+            if len(sides.greeting) > GREETINGS_MAX:
+                sides.evict(sides.greeting.victim())
+            while len(sides.clients) > clients_max:
+                sides.evict(sides.clients.victim())
+            sides.release()
 
     def meet(self, balancer: Side) -> None:
         """Read for whom a balancer speaks, if it is whole."""
@@ -93,10 +98,12 @@ class Admission:
             return
         balancer.sock.recv(header.size_bytes)
         balancer.introduced, balancer.state = header.ends, State.GREETING
-        if header.ends and self._is_one_too_many(balancer, header.ends.client):
+        if header.ends:
+            self._sides.charge(balancer, holder_of(header.ends.client))
+        if header.ends and self._is_one_too_many(balancer):
             self._sides.close(balancer)
         else:
-            self.greet(balancer)
+            self._scheduler.add(balancer, IN)  # the handshake uses the client's time slice
 
     def greet(self, client: Side) -> None:
         """Read what a client asks for, if it is whole."""
@@ -136,9 +143,9 @@ class Admission:
             raise
         self._admit(client)
 
-    def _is_one_too_many(self, client: Side, address: str) -> bool:
-        """Count a client for its address; return whether that has too many."""
-        if self._sides.count_address(client, address) <= ADDRESS_GREETINGS_MAX:
+    def _is_one_too_many(self, client: Side) -> bool:
+        """Return whether the client's address has too many handshakes in progress."""
+        if self._sides.greeting.count(client.holder) <= ADDRESS_GREETINGS_MAX:
             return False
         client.target.failures[Failure.TOO_MANY_OF_ADDRESS] += 1
         return True

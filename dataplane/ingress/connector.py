@@ -64,7 +64,8 @@ class Connector:
         is_refused = error == errno.ECONNREFUSED
         client.failure = Failure.CONNECTION_REFUSED if is_refused else Failure.CONNECTION_TIMEOUT
         client.target.failures[Failure.PASSED_OVER] += 1
-        client.target.eject(failed, monotonic())
+        if error != errno.EADDRNOTAVAIL:  # a client that has used up its source ports
+            client.target.eject(failed, monotonic())
         self._sides.close_peer(client)
         self._try(client, tuple(others))
 
@@ -80,6 +81,7 @@ class Connector:
             speak_as(sock, client.ends.client, self.transparency)
         replica = Side(sock, State.CONNECTING, client.table)
         replica.candidates, replica.target = candidates, client.target
+        replica.holder = client.holder
         replica.peer, client.peer = client, replica
         self._sides.add(replica)
         first = candidates[0]

@@ -2,7 +2,8 @@
 
 A client keeps its replica as long as either says something, as with the kernel's own balancing.
 
-**Invariant**: there are at most `flows_max` sockets towards replicas; one more ends the oldest.
+**Invariant**: there are at most `flows_max` sockets towards replicas; one more ends the least
+recently used flow of the address that has most.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from time import monotonic
 
 from dataplane.ingress.messages import Failure, RouteStats
 from dataplane.ingress.routes import EdgeBackend, EdgePort, Transparency
+from dataplane.ingress.shares import Shares, holder_of
 from dataplane.ingress.table import Target
 from dataplane.ingress.transparent import speak_as
 
@@ -55,6 +57,7 @@ class Datagrams:
         """By the listener's descriptor."""
         self._flows: OrderedDict[tuple[int, _Client], _Flow] = OrderedDict()
         """By port and client; whoever has been silent for longest first."""
+        self._shares = Shares[_Flow]()
         self._by_fd: dict[int, _Flow] = {}
         self._buffer = memoryview(bytearray(_BYTES_MAX))
 
@@ -158,9 +161,15 @@ class Datagrams:
             target.failures[Failure.NO_REPLICA] += 1
             return None
         if len(self._flows) >= self._flows_max:
-            self._end(next(iter(self._flows.values())))
+            victim = self._shares.victim()
+            self._targets[victim.port].failures[Failure.TOO_MANY] += 1
+            self._end(victim)
         backend = candidates[0]
-        sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        try:
+            sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        except OSError:  # out of descriptors
+            target.failures[Failure.TOO_MANY] += 1
+            return None
         if self.transparency is not None:
             speak_as(sock, client[0], self.transparency)
         try:
@@ -172,11 +181,13 @@ class Datagrams:
         target.connections += 1
         flow = _Flow(port, client, backend, sock)
         self._flows[port, client] = self._by_fd[sock.fileno()] = flow
+        self._shares.add(flow, holder_of(client[0]))
         self._epoll.register(sock.fileno(), select.EPOLLIN)
         return flow
 
     def _touch(self, flow: _Flow) -> None:
         flow.heard_at = monotonic()
+        self._shares.touch(flow)
         self._flows.move_to_end((flow.port, flow.client))
 
     def _fail(self, flow: _Flow) -> None:
@@ -188,5 +199,6 @@ class Datagrams:
 
     def _end(self, flow: _Flow) -> None:
         del self._flows[flow.port, flow.client], self._by_fd[flow.sock.fileno()]
+        self._shares.discard(flow)
         self._epoll.unregister(flow.sock.fileno())
         flow.sock.close()

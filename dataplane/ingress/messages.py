@@ -37,7 +37,7 @@ class Failure(StrEnum):
     HANDSHAKE = "handshake"
     TOO_SLOW = "too_slow"
     TOO_MANY = "too_many"
-    """Connections, or handshakes at once."""
+    """Evicted at the limit of connections, handshakes, UDP flows or buffered bytes."""
     TOO_MANY_OF_ADDRESS = "too_many_of_address"
     """Handshakes at once of one client address."""
     MALFORMED_REQUEST = "malformed_request"

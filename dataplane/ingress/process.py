@@ -28,7 +28,7 @@ FILE_BYTES_MAX = 64 * 1024 * 1024
 RETIRED_S_MAX = 3600.0
 """For connections that are left when the next edge has the ports."""
 LOOK_S = 5.0
-"""Between two looks whether its socket is still there to be found by."""
+"""Between two looks whether its socket is still there to be found by, and for idle clients."""
 
 
 def run(listening: socket.socket, version: str) -> None:
@@ -64,9 +64,13 @@ class EdgeProcess:
             epoll.register(proxy.fileno(), select.EPOLLIN)
             epoll.register(control.fileno(), select.EPOLLIN)
             while not self._is_stopping:
-                wake_at = min(proxy.wake_at(), self._look_at)
-                for descriptor, _ in epoll.poll(max(0.0, wake_at - monotonic())):
-                    (proxy if descriptor == proxy.fileno() else control).handle_events()
+                has_work = proxy.has_work
+                wake_at = 0.0 if has_work else min(proxy.wake_at(), self._look_at)
+                ready = dict(epoll.poll(max(0.0, wake_at - monotonic())))
+                if has_work or proxy.fileno() in ready:
+                    proxy.handle_events()
+                if control.fileno() in ready:
+                    control.handle_events()
                 self._tick(monotonic())
         proxy.close()  # before daemons see that their connections end
         control.close()

@@ -17,14 +17,16 @@ from dataplane.ingress.answers import REQUEST_TIMEOUT
 from dataplane.ingress.connector import Connector
 from dataplane.ingress.contexts import Contexts
 from dataplane.ingress.datagrams import Datagrams
+from dataplane.ingress.deadlines import deadline
 from dataplane.ingress.messages import Failure, RouteStats
 from dataplane.ingress.relay import Relay
 from dataplane.ingress.routes import UDP, Credential, EdgePort, Transparency
+from dataplane.ingress.scheduler import Scheduler
 from dataplane.ingress.sides import EVENTS_MAX, IN, Side, Sides, State
 from dataplane.ingress.table import RouteTable
 
-SIDES_MAX = 200_000
-"""Of clients and replicas: 100,000 connections take 1.6 GB."""
+CLIENTS_MAX = 100_000
+"""TCP connections of clients, in any state; that many take 1.6 GB."""
 FLOWS_MAX = 16_384
 """Clients of UDP ports that have a replica."""
 DESCRIPTORS_SPARE = 64
@@ -47,18 +49,17 @@ class Proxy:
 
     def __init__(self) -> None:
         descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        self._descriptors = descriptors - DESCRIPTORS_SPARE
+        self._flows_max = min(FLOWS_MAX, descriptors // 2)
         self._sides = Sides()
+        self._scheduler = Scheduler(self._sides)
         self._contexts = Contexts()
-        self._relay = Relay(self._sides, self._reconnect)
+        self._relay = Relay(self._sides, self._scheduler, self._reconnect)
         self._connector = Connector(self._sides, self._relay)
         self._admission = Admission(
-            self._sides,
-            self._contexts,
-            self._connector,
-            self._relay,
-            min(SIDES_MAX, descriptors - DESCRIPTORS_SPARE),
+            self._sides, self._contexts, self._connector, self._relay, self._scheduler
         )
-        self._datagrams = Datagrams(self._sides.epoll, min(FLOWS_MAX, descriptors // 2))
+        self._datagrams = Datagrams(self._sides.epoll, self._flows_max)
         self._listeners: dict[int, socket.socket] = {}
         self._tables: dict[int, RouteTable] = {}
         """Both by port."""
@@ -74,6 +75,11 @@ class Proxy:
     def is_idle(self) -> bool:
         """Return whether there is no connection."""
         return not len(self._sides)
+
+    @property
+    def has_work(self) -> bool:
+        """Return whether `handle_events` must be called even if `fileno` is not readable."""
+        return self._scheduler.has_work
 
     def listeners(self) -> list[int]:
         """Return the descriptors of its listeners, by port."""
@@ -122,23 +128,29 @@ class Proxy:
     def handle_events(self) -> None:
         """Do what sockets are ready for; a bounded part of it."""
         sides = self._sides
+        accepting: list[int] = []
         for fd, events in sides.epoll.poll(0, EVENTS_MAX):
             side = sides.get(fd)
             if side is not None:
-                try:
-                    self._handle(side, events)
-                except OSError:
-                    sides.close(side)
+                self._scheduler.add(side, events)
             elif fd in self._ports:
-                port = self._ports[fd]
-                self._admission.accept(self._listeners[port], self._tables[port])
+                accepting.append(self._ports[fd])
             elif fd in self._datagrams:
                 self._datagrams.handle(fd)
+        self._scheduler.run_round(self._handle)
         sides.release()
+        for port in accepting:  # last, because it reuses the descriptors of evicted clients
+            self._admission.accept(self._listeners[port], self._tables[port], self._clients_max())
 
     def end_idle(self) -> None:
-        """Forget clients of UDP ports that have been silent for long."""
-        self._datagrams.end_idle(monotonic())
+        """Close inactive connections and UDP flows. Call it every few seconds."""
+        now, sides = monotonic(), self._sides
+        self._datagrams.end_idle(now)
+        for client in list(sides.clients):
+            if client.state is State.OPEN and client.peer and deadline(client, client.peer) <= now:
+                client.target.failures[Failure.TOO_SLOW] += 1
+                sides.close(client)
+        sides.release()
 
     def end_late(self) -> None:
         """End what has taken too long."""
@@ -158,6 +170,13 @@ class Proxy:
         """End every connection and free the ports."""
         self.stop_listening()
         self._sides.close_all()
+
+    def _clients_max(self) -> int:
+        """Return how many clients fit, with a descriptor left for the replica of each."""
+        free = self._descriptors - len(self._listeners)
+        if udp_ports := len(self._datagrams.listeners):
+            free -= udp_ports + self._flows_max
+        return max(1, min(CLIENTS_MAX, free // 2))
 
     def _handle(self, side: Side, events: int) -> None:
         peer = side.peer
@@ -183,7 +202,8 @@ class Proxy:
 
     def _end_late(self, side: Side) -> None:
         if side.state is State.CONNECTING and side.peer is not None:
-            self._connector.pass_over(side, side.peer, errno.ETIMEDOUT)
+            if not side.pending:  # otherwise the replica has answered, and the proxy is late
+                self._connector.pass_over(side, side.peer, errno.ETIMEDOUT)
             return
         if side.state is not State.LINGERING:
             side.target.failures[Failure.TOO_SLOW] += 1

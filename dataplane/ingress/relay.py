@@ -18,11 +18,14 @@ from dataplane.ingress.answers import BAD_REQUEST, MISDIRECTED_REQUEST
 from dataplane.ingress.heads import STATUS_BYTES, Heads, MalformedRequest, MisdirectedRequestError
 from dataplane.ingress.messages import Failure
 from dataplane.ingress.routes import Speech
+from dataplane.ingress.scheduler import Scheduler
 from dataplane.ingress.sides import IN, OUT, Side, Sides, State
 
 BUFFER_BYTES = 256 * 1024
 HELD_BYTES_MAX = 256 * 1024 * 1024
-"""Of all connections; one that needs more is closed."""
+"""Of all connections. Beyond it, the addresses that buffer most lose connections."""
+_HELD_RATIO_AFTER_EVICTION = 0.9
+"""Eviction scans all connections, so it frees more than is needed at once."""
 HEAD_S_MAX = 15.0
 """Between the first and the last byte of a request head."""
 LINGER_S_MAX = 2.0
@@ -36,20 +39,22 @@ RECORD_BYTES = 16 * 1024
 class Relay:
     """The pairs of sides that are OPEN, and clients that get a last answer."""
 
-    def __init__(self, sides: Sides, connect: Callable[[Side], None]) -> None:
+    def __init__(self, sides: Sides, scheduler: Scheduler, connect: Callable[[Side], None]) -> None:
         """Work on `sides`.
 
         Args:
             sides: all sockets.
+            scheduler: resumes clients whose input is only partly parsed.
             connect: finds a new replica for a client.
         """
-        self._sides, self._connect = sides, connect
+        self._sides, self._scheduler, self._connect = sides, scheduler, connect
         self._buffer = memoryview(bytearray(BUFFER_BYTES))
 
     def join(self, client: Side, replica: Side) -> None:
         """Begin with a replica that has accepted the connection."""
         client.state = replica.state = State.OPEN
         client.due = replica.due = 0
+        client.opened_at = self._sides.now
         if client.heads is not None:
             client.heads.reconnected()
         elif client.target.route.speech is Speech.HTTP and client.has_tls:
@@ -67,6 +72,8 @@ class Relay:
         """Handle what has happened to one side of a pair."""
         if events & OUT and side.held is not None:
             self._flush(side, peer, side.held)
+            if side.peer is not peer:  # flushing has ended the connection
+                return
         if events & ~OUT:
             if peer.held is None and not side.is_ended:
                 self._read(side, peer)
@@ -92,13 +99,25 @@ class Relay:
                 self._sides.close(client)
 
     def _read(self, side: Side, peer: Side) -> None:
-        try:
-            size = self._receive(side)
-        except AGAIN:
-            return
-        if size:
-            self._pass_on(side, peer, self._buffer[:size])
-        if not size or (side.is_ending and side.peer is peer and peer.held is None):
+        size = 0
+        if side.heads is None or not side.heads.has_backlog:
+            try:
+                size = self._receive(side)
+            except AGAIN:
+                return
+            if not size:
+                self._end(side, peer)
+                return
+        side.active_at = self._sides.now
+        self._pass_on(side, peer, self._buffer[:size])
+        if side.is_ending and side.peer is peer and peer.held is None:
+            self._continue(side, peer)
+
+    def _continue(self, side: Side, peer: Side) -> None:
+        """Handle input that is already read from the socket, so that no event will report it."""
+        if side.heads is not None and side.heads.has_backlog:
+            self._scheduler.add(side, IN)
+        elif side.is_ending:
             self._end(side, peer)
 
     def _receive(self, side: Side) -> int:
@@ -151,7 +170,9 @@ class Relay:
                 self.answer(side, MISDIRECTED_REQUEST)
                 return
         self._send(peer, side, data)
-        if heads is not None and heads.needs_connection:
+        if heads is not None and heads.has_backlog:
+            self._scheduler.add(side, IN)
+        elif heads is not None and heads.needs_connection:
             self._sides.close_peer(side)
             self._connect(side)
         elif peer.heads is not None and peer.heads.awaits_answer:
@@ -163,7 +184,7 @@ class Relay:
         before = heads.requests
         edited = heads.feed_untrusted(bytes(data))
         client.target.requests += heads.requests - before
-        if not heads.is_partial:
+        if not heads.awaits_head:
             client.due = 0
         elif not client.due:
             self._sides.limit(client, HEAD_S_MAX)
@@ -180,8 +201,9 @@ class Relay:
             side.held = memoryview(bytes(side.held) + data)
         self._sides.held_bytes += len(data)
         if self._sides.held_bytes > HELD_BYTES_MAX:
-            side.target.failures[Failure.TOO_MANY] += 1
-            raise ConnectionAbortedError("slow readers have taken all memory")
+            self._sides.shed_buffers(int(HELD_BYTES_MAX * _HELD_RATIO_AFTER_EVICTION))
+            if side.state is State.CLOSED:
+                raise ConnectionAbortedError("evicted to free buffer memory")
         self._watch(side, peer)
         self._watch(peer, side)
 
@@ -189,12 +211,12 @@ class Relay:
         """Send a side more of what was kept."""
         sent = _send_some(side.sock, held)
         self._sides.held_bytes -= sent
+        peer.active_at = self._sides.now
         side.held = held[sent:] if sent < len(held) else None
         if side.held is None:
             self._watch(side, peer)
             self._watch(peer, side)
-            if peer.is_ending:
-                self._end(peer, side)
+            self._continue(peer, side)
 
     def _watch(self, side: Side, peer: Side) -> None:
         """Wait for data if they can be passed on, and for room if some is needed."""

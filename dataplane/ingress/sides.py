@@ -1,6 +1,6 @@
 """The sockets of clients and replicas: one epoll set, and one time limit for each.
 
-**Invariants**: a socket is closed only after the events that were read with its own are handled:
+**Invariants**: a socket is closed only after the events that were read with its own are queued:
 its number may go to a new one at once. Nobody waits for a peer that is gone.
 """
 
@@ -10,6 +10,7 @@ import contextlib
 import select
 import socket
 import ssl
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from enum import Enum, auto
 from heapq import heappop, heappush
@@ -21,12 +22,13 @@ from dataplane.ingress.heads import Heads
 from dataplane.ingress.messages import Failure
 from dataplane.ingress.proxy_protocol import Ends
 from dataplane.ingress.routes import EdgeBackend
+from dataplane.ingress.shares import Shares
 from dataplane.ingress.table import RouteTable, Target
 
 IN, OUT, ONCE = select.EPOLLIN, select.EPOLLOUT, select.EPOLLET
 """ONCE: for new data only, not as long as there is any."""
 EVENTS_MAX = 256
-"""That are read at once: as many handshakes take 0.2 s."""
+"""That are read at once."""
 
 
 class State(Enum):
@@ -48,15 +50,13 @@ class State(Enum):
     CLOSED = auto()
 
 
-_GREETING = frozenset({State.INTRODUCTION, State.GREETING, State.HANDSHAKE})
-
-
 class Side:
     """One socket of a client or of a replica."""
 
     __slots__ = (
-        "address", "candidates", "due", "events", "failure", "fd", "heads", "held", "introduced",
-        "is_ended", "is_ending", "peer", "server_name", "sock", "state", "table", "target",
+        "active_at", "candidates", "due", "events", "failure", "fd", "heads", "held",
+        "holder", "introduced", "is_ended", "is_ending", "is_suspended", "opened_at", "peer",
+        "pending", "server_name", "sock", "state", "table", "target",
     )  # fmt: skip
 
     def __init__(self, sock: socket.socket, state: State, table: RouteTable) -> None:
@@ -68,8 +68,13 @@ class Side:
         self.peer: Side | None = None
         self.candidates: tuple[EdgeBackend, ...] = ()
         """Of a replica: itself, then those to try after it."""
-        self.address = ""
-        """Of a client that is not admitted yet; empty: others come through the same one."""
+        self.holder = ""
+        """The client whose share of resources this side uses; see `holder_of`."""
+        self.opened_at = self.active_at = 0.0
+        """When it became OPEN, and when its data last moved, in monotonic seconds; 0: never."""
+        self.pending = 0
+        """Events that wait in the scheduler."""
+        self.is_suspended = False
         self.introduced: Ends | None = None
         """What a balancer says of its client; None: it is the client itself."""
         self.failure = Failure.NO_REPLICA
@@ -109,10 +114,11 @@ class Sides:
 
     def __init__(self) -> None:
         self.epoll = select.epoll()
-        self.greeting = 0
+        self.now = monotonic()
+        """Start of the scheduler's current round."""
+        self.clients = Shares[Side]()
+        self.greeting = Shares[Side]()
         """Clients that are not admitted yet."""
-        self._greeting_from: dict[str, int] = {}
-        """The same by address; only those that have any."""
         self.held_bytes = 0
         self._by_fd: dict[int, Side] = {}
         self._closed: list[socket.socket] = []
@@ -125,13 +131,34 @@ class Sides:
     def add(self, side: Side) -> None:
         """Own a side from now on."""
         self._by_fd[side.fd] = side
-        self.greeting += side.state in _GREETING
 
-    def count_address(self, client: Side, address: str) -> int:
-        """Note where a client that is not admitted yet comes from; return how many do now."""
-        client.address = address
-        number = self._greeting_from[address] = self._greeting_from.get(address, 0) + 1
-        return number
+    def charge(self, client: Side, holder: str) -> None:
+        """Count a client that is not admitted yet toward the shares of `holder`."""
+        client.holder = holder
+        self.clients.add(client, holder)
+        self.greeting.add(client, holder)
+
+    def evict(self, side: Side) -> None:
+        """Close a connection to make room for others."""
+        side.target.failures[Failure.TOO_MANY] += 1
+        self.close(side)
+
+    def shed_buffers(self, target_bytes: int) -> None:
+        """Evict connections of the holders that buffer most, until `target_bytes` remain."""
+        sizes = Counter[str]()
+        buffering: defaultdict[str, list[tuple[Side, int]]] = defaultdict(list)
+        for side in reversed(self._by_fd.values()):
+            if side.held is not None:
+                sizes[side.holder] += len(side.held)
+                buffering[side.holder].append((side, len(side.held)))
+        largest = sorted((-size, holder) for holder, size in sizes.items())
+        while largest and self.held_bytes > target_bytes:
+            negated_size, holder = heappop(largest)
+            side, size = buffering[holder].pop()
+            if side.state is not State.CLOSED:
+                self.evict(side)
+            if buffering[holder]:
+                heappush(largest, (negated_size + size, holder))
 
     def get(self, fd: int) -> Side | None:
         """Return the side that has a socket."""
@@ -153,6 +180,18 @@ class Sides:
                 self.epoll.unregister(side.fd)
             side.events = -1
 
+    def suspend(self, side: Side) -> None:
+        """Stop reporting a side's events until `resume`, or until `watch` changes them."""
+        if side.events >= 0:
+            self.epoll.modify(side.fd, select.EPOLLONESHOT)
+            side.is_suspended = True
+
+    def resume(self, side: Side) -> None:
+        """Undo `suspend`."""
+        side.is_suspended = False
+        if side.events >= 0:
+            self.epoll.modify(side.fd, side.events)
+
     def limit(self, side: Side, seconds: float) -> None:
         """Let `expired` return a side after this time; replaces an earlier limit."""
         side.due = next(self._numbers)
@@ -173,7 +212,7 @@ class Sides:
 
     def admitted(self, client: Side) -> None:
         """Note that a client has passed the handshake, or needs none."""
-        self._end_greeting(client)
+        self.greeting.discard(client)
         client.state, client.due = State.WAITING, 0
 
     def close(self, side: Side) -> None:
@@ -181,24 +220,17 @@ class Sides:
         for one in (side, side.peer):
             if one is None or one.state is State.CLOSED:
                 continue
-            if one.state in _GREETING:
-                self._end_greeting(one)
+            self.greeting.discard(one)
+            self.clients.discard(one)
             self.held_bytes -= len(one.held or b"")
             one.state, one.due, one.held = State.CLOSED, 0, None
+            one.heads = None  # its buffer must not live as long as a stale time limit
             del self._by_fd[one.fd]
             self.ignore(one)
             self._closed.append(one.sock)
         peer, side.peer = side.peer, None
         if peer is not None:
             peer.peer = None
-
-    def _end_greeting(self, client: Side) -> None:
-        self.greeting -= 1
-        address, client.address = client.address, ""
-        if address:
-            left = self._greeting_from.pop(address) - 1
-            if left:
-                self._greeting_from[address] = left
 
     def close_peer(self, client: Side) -> None:
         """Close a client's replica, if it has one."""
@@ -208,7 +240,7 @@ class Sides:
             self.close(replica)
 
     def release(self) -> None:
-        """Free the sockets of closed sides, after a round of events."""
+        """Free the sockets of closed sides, once all polled events are queued."""
         for sock in self._closed:
             with contextlib.suppress(OSError):
                 sock.close()

@@ -130,18 +130,44 @@ def test_a_later_upgrade_waits_for_a_connection_of_its_own() -> None:
     assert editor.feed_untrusted(b"") == edited(UPGRADE)
 
 
+def feed_all(editor: Heads, data: bytes) -> bytes:
+    passed = editor.feed_untrusted(data)
+    while editor.has_backlog:
+        passed += editor.feed_untrusted(b"")
+    return passed
+
+
+def test_tiny_chunks_are_parsed_in_bounded_steps() -> None:
+    request = CHUNKED.replace(b"5;x", b"1\r\nx\r\n" * 10_000 + b"5;x")
+    editor = heads()
+    first = editor.feed_untrusted(request)
+    assert len(first) < 2000
+    assert first + feed_all(editor, b"") == edited(request)
+
+
+def test_empty_lines_are_bounded_per_request() -> None:
+    assert heads().feed_untrusted((b"\r\n" + GET) * 10) == edited(GET) * 10
+    with pytest.raises(MalformedRequest):
+        heads().feed_untrusted(b"\r\n" * 10)
+
+
+def test_trailers_are_bounded_in_total() -> None:
+    with pytest.raises(MalformedRequest):
+        heads().feed_untrusted(CHUNKED[:-2] + b"X: %b\r\n" % (b"x" * 1000) * 40)
+
+
 def check_any_cut(data: bytes, rng: Random) -> None:
     """Hold an editor to it: the same bytes in other pieces give the same requests."""
     whole, pieces = heads(), heads()
     try:
-        expected = whole.feed_untrusted(data)
+        expected = feed_all(whole, data)
     except MalformedRequest:
         expected = None
     passed, at = b"", 0
     try:
         while at < len(data):
             size = rng.randint(1, 1 + len(data) // 3)
-            passed += pieces.feed_untrusted(data[at : at + size])
+            passed += feed_all(pieces, data[at : at + size])
             at += size
     except MalformedRequest:
         assert expected is None

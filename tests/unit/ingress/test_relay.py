@@ -84,6 +84,22 @@ async def test_bulk_passes_both_ways_at_once(site: Site, speech: Speech) -> None
         assert received.result() == sha256(BULK).digest()
 
 
+async def test_tiny_chunks_all_arrive_when_client_closes_at_once(site: Site) -> None:
+    received = asyncio.get_running_loop().create_future()
+
+    async def serve(reader: asyncio.StreamReader, _: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        received.set_result(await reader.read())
+
+    body = b"1\r\nx\r\n" * 60_000 + b"0\r\n\r\n"
+    async with replica(serve) as one:
+        site.apply(EdgeRoute("app.test", (one,), Speech.HTTP, APP.digest), credentials=(APP,))
+        _, writer = await site.connect()
+        writer.write(b"PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n" + body)
+        writer.close()
+        assert await received == body
+
+
 async def test_a_slow_reader_gets_all_that_was_sent_before_the_end(site: Site) -> None:
     async def serve(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(BULK)

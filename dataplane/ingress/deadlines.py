@@ -1,0 +1,40 @@
+"""Inactivity deadlines of established connections, as listed in `docs/web-names.md`.
+
+They are checked by a periodic sweep, so relaying data costs no timer operation. Responses are not
+parsed: a long poll looks like an idle keep-alive connection, and both get the same limit.
+"""
+
+from __future__ import annotations
+
+from dataplane.ingress.routes import Speech
+from dataplane.ingress.sides import Side
+
+FIRST_REQUEST_S_MAX = 30.0
+BODY_STALL_S_MAX = 50.0
+HTTP_IDLE_S_MAX = 3600.0
+STREAM_IDLE_S_MAX = 24 * 3600.0
+"""For WebSockets, HTTP/2, and protocols that the proxy does not know."""
+PUBLISHED_PORT_IDLE_S_MAX = 5 * 24 * 3600.0
+"""Matches nf_conntrack_tcp_timeout_established, which applies on nodes with root."""
+
+
+def deadline(client: Side, replica: Side) -> float:
+    """Return when a connection expires unless it makes progress, in monotonic seconds."""
+    active_at = max(client.opened_at, client.active_at, replica.active_at)
+    if client.target.route.speech is Speech.PLAIN:
+        return active_at + PUBLISHED_PORT_IDLE_S_MAX
+    if not _has_started(client, replica):
+        return client.opened_at + FIRST_REQUEST_S_MAX
+    if client.heads is None or client.heads.is_upgraded:
+        return active_at + STREAM_IDLE_S_MAX
+    if client.heads.is_in_body and replica.held is None:  # otherwise the replica is the slow one
+        return active_at + BODY_STALL_S_MAX
+    return active_at + HTTP_IDLE_S_MAX
+
+
+def _has_started(client: Side, replica: Side) -> bool:
+    if client.heads is not None:
+        return client.heads.requests > 0
+    if client.target.route.speech is Speech.H2:  # servers send SETTINGS without being asked
+        return bool(client.active_at)
+    return bool(client.active_at or replica.active_at)

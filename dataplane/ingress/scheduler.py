@@ -1,0 +1,64 @@
+"""Shares the proxy's only thread equally among client addresses.
+
+Ready sockets wait in one queue per address. In each round, every queue gets the same time slice,
+however many connections it has and however expensive their events are. No time is left unused.
+
+Invariant: a side is queued at most once, so the connection limit bounds the queues' open sides.
+
+Source: J. Nagle, "On Packet Switches With Infinite Storage" (RFC 970).
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable
+from time import monotonic
+
+from dataplane.ingress.sides import Side, Sides, State
+
+ROUND_S = 0.02
+"""Divided among the waiting addresses; each handles at least one event."""
+
+
+class Scheduler:
+    """The sides that have unhandled events."""
+
+    def __init__(self, sides: Sides) -> None:
+        self._sides = sides
+        self._queues: defaultdict[str, deque[Side]] = defaultdict(deque)
+
+    @property
+    def has_work(self) -> bool:
+        """Return whether another round is needed even without new events."""
+        return bool(self._queues)
+
+    def add(self, side: Side, events: int) -> None:
+        """Queue epoll events for a side."""
+        if side.pending:
+            # Level-triggered events of waiting sides would crowd others out of every poll.
+            self._sides.suspend(side)
+        else:
+            self._queues[side.holder].append(side)
+        side.pending |= events
+
+    def run_round(self, handle: Callable[[Side, int], None]) -> None:
+        """Give every address one time slice; close the sides for which `handle` raises OSError."""
+        queues, closed = self._queues, State.CLOSED
+        slice_s = ROUND_S / (len(queues) or 1)
+        now = self._sides.now = monotonic()
+        for holder, queue in list(queues.items()):
+            ends_at = now + slice_s
+            while queue and now <= ends_at:
+                side = queue.popleft()
+                if side.state is closed:
+                    continue
+                events, side.pending = side.pending, 0
+                try:
+                    if side.is_suspended:
+                        self._sides.resume(side)
+                    handle(side, events)
+                except OSError:
+                    self._sides.close(side)
+                now = monotonic()
+            if not queue:
+                del queues[holder]

@@ -1,0 +1,85 @@
+"""Tracks which client holds how much of a limited resource (pure).
+
+When the resource is exhausted, the largest holder loses its oldest item, so a flood displaces
+itself. `gossip.connections` applies the same policy to far fewer connections; here every operation
+takes constant time.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, defaultdict
+from collections.abc import Hashable, Iterator
+from ipaddress import IPv6Address
+from typing import Generic, TypeVar
+
+_Item = TypeVar("_Item", bound=Hashable)
+
+
+def holder_of(address: str) -> str:
+    """Return the key that a client is accounted under: its IPv4 address or its IPv6 /64."""
+    if ":" not in address:
+        return address
+    parsed = IPv6Address(address)
+    return str(parsed.ipv4_mapped or parsed.packed[:8].hex())
+
+
+class Shares(Generic[_Item]):
+    """A set of items, grouped by holder."""
+
+    def __init__(self) -> None:
+        self._holders: dict[_Item, str] = {}
+        self._items: defaultdict[str, OrderedDict[_Item, None]] = defaultdict(OrderedDict)
+        self._by_count: defaultdict[int, OrderedDict[str, None]] = defaultdict(OrderedDict)
+        """Holders by their number of items, least recently changed first."""
+        self._largest_count = 0
+
+    def __len__(self) -> int:
+        return len(self._holders)
+
+    def __iter__(self) -> Iterator[_Item]:
+        return iter(self._holders)
+
+    def count(self, holder: str) -> int:
+        """Return the number of items of a holder."""
+        return len(self._items.get(holder, ()))
+
+    def add(self, item: _Item, holder: str) -> None:
+        """Add an item, or transfer it to another holder."""
+        self.discard(item)
+        self._holders[item] = holder
+        items = self._items[holder]
+        items[item] = None
+        self._recount(holder, len(items) - 1, len(items))
+
+    def discard(self, item: _Item) -> None:
+        """Remove an item if it is present."""
+        holder = self._holders.pop(item, None)
+        if holder is None:
+            return
+        items = self._items[holder]
+        del items[item]
+        if not items:
+            del self._items[holder]
+        self._recount(holder, len(items) + 1, len(items))
+
+    def touch(self, item: _Item) -> None:
+        """Treat a present item as if it had just been added."""
+        holder = self._holders[item]
+        items = self._items[holder]
+        items.move_to_end(item)
+        self._by_count[len(items)].move_to_end(holder)
+
+    def victim(self) -> _Item:
+        """Return the oldest item of the largest holder. The set must not be empty."""
+        holder = next(iter(self._by_count[self._largest_count]))
+        return next(iter(self._items[holder]))
+
+    def _recount(self, holder: str, before: int, after: int) -> None:
+        if before:
+            del self._by_count[before][holder]
+            if not self._by_count[before]:
+                del self._by_count[before]
+        if after:
+            self._by_count[after][holder] = None
+        if after > self._largest_count or self._largest_count not in self._by_count:
+            self._largest_count = after
