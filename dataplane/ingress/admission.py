@@ -143,6 +143,20 @@ class Admission:
             raise
         self._admit(client)
 
+    def close_unverified(self) -> None:
+        """Close the clients that were not verified against the current client CA of their name.
+
+        A bundle that was only extended still vouches for the clients of the previous one.
+        """
+        for client in list(self._sides.clients):
+            target = client.table.find(client.server_name)
+            if target is None or client.target is client.table.unrouted:
+                continue
+            required = self._contexts.client_ca(target.route.credential)
+            if required and not (client.client_ca and client.client_ca in required):
+                self._sides.close(client)
+        self._sides.release()
+
     def _is_one_too_many(self, client: Side) -> bool:
         """Return whether the client's address has too many handshakes in progress."""
         if self._sides.greeting.count(client.holder) <= ADDRESS_GREETINGS_MAX:
@@ -185,6 +199,7 @@ class Admission:
             do_handshake_on_connect=False,
             suppress_ragged_eofs=False,  # an end without close_notify may be an attacker's
         )
+        client.client_ca = self._contexts.client_ca(route.credential)
         client.state = State.HANDSHAKE
         self._sides.limit(client, HANDSHAKE_S_MAX)
         self.shake_hands(client)

@@ -33,6 +33,11 @@ class Contexts:
         self._credentials = {one.digest: one for one in credentials}
         self._made = {key: it for key, it in self._made.items() if key[0] in self._credentials}
 
+    def client_ca(self, digest: str) -> bytes:
+        """Return the client CA of a credential (PEM); empty if it has none or is unknown."""
+        credential = self._credentials.get(digest)
+        return b"" if credential is None else credential.client_ca
+
     def get(self, digest: str, speech: Speech) -> ssl.SSLContext | None:
         """Return the context for a credential; None: it is missing or cannot be used."""
         key = digest, speech

@@ -65,6 +65,8 @@ class Proxy:
         """Both by port."""
         self._ports: dict[int, int] = {}
         """By descriptor."""
+        self._route_credentials: set[tuple[str, str]] = set()
+        """Name and credential digest of each route."""
 
     @property
     def ports(self) -> frozenset[int]:
@@ -103,6 +105,7 @@ class Proxy:
     ) -> None:
         """Have exactly these ports and credentials; connections under way go on.
 
+        The exception are connections that a new client CA has not verified: they are closed.
         Takes over the listeners. A port that has none is not served; one too many is closed.
         """
         self._contexts.set_credentials(credentials)
@@ -119,6 +122,10 @@ class Proxy:
             table.apply(wanted[port])
         for port in self._datagrams.listeners:
             self._datagrams.apply(wanted[port])
+        route_credentials = {(it.name, it.credential) for port in ports for it in port.routes}
+        if route_credentials != self._route_credentials:
+            self._route_credentials = route_credentials
+            self._admission.close_unverified()
 
     def stats(self) -> tuple[RouteStats, ...]:
         """Return the counters of all routes."""

@@ -54,7 +54,7 @@ class Side:
     """One socket of a client or of a replica."""
 
     __slots__ = (
-        "active_at", "candidates", "due", "events", "failure", "fd", "heads", "held",
+        "active_at", "candidates", "client_ca", "due", "events", "failure", "fd", "heads", "held",
         "holder", "introduced", "is_ended", "is_ending", "is_suspended", "opened_at", "peer",
         "pending", "server_name", "sock", "state", "table", "target",
     )  # fmt: skip
@@ -65,6 +65,8 @@ class Side:
         self.target: Target = table.unrouted
         self.server_name = ""
         """The name that selected a TLS client's route (SNI)."""
+        self.client_ca = b""
+        """The CAs that its handshake verifies a client against (PEM); empty: none."""
         self.peer: Side | None = None
         self.candidates: tuple[EdgeBackend, ...] = ()
         """Of a replica: itself, then those to try after it."""

@@ -180,6 +180,30 @@ async def test_client_certificates_are_demanded(site: Site, tmp_path: Path) -> N
     assert site.failures("closed.test") == {"handshake": 2}
 
 
+@pytest.mark.parametrize(
+    ("before", "after", "survives"),
+    [("", "staff", False), ("staff", "test", False), ("staff", "test staff", True)],
+)
+async def test_connection_is_closed_unless_new_client_ca_verified_it(
+    site: Site, tmp_path: Path, before: str, after: str, *, survives: bool
+) -> None:
+    def require(issuers: str) -> None:
+        bundle = b"".join(authority(name).pem for name in issuers.split())
+        pair = authority().issue("app.test", client_ca=bundle)
+        site.apply(EdgeRoute("app.test", (one,), Speech.HTTP, pair.digest), credentials=(pair,))
+
+    async with replica(answering("one")) as one:
+        require(before)
+        client = await site.connect(context=_with_certificate("staff", tmp_path))
+        assert await ask(client)
+        require(after)
+        if survives:
+            assert await ask(client)
+        else:
+            with pytest.raises((asyncio.IncompleteReadError, ConnectionError)):
+                await ask(client)
+
+
 def _with_certificate(issuer: str, directory: Path) -> ssl.SSLContext:
     credential = authority(issuer).issue("me")
     file = directory / issuer
