@@ -227,7 +227,9 @@ class Relay:
 def _send_some(sock: socket.socket, data: memoryview) -> int:
     """Return how much of `data` there was room for. TLS takes a record at a time."""
     sent = 0
-    with contextlib.suppress(*AGAIN):
+    try:  # contextlib.suppress is measurably slower, and this runs twice per request
         while sent < len(data):
             sent += sock.send(data[sent:])
+    except AGAIN:
+        pass
     return sent
