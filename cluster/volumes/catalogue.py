@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -116,7 +117,7 @@ class Catalogue:
         """Return the volume of this name, made if there is none; an empty name: a new one."""
         self._load()
         volume = self._added(Wanted("", name, labels, options))
-        self._save()
+        self.save()
         return volume
 
     def remove(self, name: str) -> None:
@@ -129,7 +130,8 @@ class Catalogue:
         if users := self.users(name):
             raise Conflict(f"remove {name}: volume is in use - [{', '.join(users)}]")
         self._forget([name])
-        self._save()
+        with suppress(OSError):  # a full disk must not prevent the deletion that frees it
+            self.save()
 
     def attach(self, task: str, wanted: Sequence[Wanted]) -> dict[str, Volume]:
         """Return a volume for each target, and keep them all until `release`.
@@ -141,7 +143,7 @@ class Catalogue:
         uses = [self._use(one, held.get(one.target)) for one in wanted]
         if uses != self._uses.get(task, []):
             self._uses[task] = uses
-            self._save()
+            self.save()
         return {use.target: self._volumes[use.volume] for use in uses}
 
     def release(self, task: str) -> Sequence[str]:
@@ -153,13 +155,13 @@ class Catalogue:
         idle = [use for use in uses if not self.users(use.volume)]
         own = {use.volume for use in idle if use.is_own}
         self._forget(sorted(own))
-        self._save()
+        self.save()
         return [use.volume for use in idle if use.volume not in own]
 
     def set_being_filled(self, name: str, *, is_being_filled: bool) -> None:
         """Note that the copy of an image's files begins or has ended."""
         self._volumes[name] = replace(self.find(name), is_being_filled=is_being_filled)
-        self._save()
+        self.save()
 
     def deleted(self) -> Sequence[Path]:
         """Return the directories of deleted volumes: whoever has time deletes them."""
@@ -203,9 +205,11 @@ class Catalogue:
         self._uses = kept.uses
         self._is_loaded = True
 
-    def _save(self) -> None:
+    def save(self) -> None:
+        """Write the loaded catalog to disk, and create missing directories."""
         kept = _File(list(self._volumes.values()), self._uses)
         self._directories.mkdir(mode=0o711, parents=True, exist_ok=True)
+        self._deleted.mkdir(mode=0o700, exist_ok=True)  # impossible later, on a full disk
         write_private(self._path, msgspec.json.encode(kept))
         for name in self._volumes:
             data = self.data(name)

@@ -92,6 +92,7 @@ class VolumeStore:
         """Delete a volume and its files. Raise NotFound; Conflict: a task has it."""
         await self._do(partial(self._catalogue.remove, name))
         await self._delete_files()
+        await self._do(self._catalogue.save)  # in case the disk was full until now
 
     async def size_bytes(self, name: str) -> int:
         """Return how much a volume's files hold."""
