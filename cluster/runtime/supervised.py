@@ -38,7 +38,7 @@ from cluster.file_tree import remove_tree
 from cluster.images.image import Image
 from cluster.model.container import is_container_image, is_engine_socket
 from cluster.model.errors import ClusterError
-from cluster.runtime import console, prepare, supervisor, terminal
+from cluster.runtime import console, eviction, prepare, supervisor, terminal
 from cluster.runtime.attachment import attach
 from cluster.runtime.base import (
     Exec,
@@ -148,6 +148,12 @@ class SupervisedRuntime:
         self._cgroups = Cgroups.detect() if cgroups is None else cgroups
         self._launcher = Launcher() if launcher is None else launcher
         self._threads = ThreadPoolExecutor(_THREADS, thread_name_prefix="runtime")
+        self._evictions: dict[str, str] = {}
+        """Error of each evicted task. It is kept in memory, because the disk is full."""
+
+    async def watch_disk(self) -> None:
+        """Evict tasks whose writable layers fill the disk, until canceled; see `eviction`."""
+        await eviction.watch_disk(self._directory, self._evict)
 
     async def close(self) -> None:
         """Let go of everything; tasks keep running."""
@@ -283,6 +289,7 @@ class SupervisedRuntime:
         await self._remove_groups(task_id)
         await self._release_mounts(task_id)
         await asyncio.to_thread(remove_tree, self._task_directory(task_id))
+        self._evictions.pop(task_id, None)
 
     async def adopt(self) -> Sequence[str]:
         """See `Runtime.adopt`."""
@@ -349,7 +356,15 @@ class SupervisedRuntime:
         except OSError as error:
             raise RuntimeFailure(f"cannot start the task: {error}") from error
 
+    async def _evict(self, task_id: str, reason: str) -> None:
+        if self.pid(task_id):
+            self._evictions[task_id] = reason
+            await self.stop(task_id, signal="SIGKILL", grace_s=KILL_TIMEOUT_S)
+        await asyncio.to_thread(remove_tree, self._task_directory(task_id) / prepare.LAYER)
+
     def _exit(self, task_id: str) -> Exit:
+        if reason := self._evictions.get(task_id):
+            return Exit(128 + signal.SIGKILL, reason)
         try:
             text = (self._task_directory(task_id) / supervisor.EXIT).read_text()
         except FileNotFoundError:

@@ -1,0 +1,108 @@
+"""Evicts the task whose writable layer fills the disk, by bytes or by inodes.
+
+Eviction kills the task and deletes its layer; volumes and logs remain. Because this loses data, it
+happens only if layers caused the shortage. Raft does not depend on it (see `consensus.reserve`).
+
+Source: the kubelet's node-pressure eviction.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
+
+from cluster.file_tree import Usage, measure_tree
+from cluster.runtime.base import RuntimeFailure
+from cluster.runtime.prepare import LAYER
+
+logger = logging.getLogger(__name__)
+
+CHECK_INTERVAL_S = 2.0
+HISTORY_SAMPLES_MAX = 1800
+"""One hour of checks."""
+LOW_SHARE = 0.05
+LOW_BYTES_MAX, LOW_INODES_MAX = 1 << 30, 50_000
+"""A resource is low when less is free than both `LOW_SHARE` and this amount."""
+LAYER_SHARE_MIN = 0.1
+"""A layer that uses a smaller share of the file system is never evicted."""
+BLAME_SHARE_MIN = 0.25
+"""Share of the recently consumed amount that layers must account for."""
+_PAUSE_PER_SCAN = 10
+"""Scans that evict nothing use at most about a tenth of a CPU."""
+
+
+class Pressure:
+    """Tracks one resource of a file system, bytes or inodes (pure)."""
+
+    def __init__(self, low_max: int) -> None:
+        """Begin without history; `low_max` caps the amount below which the resource is low."""
+        self.is_low = False
+        self._low_max = low_max
+        self._free = self._total = 0
+        self._free_before = deque[int](maxlen=HISTORY_SAMPLES_MAX)
+
+    def observe(self, free: int, total: int) -> None:
+        """Record a sample. A `total` of 0 means that the resource is unlimited."""
+        self._free, self._total = free, total
+        self.is_low = free < min(self._low_max, total * LOW_SHARE)
+        if not self.is_low:
+            self._free_before.append(free)
+
+    def choose_victim(self, layers: Mapping[str, int]) -> str | None:
+        """Return the task to evict, if any, given the amount that each task's layer uses."""
+        consumed = max(self._free_before, default=self._total) - self._free
+        if not self.is_low or not layers or sum(layers.values()) < consumed * BLAME_SHARE_MIN:
+            return None
+        largest = max(layers, key=layers.__getitem__)
+        return largest if layers[largest] >= self._total * LAYER_SHARE_MIN else None
+
+
+async def watch_disk(directory: Path, evict: Callable[[str, str], Awaitable[None]]) -> None:
+    """Evict tasks whenever their layers fill the disk, until canceled.
+
+    Args:
+        directory: Contains one directory per task.
+        evict: Called with a task ID and the error to report for the task.
+    """
+    space, inodes = Pressure(LOW_BYTES_MAX), Pressure(LOW_INODES_MAX)
+    clock = asyncio.get_running_loop().time
+
+    def is_low() -> bool:
+        disk = os.statvfs(directory)
+        space.observe(disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize)
+        inodes.observe(disk.f_favail, disk.f_files)
+        return space.is_low or inodes.is_low
+
+    while True:
+        started = clock()
+        try:
+            layers = await asyncio.to_thread(_measure_layers, directory) if is_low() else {}
+            # The shortage may have ended during the scan.
+            if layers and is_low() and (victim := _choose(space, inodes, layers)):
+                logger.warning("evicting task: task=%s reason=%r", *victim)
+                await evict(*victim)
+                started = clock()
+        except (OSError, RuntimeFailure) as error:
+            logger.warning("failed to free disk space, will retry: error=%s", error)
+        await asyncio.sleep(max(CHECK_INTERVAL_S, _PAUSE_PER_SCAN * (clock() - started)))
+
+
+def _measure_layers(directory: Path) -> dict[str, Usage]:
+    return {task.name: measure_tree(task / LAYER) for task in directory.iterdir()}
+
+
+def _choose(
+    space: Pressure, inodes: Pressure, layers: Mapping[str, Usage]
+) -> tuple[str, str] | None:
+    """Return the task to evict and its error message."""
+    if task := space.choose_victim({t: usage.allocated_bytes for t, usage in layers.items()}):
+        resource, used = "disk space", f"{layers[task].allocated_bytes >> 20} MiB"
+    elif task := inodes.choose_victim({t: usage.inodes for t, usage in layers.items()}):
+        resource, used = "inodes", f"{layers[task].inodes} inodes"
+    else:
+        return None
+    return task, f"evicted: the node is low on {resource} and the task's writable layer used {used}"
