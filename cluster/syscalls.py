@@ -45,6 +45,7 @@ _CAPABILITY_VERSION_3 = 0x20080522
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
 _OPEN_TREE, _MOVE_MOUNT, _OPENAT2, _MOUNT_SETATTR = 428, 429, 437, 442
 """The same on every processor, as all calls since Linux 5.1."""
+_FALLOC_FL_KEEP_SIZE, _RENAME_EXCHANGE = 1, 2
 _AT_FDCWD = -100
 _AT_EMPTY_PATH = 0x1000
 _AT_RECURSIVE = 0x8000
@@ -89,6 +90,20 @@ def pidfd_open(pid: int) -> int:
 def pidfd_send_signal(pidfd: int, number: int) -> None:
     """Send a signal to the process that `pidfd` refers to (pidfd_send_signal(2))."""
     _call("pidfd_send_signal", _PIDFD_SEND_SIGNAL, pidfd, number, None, 0)
+
+
+def preallocate(descriptor: int, size_bytes: int) -> None:
+    """Allocate the first `size_bytes` of a file without changing its size (fallocate(2))."""
+    span = ctypes.c_int64(0), ctypes.c_int64(size_bytes)
+    _check(_libc.fallocate(descriptor, _FALLOC_FL_KEEP_SIZE, *span), "fallocate")
+
+
+def exchange_paths(first: str, second: str) -> None:
+    """Swap two existing files atomically (renameat2(2))."""
+    if not hasattr(_libc, "renameat2"):  # musl
+        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS), first)
+    paths = _AT_FDCWD, os.fsencode(first), _AT_FDCWD, os.fsencode(second)
+    _check(_libc.renameat2(*paths, _RENAME_EXCHANGE), first)
 
 
 def mount(source: str, target: str, kind: str, flags: int, data: str = "") -> None:

@@ -33,6 +33,7 @@ Modules:
     reads: linearizable reads without writing
     recovery: one survivor begins anew alone
     requests: asking the leader, wherever it is
+    reserve: disk space reserved for the log and snapshots
     roster: who votes and who is heard
     seal: encryption at rest
     sealed_files: files that are sealed as a whole

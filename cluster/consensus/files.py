@@ -44,6 +44,8 @@ class Directory(Protocol):
     def create(self, name: str, *, room_bytes: int = 0) -> AppendFile:
         """Open an empty file for writing, 0600; what it held is gone.
 
+        The file may read back with trailing zeros (see `reserve`).
+
         room_bytes: zeros are written so far ahead of what is appended, and read back after it. A
         sync within them writes data only; one that lengthens the file waits for the file system's
         journal too (ext4: 0.18 ms instead of 0.11, and half as much processor time again).
@@ -62,11 +64,11 @@ class Directory(Protocol):
 class DiskFile:
     """A file on disk."""
 
-    def __init__(self, path: Path, *, room_bytes: int) -> None:
+    def __init__(self, path: Path, descriptor: int, *, room_bytes: int) -> None:
         self._path = path
         self._room_bytes = room_bytes
         self._end = self._room_end = 0
-        self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+        self._fd = descriptor
 
     def append(self, data: bytes) -> None:
         """See `AppendFile`."""
@@ -126,24 +128,34 @@ class DiskDirectory:
     def create(self, name: str, *, room_bytes: int = 0) -> DiskFile:
         """See `Directory`."""
         try:
-            return DiskFile(self._path / name, room_bytes=room_bytes)
+            path = self._path / name
+            return DiskFile(path, self._open_empty(path), room_bytes=room_bytes)
         except OSError as error:
             raise _failure("create", self._path / name, error) from error
 
     def replace(self, old: str, new: str) -> None:
         """See `Directory`."""
         try:
-            (self._path / old).replace(self._path / new)
-            sync_directory(self._path)
+            self._rename(self._path / old, self._path / new)
         except OSError as error:
             raise _failure("rename", self._path / old, error) from error
 
     def remove(self, name: str) -> None:
         """See `Directory`."""
         try:
-            (self._path / name).unlink(missing_ok=True)
+            self._delete(self._path / name)
         except OSError as error:
             raise _failure("remove", self._path / name, error) from error
+
+    def _open_empty(self, path: Path) -> int:
+        return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+
+    def _rename(self, old: Path, new: Path) -> None:
+        old.replace(new)
+        sync_directory(self._path)
+
+    def _delete(self, path: Path) -> None:
+        path.unlink(missing_ok=True)
 
 
 def _failure(verb: str, path: Path, error: OSError) -> StorageFailure:

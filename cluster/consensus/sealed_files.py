@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
+from cluster.consensus.errors import StorageFailure
 from cluster.consensus.headers import HEADER_BYTES, FileKind, encode_header, read_header
 from cluster.consensus.seal import FileSeal, fresh_salt
+
+_TAG_BYTES = 16
 
 
 def seal_file(kind: FileKind, key: bytes, content: bytes) -> bytes:
@@ -20,6 +25,16 @@ def open_file(kind: FileKind, key: bytes, name: str, data: bytes) -> bytes:
     """
     salt = read_header(kind, name, data)
     return _seal(kind, key, salt).open(0, data[HEADER_BYTES:])
+
+
+def open_padded_file(kind: FileKind, key: bytes, name: str, data: bytes) -> bytes:
+    """Like `open_file`, for a reused file that may have zeros after its content."""
+    end = len(data.rstrip(b"\0"))
+    # The authentication tag comes last, and may itself end in zeros.
+    for length in range(end, min(len(data), end + _TAG_BYTES)):
+        with suppress(StorageFailure):
+            return open_file(kind, key, name, data[:length])
+    return open_file(kind, key, name, data)
 
 
 def _seal(kind: FileKind, key: bytes, salt: bytes) -> FileSeal:

@@ -24,7 +24,7 @@ from cluster.consensus.files import Directory
 from cluster.consensus.headers import FileKind
 from cluster.consensus.members import Entry, Member
 from cluster.consensus.messages import SnapshotChunk
-from cluster.consensus.sealed_files import open_file, seal_file
+from cluster.consensus.sealed_files import open_padded_file, seal_file
 
 IMAGE_BYTES_MAX = 256 * 1024 * 1024
 """Largest snapshot that is accepted from a leader."""
@@ -185,7 +185,7 @@ class SnapshotStore:
 
     def _open(self, name: str) -> None:
         data = self._directory.read(name)
-        image = open_file(FileKind.SNAPSHOT, self._data_key, name, data)
+        image = open_padded_file(FileKind.SNAPSHOT, self._data_key, name, data)
         snapshot = decode_image_untrusted(image)
         if snapshot is None or _name(snapshot.index) != name:
             raise StorageFailure(

@@ -17,7 +17,9 @@ from cluster.api.server import make_reading_app
 from cluster.ca.certificates import PeerIdentity
 from cluster.ca.tls import TlsContexts
 from cluster.consensus.bootstrap import Bootstrap, InitialState, Join
+from cluster.consensus.config import RaftConfig
 from cluster.consensus.node import NodeStats, RaftNode
+from cluster.consensus.reserve import ReservedDirectory
 from cluster.control.liveness import Evidence
 from cluster.dispatch import messages
 from cluster.dispatch.admission import INDEX_MAX, Admission, host_port
@@ -103,11 +105,12 @@ class Manager:
         """Set once this manager has a vote and has caught up."""
         self.replica = Replica()
         directory = vault.root / RAFT_DIRECTORY
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        disk = ReservedDirectory(directory)
         self.raft = RaftNode(
             node_id=record.node,
             cluster_id=record.cluster,
-            directory=directory,
+            directory=disk,
+            config=disk.fit(RaftConfig()),
             address=(record.address, record.control_port),
             machine=self.replica,
             client_context=lambda: contexts.raft,

@@ -68,7 +68,7 @@ REQUEST_S = 0.5
 READ_PAUSE_S, WRITE_PAUSE_S, ALLOCATE_PAUSE_S, REQUEST_PAUSE_S = 0.15, 0.4, 1.5, 0.1
 """Mean pauses of each client."""
 PADDING_BYTES = 32 * 1024
-"""Of writes while a disk is full: a manager notices that once its log has grown by 256 KiB."""
+"""Of writes while a disk is full: the log must grow into its reserved space."""
 FIRST_ROUNDS: list[tuple[list[Fault], float]] = [
     ([Cut(("m1",), ("m2", "m3"), both_ways=True), ClockSet("m2", 3000)], 3.0),
     ([DiskFull("m1"), PowerLoss(), Frozen("w1"), Killed("w2", tasks=False)], 0.5),

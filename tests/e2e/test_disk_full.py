@@ -1,16 +1,20 @@
-"""The leader's disk fills up: only its manager stops, another one leads, nothing is lost.
+"""A manager works on a full disk. If it exhausts its reserve, it stops and nothing is lost.
 
 Real processes; the first manager's state is on a small file system of its own, so it needs root.
 """
 
 from __future__ import annotations
 
+import base64
 import itertools
 import json
+import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Generator
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
@@ -42,8 +46,7 @@ def test_only_the_manager_stops_without_room_and_it_comes_back(layout: Layout) -
     acknowledged: set[str] = set()
 
     def write(api: Api, name: str) -> bool:
-        labels = {"padding": "x" * 8000}  # so that the log grows
-        body = {"Name": name, "Driver": "overlay", "Labels": labels}
+        body = {"Name": name, "Driver": "overlay"}
         api.call("POST", "/networks/create", body)
         acknowledged.add(name)
         return True
@@ -58,6 +61,7 @@ def test_only_the_manager_stops_without_room_and_it_comes_back(layout: Layout) -
     def a_write_ends_it() -> str:
         with suppress(ClusterError, OSError):
             write(m1, f"n{next(numbers)}")
+            create_large_config(m1, f"c{next(numbers)}")  # the state outgrows the reserve
         return trouble()
 
     told = lab.wait_until("its manager has stopped", a_write_ends_it)
@@ -99,3 +103,58 @@ def check_that_the_node_goes_on(layout: Layout, other: Api, tasks: set[str]) -> 
     assert len(lab.resolve(layout, layout.node("m1"), "tasks.web")) == REPLICAS
     assert lab.answer_at(layout, layout.node("m1"))
     assert {task.id for task in other.running("web")} == tasks
+
+
+@pytest.fixture
+def single_manager() -> Generator[Layout]:
+    directory = lab.short_directory()
+    small = ("-t", "tmpfs", "-o", "size=64m,nr_inodes=2000,mode=0700", "small")
+    with lab.mounted(directory / "m1", small), lab.local_cluster(directory, 1, 0) as made:
+        yield made
+
+
+def create_large_config(api: Api, name: str) -> None:
+    data = base64.b64encode(os.urandom(300_000)).decode()
+    api.call("POST", "/configs/create", {"Name": name, "Data": data})
+
+
+def create_service(api: Api, name: str, script: str, *mounts: dict[str, str]) -> None:
+    command = ["sh", "-c", f"{script}; exec sleep 600"]
+    container = {"Image": "host", "Command": command, "Mounts": mounts, "User": "root"}
+    template = {"ContainerSpec": container, "RestartPolicy": {"Condition": "none"}}
+    api.call("POST", "/services/create", {"Name": name, "TaskTemplate": template})
+
+
+def test_manager_keeps_working_while_a_task_fills_a_volume(single_manager: Layout) -> None:
+    api, root = lab.api_of(single_manager, "m1"), single_manager.directory / "m1"
+    script = "while :; do cat /dev/zero >>/data/fill 2>&-; sleep 0.01; done"
+    create_service(api, "filler", script, {"Type": "volume", "Source": "data", "Target": "/data"})
+    lab.wait_until("the disk is full", lambda: not shutil.disk_usage(root).free)
+    snapshots: set[Path] = set()
+    for _ in range(30):
+        create_large_config(api, "large")
+        api.call("DELETE", "/configs/large")
+        snapshots.update(root.glob("raft/snapshot-*[0-9]"))
+    assert len(snapshots) > 2
+    ask(single_manager.control_socket, Request(do="kill", node="m1"))
+    ask(single_manager.control_socket, Request(do="start", node="m1"))
+    (task,) = lab.wait_until("the manager is back", lambda: api.running("filler"))
+    api.call("DELETE", "/services/filler")
+    lab.wait_until("the task is removed", lambda: not (root / "tasks" / task.id).exists())
+    (kept,) = root.glob("**/volumes/data/_data/fill")
+    assert kept.stat().st_size > 32 << 20
+    lab.fill(root)
+    api.call("DELETE", "/volumes/data")
+    assert shutil.disk_usage(root).free > 32 << 20
+
+
+def test_task_that_fills_its_layer_is_evicted(single_manager: Layout) -> None:
+    api, root = lab.api_of(single_manager, "m1"), single_manager.directory / "m1"
+    create_service(api, "innocent", "head -c 1M /dev/zero >/tmp/small")
+    (innocent,) = lab.wait_until("it runs", lambda: api.running("innocent"))
+    create_service(api, "bytes", "head -c 100M /dev/zero >/tmp/fill")
+    lab.wait_until("it is evicted", lambda: b"low on disk space" in api.call("GET", "/tasks"))
+    lab.wait_until("its layer is deleted", lambda: shutil.disk_usage(root).free > 32 << 20)
+    create_service(api, "files", "cd /tmp; seq 3000 | xargs touch 2>&-")
+    lab.wait_until("it is evicted", lambda: b"low on inodes" in api.call("GET", "/tasks"))
+    assert [task.id for task in api.running("innocent")] == [innocent.id]
