@@ -69,7 +69,7 @@ class Handshakes:
     def take(self, hello: Hello, member: Member, salt: bytes, source: Address, now: float) -> None:
         """Take a member's introduction."""
         is_answer = hello.answer and hello.answer == member.question
-        if is_answer and now <= member.asked_at + _VALID_S:
+        if is_answer and now <= member.drawn_at + _VALID_S:
             member.question = 0
             self._on_met(member, hello, salt, now)
             self._core.members.note_source(member, source)
@@ -93,8 +93,8 @@ class Handshakes:
         return Hello(me.life, me.host, me.port, me.data_address, question, answer)
 
     def _question(self, member: Member, *, now: float) -> int:
-        if not member.question or now > member.asked_at + _VALID_S / 2:
-            member.question = self._core.rng.getrandbits(64) | 1
+        if not member.question or now > member.drawn_at + _VALID_S / 2:
+            member.question, member.drawn_at = self._core.rng.getrandbits(64) | 1, now
         member.asked_at = now
         return member.question
 

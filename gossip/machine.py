@@ -206,10 +206,10 @@ class Machine:
         except InvalidTag:
             counters.unauthentic += 1
             return
-        if envelope.salt != member.salt:
-            self._take_unproven(messages, member, envelope.salt, source, now=now)
-        elif not member.take_counter(envelope.counter):
+        if not member.take_counter(envelope.salt, envelope.counter):
             counters.replayed += 1
+        elif envelope.salt != member.salt:
+            self._take_unproven(messages, member, envelope.salt, source, now=now)
         else:
             self._take_proven(messages, member, envelope.salt, source, now=now)
 

@@ -17,6 +17,8 @@ from gossip.wire import Address, State
 
 _WINDOW_BITS = 128
 """Packets older than this many are taken for replays."""
+WINDOWS_MAX = 64
+"""Replay windows kept per member: one for each salt, that is, for each start of its daemon."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,11 +61,12 @@ class Member:
     """Where it is heard from, if that is another port of its address."""
     cipher: Cipher | None = None
     """Made when it is first needed."""
-    highest: int = 0
-    seen: int = 0
-    """The counters taken of that life: bit i is `highest` - i."""
+    windows: dict[bytes, tuple[int, int]] = field(default_factory=dict[bytes, tuple[int, int]])
+    """Replay windows by salt: the highest counter, and a bitmap whose bit i is highest - i."""
     question: int = 0
     """What it was last asked, and has not answered."""
+    drawn_at: float = -1e9
+    """When `question` was generated. Repeating it does not extend its validity."""
     asked_at: float = -1e9
     retry_at: float = 0.0
     retry_s: float = 0.0
@@ -73,18 +76,23 @@ class Member:
         """Where packets go. Whoever translates a port lets in answers alone (RFC 4787)."""
         return self.translated or self.address
 
-    def take_counter(self, counter: int) -> bool:
-        """Tell whether a packet is new, and remember it."""
-        ahead = counter - self.highest
-        if ahead > 0:
-            self.seen = (
-                (self.seen << ahead | 1) & ((1 << _WINDOW_BITS) - 1) if ahead < _WINDOW_BITS else 1
-            )
-            self.highest = counter
-            return True
-        is_new = -ahead < _WINDOW_BITS and not self.seen >> -ahead & 1
-        self.seen |= is_new << -ahead if is_new else 0
-        return is_new
+    def take_counter(self, salt: bytes, counter: int) -> bool:
+        """Record an authenticated packet; return False if it is a replay (RFC 4303, 3.4.3).
+
+        Salts without a completed handshake have windows too. Otherwise one recorded packet could
+        use up the member's rate limits again and again.
+        """
+        highest, seen = self.windows.get(salt, (0, 0))
+        if counter > highest:
+            seen = seen << min(counter - highest, _WINDOW_BITS) & ((1 << _WINDOW_BITS) - 1)
+            highest = counter
+        age = highest - counter
+        if age >= _WINDOW_BITS or seen >> age & 1:
+            return False
+        self.windows[salt] = highest, seen | 1 << age
+        if len(self.windows) > WINDOWS_MAX:
+            del self.windows[next(oldest for oldest in self.windows if oldest != self.salt)]
+        return True
 
 
 class Members:

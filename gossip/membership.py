@@ -91,8 +91,7 @@ class Membership:
         """Take a member's answer to a question of this process."""
         is_new_life = member.life != hello.life
         was_live = member.is_live
-        if member.salt != salt:
-            member.salt, member.highest, member.seen = salt, 0, 0
+        member.salt = salt
         if is_new_life:
             if hello.life == member.last_life:  # no process that has ended answers again
                 self._core.counters.identity_conflicts += 1

@@ -7,7 +7,7 @@ from dataclasses import replace
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossip.members import Member, Members
+from gossip.members import WINDOWS_MAX, Member, Members
 from gossip.wire import State
 from tests.unit.gossip.pair import address, listed
 
@@ -31,7 +31,7 @@ def test_a_packet_counts_once_and_not_when_it_is_long_overdue(counters: list[int
     taken = {0}
     for counter in counters:
         is_new = counter not in taken and counter > max(taken) - 128
-        assert member.take_counter(counter) is is_new
+        assert member.take_counter(b"salt", counter) is is_new
         if is_new:
             taken.add(counter)
 
@@ -91,3 +91,12 @@ def test_a_helper_at_the_same_host_is_not_taken_for_the_member() -> None:
     members.note_source(_b(members), (HOME[0], 7950))
 
     assert _b(members).reached_at == HOME
+
+
+def test_replay_windows_are_bounded_and_keep_the_current_salt() -> None:
+    member = _b(_members())
+    member.salt = b"current"
+    for salt in (member.salt, *(bytes([n]) for n in range(2 * WINDOWS_MAX))):
+        assert member.take_counter(salt, 1)
+    assert len(member.windows) == WINDOWS_MAX
+    assert not member.take_counter(member.salt, 1)
