@@ -7,5 +7,6 @@ Modules:
     client: signed requests to an authority
     crypto: keys, signatures, and the certificates that answer challenges
     probe: asks a node for what answers a challenge
+    resources: schemas of the server's responses
     steps: one step of an order
 """

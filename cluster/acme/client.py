@@ -1,25 +1,31 @@
 """Signed requests to an ACME authority (RFC 8555, 6 and 7.3).
 
 The account is found by its key: whoever has the key needs nothing else.
+
+Invariant: requests go only to the origin of the configured directory, and follow no redirects. A
+server can direct them neither into the manager's network nor to another CA that knows the same key.
 """
 
 from __future__ import annotations
 
 import json
 import ssl
+from contextlib import AbstractAsyncContextManager
 from http import HTTPStatus
 from typing import Any
+from urllib.parse import urlsplit
 
 import aiohttp
 
 from cluster.acme.crypto import public_jwk, signed
+from cluster.acme.resources import Directory, parse_untrusted
 from cluster.acme.steps import Answer, Refused
 from cluster.model.cluster import Acme
 
 NONCES_MAX = 10
 """Tries of one request: an authority may refuse any nonce."""
 REQUEST_S_MAX = 30.0
-ANSWER_BYTES_MAX = 1024 * 1024
+ANSWER_BYTES_MAX = 128 * 1024
 _TRANSIENT = frozenset({"serverInternal", "badNonce"})
 
 
@@ -35,14 +41,14 @@ class AcmeClient:
         self.settings, self.account_key = settings, key
         self._http = http
         self._tls = ssl.create_default_context(cadata=settings.ca_certificate or None)
-        self._directory: dict[str, str] = {}
+        self._directory = Directory("", "", "")
         self._account = self._nonce = ""
 
     async def new_order(self, names: tuple[str, ...]) -> Answer:
         """Order a certificate; see `steps.Authority`."""
         await self._register()
         wanted = [{"type": "dns", "value": name} for name in names]
-        return await self._post(self._directory["newOrder"], {"identifiers": wanted})
+        return await self._post(self._directory.new_order, {"identifiers": wanted})
 
     async def post(self, url: str, body: dict[str, object] | None) -> Answer:
         """Send a request; see `steps.Authority`."""
@@ -53,15 +59,15 @@ class AcmeClient:
         """Find the account, or make it."""
         if self._account:
             return
-        async with self._http.get(self.settings.directory, ssl=self._tls) as response:
+        async with self._request("GET", self.settings.directory) as response:
             response.raise_for_status()
-            self._directory = _document(await _read(response))
+            self._directory = parse_untrusted(_document(await _read(response)), Directory)
         contact = [f"mailto:{self.settings.mail}"] if self.settings.mail else []
         body: dict[str, object] = {
             "termsOfServiceAgreed": self.settings.is_agreed,
             "contact": contact,
         }
-        answer = await self._post(self._directory["newAccount"], body)
+        answer = await self._post(self._directory.new_account, body)
         self._account = answer.location
 
     async def _post(self, url: str, body: dict[str, object] | None) -> Answer:
@@ -77,12 +83,8 @@ class AcmeClient:
                 "url": url,
                 **who,
             }
-            async with self._http.post(
-                url,
-                data=json.dumps(signed(self.account_key, header, payload)),
-                headers={"Content-Type": "application/jose+json"},
-                ssl=self._tls,
-            ) as response:
+            jws = json.dumps(signed(self.account_key, header, payload))
+            async with self._request("POST", url, jws) as response:
                 self._nonce = response.headers.get("Replay-Nonce", "")
                 data = await _read(response)
                 if response.status < HTTPStatus.BAD_REQUEST:
@@ -98,21 +100,52 @@ class AcmeClient:
         """Return a nonce that was not used yet."""
         nonce, self._nonce = self._nonce, ""
         if not nonce:
-            async with self._http.head(self._directory["newNonce"], ssl=self._tls) as response:
+            async with self._request("HEAD", self._directory.new_nonce) as response:
                 nonce = response.headers["Replay-Nonce"]
         return nonce
 
+    def _request(
+        self, method: str, url: str, jws: str | None = None
+    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
+        if _origin(url) != _origin(self.settings.directory):
+            raise ValueError(f"invalid ACME URL {url!r}: expected the origin of the directory")
+        headers = {"Accept-Encoding": "identity"}
+        if jws is not None:
+            headers["Content-Type"] = "application/jose+json"
+        return self._http.request(
+            method,
+            url,
+            data=jws,
+            headers=headers,
+            ssl=self._tls,
+            allow_redirects=False,
+            auto_decompress=False,
+        )
+
+
+def _origin(url: str) -> tuple[str, str]:
+    parts = urlsplit(url)
+    return parts.scheme, parts.netloc.lower().removesuffix(":443")
+
 
 async def _read(response: aiohttp.ClientResponse) -> bytes:
-    data = await response.content.read(ANSWER_BYTES_MAX)
-    while len(data) < ANSWER_BYTES_MAX and (more := await response.content.read(ANSWER_BYTES_MAX)):
-        data += more
-    return data
+    if HTTPStatus.MULTIPLE_CHOICES <= response.status < HTTPStatus.BAD_REQUEST:
+        target = response.headers.get("Location", "")
+        raise ValueError(f"invalid ACME response: the redirect to {target!r} is not followed")
+    data = bytearray()
+    async for chunk in response.content.iter_any():
+        data += chunk
+        if len(data) > ANSWER_BYTES_MAX:
+            raise ValueError(f"invalid ACME response: more than {ANSWER_BYTES_MAX} bytes")
+    return bytes(data)
 
 
 def _document(data: bytes) -> dict[str, Any]:
     """Return a JSON object. Raises ValueError: it is none."""
-    document = json.loads(data)
+    try:
+        document = json.loads(data)
+    except RecursionError:
+        raise ValueError("invalid ACME response: JSON is nested too deeply") from None
     if not isinstance(document, dict):
         raise ValueError("the authority's answer is no JSON object")  # noqa: TRY004
     return document  # pyright: ignore[reportUnknownVariableType]

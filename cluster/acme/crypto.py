@@ -11,6 +11,7 @@ import json
 from datetime import UTC, datetime, timedelta
 
 from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
@@ -113,6 +114,43 @@ def validity(chain: bytes) -> tuple[float, float]:
     certificate = x509.load_pem_x509_certificates(chain)[0]
     ends = certificate.not_valid_before_utc, certificate.not_valid_after_utc
     return ends[0].timestamp(), ends[1].timestamp()
+
+
+def check_chain_untrusted(chain: bytes, key: bytes, names: tuple[str, ...], now: float) -> bytes:
+    """Return the certificates of an issued chain as PEM, without any other content.
+
+    The issuer is not verified: a private CA's root is unknown to the cluster.
+
+    Args:
+        chain: The server's response, leaf certificate first.
+        key: Private key of the order, PEM.
+        names: Hostnames of the order.
+        now: Unix time in seconds.
+
+    Raises:
+        ValueError: If the leaf is malformed, has another key, lacks a name or is not valid now.
+    """
+    try:
+        certificates = x509.load_pem_x509_certificates(chain)
+        leaf = certificates[0]
+        public_key = leaf.public_key()
+        covered = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except (
+        x509.InvalidVersion,
+        x509.ExtensionNotFound,
+        x509.DuplicateExtension,
+        x509.UnsupportedGeneralNameType,
+        UnsupportedAlgorithm,
+    ) as error:
+        raise ValueError(str(error)) from error
+    if public_key != _load(key).public_key():
+        raise ValueError("the certificate does not match the order's private key")
+    if missing := {*names} - {name.lower() for name in covered.get_values_for_type(x509.DNSName)}:
+        raise ValueError(f"the certificate does not cover {min(missing)}")
+    begins_at, expires_at = validity(chain)
+    if not begins_at - _CLOCK_SKEW.total_seconds() <= now < expires_at:
+        raise ValueError("the certificate has expired or is not yet valid: check the clock")
+    return b"".join(certificate.public_bytes(Encoding.PEM) for certificate in certificates)
 
 
 def first_certificate(credential: bytes) -> bytes:

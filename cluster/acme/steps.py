@@ -7,6 +7,7 @@ Source: RFC 8555 (7.1.6, 7.4, 7.5.1).
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import blake2b
@@ -15,18 +16,23 @@ from typing import Any, Protocol
 from cluster.acme.crypto import (
     base64url,
     challenge_credential,
+    check_chain_untrusted,
     key_authorization,
     new_key,
     signing_request,
     validity,
 )
+from cluster.acme.resources import Authorization, NewOrder, OrderStatus, parse_untrusted
 from cluster.control.web_certificates import renewal_time
 from cluster.model.ids import FileId
 from cluster.model.web_certificate import Challenge, ChallengeType, Order, WebCertificate
 
 INVALID = "invalid"
 """Kind of the refusal where a name could not be validated."""
-REASON_CHARS_MAX = 500
+_TOKEN = re.compile(r"[A-Za-z0-9_-]{1,256}")
+"""base64url (RFC 8555, 8.3). Tokens become part of HTTP requests and responses."""
+RENEWAL_INTERVAL_S_MIN = 60.0
+"""Keeps a backdated or very short-lived certificate from being reordered continuously."""
 _DIGEST_BYTES = 16
 
 
@@ -40,7 +46,7 @@ class Refused(Exception):
 
         is_transient: the same request may succeed later.
         """
-        super().__init__(f"{kind}: {detail}"[:REASON_CHARS_MAX])
+        super().__init__(f"{kind}: {detail}")
         self.kind, self.retry_s, self.is_transient = kind, retry_s, is_transient
 
 
@@ -80,13 +86,15 @@ async def place(
     """
     types = sorted(types, key=lambda each: each is certificate.failed_challenge)
     answer = await authority.new_order(certificate.names)
-    challenges: list[Challenge] = []
-    for url in answer.document["authorizations"]:
-        authorization = (await authority.post(url, None)).document
-        if authorization["status"] != "valid":
-            challenges.append(_challenge(authorization, authority.account_key, types))
-    finalize = answer.document["finalize"]
-    order = Order(answer.location, finalize, new_key(), tuple(challenges), now)
+    created = parse_untrusted({**answer.document, "location": answer.location}, NewOrder)
+    challenges = tuple(
+        _challenge(authorization, authority.account_key, types)
+        for authorization in await _authorizations(
+            authority, created.authorizations, certificate.names
+        )
+        if authorization.status != "valid"
+    )
+    order = Order(created.location, created.finalize, new_key(), challenges, now)
     return replace(certificate, order=order)
 
 
@@ -98,24 +106,25 @@ async def answer(authority: Authority, certificate: WebCertificate, order: Order
 
 
 async def collect(
-    authority: Authority, certificate: WebCertificate, order: Order
+    authority: Authority, certificate: WebCertificate, order: Order, now: float
 ) -> WebCertificate:
     """Look how far the order is, and fetch the certificate if it is issued.
 
     Raises:
-        Refused: the names could not be validated; with the reason.
+        Refused: the names could not be validated, or the certificate is unusable.
+        ValueError: a response is malformed.
     """
-    document = (await authority.post(order.url, None)).document
-    match document["status"]:
+    document = parse_untrusted((await authority.post(order.url, None)).document, OrderStatus)
+    match document.status:
         case "ready":
             request = base64url(signing_request(certificate.names, order.key))
             await authority.post(order.finalize, {"csr": request})
             return certificate
         case "valid":
-            chain = (await authority.post(document["certificate"], None)).data
-            return _issued(certificate, order.key, chain)
+            chain = (await authority.post(document.certificate or "", None)).data
+            return _issued(certificate, order.key, chain, now)
         case "invalid":
-            raise Refused(INVALID, await _reason(authority, document))
+            raise Refused(INVALID, await _reason(authority, document, certificate.names))
         case _:
             return certificate
 
@@ -125,7 +134,11 @@ def file_of(credential: bytes) -> FileId:
     return FileId(f"acme-{blake2b(credential, digest_size=_DIGEST_BYTES).hexdigest()}")
 
 
-def _issued(certificate: WebCertificate, key: bytes, chain: bytes) -> WebCertificate:
+def _issued(certificate: WebCertificate, key: bytes, chain: bytes, now: float) -> WebCertificate:
+    try:
+        chain = check_chain_untrusted(chain, key, certificate.names, now)
+    except ValueError as error:
+        raise Refused("badCertificate", str(error)) from error
     begins_at, expires_at = validity(chain)
     credential = key + chain
     return replace(
@@ -133,7 +146,7 @@ def _issued(certificate: WebCertificate, key: bytes, chain: bytes) -> WebCertifi
         file=file_of(credential),
         credential=credential,
         expires_at=expires_at,
-        renew_at=renewal_time(begins_at, expires_at),
+        renew_at=max(renewal_time(begins_at, expires_at), now + RENEWAL_INTERVAL_S_MIN),
         order=None,
         failures=0,
         retry_at=0.0,
@@ -142,26 +155,43 @@ def _issued(certificate: WebCertificate, key: bytes, chain: bytes) -> WebCertifi
 
 
 def _challenge(
-    authorization: Mapping[str, Any], account_key: bytes, types: Sequence[ChallengeType]
+    authorization: Authorization, account_key: bytes, types: Sequence[ChallengeType]
 ) -> Challenge:
-    name = authorization["identifier"]["value"]
-    offered = {each["type"]: each for each in authorization["challenges"]}
+    name = authorization.identifier.value
+    offered = {each.type: each for each in authorization.challenges}
     chosen = next((each for each in types if each in offered), None)
     if chosen is None:
         raise Refused(
             "unsupported", f"the authority does not offer {' or '.join(types)} for {name}"
         )
-    proof = key_authorization(offered[chosen]["token"], account_key)
+    token = offered[chosen].token
+    if not _TOKEN.fullmatch(token):
+        raise ValueError(f"invalid ACME token for {name}: expected base64url")
+    proof = key_authorization(token, account_key)
     is_http = chosen is ChallengeType.HTTP
     credential = proof.encode() if is_http else challenge_credential(name, proof)
-    return Challenge(name, offered[chosen]["url"], file_of(credential), credential, chosen)
+    return Challenge(name, offered[chosen].url, file_of(credential), credential, chosen)
 
 
-async def _reason(authority: Authority, order: Mapping[str, Any]) -> str:
+async def _authorizations(
+    authority: Authority, urls: Sequence[str], names: tuple[str, ...]
+) -> list[Authorization]:
+    """Fetch an order's authorizations, which must be for the names that were ordered."""
+    if len(urls) > len(names):
+        raise ValueError("invalid ACME order: more authorizations than names")
+    found: list[Authorization] = []
+    for url in urls:
+        authorization = parse_untrusted((await authority.post(url, None)).document, Authorization)
+        if (name := authorization.identifier.value) not in names:
+            raise ValueError(f"invalid ACME authorization: {name!r} was not ordered")
+        found.append(authorization)
+    return found
+
+
+async def _reason(authority: Authority, order: OrderStatus, names: tuple[str, ...]) -> str:
     """Return why an order is invalid: the first challenge that failed says it."""
-    for url in order["authorizations"]:
-        authorization = (await authority.post(url, None)).document
-        for challenge in authorization["challenges"]:
-            if "error" in challenge:
-                return f"{authorization['identifier']['value']}: {challenge['error']['detail']}"
-    return str(order.get("error", {}).get("detail", "the authority gives no reason"))
+    for authorization in await _authorizations(authority, order.authorizations, names):
+        for challenge in authorization.challenges:
+            if challenge.error is not None:
+                return f"{authorization.identifier.value}: {challenge.error.detail}"
+    return order.error.detail if order.error else "the authority gives no reason"

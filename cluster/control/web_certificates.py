@@ -24,6 +24,9 @@ RETRY_S = 10.0
 REFUSED_RETRY_S = 900.0
 """Likewise after the authority refused or could not validate: four times in the first two hours."""
 RETRY_S_MAX = 2 * 3600.0
+RETRY_AFTER_S_MAX = 7 * 86400.0
+"""Longest `Retry-After` that is honored: the period of Let's Encrypt's rate limits."""
+ERROR_CHARS_MAX = 500
 _DOUBLINGS_MAX = 12
 
 
@@ -94,9 +97,10 @@ def failed(
         certificate,
         order=None if is_refused else order,
         failures=certificate.failures + 1,
-        retry_at=now + max(wait_s, retry_s),
+        retry_at=now + max(wait_s, min(retry_s, RETRY_AFTER_S_MAX)),
         failed_challenge=failed_challenge,
-        error=error,
+        # The text comes from the server, and ends up in logs and terminals.
+        error="".join(char if char.isprintable() else " " for char in error[:ERROR_CHARS_MAX]),
     )
 
 

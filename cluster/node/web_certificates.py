@@ -35,6 +35,8 @@ logger = logging.getLogger(__name__)
 SPREAD_S_MAX = 60.0
 """So long an order waits for all nodes. Then it goes on: another program may have port 443 on one,
 or a firewall may be in between, and the authority needs only those that the name leads to."""
+ORDER_S_MAX = 3600.0
+"""An order that is still incomplete after this time is abandoned."""
 _TROUBLE = (aiohttp.ClientError, OSError, TimeoutError, ValueError, LookupError)
 """Nobody answers, or not as RFC 8555 says."""
 Probe = Callable[[str, Challenge], Awaitable[bool]]
@@ -135,8 +137,10 @@ class WebCertificates:
         if order is None:
             types = usable_challenges(self._replica.snapshot())
             return await place(authority, certificate, now, types)
+        if now > order.begun_at + ORDER_S_MAX:
+            raise Refused("timeout", f"the order did not complete in {ORDER_S_MAX:.0f} seconds")
         if order.is_answered:
-            return await collect(authority, certificate, order)
+            return await collect(authority, certificate, order, now)
         missing = await self._missing(order.challenges)
         if missing and now < order.begun_at + SPREAD_S_MAX:
             return certificate

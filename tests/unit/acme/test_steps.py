@@ -17,6 +17,7 @@ from dataplane.ingress.routes import Credential, Speech
 from tests.unit.acme.directory import EXPIRES_AT, ISSUED_AT, Directory
 
 NAMES = ("a.org", "b.org")
+NOW = ISSUED_AT.timestamp()
 BOTH = (ChallengeType.TLS_ALPN, ChallengeType.HTTP)
 
 
@@ -36,11 +37,11 @@ async def test_an_order_from_the_first_step_to_the_last() -> None:
 
     answered, order = stored(await answer(directory, placed, order))
     assert directory.requests[-2:] == ["challenge a.org", "challenge b.org"]
-    assert await collect(directory, answered, order) == answered  # not validated yet
+    assert await collect(directory, answered, order, NOW) == answered  # not validated yet
 
     directory.status = "ready"
-    assert await collect(directory, answered, order) == answered
-    issued = await collect(directory, answered, order)
+    assert await collect(directory, answered, order, NOW) == answered
+    issued = await collect(directory, answered, order, NOW)
     assert (issued.order, issued.failures, issued.error) == (None, 0, "")
     assert issued.expires_at == EXPIRES_AT.timestamp()
     third = (EXPIRES_AT - ISSUED_AT).total_seconds() / 3
@@ -61,7 +62,7 @@ async def test_why_a_name_could_not_be_validated() -> None:
     placed, order = stored(await place(directory, WebCertificate(NAMES), 0, BOTH))
     directory.status = "invalid"
     with pytest.raises(Refused, match=r"a\.org: nobody answers"):
-        await collect(directory, placed, order)
+        await collect(directory, placed, order, NOW)
 
 
 async def test_what_answers_a_challenge_is_as_rfc_8737_says() -> None:

@@ -1,0 +1,83 @@
+"""Schemas of the JSON objects that an ACME server sends (pure).
+
+The server is untrusted, and parts of its responses are stored in Raft and sent to every node.
+Unknown fields are ignored.
+
+Source: RFC 8555, section 7.1.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, TypeVar
+
+import msgspec
+
+URL_CHARS_MAX = 2048
+_Url = Annotated[str, msgspec.Meta(pattern=r"\A[ -~]+\Z", max_length=URL_CHARS_MAX)]
+_T = TypeVar("_T")
+
+
+class Directory(msgspec.Struct, frozen=True, rename="camel"):
+    """The server's endpoints."""
+
+    new_nonce: _Url
+    new_account: _Url
+    new_order: _Url
+
+
+class Problem(msgspec.Struct, frozen=True):
+    """An error (RFC 7807)."""
+
+    detail: str = ""
+
+
+class NewOrder(msgspec.Struct, frozen=True):
+    """An order that was just created, with the URL from its `Location` header."""
+
+    location: _Url
+    finalize: _Url
+    authorizations: tuple[_Url, ...]
+
+
+class OrderStatus(msgspec.Struct, frozen=True):
+    """An order that is being polled."""
+
+    status: str
+    authorizations: tuple[_Url, ...] = ()
+    certificate: str | None = None
+    error: Problem | None = None
+
+
+class Identifier(msgspec.Struct, frozen=True):
+    """A hostname."""
+
+    value: str
+
+
+class Challenge(msgspec.Struct, frozen=True):
+    """One validation method. Types that we do not use may have no token."""
+
+    type: str
+    url: _Url
+    token: str = ""
+    error: Problem | None = None
+
+
+class Authorization(msgspec.Struct, frozen=True):
+    """The validation state of one hostname."""
+
+    status: str
+    identifier: Identifier
+    challenges: tuple[Challenge, ...] = ()
+
+
+def parse_untrusted(document: object, schema: type[_T]) -> _T:
+    """Convert decoded JSON to one of this module's types.
+
+    Raises:
+        ValueError: If the document does not match the schema.
+    """
+    try:
+        return msgspec.convert(document, schema)
+    except msgspec.ValidationError as error:
+        raise ValueError(f"invalid ACME response: {error}") from error
