@@ -2,11 +2,22 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from aiohttp import web
 
 from cluster.api.backend import Backend, LocalState, RestoreRequest
 from cluster.api.errors import ALREADY_IN_SWARM, NotAllowed, TooLarge
-from cluster.api.exchange import Route, answer, require_manager
+from cluster.api.exchange import (
+    Route,
+    answer,
+    fresh_snapshot,
+    require_cluster,
+    require_manager,
+    require_same_release,
+)
+from cluster.model.cluster import BACKUP_KEY_BYTES
+from cluster.state.changes import PutCluster
 
 BACKUP_BYTES_MAX = 256 * 1024 * 1024
 KEY_HEADER = "Hivewire-Backup-Key"
@@ -24,6 +35,7 @@ class Backups:
         return [
             Route("GET", "/hivewire/backup", self.make),
             Route("GET", "/hivewire/backup/key", self.key),
+            Route("POST", "/hivewire/backup/key/rotate", self.rotate_key),
             Route("POST", "/hivewire/restore", self.restore),
         ]
 
@@ -37,6 +49,16 @@ class Backups:
         """Answer with what this cluster's backups open with."""
         require_manager(self._backend.membership())
         return answer({"Key": self._backend.backup_key()})
+
+    async def rotate_key(self, request: web.Request) -> web.Response:
+        """Replace the backup key, and return the new one."""
+        snapshot = await fresh_snapshot(self._backend)
+        require_same_release(snapshot)
+        cluster = require_cluster(snapshot)
+        changed = replace(cluster, backup_key=self._backend.rng.randbytes(BACKUP_KEY_BYTES))
+        await self._backend.propose([PutCluster(changed, expect=cluster.meta.version)])
+        await fresh_snapshot(self._backend)  # a follower must not return the previous key
+        return await self.key(request)
 
     async def restore(self, request: web.Request) -> web.Response:
         """Make this node the manager that a backup was made of."""

@@ -124,6 +124,7 @@ class Swarm:
                     "the root certificate is being replaced already; a node that is down holds it "
                     "up: wait for it, or remove it by `docker node rm --force`"
                 )
+            require_same_release(snapshot)  # an older manager would lose the backup key
             from cluster.ca.replacement import next_root  # noqa: PLC0415  (needed once in a while)
 
             next_ca = next_root(wish.certificate, wish.key, self._backend.now())

@@ -33,9 +33,14 @@ def backup(*, file: Path, quiet: bool) -> None:
 
 
 @click.command("backup-key")
-def backup_key() -> None:
+@click.option("--rotate", is_flag=True, help="Generate a new key for future backups.")
+def backup_key(*, rotate: bool) -> None:
     """Print the key that this cluster's backups open with."""
-    click.echo(client().get("/hivewire/backup/key").text("Key"))
+    if rotate:
+        click.echo(client().post("/hivewire/backup/key/rotate").text("Key"))
+        click.echo("Save this key. Existing backups still require the previous key.", err=True)
+    else:
+        click.echo(client().get("/hivewire/backup/key").text("Key"))
 
 
 @click.command()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hmac
 from dataclasses import dataclass, field
 
 from cluster.model.ids import ClusterId
@@ -18,6 +19,7 @@ RENEWAL_GRACE_S = 365 * 24 * 3600.0
 """A cluster that was off for a year comes back by itself."""
 DEFAULT_ADDRESS_POOL = ("10.0.0.0/8",)
 DEFAULT_SUBNET_SIZE = 24
+BACKUP_KEY_BYTES = 32
 LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"
 ENCRYPTED_PATH_PORT = 7947
 """Beside gossip's, which is open between the nodes anyway; people's own WireGuard has 51820."""
@@ -128,6 +130,17 @@ class Cluster:
     user_ca: RootCa | None = None
     """Signs for the API's TCP port, and nothing else; None: there are no users."""
     meta: Meta = Meta()
+    backup_key: bytes = field(default=b"", repr=False)
+    """Encrypts backups. Empty in clusters created by 0.1.0: use `effective_backup_key`."""
+
+    @property
+    def effective_backup_key(self) -> bytes:
+        """The 32-byte key that encrypts backups.
+
+        A cluster without a stored key derives it from the CA key, as 0.1.0 did, so that saved keys
+        remain valid. CA rotation stores the derived key before it replaces the CA key.
+        """
+        return self.backup_key or hmac.digest(self.ca_key, b"hivewire backup", "sha256")
 
     @property
     def trusted_roots(self) -> bytes:

@@ -1,13 +1,12 @@
 """A backup: everything that one manager is, in one sealed file.
 
 It holds the cluster's state with its CA and secrets, and the manager's own identity, so that nodes
-know the manager that is restored from it, wherever it then runs. It opens with a key that is not in
-it, but follows from the CA's key: the same for all backups of a cluster until the CA is replaced.
+know the manager that is restored from it, wherever it then runs. It is encrypted with the cluster's
+backup key, which changes only with `swarm backup-key --rotate`.
 """
 
 from __future__ import annotations
 
-import hmac
 from dataclasses import dataclass, field
 
 import msgspec
@@ -19,7 +18,6 @@ from cluster.consensus.errors import StorageFailure
 from cluster.consensus.headers import FileKind
 from cluster.consensus.recovery import Remains
 from cluster.consensus.sealed_files import open_file, seal_file
-from cluster.model.cluster import Cluster
 from cluster.model.errors import Invalid
 from cluster.model.ids import base36
 from cluster.node.state_file import MembershipRecord
@@ -42,11 +40,6 @@ class Backup:
     remains: Remains
     state: bytes = field(repr=False)
     """The replicated state (`cluster.state.codec`)."""
-
-
-def key_of(cluster: Cluster) -> bytes:
-    """Return the key that backups of a cluster are sealed with, 32 bytes."""
-    return hmac.digest(cluster.ca_key, b"hivewire backup", "sha256")
 
 
 def format_key(key: bytes) -> str:

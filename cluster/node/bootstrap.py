@@ -14,7 +14,7 @@ from cluster.ca.authority import authority_of, new_join_tokens, node_id_of_reque
 from cluster.ca.certificates import new_request, new_root_ca
 from cluster.ca.files import Credentials
 from cluster.ca.unlock_keys import KEY_BYTES
-from cluster.model.cluster import Cluster
+from cluster.model.cluster import BACKUP_KEY_BYTES, Cluster
 from cluster.model.ids import ClusterId, NetworkId, new_id
 from cluster.model.meta import Meta
 from cluster.model.network import ENCRYPTED_OPTION, INGRESS_NETWORK_NAME, Network, NetworkSpec
@@ -69,6 +69,7 @@ def new_cluster(
         data_path_port=request.data_path_port,
         encrypted_path_port=request.encrypted_path_port,
         encrypts_networks=request.encrypts_networks,
+        backup_key=secrets.token_bytes(BACKUP_KEY_BYTES),
         unlock_key=secrets.token_bytes(KEY_BYTES) if request.spec.autolock else b"",
         meta=meta,
     )

@@ -24,7 +24,7 @@ from cluster.model.errors import ClusterError, Unavailable
 from cluster.model.node import NodeDescription, Role
 from cluster.node import footprint, state_file
 from cluster.node.agent import Agent
-from cluster.node.backup import Backup, key_of, seal
+from cluster.node.backup import Backup, seal
 from cluster.node.backup_schedule import keep_backups
 from cluster.node.bootstrap import forget_managing
 from cluster.node.config import NodeConfig
@@ -212,7 +212,7 @@ class Member:
 
         def make() -> bytes:
             made = Backup(self._clock(), self.record, credentials, secret, remains, encode())
-            return seal(made, key_of(cluster))
+            return seal(made, cluster.effective_backup_key)
 
         return await asyncio.to_thread(make)
 

@@ -242,12 +242,12 @@ class Node:
 
     def backup_key(self) -> str:
         """See `Backend`."""
-        from cluster.node.backup import format_key, key_of
+        from cluster.node.backup import format_key
 
         cluster = self.snapshot().cluster
         if cluster is None:
             raise Unavailable("this node does not have the cluster's state")
-        return format_key(key_of(cluster))
+        return format_key(cluster.effective_backup_key)
 
     async def backup(self) -> bytes:
         """See `Backend`."""

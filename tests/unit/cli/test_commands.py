@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -14,8 +15,12 @@ from cluster.cli.main import main
 from cluster.model.cluster import Acme
 from cluster.model.container import Mount, MountKind
 from cluster.model.finding import Finding, Verdict
+from cluster.model.ids import NodeId
+from cluster.model.node import Role
 from cluster.model.service import PublishMode, ServiceMode
+from cluster.state.changes import PutNode
 from cluster.volumes.store import VolumeStore
+from tests.unit.api.memory_backend import make_node
 from tests.unit.cli.conftest import Shell
 
 
@@ -59,6 +64,22 @@ async def test_another_authority_for_certificates_needs_another_agreement(outsid
     assert acme(outside).is_usable
     text = await outside.run("swarm", "update", "--acme-directory", "ftp://b", code=1)
     assert "https://" in text
+
+
+async def test_backup_key_rotates_on_request_but_not_during_an_upgrade(shell: Shell) -> None:
+    keys: list[bytes] = []
+    for flags in ((), (), ("--rotate",)):
+        await shell.run("swarm", "backup-key", *flags)
+        cluster = shell.backend.snapshot().cluster
+        assert cluster is not None
+        keys.append(cluster.effective_backup_key)
+    assert keys[0] == keys[1] != keys[2]
+
+    old = make_node(NodeId("m2"), "m2", Role.MANAGER, 2)
+    old = replace(old, description=replace(old.description, engine_version="0.0.1"))
+    await shell.backend.propose([PutNode(old)])
+    for command in ("backup-key", "ca"):
+        assert "finish the upgrade" in await shell.run("swarm", command, "--rotate", code=1)
 
 
 def acme(shell: Shell) -> Acme:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import hmac
 import os
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -12,12 +14,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.consensus.recovery import Remains
+from cluster.control import ca_rotation
+from cluster.model.cluster import Cluster, NextCa, RootCa
 from cluster.model.errors import Invalid, Unavailable
-from cluster.node.backup import Backup, format_key, key_of, open_untrusted, seal
+from cluster.node.backup import Backup, format_key, open_untrusted, seal
 from cluster.node.backup_schedule import keep_backups, name_of
 from cluster.node.config import BackupPlan
 from cluster.node.state_file import MembershipRecord
 from cluster.state.apply import apply
+from cluster.state.changes import PutCluster
 from cluster.state.codec import encode_snapshot
 from cluster.state.snapshot import Snapshot
 from tests.unit.node.founded import MADE
@@ -36,7 +41,7 @@ RECORD = MembershipRecord(
 )
 STATE = encode_snapshot(apply(Snapshot(), MADE.changes, 3))
 BACKUP = Backup(1.7e9, RECORD, MADE.credentials, b"s" * 32, Remains(3, 1, ("disk",)), STATE)
-KEY = key_of(MADE.cluster)
+KEY = MADE.cluster.effective_backup_key
 SEALED = seal(BACKUP, KEY)
 
 
@@ -90,3 +95,17 @@ async def test_a_backup_is_written_when_one_is_due(tmp_path: Path) -> None:
     kept = {name: (tmp_path / name).exists() for name in map(name_of, (now - 200, now - 150, now))}
     assert list(kept.values()) == [False, True, True]
     assert (tmp_path / name_of(now)).read_bytes() == b"sealed"
+
+
+@pytest.mark.parametrize("is_upgraded", [False, True])
+def test_backup_key_survives_ca_rotation(*, is_upgraded: bool) -> None:
+    cluster = MADE.cluster
+    derived = hmac.digest(cluster.ca_key, b"hivewire backup", "sha256")
+    if is_upgraded:
+        cluster = Cluster(cluster.id, cluster.spec, b"", cluster.ca_key, cluster.join_tokens)
+    rotating = replace(cluster, next_ca=NextCa(RootCa(b"new", b"new key"), is_signing=True))
+    (change,) = ca_rotation.decide(Snapshot(cluster=rotating), lambda _: cluster.join_tokens)
+    assert isinstance(change, PutCluster)
+    assert change.cluster.ca_key == b"new key"
+    assert change.cluster.effective_backup_key == cluster.effective_backup_key
+    assert (cluster.effective_backup_key == derived) is is_upgraded
