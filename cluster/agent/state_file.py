@@ -3,16 +3,17 @@
 It holds the last assignment and cluster facts, the states of the tasks and what the other nodes
 last said. Written whole: to a new file, flushed to the disk, renamed over the old one.
 
-Invariants: secrets and configs are never in it (`worker` keeps them apart). `load` returns what one
-`save` wrote, or nothing; a file that cannot be read is set aside and never keeps the node from
-starting.
+Invariants: secrets and configs are never in it (`worker` keeps them apart), nor are registry
+logins. `load` returns what one `save` wrote, or nothing; a file that cannot be read is set aside
+and never keeps the node from starting.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import threading
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from pathlib import Path
 
@@ -21,11 +22,13 @@ import msgspec
 from cluster.agent.gossip_view import GossipView
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import TaskId
-from cluster.model.task import TaskStatus
+from cluster.model.task import Task, TaskStatus
 from cluster.private_file import write_private
 
 logger = logging.getLogger(__name__)
 
+WITHHELD_LOGIN = "e30="
+"""Replaces a task's registry login on disk. It is `{}` in base64, an anonymous login."""
 _MAGIC = b"hivewire worker 1\n"
 _DIGEST_BYTES = 16
 
@@ -60,7 +63,7 @@ class StateFile:
         except FileNotFoundError:
             return WorkerState()
         try:
-            return _parse(data)
+            state = _parse(data)
         except ValueError as error:
             aside = self._path.with_suffix(".corrupt")
             self._path.replace(aside)
@@ -71,15 +74,33 @@ class StateFile:
                 error,
             )
             return WorkerState()
+        if _tasks_with_logins(state):  # written by an earlier release
+            with contextlib.suppress(OSError):  # the next successful save removes them too
+                self.save(state)
+        return state
 
     def save(self, state: WorkerState) -> None:
         """Remember `state`; when it returns, it is on the disk. Raises OSError.
 
         May be called from any thread: a disk can take seconds, which the event loop has not.
         """
-        payload = _encode(state)
+        payload = _encode(_without_logins(state))
         with self._lock:
             write_private(self._path, _MAGIC + _digest(payload) + payload)
+
+
+def _tasks_with_logins(state: WorkerState) -> list[Task]:
+    tasks = () if state.assignment is None else state.assignment.tasks.values()
+    return [task for task in tasks if task.spec.registry_auth not in ("", WITHHELD_LOGIN)]
+
+
+def _without_logins(state: WorkerState) -> WorkerState:
+    if state.assignment is None:
+        return state
+    tasks = dict(state.assignment.tasks)
+    for task in _tasks_with_logins(state):
+        tasks[task.id] = replace(task, spec=replace(task.spec, registry_auth=WITHHELD_LOGIN))
+    return replace(state, assignment=replace(state.assignment, tasks=tasks))
 
 
 def _parse(data: bytes) -> WorkerState:

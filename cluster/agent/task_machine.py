@@ -44,6 +44,8 @@ class TaskView:
     """The next daemon will know of it, whenever this one is killed."""
     has_files: bool = True
     """Its secrets and configs are here; only managers keep them over a restart of the daemon."""
+    has_login: bool = True
+    """Its registry login is here, or it has none. Like a secret, a login is kept in memory only."""
     is_drained: bool = False
     """No node gives it new connections any more, or it was waited for long enough."""
 
@@ -75,7 +77,7 @@ class AwaitRecord:
 
 @dataclass(frozen=True, slots=True)
 class AwaitFiles:
-    """Wait until a manager has sent its secrets and configs, or anything else changes."""
+    """Wait until a manager has sent its secrets, configs and login, or anything else changes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,7 +177,7 @@ def _prepare(view: TaskView) -> Step:
     if view.failure:
         return Report(TaskState.REJECTED, "preparing", view.failure)
     if not view.is_prepared:
-        return Prepare()
+        return Prepare() if view.has_login else AwaitFiles()
     return Report(TaskState.READY, "prepared") if view.has_sandbox else AwaitSandbox()
 
 
@@ -185,7 +187,7 @@ def _start(view: TaskView) -> Step:
     if not view.has_sandbox or not view.has_names:
         return AwaitSandbox()
     if not view.is_prepared:
-        return Prepare()
+        return Prepare() if view.has_login else AwaitFiles()
     if not view.has_files:
         return AwaitFiles()
     return Start() if view.is_remembered else AwaitRecord()

@@ -21,6 +21,7 @@ from cluster.agent.drain import Row
 from cluster.agent.execution import execution
 from cluster.agent.health import Probe, probe_of, trouble
 from cluster.agent.local_task import Host, LocalTask
+from cluster.agent.state_file import WITHHELD_LOGIN
 from cluster.agent.task_files import has_contents, task_files
 from cluster.allocation.records import Phase
 from cluster.model.container import HealthCheck
@@ -154,6 +155,7 @@ class TaskRunner:
             has_names=local.is_on_host or self._host.network.has_names(local.task),
             is_drained=local.is_drained,
             is_remembered=self._host.memory.holds(local.task.id),
+            has_login=local.task.spec.registry_auth != WITHHELD_LOGIN,
             has_files=has_contents(local.task.spec, self._host.contents()),
         )
 

@@ -14,7 +14,7 @@ from cluster.api.docker_json.fields import Fields
 from cluster.api.errors import Unauthorized
 from cluster.api.exchange import Route, answer, read_body_untrusted
 from cluster.images.image import AccessDenied, ImageFailure, ImageNotFound, LoginRequired
-from cluster.images.reference import HUB, parse_reference
+from cluster.images.reference import parse_reference, registry_domain
 from cluster.images.registry import Credentials, read_auth_untrusted
 from cluster.model.container import is_container_image
 from cluster.model.errors import (
@@ -27,7 +27,6 @@ from cluster.model.errors import (
 )
 
 _AUTH_HEADER = "X-Registry-Auth"
-_HUB_DOMAINS = ("", "docker.io", "index.docker.io", "registry-1.docker.io")
 
 
 class Registries:
@@ -114,8 +113,7 @@ def refusal_of(failure: ImageFailure) -> ClusterError:
 
 def _domain(address: str) -> str:
     """Return the registry that a login is for: `https://index.docker.io/v1/` is Docker's own."""
-    domain = address.partition("://")[2] or address
-    domain = domain.partition("/")[0]
+    domain = registry_domain(address)
     if domain.startswith("-"):
         raise Invalid(f"invalid registry {address!r}")
-    return HUB if domain in _HUB_DOMAINS else domain
+    return domain

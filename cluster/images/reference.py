@@ -26,6 +26,9 @@ _PATTERN = re.compile(
     rf"(?::(?P<tag>\w[\w.-]{{0,127}}))?(?:@(?P<digest>{_DIGEST}))?",
     re.ASCII,
 )
+_LOOPBACK = re.compile(r"127(?:\.(?:25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])){3}")
+"""Addresses only: `127.example.com` is a host name, and can resolve to anything."""
+_HUB_ALIASES = ("", "index.docker.io", "registry-1.docker.io")
 _IDENTIFIER = re.compile(r"[a-f0-9]{64}")
 _SHA256 = re.compile(r"sha256:[a-f0-9]{64}")
 
@@ -69,7 +72,7 @@ class Reference:
     def is_local(self) -> bool:
         """Whether its registry is on this machine, where Docker does without certificates."""
         host = self.domain.rpartition(":")[0] if ":" in self.domain else self.domain
-        return host == "localhost" or host.startswith("127.") or host == "[::1]"
+        return host == "localhost" or bool(_LOOPBACK.fullmatch(host)) or host == "[::1]"
 
     def __str__(self) -> str:
         """Return the whole name: `docker.io/library/nginx:latest`."""
@@ -112,6 +115,17 @@ def parse_reference(text: str) -> Reference:
         raise Invalid("invalid reference format: only digests of sha256 are supported")
     path = name.removeprefix(f"{domain}/")
     return Reference(domain, path, tag or ("" if digest else _DEFAULT_TAG), digest or "")
+
+
+def registry_domain(address: str) -> str:
+    """Return the `host[:port]` of a login's server address, which may be a URL."""
+    domain = (address.partition("://")[2] or address).partition("/")[0].lower()
+    return HUB if domain in _HUB_ALIASES else domain
+
+
+def is_same_registry(image: str, other: str) -> bool:
+    """Return whether two image names refer to the same registry."""
+    return registry_domain(_split_domain(image)[0]) == registry_domain(_split_domain(other)[0])
 
 
 def _split_domain(text: str) -> tuple[str, str]:

@@ -10,6 +10,7 @@ import asyncio
 import base64
 import binascii
 import hashlib
+import re
 import shutil
 import tempfile
 from collections.abc import Callable
@@ -26,7 +27,7 @@ from cluster.images.manifest import (
     read_description_untrusted,
     read_offer_untrusted,
 )
-from cluster.images.reference import Reference
+from cluster.images.reference import Reference, registry_domain
 from cluster.images.skopeo import Call, OnLine, Runner
 from cluster.images.words import explain, explain_login
 from cluster.model.errors import Invalid
@@ -37,6 +38,7 @@ ANSWER_TIMEOUT_S = 60.0
 RETRIES = 2
 """Of a pull after transient failures, by skopeo, with growing pauses."""
 AUTH_CHARS_MAX = 64 * 1024
+_COPYING = re.compile(r"Copying blob (sha256:[0-9a-f]{64})")
 _MEMORY = "/dev/shm"  # noqa: S108
 
 
@@ -125,8 +127,8 @@ class Registry:
         arguments = [*options, f"docker://{reference.pinned}", f"oci:{layout}:image"]
 
         def read(line: str) -> None:
-            if line.startswith("Copying blob "):
-                on_layer(line.split()[2])
+            if copying := _COPYING.match(line):
+                on_layer(copying[1])
 
         call = Call("copy", arguments, _authfile(reference.domain, auth))
         await self._perform(call, reference, read, lock)
@@ -196,9 +198,11 @@ def _ignore(_line: str) -> None:
 
 
 def _authfile(domain: str, auth: str) -> bytes:
-    """Return the file that gives skopeo the credentials."""
+    """Return the file that gives skopeo the credentials, unless they are another registry's."""
     credentials = read_auth_untrusted(auth)
     if not (credentials.username or credentials.identitytoken):
+        return b"{}"
+    if registry_domain(credentials.serveraddress or domain) != registry_domain(domain):
         return b"{}"
     pair = f"{credentials.username}:{credentials.password}".encode()
     entry = {"auth": base64.b64encode(pair).decode()}

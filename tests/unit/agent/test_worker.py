@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace
+from hashlib import blake2b
 from ipaddress import IPv4Address
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from cluster.agent.applied import APPLIED_KEY, encode_applied
 from cluster.agent.listener import JOIN_S
+from cluster.agent.state_file import StateFile, WorkerState
 from cluster.agent.taken_ports import FREE_AFTER_S, LOOK_S
 from cluster.agent.task_runner import AWAITS_FILES
 from cluster.allocation.records import INGRESS_SCOPE, Phase, decode_untrusted
@@ -983,3 +986,33 @@ async def test_managers_hear_of_a_pull_now_and_then(tmp_path: Path) -> None:
         await wait_until(lambda: S.RUNNING in bench.states(ONE.id))
     said = [status.message for _, status in bench.reports if status.message.endswith("MB")]
     assert said == ["21 MB", "42 MB"]
+
+
+@virtual
+async def test_registry_login_is_kept_in_memory_only(tmp_path: Path) -> None:
+    """After a restart, a running task continues, and one that must pull waits for a manager."""
+    bench = Bench(tmp_path)
+    told = assignment(*(replace(t, spec=replace(t.spec, registry_auth="hush")) for t in (ONE, TWO)))
+    async with bench.worker() as worker:
+        worker.set_cluster_info(info())
+        worker.set_assignment(replace(told, tasks={ONE.id: told.tasks[ONE.id]}))
+        await wait_until(lambda: S.RUNNING in bench.states(ONE.id))
+    file = StateFile(tmp_path / "worker")
+    file.save(replace(file.load(), assignment=told))
+    assert not any(b"hush" in it.read_bytes() for it in (tmp_path / "worker").iterdir())
+
+    async with bench.worker() as worker:
+        await asyncio.sleep(5)
+        assert bench.runtime.pid(ONE.id)
+        assert bench.status(TWO.id).message == AWAITS_FILES
+        worker.set_assignment(told)
+        await wait_until(lambda: S.RUNNING in bench.states(TWO.id))
+
+
+def test_registry_login_of_earlier_release_is_erased_on_load(tmp_path: Path) -> None:
+    task = replace(ONE, spec=replace(ONE.spec, registry_auth="hush"))
+    payload = msgspec.msgpack.encode(WorkerState(assignment(task)))
+    checksum = blake2b(payload, digest_size=16).digest()
+    (tmp_path / "state").write_bytes(b"hivewire worker 1\n" + checksum + payload)
+    assert StateFile(tmp_path).load().assignment == assignment(task)
+    assert not any(b"hush" in it.read_bytes() for it in tmp_path.iterdir())

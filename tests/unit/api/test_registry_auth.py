@@ -7,7 +7,7 @@ from typing import Any
 
 from cluster.model.ids import ServiceId
 from tests.registry.server import PASSWORD, USER
-from tests.unit.api.caller import ALICE, Caller, auth, call_with, service_spec
+from tests.unit.api.caller import ALICE, Caller, auth, call_with, container, service_spec
 from tests.unit.api.memory_backend import MemoryBackend
 
 
@@ -56,3 +56,19 @@ async def test_who_is_nobody_sends_no_password(api: Caller, backend: MemoryBacke
         service = await create(api, nobody)
         assert not backend.snapshot().services[ServiceId(service)].spec.task.registry_auth
         await api.delete(f"/services/{service}")
+
+
+async def test_login_is_dropped_when_image_moves_to_another_registry(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    service = await create(api, {})
+
+    async def login_after(image: str, headers: dict[str, str]) -> str:
+        version = (await api.get(f"/services/{service}"))["Version"]["Index"]
+        path = f"/services/{service}/update?version={version}"
+        assert (await call_with(api, "POST", path, headers, container(Image=image)))[0] == 200
+        return backend.snapshot().services[ServiceId(service)].spec.task.registry_auth
+
+    assert await login_after("one.example/a", ALICE)
+    assert await login_after("one.example/b", {})
+    assert not await login_after("other.example/b", {})

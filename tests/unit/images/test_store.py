@@ -17,8 +17,9 @@ from cluster.images.relay import Relay, serve
 from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.images.store import ImageStore
 from tests.prerequisites import IMAGES, requires
+from tests.registry.server import PASSWORD, USER, write_registries_conf
 from tests.registry.server import Registry as LoopbackRegistry
-from tests.registry.server import write_registries_conf
+from tests.unit.api.caller import auth
 
 pytestmark = requires(IMAGES)
 
@@ -148,3 +149,15 @@ async def test_daemons_may_write_the_same_name_at_a_time(store: ImageStore) -> N
 
     await asyncio.gather(*(asyncio.to_thread(asyncio.run, tag()) for _ in range(4)))
     assert store.find("shop/web:1")
+
+
+async def test_login_is_sent_only_to_its_registry(
+    store: ImageStore, registry: LoopbackRegistry
+) -> None:
+    def login(server: str) -> str:
+        return auth(username=USER, password=PASSWORD, serveraddress=server)["X-Registry-Auth"]
+
+    private = parse_reference(f"{registry.address}/private/x")
+    assert await store.registry.inspect(private, login(f"https://{registry.address}/v1/"))
+    with pytest.raises(ImageNotFound, match="pull access denied"):
+        await store.registry.inspect(private, login("127.0.0.1:1"))
