@@ -10,7 +10,7 @@ import base64
 import hashlib
 import re
 from dataclasses import dataclass
-from typing import TypeVar
+from typing import Annotated, TypeVar
 
 import msgspec
 
@@ -24,6 +24,10 @@ MANIFEST_BYTES_MAX = 4 * 1024 * 1024
 """Of a manifest or a configuration; registries must take manifests of 4 MiB, and take no more."""
 LAYERS_MAX = 127
 """Docker's limit; the names of so many fit into an overlay's options (4,096 bytes)."""
+VOLUMES_MAX = 128
+"""Declared by an image. Each costs every task a volume, a mount and a copy."""
+_PATH_BYTES_MAX = 4095
+_Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 CHAIN_CHARS = 24
 """Of a layer's name here."""
 _IMAGE_TYPE = "application/vnd.oci.image.manifest.v1+json"
@@ -38,11 +42,14 @@ class _Descriptor(msgspec.Struct):
     digest: str
     size: int = 0
     mediaType: str = ""  # noqa: N815  (the specification's name, as below)
+    urls: list[str] | None = None
 
 
 class _Manifest(msgspec.Struct):
     config: _Descriptor
     layers: list[_Descriptor]
+    manifests: None = None
+    """A document that is also an index would mean different images to different readers."""
 
 
 class _Platform(msgspec.Struct):
@@ -62,11 +69,11 @@ class _Index(msgspec.Struct):
 
 class _Health(msgspec.Struct, rename="pascal"):
     test: list[str] | None = None
-    interval: int = 0
-    timeout: int = 0
-    start_period: int = 0
-    start_interval: int = 0
-    retries: int = 0
+    interval: _Int64 = 0
+    timeout: _Int64 = 0
+    start_period: _Int64 = 0
+    start_interval: _Int64 = 0
+    retries: _Int64 = 0
 
 
 class _Config(msgspec.Struct, rename="pascal"):
@@ -165,6 +172,8 @@ def read_manifest_untrusted(content: bytes) -> Manifest:
     _check_layers(digests[1:])
     if not all(map(_DIGEST.fullmatch, digests)):
         raise ImageFailure("the image's manifest has digests that are none of sha256")
+    if any(it.urls for it in (manifest.config, *manifest.layers)):
+        raise ImageFailure("invalid manifest: blobs with external `urls` are not supported")
     has_zstd = any("zstd" in layer.mediaType for layer in manifest.layers)
     return Manifest(digests[0], digests[1:], has_zstd)
 
@@ -257,7 +266,22 @@ def _decode(content: bytes, kind: type[T], what: str) -> T:
         raise ImageFailure(f"the image's {what} cannot be read: {error}") from None
 
 
+def _check_config(found: _Config) -> None:
+    """Reject values that no system call accepts, and an excessive number of volumes."""
+    volumes = found.volumes or {}
+    if len(volumes) > VOLUMES_MAX:
+        raise ImageFailure(f"invalid image configuration: expected at most {VOLUMES_MAX} volumes")
+    paths = (*volumes, found.working_dir or "")
+    if any(len(path.encode()) > _PATH_BYTES_MAX for path in paths):
+        raise ImageFailure(f"invalid image configuration: a path exceeds {_PATH_BYTES_MAX} bytes")
+    check = (found.healthcheck or _Health()).test
+    lists = (paths, found.env, found.entrypoint, found.cmd, check, [found.user or ""])
+    if any("\0" in text for texts in lists for text in texts or ()):
+        raise ImageFailure("invalid image configuration: a value contains a NUL character")
+
+
 def _config(found: _Config) -> ImageConfig:
+    _check_config(found)
     pairs = (entry.partition("=") for entry in found.env or ())
     return ImageConfig(
         environment=tuple((name, value) for name, _, value in pairs if name),

@@ -8,7 +8,7 @@ Invariants: only files, directories, links and FIFOs are created. The exit statu
 archive matches its diff ID.
 Source: OCI image-spec 1.0, "Image Layer Filesystem Changeset".
 """
-# ruff: noqa: PTH101, PTH102, PTH112, PTH114, PTH116, PTH118, PTH123, PTH208, PTH211
+# ruff: noqa: PTH101, PTH102, PTH112, PTH114, PTH116, PTH118, PTH120, PTH123, PTH208, PTH211
 
 from __future__ import annotations
 
@@ -29,6 +29,7 @@ from cluster.images.space import check_space
 
 ENTRIES_MAX = 2_000_000
 """Members of a layer, plus the directories that they imply."""
+_PATH_CHARS_MAX = 4095
 _ID_MAX = 2**32 - 2
 """chown(2) reads the next value as "unchanged", which would leave a setuid file to root."""
 _WHITEOUT = ".wh."
@@ -87,6 +88,8 @@ class _Extraction:
         self._entries = 0
         self._written = {"/"}
         """Paths that this layer provides, and their ancestors."""
+        self._opaque: set[str] = set()
+        """Directories already cleared, so that repeated markers do not take quadratic time."""
         self._devices: set[str] = set()
         """Paths of skipped devices. Hard links to them are skipped too."""
 
@@ -135,22 +138,25 @@ class _Extraction:
 
     def _make_directories(self, path: str) -> None:
         """Create a directory that the archive implies, replacing any file in its way."""
-        if path in self._written and os.path.isdir(path):
-            return
-        done = "/"
-        for part in path.split("/"):
-            done = os.path.join(done, part)
-            if not os.path.isdir(done):
+        unseen: list[str] = []
+        while path != "/" and not (path in self._written and os.path.isdir(path)):
+            unseen.append(path)
+            path = os.path.dirname(path)
+        for directory in reversed(unseen):
+            if not os.path.isdir(directory):
                 self._count_entry(0)
-                remove_tree(done)
-                os.mkdir(done, 0o755)
-            self._written.add(done)
+                remove_tree(directory)
+                os.mkdir(directory, 0o755)
+            self._written.add(directory)
 
     def _remove_lower_entries(self, top: str) -> None:
         """Remove everything below a directory that this layer did not provide."""
         pending = [top]
         while pending:
             directory = pending.pop()
+            if directory in self._opaque:
+                continue
+            self._opaque.add(directory)
             for name in os.listdir(directory):
                 path = os.path.join(directory, name)
                 if path not in self._written:
@@ -160,6 +166,8 @@ class _Extraction:
 
 
 def _absolute(name: str) -> str:
+    if len(name) > _PATH_CHARS_MAX:
+        raise ValueError(f"invalid path: expected at most {_PATH_CHARS_MAX} characters")
     return os.path.normpath("/" + name.lstrip("/"))
 
 

@@ -133,6 +133,7 @@ INVALID: dict[str, Callable[[], bytes]] = {
     "invalid owner": lambda: archive([Entry("f", uid=2**32 - 1, mode=0o4755)]),
     "expected a directory": lambda: archive([symlink(".", "/canary")]),
     "No such file": lambda: archive([hard_link("f", "/canary/file")]),
+    "invalid path": lambda: archive([Entry("d/" * 50_000)]),
     "deletes nothing": lambda: archive([Entry(".wh...")]),
 }
 
@@ -212,3 +213,38 @@ async def test_layers_of_earlier_releases_are_unpacked_again_offline(
     record.unlink()
     collector.collect(0)
     assert not old.exists()
+
+
+async def test_repeated_opaque_markers_keep_the_layers_files(pull: Pull) -> None:
+    files = [Entry(f"a/{number}") for number in range(100)]
+    image = await pull(layer([*files, *[Entry("a/.wh..wh..opq")] * 100]))
+    assert len(names(image.layers[0])) == 101
+
+
+async def test_download_is_stopped_when_disk_runs_low(pull: Pull) -> None:
+    syscalls.mount("none", "/", "", syscalls.MS_REMOUNT, "size=258m")
+    with pytest.raises(ImageFailure, match=r"cannot be kept here.*no space left"):
+        await pull(compressed(bytes(4 * 2**20), ""))
+
+
+@pytest.mark.parametrize("attack", ["foreign layer", "path as digest", "nested index"])
+async def test_hostile_descriptor_is_rejected(
+    image_store: ImageStore, registry: Registry, canary: Path, attack: str
+) -> None:
+    image = pack([compressed(HONEST, "+zstd")], {}, is_docker=False)
+    top = image.index if attack == "nested index" else image.manifests[0]
+    document = msgspec.json.decode(top.content)
+    if attack == "nested index":
+        for listed in document["manifests"]:
+            listed.update(image.index.descriptor())
+    elif attack == "foreign layer":
+        url = f"http://{registry.address}/v2/foreign/blobs/{image.blobs[-1].digest}"
+        document["layers"][0]["urls"] = [url]
+    else:
+        document["layers"][0]["digest"] = f"sha256:{'../' * 20}{canary}"
+    forged = replace(top, content=msgspec.json.encode(document))
+    registry.images["hostile/descriptor:1"] = replace(image, index=forged)
+    registry.blobs[image.index.digest] = image.index
+    with pytest.raises(ImageFailure):
+        await image_store.ensure("hostile/descriptor:1")
+    assert not [it for it in registry.requests if "foreign" in it]
