@@ -6,6 +6,9 @@ import errno
 import os
 from pathlib import Path
 
+import pytest
+
+from cluster import syscalls
 from cluster.file_tree import OPEN_LEVELS_MAX, measure_tree, remove_tree, walk
 from tests.unit.trees import nest
 
@@ -65,3 +68,15 @@ def test_hard_links_are_measured_once(tmp_path: Path) -> None:
     (tmp_path / "link").hardlink_to(tmp_path / "file")
     usage = measure_tree(tmp_path)
     assert (usage.size_bytes, usage.inodes) == (5, 2)
+
+
+def test_bind_mount_is_neither_measured_nor_removed(tmp_path: Path, canary: Path) -> None:
+    mounted = tmp_path / "tree/mounted"
+    mounted.mkdir(parents=True)
+    (tmp_path / "tree/other").touch()
+    syscalls.mount(str(canary.parent), str(mounted), "", syscalls.MS_BIND)
+    assert measure_tree(mounted.parent).size_bytes == 0
+    for top in (mounted, mounted.parent):
+        with pytest.raises(OSError, match="cross-device"):
+            remove_tree(top)
+    assert list(mounted.parent.iterdir()) == [mounted]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import os
 import tarfile
 import tempfile
 from contextlib import suppress
@@ -10,6 +11,7 @@ from pathlib import Path
 from tarfile import DIRTYPE, LNKTYPE, REGTYPE, SYMTYPE
 from typing import cast
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -68,3 +70,17 @@ def test_a_file_may_be_deleted_while_its_tree_is_packed(tmp_path: Path) -> None:
     pack(str(tmp_path), "top", stream := Deleting())
     with tarfile.open(fileobj=io.BytesIO(stream.getvalue())) as archive:
         assert archive.getnames() == ["top", "top/a", "top/c"]
+
+
+def test_special_file_swapped_in_is_not_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The FIFO stands for a device that a task creates between unlink(2) and open(2)."""
+    source, target, stream = tmp_path / "source", tmp_path / "target", io.BytesIO()
+    source.write_text("content")
+    pack(str(source), "top", stream)
+    os.mkfifo(target)
+    with target.open("r+b", buffering=0), monkeypatch.context() as patch:
+        patch.setattr(os, "unlink", os.lstat)
+        with pytest.raises(OSError, match="not a regular file"):
+            unpack_untrusted(io.BytesIO(stream.getvalue()), Destination(target, "top", tmp_path))

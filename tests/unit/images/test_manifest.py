@@ -61,7 +61,7 @@ def test_excessive_configuration_is_rejected(config: object) -> None:
     ],
 )
 def test_invalid_manifest_is_rejected(change: dict[str, object]) -> None:
-    assert read_manifest_untrusted(json.dumps(MANIFEST).encode())
+    assert read_manifest_untrusted(json.dumps(MANIFEST).encode()).layers
     with pytest.raises(ImageFailure):
         read_manifest_untrusted(json.dumps({**MANIFEST, **change}).encode())
 

@@ -13,12 +13,14 @@ from cluster import syscalls
 from cluster.images.image import ImageConfig
 from cluster.model.container import ContainerOptions, Mount, MountKind
 from cluster.runtime.base import Execution, RuntimeFailure, TaskFile
+from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.supervised import SupervisedRuntime
 from cluster.syscalls import MNT_DETACH
 from cluster.volumes.mounts import TaskMounts
 from cluster.volumes.store import VolumeStore
 from tests.images import DirectoryImages, copy_programs, directory_image
 from tests.prerequisites import CONTAINERS, NAMESPACES, OTHER_USERS, require, requires
+from tests.unit.trees import nest
 
 MS_SHARED = 1 << 20
 SHOW = ("sh", "-c")
@@ -260,3 +262,12 @@ def shared(tmp_path: Path) -> Iterator[Path]:
     syscalls.mount("none", str(folder), "", MS_SHARED)
     yield folder
     syscalls.unmount(str(folder), MNT_DETACH)
+
+
+async def test_deeply_nested_task_directory_is_removed(tmp_path: Path) -> None:
+    (tmp_path / "deeptask").mkdir()
+    nest(tmp_path / "deeptask", 1100)
+    runtime = SupervisedRuntime(tmp_path, cgroups=Cgroups.detect())
+    await runtime.remove("deeptask")
+    assert not await runtime.adopt()
+    await runtime.close()

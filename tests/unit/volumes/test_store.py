@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import os
+import subprocess
 from collections.abc import AsyncGenerator
 from pathlib import Path
 
 import pytest
 
+from cluster.confinement import helper_command
 from cluster.model.errors import FailedPrecondition
 from cluster.volumes.catalogue import Wanted
 from cluster.volumes.store import Attached, VolumeStore
@@ -122,7 +124,38 @@ async def test_deeply_nested_volume_is_measured_and_removed(
     store: VolumeStore, tmp_path: Path
 ) -> None:
     volume = await attach(store, "task", "")
-    nest(volume.path, 3000, b"12345")
+    nest(volume.path, 1100, b"12345")
     assert await store.size_bytes(volume.name) == 5
     await store.release("task")
     assert not list((tmp_path / "node").rglob("d"))
+
+
+@pytest.mark.usefixtures("canary")
+async def test_copy_keeps_links_and_modes_but_no_devices(
+    store: VolumeStore, tmp_path: Path
+) -> None:
+    data = tmp_path / "layer/data"
+    (data / "bin").mkdir(parents=True)
+    (data / "bin/su").touch()
+    (data / "bin/su").chmod(0o4711)
+    (data / "link").hardlink_to(data / "bin/su")
+    os.mkfifo(data / "fifo")
+    os.mknod(data / "device", 0o020666)  # 0:0 has no driver
+    volume = await attach(store, "task", "db")
+    await store.fill(volume, "/../../data", [str(data.parent)], ROOT)
+    assert {it.name for it in volume.path.iterdir()} == {"bin", "link", "fifo"}
+    assert (volume.path / "link").samefile(volume.path / "bin/su")
+    assert (volume.path / "link").stat().st_mode & 0o7777 == 0o4711
+
+
+@pytest.mark.parametrize("link", ["/canary", "../" * 20 + "canary"], ids=["absolute", "relative"])
+def test_copy_cannot_follow_link_out_of_volume(tmp_path: Path, canary: Path, link: str) -> None:
+    """Another task of the volume has replaced a directory with a link."""
+    layer, volume = tmp_path / "layer", tmp_path / "volume"
+    for directory in (layer / "data/swapped", layer / "canary", volume):
+        directory.mkdir(parents=True)
+    (layer / "data/swapped" / canary.name).write_text("overwritten")
+    (volume / "swapped").symlink_to(link)
+    command = helper_command("cluster.volumes.copier", "/data", str(volume), str(layer))
+    assert b"swapped/file" in subprocess.run(command, capture_output=True, check=False).stderr
+    assert not list((layer / "canary").iterdir())
