@@ -31,6 +31,7 @@ def main(target: str, destination: str, *layers: str) -> None:
         *layers: The image's directories, topmost first.
     """
     has_all_ids = _has_all_ids()
+    syscalls.unshare(syscalls.CLONE_NEWNS)  # only the owner of a namespace may copy its mounts
     volume = syscalls.copy_mount(destination)
     confine(_root(layers), FILE_CAPABILITIES | CAP_SETFCAP, keep=(volume,))
     os.fchdir(volume)
