@@ -40,7 +40,7 @@ def test_sixty_nodes_that_join_at_once_know_each_other_within_three_seconds(seed
     net = SimNetwork(nodes, seed=seed)
     assert net.run(3, net.all_alive, every_s=0.05)
 
-    assert sum(net.sent.values()) / nodes <= 130
+    assert sum(net.sent.values()) / nodes <= 2 * nodes + 10
 
 
 @pytest.mark.parametrize("seed", SEEDS)
