@@ -17,6 +17,7 @@ Modules:
     layout: names, addresses and paths of a local cluster
     lifecycle: starting and ending it
     node_api: asking the daemons through their API
+    preflight: checks that this machine can run a local cluster
     probe: the demo's client service
     supervisor: process 1 of the cluster's namespaces
     trial: one task, reached through every node, before the cluster is called ready

@@ -20,10 +20,10 @@ from cluster.file_tree import remove_tree
 from cluster.local.control import Request, ask
 from cluster.local.host_network import hold_free, wait_until_free
 from cluster.local.layout import Layout, command_for, load, make_layout, save
+from cluster.local.preflight import NAMESPACE_OPTIONS, unmet_requirement
 from cluster.model.errors import ClusterError, FailedPrecondition, Invalid, Unavailable
 from cluster.runtime.cgroups import Cgroups
 from cluster.user_namespace import lowest_port, user_namespace
-from dataplane.kernel.preflight import user_namespace_trouble
 
 NOT_FORWARDED = (
     "published ports do not answer on this machine (this cluster's `local up` was killed before it "
@@ -56,7 +56,7 @@ def start(
     Raises:
         ClusterError: there is one already, or it did not come up (then nothing is left).
     """
-    if os.geteuid() != 0 and (trouble := user_namespace_trouble()):
+    if trouble := unmet_requirement():
         raise FailedPrecondition(trouble)
     layout = make_layout(directory, managers, workers)
     _claim_directory(layout)
@@ -224,8 +224,7 @@ def kill_supervisor(layout: Layout) -> None:
 
 def spawn_supervisor(layout: Layout) -> int:
     """Start the supervisor, which starts all daemons; return the pid of its `unshare`."""
-    command = ["unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child"]
-    command += user_namespace()
+    command = ["unshare", *NAMESPACE_OPTIONS, *user_namespace()]
     command += [sys.executable, "-P", "-m", "cluster.local.supervisor", str(layout.directory)]
     pid = _spawn(layout, command)
     _pid_file(layout).write_text(f"{pid} {_start_time(pid)}")

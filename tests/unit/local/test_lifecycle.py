@@ -15,7 +15,9 @@ from cluster.cli.main import main
 from cluster.local.layout import make_layout, save
 from cluster.local.lifecycle import start, stop
 from cluster.model.errors import Invalid
-from tests.prerequisites import OTHER_USERS, requires
+from tests.prerequisites import LOCAL_CLUSTER, OTHER_USERS, requires
+
+pytestmark = requires(LOCAL_CLUSTER)
 
 
 def test_a_directory_with_others_files_is_refused(tmp_path: Path) -> None:
@@ -50,9 +52,9 @@ def test_up_says_that_it_deletes_what_ended(
     save(make_layout(directory, 1, 0))
     (directory / "m1").mkdir()
     programs.mkdir()
-    for name in ("unshare", "true"):
+    for name in ("unshare", "true", "ip", "nft"):
         (programs / name).symlink_to(shutil.which(name) or name)
-    monkeypatch.setenv("PATH", str(programs))  # without `env`, nothing starts
+    monkeypatch.setenv("PATH", str(programs))  # without `setsid`, nothing starts
     steps: list[str] = []
     with pytest.raises(FileNotFoundError):
         start(directory, 1, 0, progress=steps.append)
@@ -64,7 +66,7 @@ def test_up_says_that_it_deletes_what_ended(
 def ordinary_users_directory() -> Iterator[Path]:
     """Make a directory outside of root's own, and be an ordinary user meanwhile."""
     directory = Path(tempfile.mkdtemp(prefix="hw-"))
-    if os.geteuid() == 0:
+    if OTHER_USERS.is_met:
         os.chown(directory, 65534, 65534)
         os.setresuid(65534, 65534, 0)
     yield directory

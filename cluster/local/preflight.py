@@ -1,0 +1,38 @@
+"""Checks that this machine can run a local cluster, before anything is created."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+
+from dataplane.kernel.nftables import find_nft
+from dataplane.kernel.preflight import user_namespace_trouble
+
+NAMESPACE_OPTIONS = ("--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child")
+"""Options of unshare(1) for the namespaces that contain a local cluster."""
+_PACKAGES = {"ip": "iproute2", "unshare": "util-linux"}
+_PRIVILEGES = (
+    "A local cluster needs CAP_SYS_ADMIN and CAP_NET_ADMIN, which a container lacks by default. "
+    'Start the container with `docker run --privileged` (in devcontainer.json: "privileged": '
+    "true), or run hivewire on a Linux host or VM, where an ordinary user is sufficient"
+)
+
+
+def unmet_requirement() -> str:
+    """Return why no local cluster can run here and the remedy, or an empty string if one can."""
+    for program, package in _PACKAGES.items():
+        if shutil.which(program) is None:
+            return f"{program} is not on PATH: install the package {package}"
+    if find_nft() is None:
+        return "nftables is missing: install the package nftables"
+    command = ["unshare", *NAMESPACE_OPTIONS]
+    if os.geteuid() != 0:
+        if trouble := user_namespace_trouble():
+            return trouble
+        command.append("--map-root-user")
+    command += ["ip", "link", "set", "lo", "up"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if done.returncode:
+        return f"failed to set up a network namespace ({done.stderr.strip()}). {_PRIVILEGES}"
+    return ""
