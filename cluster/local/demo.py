@@ -130,8 +130,8 @@ class Demo:
 
     def stack(self) -> None:
         """Deploy a Compose file as people write them."""
-        if absent := [it for it in ("crun", "skopeo") if not shutil.which(it)]:
-            say(f"no stack with container images: install {' and '.join(absent)} to see one")
+        if absent := [it for it in ("crun", "skopeo", "busybox") if not shutil.which(it)]:
+            say(f"skipped the stack with container images: {', '.join(absent)} not installed")
             return
         greeting = f"hello from a secret of {socket.gethostname()}\n"
         with tempfile.TemporaryDirectory(prefix="hivewire-demo-stack-") as directory:
@@ -144,9 +144,6 @@ class Demo:
                 cwd=directory, env={**os.environ, "DOCKER_HOST": self._api.address, **_SAFE_PATH},
                 capture_output=True, text=True, check=False,
             )  # fmt: skip
-        if "registry" in deployed.stderr:
-            say(f"no stack with container images: {deployed.stderr.strip().splitlines()[0]}")
-            return
         check(deployed.returncode == 0, f"the stack failed: {deployed.stderr[-1000:]}")
         say(f"stack `hello` of {STACK.name}: an image, a volume, a secret and a health check; its "
             f"replicas are healthy after {time.monotonic() - started:.2f} s")  # fmt: skip
