@@ -4,19 +4,23 @@
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
-export PATH := $(CURDIR)/$(BIN):$(PATH)
+export PATH := $(CURDIR)/$(BIN):$(PATH):/usr/sbin:/sbin
+# Without cached bytecode, every test process and daemon would compile its modules again.
+unexport PYTHONDONTWRITEBYTECODE
 PAGE := cluster/api/ui/page
 NAME ?=
 SECONDS ?= 600
 MINUTES ?= 30
 PYTHONS ?= 3.11 3.12 3.13
-AS_ROOT := $(if $(filter 0,$(shell id -u)),tests/machines)
+AS ?= root
 
-.PHONY: help setup demo test check format lint types unit sim netns e2e vm chaos fuzz bench ui browser package lock clean
+.PHONY: help setup demo test check format lint types unit sim netns e2e fresh upgrade vm vm-quick chaos fuzz bench ui browser package lock clean
 
 help:
 	@echo "make demo    run a real cluster of five nodes on this machine and prove that it works"
 	@echo "make test    run every test that this machine can run"
+	@echo "make fresh   run both on a new, minimal Debian 12 (as root; AS=root|user|container)"
+	@echo "make upgrade upgrade a cluster from the previous release, under load"
 	@echo "make vm      clusters of virtual machines, with each kernel of Debian's (as root, with QEMU)"
 	@echo "make check   format, lint, types, import contracts, unit and simulator tests"
 	@echo "make bench   measure against peers (one: make bench NAME=commits|overlay|vip|ingress|...)"
@@ -25,23 +29,23 @@ help:
 	@echo "make chaos   long sweeps of the simulators; real daemons in MINUTES (30) of random faults"
 	@echo "make fuzz    fuzz every decoder for SECONDS (600) each (one: make fuzz NAME=gossip_body|...)"
 
-# Daemons start from compiled code also where the environment forbids writing it at run time.
-setup: $(VENV)/.ready
+# setup-GROUP also installs the system packages of a group in deploy/setup.
+SETUP_GROUPS := $(addprefix setup-,demo test nodejs browser fresh vm)
+.PHONY: $(SETUP_GROUPS)
+.NOTPARALLEL:
+setup $(SETUP_GROUPS):
+	@env $(PYTHON) -u deploy/setup $(word 2,$(subst -, ,$@))
 	@$(BIN)/python -m compileall -q cluster gossip dataplane
 
-$(VENV)/.ready: pyproject.toml deploy/requirements-dev.txt deploy/setup
-	@PYTHON="$(PYTHON)" VENV="$(VENV)" deploy/setup
-	@touch $@
-
-demo: setup
+demo: setup-demo
 	@$(BIN)/python -m tests.registry $(BIN)/python -m cluster.local.demo
 
 # Clusters of real daemons mostly wait: two at a time, each with the tests of one file.
-test: setup
+test: setup-test
 	$(BIN)/python -m pytest tests/netns tests/sim tests/unit -n 3 --dist worksteal
-	$(BIN)/python -m pytest $(AS_ROOT) tests/chaos tests/e2e -n 2 --dist loadfile --no-loadscope-reorder -m 'not thorough'
+	$(BIN)/python -m pytest tests/machines tests/chaos tests/e2e -n 2 --dist loadfile --no-loadscope-reorder -m 'not thorough'
 
-check: setup lint types
+check: setup-test lint types
 	$(BIN)/python -m pytest tests/sim tests/unit -n auto
 
 lint: setup
@@ -49,24 +53,36 @@ lint: setup
 	$(BIN)/ruff check --no-cache .
 	$(BIN)/lint-imports
 
-types: setup
+types: setup-nodejs
 	$(BIN)/mypy
+	$(BIN)/mypy deploy/setup
 	$(BIN)/pyright
 
 format: setup
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
-unit netns e2e: setup
+unit netns e2e: setup-test
 	$(BIN)/python -m pytest tests/$@
 
 sim: setup
 	$(BIN)/python -m pytest tests/sim -n auto
 
-vm: setup
+# Run this whenever a dependency changes. It tests the last commit, not the working tree.
+fresh: setup-fresh
+	tests/fresh $(AS) demo test
+
+upgrade: setup-test
+	$(BIN)/python -m pytest tests/machines/test_upgrade.py
+
+# One cluster, with the oldest kernel only.
+vm-quick: setup-vm
+	$(BIN)/python -m pytest tests/vm/test_cluster.py
+
+vm: setup-vm
 	HIVEWIRE_KERNELS=all $(BIN)/python -m pytest tests/machines tests/vm --log-cli-level INFO
 
-chaos: setup
+chaos: setup-test
 	HIVEWIRE_SEEDS=1000 $(BIN)/python -m pytest tests/sim -n auto --timeout 3600
 	HIVEWIRE_EXAMPLES=2000 $(BIN)/python -m pytest tests/unit -n auto --timeout 3600
 	HIVEWIRE_MINUTES=$(MINUTES) $(BIN)/python -m pytest tests/chaos --log-cli-level INFO
@@ -77,18 +93,17 @@ fuzz: setup
 		$(BIN)/pip install -q --disable-pip-version-check --require-hashes -r deploy/requirements-fuzz.txt
 	@$(BIN)/python -m tests.fuzz --seconds $(SECONDS) $(NAME)
 
-bench: setup
+bench: setup-test
 	@$(BIN)/python -m bench $(NAME)
 
-# Only these two need Node.js: the built page is committed.
-ui: $(PAGE)/node_modules
+# The built page is committed, so users need no Node.js.
+ui: setup-nodejs $(PAGE)/node_modules
 	cd $(PAGE) && npm run --silent build
 
-browser: setup $(PAGE)/node_modules
+browser: setup-browser $(PAGE)/node_modules
 	cd $(PAGE) && npm test --silent
 
 $(PAGE)/node_modules: $(PAGE)/package-lock.json
-	@command -v npm >/dev/null || { echo 'needs Node.js 18 or later and npm: apt install nodejs npm' >&2; exit 1; }
 	cd $(PAGE) && npm ci --loglevel error --engine-strict --no-audit --no-fund --ignore-scripts
 	@touch $@
 

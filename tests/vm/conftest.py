@@ -20,7 +20,7 @@ from tests.vm.machine import CHECKOUT, FILE_SERVERS, Machine
 ALL_KERNELS = "HIVEWIRE_KERNELS"
 """Set to `all`: every kernel that apt offers, and every Debian; else the oldest."""
 
-_INSTALL = "run `deploy/setup vm`"
+_INSTALL = "run `make setup-vm`"
 _PROGRAMS = (
     "qemu-system-x86_64",
     "busybox",
