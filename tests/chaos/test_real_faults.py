@@ -56,13 +56,12 @@ MANAGERS = int(os.environ.get("HIVEWIRE_MANAGERS", "3"))
 WORKERS = int(os.environ.get("HIVEWIRE_WORKERS", "2"))
 REPLICAS = 4
 REPLICAS_MAX = watch.ANSWERS_KEPT // 2
-WATCHED_PER_S = 30 if MINUTES else 80
+WATCHED_PER_S = 30
 """Looks of all tasks of `watch` together: their own work must not overload the machine."""
-RESTART_DELAY_S = 5 if MINUTES else 1
 FAULT_S = (1.0, 25.0)
 HEALED_S_MAX = 60.0 * max(1.0, (MANAGERS + WORKERS) / 8)
 """All nodes share one machine: whatever changes, each has its work of it."""
-CALM_S = 2.0 if MINUTES else 0.75
+CALM_S = 2.0 if MINUTES else 1.0
 REQUEST_S = 0.5
 """What begins later than so long before the next fault may meet it."""
 READ_PAUSE_S, WRITE_PAUSE_S, ALLOCATE_PAUSE_S, REQUEST_PAUSE_S = 0.15, 0.4, 1.5, 0.1
@@ -70,10 +69,18 @@ READ_PAUSE_S, WRITE_PAUSE_S, ALLOCATE_PAUSE_S, REQUEST_PAUSE_S = 0.15, 0.4, 1.5,
 PADDING_BYTES = 32 * 1024
 """Of writes while a disk is full: the log must grow into its reserved space."""
 FIRST_ROUNDS: list[tuple[list[Fault], float]] = [
-    ([Cut(("m1",), ("m2", "m3"), both_ways=True), ClockSet("m2", 3000)], 3.0),
-    ([DiskFull("m1"), PowerLoss(), Frozen("w1"), Killed("w2", tasks=False)], 0.5),
+    (
+        [
+            Cut(("m1",), ("m2", "m3"), both_ways=True),
+            ClockSet("m2", 3000),
+            Frozen("w1"),
+            Killed("w2", tasks=False),
+        ],
+        3.0,
+    ),
+    ([DiskFull("m1"), PowerLoss()], 1.0),
 ]
-"""Every kind of fault, and for how many seconds; they end in reverse. The first leader is m1."""
+"""Every kind of fault, and for how many seconds. The first leader is m1."""
 
 pytestmark = [
     requires(LOCAL_CLUSTER, program("nft"), program("cc")),
@@ -135,9 +142,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Generator[World]:
         ):
             made = World(layout, Faults(layout, disks), seen, {Asked(REPLICAS, "")})
             api = made.api("m1")
-            lab.create_web(
-                api, replicas=REPLICAS, port=8080, user="0", restart_delay_s=RESTART_DELAY_S
-            )
+            lab.create_web(api, replicas=REPLICAS, port=8080, user="0")
             pause_s = (MANAGERS + WORKERS) / WATCHED_PER_S
             command = [sys.executable, "-I", "-S", watch.__file__, str(seen), str(pause_s)]
             spec: dict[str, object] = {
@@ -145,7 +150,6 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Generator[World]:
                 "TaskTemplate": {
                     "ContainerSpec": {"Image": "host", "Command": command, "User": "0"},
                     "Networks": [{"Target": "shop"}],
-                    "RestartPolicy": {"Delay": RESTART_DELAY_S * 10**9},
                 },
                 "Mode": {"Global": {}},
             }

@@ -159,7 +159,6 @@ def create_web(
     name: str = "web",
     network: str = "shop",
     user: str = "",
-    restart_delay_s: int = 5,
     listens_late: bool = False,
 ) -> None:
     """Create the demo's web service on a network, which is made if missing; port: 0 for none."""
@@ -180,7 +179,6 @@ def create_web(
             "TaskTemplate": {
                 "ContainerSpec": {"Image": "host", "Command": command, "User": user},
                 "Networks": [{"Target": network}],
-                "RestartPolicy": {"Delay": restart_delay_s * 10**9},
             },
             "Mode": {"Replicated": {"Replicas": replicas}},
             "EndpointSpec": {"Ports": ports},
