@@ -42,6 +42,19 @@ class Authority:
     def _certificate(
         self, subject: x509.Name, key: ec.EllipticCurvePublicKey, *, is_ca: bool
     ) -> x509.CertificateBuilder:
+        # Since Python 3.13, default contexts require key identifiers and a CA's key usage.
+        issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
+        usage = x509.KeyUsage(
+            digital_signature=True,
+            key_cert_sign=is_ca,
+            crl_sign=is_ca,
+            content_commitment=False,
+            key_encipherment=False,
+            data_encipherment=False,
+            key_agreement=False,
+            encipher_only=False,
+            decipher_only=False,
+        )
         return (
             x509.CertificateBuilder()
             .subject_name(subject)
@@ -51,6 +64,9 @@ class Authority:
             .not_valid_before(_FROM)
             .not_valid_after(_UNTIL)
             .add_extension(x509.BasicConstraints(ca=is_ca, path_length=None), critical=True)
+            .add_extension(usage, critical=True)
+            .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
+            .add_extension(issuer, critical=False)
         )
 
 
