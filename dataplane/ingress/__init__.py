@@ -31,5 +31,6 @@ Modules:
     shares: selects the connection to evict when a limit is reached
     sides: one epoll set, and time limits
     table: which route serves a name, and which replica is next
+    tls: encrypts and decrypts, with bounded work per call
     transparent: sockets with their clients' addresses
 """

@@ -8,7 +8,6 @@ clients' CA and protocols, is there before OpenSSL starts: one that is changed l
 from __future__ import annotations
 
 import socket
-import ssl
 
 from dataplane.ingress.answers import BAD_REQUEST, NOT_FOUND, proof_of, read_plain_untrusted
 from dataplane.ingress.connector import Connector
@@ -27,6 +26,7 @@ from dataplane.ingress.scheduler import Scheduler
 from dataplane.ingress.shares import holder_of
 from dataplane.ingress.sides import IN, ONCE, Side, Sides, State
 from dataplane.ingress.table import RouteTable
+from dataplane.ingress.tls import TlsStream
 
 ACCEPTS_MAX = 256
 """New connections that are taken at once."""
@@ -131,10 +131,10 @@ class Admission:
 
     def shake_hands(self, client: Side) -> None:
         """Go on with a TLS handshake."""
-        if not isinstance(client.sock, ssl.SSLSocket):
+        if client.tls is None:
             raise ConnectionAbortedError("no handshake without TLS")
         try:
-            client.sock.do_handshake()
+            client.tls.do_handshake()
         except AGAIN:
             self._sides.watch(client, IN)
             return
@@ -193,12 +193,7 @@ class Admission:
         if context is None:
             self._refuse(client, Failure.CREDENTIAL, INTERNAL_ERROR)
             return
-        client.sock = context.wrap_socket(
-            client.sock,
-            server_side=True,
-            do_handshake_on_connect=False,
-            suppress_ragged_eofs=False,  # an end without close_notify may be an attacker's
-        )
+        client.tls = TlsStream(client.sock, context)
         client.client_ca = self._contexts.client_ca(route.credential)
         client.state = State.HANDSHAKE
         self._sides.limit(client, HANDSHAKE_S_MAX)

@@ -94,10 +94,10 @@ class Connector:
 
     def _give_up(self, client: Side) -> None:
         client.target.failures[client.failure] += 1
-        if client.target.route.speech is not Speech.HTTP or not client.has_tls:
+        if client.target.route.speech is not Speech.HTTP or client.tls is None:
             client.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
             self._sides.close(client)
-        elif client.heads is not None:
+        elif client.heads is not None or client.tls.has_input:
             self.refuse(client)
         else:  # an answer before the request would confuse clients
             client.state = State.UNAVAILABLE

@@ -26,7 +26,7 @@ from dataplane.ingress.sides import EVENTS_MAX, IN, Side, Sides, State
 from dataplane.ingress.table import RouteTable
 
 CLIENTS_MAX = 100_000
-"""TCP connections of clients, in any state; that many take 1.6 GB."""
+"""TCP connections of clients, in any state; that many take 2.2 GB."""
 FLOWS_MAX = 16_384
 """Clients of UDP ports that have a replica."""
 DESCRIPTORS_SPARE = 64

@@ -20,6 +20,7 @@ from dataplane.ingress.messages import Failure
 from dataplane.ingress.routes import Speech
 from dataplane.ingress.scheduler import Scheduler
 from dataplane.ingress.sides import IN, OUT, Side, Sides, State
+from dataplane.ingress.tls import TlsStream
 
 BUFFER_BYTES = 256 * 1024
 HELD_BYTES_MAX = 256 * 1024 * 1024
@@ -32,8 +33,6 @@ LINGER_S_MAX = 2.0
 """For a client to read its last answer."""
 AGAIN = (ssl.SSLWantReadError, ssl.SSLWantWriteError, BlockingIOError)
 """Nothing has come, or there is no room."""
-RECORD_BYTES = 16 * 1024
-"""Of TLS: a read returns one at most."""
 
 
 class Relay:
@@ -89,7 +88,7 @@ class Relay:
             self._sides.close(client)
             return
         with contextlib.suppress(*AGAIN):
-            client.sock.send(response)
+            (client.tls or client.sock).send(response)
         self._finish(client)
 
     def linger(self, client: Side) -> None:
@@ -121,15 +120,10 @@ class Relay:
             self._end(side, peer)
 
     def _receive(self, side: Side) -> int:
-        sock = side.sock
-        size = sock.recv_into(self._buffer)
-        if size == RECORD_BYTES and side.has_tls:
-            with contextlib.suppress(OSError):  # the next read has the same error
-                last = size
-                while last == RECORD_BYTES and size <= BUFFER_BYTES - RECORD_BYTES:
-                    last = sock.recv_into(self._buffer[size:])
-                    size += last
-                side.is_ending = not last  # no event will tell of it again
+        if side.tls is None:
+            return side.sock.recv_into(self._buffer)
+        size = side.tls.recv_into(self._buffer)
+        side.is_ending = side.tls.is_ended  # no event will tell of it again
         return size
 
     def _end(self, side: Side, peer: Side) -> None:
@@ -147,9 +141,8 @@ class Relay:
     def _finish(self, client: Side) -> None:
         """Send a client no more, and wait until it closes."""
         self._sides.close_peer(client)
-        if isinstance(client.sock, ssl.SSLSocket):
-            with contextlib.suppress(OSError):  # it sends close_notify, then misses the client's
-                client.sock.unwrap()
+        if client.tls is not None:
+            client.tls.send_close_notify()
         client.sock.shutdown(socket.SHUT_WR)
         client.state = State.LINGERING
         self._sides.limit(client, LINGER_S_MAX)
@@ -193,7 +186,7 @@ class Relay:
     def _send(self, side: Side, peer: Side, data: memoryview) -> None:
         """Send a side as much as it has room for; keep the rest."""
         if side.held is None:
-            data = data[_send_some(side.sock, data) :]
+            data = data[_send_some(side.tls or side.sock, data) :]
             if not data:
                 return
             side.held = memoryview(bytes(data))
@@ -209,7 +202,7 @@ class Relay:
 
     def _flush(self, side: Side, peer: Side, held: memoryview) -> None:
         """Send a side more of what was kept."""
-        sent = _send_some(side.sock, held)
+        sent = _send_some(side.tls or side.sock, held)
         self._sides.held_bytes -= sent
         peer.active_at = self._sides.now
         side.held = held[sent:] if sent < len(held) else None
@@ -224,8 +217,8 @@ class Relay:
         self._sides.watch(side, (IN if can_read else 0) | (0 if side.held is None else OUT))
 
 
-def _send_some(sock: socket.socket, data: memoryview) -> int:
-    """Return how much of `data` there was room for. TLS takes a record at a time."""
+def _send_some(sock: socket.socket | TlsStream, data: memoryview) -> int:
+    """Return how much of `data` there was room for."""
     sent = 0
     try:  # contextlib.suppress is measurably slower, and this runs twice per request
         while sent < len(data):

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import select
 import socket
-import ssl
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from enum import Enum, auto
@@ -24,6 +23,7 @@ from dataplane.ingress.proxy_protocol import Ends
 from dataplane.ingress.routes import EdgeBackend
 from dataplane.ingress.shares import Shares
 from dataplane.ingress.table import RouteTable, Target
+from dataplane.ingress.tls import TlsStream
 
 IN, OUT, ONCE = select.EPOLLIN, select.EPOLLOUT, select.EPOLLET
 """ONCE: for new data only, not as long as there is any."""
@@ -56,13 +56,14 @@ class Side:
     __slots__ = (
         "active_at", "candidates", "client_ca", "due", "events", "failure", "fd", "heads", "held",
         "holder", "introduced", "is_ended", "is_ending", "is_suspended", "opened_at", "peer",
-        "pending", "server_name", "sock", "state", "table", "target",
+        "pending", "server_name", "sock", "state", "table", "target", "tls",
     )  # fmt: skip
 
     def __init__(self, sock: socket.socket, state: State, table: RouteTable) -> None:
         """Take over a socket that never waits."""
         self.sock, self.fd, self.state, self.table = sock, sock.fileno(), state, table
         self.target: Target = table.unrouted
+        self.tls: TlsStream | None = None
         self.server_name = ""
         """The name that selected a TLS client's route (SNI)."""
         self.client_ca = b""
@@ -108,7 +109,7 @@ class Side:
     @property
     def has_tls(self) -> bool:
         """Return whether TLS ends here."""
-        return isinstance(self.sock, ssl.SSLSocket)
+        return self.tls is not None
 
 
 class Sides:
@@ -178,8 +179,7 @@ class Sides:
     def ignore(self, side: Side) -> None:
         """Wait for nothing, not even a hang-up."""
         if side.events >= 0:
-            with contextlib.suppress(OSError):  # closed by `ssl` after an error
-                self.epoll.unregister(side.fd)
+            self.epoll.unregister(side.fd)
             side.events = -1
 
     def suspend(self, side: Side) -> None:
@@ -226,7 +226,7 @@ class Sides:
             self.clients.discard(one)
             self.held_bytes -= len(one.held or b"")
             one.state, one.due, one.held = State.CLOSED, 0, None
-            one.heads = None  # its buffer must not live as long as a stale time limit
+            one.heads = one.tls = None  # buffers must not live as long as a stale time limit
             del self._by_fd[one.fd]
             self.ignore(one)
             self._closed.append(one.sock)

@@ -65,10 +65,14 @@ class SteppedProxy:
             self.dial(source), server_hostname="app.test", do_handshake_on_connect=False
         )
         self.until(self.stack.enter_context(client).do_handshake)
+        return client, self.accept()
+
+    def accept(self) -> socket.socket:
+        """Return the replica's end of the next connection."""
         server = self.stack.enter_context(self.until(self._replica.accept)[0])
         server.setblocking(False)
         self.proxy.handle_events()
-        return client, server
+        return server
 
     def receive(self, sock: socket.socket) -> bytes:
         """Return the next data; empty if the connection is closed."""

@@ -11,8 +11,8 @@ from random import Random
 
 import pytest
 
-from dataplane.ingress.relay import RECORD_BYTES
 from dataplane.ingress.routes import EdgeRoute, Speech
+from dataplane.ingress.tls import RECORD_BYTES
 from tests.unit.ingress.authority import authority
 from tests.unit.ingress.site import (
     Serve,

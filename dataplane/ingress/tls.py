@@ -1,0 +1,137 @@
+"""Server-side TLS on a non-blocking socket, with a bound on the work of each call.
+
+`ssl.SSLSocket` lets OpenSSL read from the socket until it has application data. A client that
+streams KeyUpdate messages (RFC 8446, 4.6.3) would keep that call, and the proxy's only thread, busy
+indefinitely. Here OpenSSL sees only the bytes that are passed to it through a memory BIO.
+
+Invariant: `recv_into` leaves no complete record buffered, so epoll reports all further input.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import ssl
+
+RECORD_BYTES = 16 * 1024
+"""Maximum plaintext of a record."""
+_READ_BYTES = 2 * RECORD_BYTES + 1024
+"""More would speed up uploads, but a BIO never shrinks."""
+_SEND_BYTES_MAX = 8 * RECORD_BYTES
+_UNSENT_BYTES_MAX = 2 * _SEND_BYTES_MAX
+"""Only a client that provokes alerts and does not read them exceeds this."""
+
+
+class TlsStream:
+    """One connection. Methods raise OSError if it fails; the caller closes the socket."""
+
+    __slots__ = ("_incoming", "_outgoing", "_sock", "_taken_bytes", "_tls", "_unsent", "is_ended")
+
+    def __init__(self, sock: socket.socket, context: ssl.SSLContext) -> None:
+        self._sock = sock
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
+        self._unsent = b""
+        """Ciphertext that the socket had no room for."""
+        self._taken_bytes = 0
+        """Plaintext that `send` has encrypted but not yet reported as sent."""
+        self.is_ended = False
+        """Whether the client has sent close_notify."""
+
+    @property
+    def has_input(self) -> bool:
+        """Return whether data arrived with the end of the handshake; epoll will not report it."""
+        return bool(self._incoming.pending)
+
+    def do_handshake(self) -> None:
+        """Continue the handshake.
+
+        Raises:
+            BlockingIOError, ssl.SSLWantReadError: If it needs more input.
+        """
+        self._fill()
+        try:
+            self._tls.do_handshake()
+        finally:
+            self._send_control_records()
+
+    def recv_into(self, buffer: memoryview) -> int:
+        """Decrypt into a buffer of at least four records; return the size, 0 after close_notify.
+
+        Raises:
+            BlockingIOError: If there is no application data yet.
+        """
+        if self.is_ended:
+            return 0
+        consumed = last = self._incoming.pending or self._fill()
+        size = self._decrypt(buffer, 0)
+        while (
+            last == _READ_BYTES
+            and consumed - size < _READ_BYTES  # otherwise the input is not application data
+            and size + _READ_BYTES + RECORD_BYTES <= len(buffer)
+        ):
+            try:
+                last = self._fill()
+            except OSError:  # the next call fails too
+                break
+            consumed += last
+            size = self._decrypt(buffer, size)
+        if self._outgoing.pending:
+            self._send_control_records()
+        if size or self.is_ended:
+            return size
+        raise BlockingIOError
+
+    def send(self, data: bytes | memoryview) -> int:
+        """Send a prefix of `data` and return its size.
+
+        Raises:
+            BlockingIOError: If the socket is full. As with SSL_write, retry with the same data.
+        """
+        if not self._taken_bytes:
+            taken = self._tls.write(data[:RECORD_BYTES])
+            self._unsent += self._outgoing.read()
+            if taken < len(data):
+                records = [self._unsent]
+                while taken < len(data) and taken < _SEND_BYTES_MAX:
+                    taken += self._tls.write(data[taken : taken + RECORD_BYTES])
+                    records.append(self._outgoing.read())
+                self._unsent = b"".join(records)
+            self._taken_bytes = taken
+        self._unsent = self._unsent[self._sock.send(self._unsent) :]
+        if self._unsent:
+            raise BlockingIOError
+        taken, self._taken_bytes = self._taken_bytes, 0
+        return taken
+
+    def send_close_notify(self) -> None:
+        """End the output, without waiting for the client's close_notify."""
+        self._incoming.read()  # OpenSSL would treat unread data as an error
+        with contextlib.suppress(ssl.SSLError):
+            self._tls.unwrap()
+        self._send_control_records()
+
+    def _fill(self) -> int:
+        data = self._sock.recv(_READ_BYTES)
+        if not data:  # possibly a truncation attack, so not an orderly end
+            raise ConnectionResetError("connection closed without close_notify")
+        return self._incoming.write(data)
+
+    def _decrypt(self, buffer: memoryview, size: int) -> int:
+        """Append all complete records to `buffer[:size]` and return the new size."""
+        while self._incoming.pending and not self.is_ended:
+            try:
+                count: int = self._tls.read(RECORD_BYTES, buffer[size:])  # type: ignore[assignment]  # wrong stub
+            except ssl.SSLWantReadError:
+                break
+            size += count
+            self.is_ended = not count
+        return size
+
+    def _send_control_records(self) -> None:
+        self._unsent += self._outgoing.read()
+        if len(self._unsent) > _UNSENT_BYTES_MAX:
+            raise ConnectionAbortedError("client does not read TLS alerts")
+        if self._unsent:
+            with contextlib.suppress(BlockingIOError):
+                self._unsent = self._unsent[self._sock.send(self._unsent) :]
