@@ -102,6 +102,7 @@ def lab_plan(index: int) -> NodePlan:
                 ),
                 gateway_address=gateway_subnet(index, GATEWAY_POOL).network_address
                 + _gateway_host(name),
+                ingress_ports=frozenset({(Protocol.TCP, SERVER_PORT)}),
             )
             for name in _LAYOUT[index]
         ),

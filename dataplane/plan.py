@@ -156,6 +156,10 @@ class Sandbox:
     ingress); None for none."""
     resolvers: tuple[Address, ...] = ()
     """DNS servers that are asked about what the cluster does not know; empty: the machine's."""
+    ingress_ports: frozenset[tuple[Protocol, int]] = frozenset()
+    """The only ports of `gateway_address` that other nodes may connect to."""
+    allows_link_local: bool = False
+    """Whether the task may connect to 169.254.0.0/16, where clouds serve instance metadata."""
 
 
 @dataclass(frozen=True, slots=True)

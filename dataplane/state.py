@@ -21,6 +21,7 @@ from dataplane.plan import (
     Network,
     NodePlan,
     Peer,
+    Protocol,
     PublishedPort,
     RemoteEndpoint,
     Sandbox,
@@ -126,6 +127,18 @@ class SealState:
 
 
 @dataclass(frozen=True, slots=True)
+class HostForwarding:
+    """The interfaces from which the host forwards packets for its own purposes."""
+
+    is_enabled: bool = False
+    exceptions: frozenset[str] = frozenset()
+    """Names of the interfaces that have the opposite setting."""
+
+
+_NO_FORWARDING = HostForwarding()
+
+
+@dataclass(frozen=True, slots=True)
 class IngressRules:
     """Everything that the node's own firewall rules depend on."""
 
@@ -134,6 +147,11 @@ class IngressRules:
     ports: tuple[PublishedPort, ...]
     vnis: frozenset[int] = frozenset()
     """Of the networks on this node, which only other nodes may send to."""
+    ingress_targets: frozenset[tuple[Address, Protocol, int]] = frozenset()
+    """Gateway addresses and ports of local tasks that other nodes may connect to."""
+    link_local_clients: frozenset[Address] = frozenset()
+    """Gateway addresses of the local tasks that may connect to link-local addresses."""
+    host_forwarding: HostForwarding = _NO_FORWARDING
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,12 +172,15 @@ class NodeState:
 
 
 def wanted_state(
-    plan: NodePlan, uplink_mtu: int = OVERLAY_MTU, previous: NodeState | None = None
+    plan: NodePlan,
+    uplink_mtu: int = OVERLAY_MTU,
+    previous: NodeState | None = None,
+    host_forwarding: HostForwarding = _NO_FORWARDING,
 ) -> NodeState:
     """Return what the node must hold to match `plan`.
 
     uplink_mtu: MTU in bytes of the uplinks and the ingress tunnel. previous: a state whose equal
-    parts are shared, so that comparing the two is quick.
+    parts are shared, so that comparing the two is quick. host_forwarding: the host's own settings.
     """
     underlay = plan.underlay
     if underlay is None:
@@ -176,6 +197,7 @@ def wanted_state(
     known = NodeState() if previous is None else previous
     services = _ServicesByNetworks(networks, known)
     peers = frozenset(peer for peer in plan.peers if peer.index != underlay.index)
+    routed = {s.gateway_address: s for s in plan.sandboxes if s.gateway_address is not None}
     return NodeState(
         base=base,
         peers=_sealed(peers) if base.is_encrypted else peers,
@@ -195,6 +217,11 @@ def wanted_state(
             peers,
             tuple(sorted(plan.ports, key=lambda port: (port.protocol, port.port))),
             frozenset(network.vni for network in plan.networks if not network.is_encrypted),
+            frozenset(
+                (a, *port) for a, sandbox in routed.items() for port in sandbox.ingress_ports
+            ),
+            frozenset(a for a, sandbox in routed.items() if sandbox.allows_link_local),
+            host_forwarding,
         ),
         seal=_seal(plan, base),
     )

@@ -2,8 +2,10 @@
 # A Debian or Ubuntu machine installs hivewire at its first boot, and joins a cluster.
 # Set the first four values. The log is /var/log/cloud-init-output.log.
 #
-# Most clouds show user data to every process of the machine, tasks included. Use the workers'
-# token, and replace it once the machines have joined: hivewire swarm join-token --rotate worker
+# Most clouds serve user data at 169.254.169.254. Tasks cannot connect to it unless they use the
+# host network or their service has the label hivewire.allow-link-local=true, but every other
+# process of the machine can. Use the workers' token, and replace it once the machines have joined:
+#   hivewire swarm join-token --rotate worker
 package_update: true
 packages: [ca-certificates, curl]
 write_files:

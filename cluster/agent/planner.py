@@ -20,7 +20,7 @@ from cluster.agent.endpoints import endpoint_records
 from cluster.agent.gossip_view import Endpoint, Reading
 from cluster.agent.memo import Memo
 from cluster.agent.network_plan import plan_network
-from cluster.allocation.compose import gateway_address, published_ports
+from cluster.allocation.compose import gateway_address, ingress_ports, published_ports
 from cluster.allocation.records import (
     BY_NAME,
     INGRESS_SCOPE,
@@ -199,11 +199,16 @@ def _sandboxes(node: _Node) -> Iterator[Sandbox]:
         if task is None or not all(map(partial(_is_allocated, assignment), task.attachments)):
             continue  # it waits for a network
         addresses = [(a.network, IPv4Address(a.address)) for a in task.attachments]
+        service = assignment.services.get(task.service)
+        # Open in every phase: other nodes learn of a start or a drain at different times.
+        ports = () if service is None else ingress_ports(service)
         yield Sandbox(
             id=task.id,
             interfaces=tuple(Interface(n, a, endpoint_mac(a)) for n, a in addresses),
             gateway_address=gateway_address(task, assignment.networks, node.subnet),
             resolvers=tuple(map(ip_address, task.spec.options.dns.servers)),
+            ingress_ports=frozenset((port.protocol, port.target) for port in ports),
+            allows_link_local=service is not None and service.allows_link_local,
         )
 
 

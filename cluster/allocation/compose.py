@@ -63,6 +63,14 @@ def published_ports(ports: Iterable[PortSpec], mode: PublishMode) -> tuple[Recor
     )
 
 
+def ingress_ports(service: ServiceInfo) -> tuple[RecordPort, ...]:
+    """Return the ports that any node may forward to: the HTTPS backend and ingress-mode ports."""
+    ports = published_ports(service.endpoint.ports, PublishMode.INGRESS)
+    if service.https_port:
+        return (RecordPort(Protocol.TCP, BY_NAME, service.https_port), *ports)
+    return ports
+
+
 def compose(
     task: Task, service: ServiceInfo, networks: Mapping[NetworkId, Network], subnet: IPv4Network
 ) -> Iterator[tuple[Place, EndpointRecord]]:
@@ -83,9 +91,7 @@ def compose(
     gateway = gateway_address(task, networks, subnet)
     if gateway is None:
         return
-    ports = published_ports(service.endpoint.ports, PublishMode.INGRESS)
-    if service.https_port:
-        ports = (RecordPort(Protocol.TCP, BY_NAME, service.https_port), *ports)
+    ports = ingress_ports(service)
     for number, start in enumerate(range(0, len(ports), PORTS_MAX)):
         key = f"{task.id}.{number}" if number else task.id
         part = ports[start : start + PORTS_MAX]

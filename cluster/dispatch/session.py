@@ -34,6 +34,7 @@ from cluster.model.assignment import (
 )
 from cluster.model.https import ACME_PROTOCOL, balancers_of
 from cluster.model.ids import ClusterId, FileId, NetworkId, NodeId, ServiceId, TaskId
+from cluster.model.link_local import allows_link_local
 from cluster.model.meta import Meta
 from cluster.model.node import Feature, Node, Role, without_zone
 from cluster.model.service import Endpoint, EndpointMode, Service
@@ -403,6 +404,7 @@ def _service_info(service: Service) -> ServiceInfo:
         endpoint_mode=service.spec.endpoint_mode,
         endpoint=service.endpoint or Endpoint(),
         https_port=0 if service.spec.https is None else service.spec.https.port,
+        allows_link_local=allows_link_local(service.spec.labels),
     )
 
 

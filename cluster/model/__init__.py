@@ -13,6 +13,7 @@ Modules:
     health: what health checks tell of a task
     https: a service's names on the web
     ids: identifiers
+    link_local: the service label that opens link-local addresses
     logs: output of tasks
     meta: version and times of an object
     network: overlay networks

@@ -26,6 +26,8 @@ class ServiceInfo:
     endpoint: Endpoint
     https_port: int = 0
     """That its tasks answer on for its names on the web; 0: it has none."""
+    allows_link_local: bool = False
+    """See `cluster.model.link_local`."""
 
 
 @dataclass(frozen=True, slots=True)

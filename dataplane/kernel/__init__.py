@@ -7,7 +7,9 @@ Modules:
     counters: traffic counters and the balancers' backends, read for people who watch
     deferred_flows: connections still to be forgotten
     driver: the driver itself
+    filter_rules: the node's default-deny packet filter as text
     firewalls: other firewalls of the machine that drop what we forward
+    forwarding: the forwarding sysctls, and the host's own settings
     ingress_rules: the node's firewall tables as text
     inventory: what the kernel lists, as values
     listeners: which ports processes listen on

@@ -25,9 +25,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from dataplane.addressing import Address, is_sealed
-from dataplane.diff import ForgetGone, ForgetUnbalanced, RemoveSeal, SetSeal, operations
+from dataplane.diff import ForgetGone, ForgetUnbalanced, Operation, RemoveSeal, SetSeal, operations
 from dataplane.driver import Driver, DriverError, DriverStats, Outcome, Paths, T, TunnelStats
-from dataplane.kernel import names, path_probe, seal
+from dataplane.kernel import forwarding, names, path_probe, seal
 from dataplane.kernel.abilities import find_abilities
 from dataplane.kernel.deferred_flows import DeferredFlows
 from dataplane.kernel.ingress_rules import Abilities
@@ -71,6 +71,7 @@ class KernelDriver:
         on_new_key: Callable[[], None] = lambda: None,
     ) -> None:
         self._on_new_key = on_new_key
+        self._run_directory = run_directory
         self._directory = run_directory / names.PINS
         self._node = node
         wire = None if node is None else _Outside().open_wire
@@ -280,7 +281,7 @@ class KernelDriver:
             if damage or (watch is not None and (damage := self._look(watch))):
                 performer.doubt(damage.tables)
                 self._state = None
-            wanted = wanted_state(plan, self._uplink_mtu(plan), self._state)
+            wanted = self._wanted(plan)
             found, self._state = self._state, None
             corrected, is_observed = list[str](), found is None
             unreadable: dict[str, str] = {}
@@ -293,7 +294,7 @@ class KernelDriver:
             todo = operations(found, reachable)
             self._deferred.add((o for o in todo if isinstance(o, _Later)), wanted)
             todo = tuple(o for o in todo if not isinstance(o, _Later))
-            failures = performer.perform(todo)
+            failures = self._perform(todo, found, wanted, corrected)
             failures.sandboxes.update(unreadable)
             if is_observed and plan == self._plan and (todo or corrected):
                 repaired = ", ".join(dict.fromkeys((*map(subject, todo), *corrected)))
@@ -320,6 +321,32 @@ class KernelDriver:
                 suffix = f"; and {more} more" if more > 0 else ""
                 raise DriverError("; ".join(failures.node[:_ERRORS_SHOWN_MAX]) + suffix)
             return _outcome(failures, wanted)
+
+    def _wanted(self, plan: NodePlan) -> NodeState:
+        host = self._forwarding(forwarding.host_settings)
+        return wanted_state(plan, self._uplink_mtu(plan), self._state, host)
+
+    def _perform(
+        self, todo: tuple[Operation, ...], found: NodeState, wanted: NodeState, corrected: list[str]
+    ) -> Failures:
+        """Perform operations, with forwarding enabled only while the filter is installed.
+
+        The names of the sysctls that had to be enabled are appended to `corrected`.
+        """
+        if wanted.rules is None:
+            self._forwarding(forwarding.restore)
+        failures = self._prepare().perform(todo)
+        if wanted.rules is not None and not failures.node:
+            before = None if found.rules is None else found.rules.host_forwarding
+            if found.is_observed or before != wanted.rules.host_forwarding:
+                corrected.extend(self._forwarding(forwarding.enable))
+        return failures
+
+    def _forwarding(self, action: Callable[[Path], T]) -> T:
+        try:
+            return action(self._run_directory)
+        except OSError as error:
+            raise DriverError(f"failed to configure IP forwarding: {error}") from error
 
     def _forget_one(self) -> float:
         """Forget the flow that was deferred first; return the seconds that took, 0 for nothing."""
@@ -356,6 +383,10 @@ class KernelDriver:
         base = None if self._state is None else self._state.base
         if damage.has_foreign_links and base is not None:
             damage.is_routing |= _fitting_mtu(base.address) != base.mtu
+        if self._state is not None and self._state.rules is not None:
+            with contextlib.suppress(OSError):  # the next `apply` reports it
+                host = forwarding.host_settings(self._run_directory)
+                damage.is_routing |= host != self._state.rules.host_forwarding
         return damage
 
     def _uplink_mtu(self, plan: NodePlan) -> int:

@@ -45,7 +45,6 @@ from dataplane.kernel.nftables import Nft
 from dataplane.state import Base
 
 SYSCTLS = (
-    ("net/ipv4/ip_forward", "1"),
     *((f"net/ipv6/conf/{device}/disable_ipv6", "1") for device in (GATEWAY_DEVICE, INGRESS_DEVICE)),
     # A client on the node may ask 127.0.0.1; the reply comes in by this device.
     (f"net/ipv4/conf/{INGRESS_DEVICE}/route_localnet", "1"),

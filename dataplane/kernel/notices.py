@@ -54,7 +54,7 @@ def is_routing_change(received: Received, names: DeviceNames | None) -> bool:
         case rt.RTM_NEWNEIGH | rt.RTM_DELNEIGH:
             return _is_entry_change(received, names)
         case _:
-            return received.type == _RTM_NEWNETCONF and _is_forwarding_off(received)
+            return received.type == _RTM_NEWNETCONF and _is_forwarding_off(received, names)
 
 
 def is_foreign_link(received: Received, names: DeviceNames) -> bool:
@@ -75,11 +75,12 @@ def _is_entry_change(received: Received, names: DeviceNames | None) -> bool:
     return is_made and _is_on_ours(entry.index, names)
 
 
-def _is_forwarding_off(received: Received) -> bool:
+def _is_forwarding_off(received: Received, names: DeviceNames | None) -> bool:
     attributes = unpack_attributes(received.body[_NETCONFMSG_BYTES:])
     is_all = attributes.get(_NETCONFA_IFINDEX) == _NETCONFA_IFINDEX_ALL
     forwarding = attributes.get(_NETCONFA_FORWARDING)
-    return is_all and forwarding is not None and number(forwarding) == 0
+    is_relevant = is_all or names is not None  # on the node, every interface must forward
+    return is_relevant and forwarding is not None and number(forwarding) == 0
 
 
 def _is_on_ours(index: int, names: DeviceNames | None) -> bool:

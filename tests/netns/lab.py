@@ -190,6 +190,8 @@ def _join(bridge: Path, path: Path, number: int, mtu: int) -> None:
             )
 
     def configure() -> None:
+        for value in ("1", "0"):  # only a change resets the settings inherited from the machine
+            netns.write_sysctl("net/ipv4/ip_forward", value)
         # As strict as a distribution may be.
         netns.write_sysctl("net/ipv4/conf/all/rp_filter", "1")
         netns.write_sysctl("net/ipv4/conf/default/rp_filter", "1")

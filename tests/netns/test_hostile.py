@@ -26,9 +26,9 @@ PORT = 5000
 _FORGED = IPv4Address("8.8.8.8")
 
 
-def datagram(source: IPv4Address, target: IPv4Address, payload: bytes) -> bytes:
+def datagram(source: IPv4Address, target: IPv4Address, payload: bytes, port: int = PORT) -> bytes:
     """Return an IPv4 packet with a UDP datagram."""
-    udp = struct.pack("!HHHH", PORT, PORT, 8 + len(payload), 0) + payload
+    udp = struct.pack("!HHHH", PORT, port, 8 + len(payload), 0) + payload
 
     def header(checksum: int) -> bytes:
         fixed = struct.pack("!BBHHHBBH", 0x45, 0, 20 + len(udp), 1, 0, 64, 17, checksum)

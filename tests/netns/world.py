@@ -109,6 +109,7 @@ class World:
                     r.name,
                     (Interface(NETWORK, r.address, endpoint_mac(r.address)),),
                     r.gateway_address_in(self.pool),
+                    ingress_ports=frozenset((protocol, port) for protocol, _, port in self.ports),
                 )
                 for r in here
             ),

@@ -21,6 +21,7 @@ from cluster.images.reference import parse_reference
 from cluster.model.container import HOST_IMAGE, is_container_image
 from cluster.model.errors import Invalid
 from cluster.model.file import FileKind
+from cluster.model.link_local import check_container_labels
 from cluster.model.service import TaskSpec
 from cluster.model.templates import HOSTNAME_TEMPLATE_LENGTH_MAX, check, is_template
 
@@ -34,6 +35,8 @@ def read_container_spec(container: Fields) -> TaskSpec:
         Invalid, Unimplemented: with the words that the user reads.
     """
     image = read_image(container.text("Image"))
+    labels = container.text_map("Labels")
+    check_container_labels(labels)
     return TaskSpec(
         image=image,
         entry_point=container.texts("Command"),
@@ -42,7 +45,7 @@ def read_container_spec(container: Fields) -> TaskSpec:
         working_directory=_working_directory(container),
         hostname=_hostname(container),
         user=container.text("User"),
-        labels=container.text_map("Labels"),
+        labels=labels,
         hosts=read_hosts(container),
         stop_signal=_stop_signal(container),
         stop_grace_s=container.seconds("StopGracePeriod", 10.0),

@@ -146,6 +146,7 @@ def test_golden() -> None:
                 ONE.id,
                 (Interface(NET, OWN_ADDRESS, "02:42:0a:00:01:0b"),),
                 ip("100.64.1.11"),
+                ingress_ports=frozenset({(Protocol.TCP, 80)}),
             ),
         ),
         ports=(
@@ -453,3 +454,21 @@ def test_only_what_changed_is_planned_again() -> None:
     assert same.plan.networks[0] is first.plan.networks[0]
     assert other.plan.networks != first.plan.networks
     assert other.plan.ports[0] is first.plan.ports[0]
+
+
+@pytest.mark.parametrize("phase", [None, *Phase])
+def test_only_ingress_and_https_targets_are_open_to_nodes_in_every_phase(
+    phase: Phase | None,
+) -> None:
+    host_mode = replace(published(9090, PublishMode.HOST), target_port=90)
+    web = replace(service(EndpointMode.VIP, published(), host_mode), https_port=8000)
+    phases = {} if phase is None else {ONE.id: phase}
+    seen = replace(view(), assignment=assignment(ONE, services=(web,)), phases=phases)
+    assert planned(seen).sandboxes[0].ingress_ports == {(Protocol.TCP, 80), (Protocol.TCP, 8000)}
+
+
+@pytest.mark.parametrize("is_allowed", [False, True])
+def test_link_local_access_follows_the_service(*, is_allowed: bool) -> None:
+    web = replace(service(), allows_link_local=is_allowed)
+    seen = replace(view(), assignment=assignment(ONE, services=(web,)))
+    assert planned(seen).sandboxes[0].allows_link_local == is_allowed

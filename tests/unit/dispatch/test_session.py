@@ -409,3 +409,16 @@ def test_what_does_not_fit_is_not_taken() -> None:
 
 def test_views_can_be_empty() -> None:
     assert view_of(Snapshot()) == View(Snapshot(), view_of(Snapshot()).info)
+
+
+@pytest.mark.parametrize("value", [None, "false", "true"])
+def test_only_the_service_label_allows_link_local(value: str | None) -> None:
+    label = "hivewire.allow-link-local"
+    spec = ServiceSpec("web", SPEC, labels={} if value is None else {label: value})
+    container = task(2, service="t2", spec=replace(SPEC, labels={label: "true"}))
+    snapshot = snapshot_of([task(1), container], services=[Service(ServiceId("s1"), spec)])
+    services = assignment_of(view_of(snapshot), N1, Issuer()).services
+    assert {s.id: s.allows_link_local for s in services.values()} == {
+        "s1": value == "true",
+        "t2": False,
+    }

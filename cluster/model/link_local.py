@@ -1,0 +1,42 @@
+"""The service label that lets tasks connect to link-local addresses (pure).
+
+169.254.0.0/16 is closed by default, because cloud metadata services there hand out the machine's
+credentials and its user data, which may contain a join token.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from cluster.model.errors import Invalid
+
+LINK_LOCAL_LABEL = "hivewire.allow-link-local"
+
+
+def allows_link_local(labels: Mapping[str, str]) -> bool:
+    """Return whether a service with these labels may connect to link-local addresses."""
+    return labels.get(LINK_LOCAL_LABEL) == "true"
+
+
+def check_link_local_label(labels: Mapping[str, str]) -> None:
+    """Validate the label among a service's labels.
+
+    Raises:
+        Invalid: If its value is neither `true` nor `false`.
+    """
+    value = labels.get(LINK_LOCAL_LABEL, "false")
+    if value not in ("true", "false"):
+        raise Invalid(f"invalid label {LINK_LOCAL_LABEL} {value!r}: expected true or false")
+
+
+def check_container_labels(labels: Mapping[str, str]) -> None:
+    """Reject the label on a container, where it has no effect: only managers grant the access.
+
+    Raises:
+        Invalid: If the label is present.
+    """
+    if LINK_LOCAL_LABEL in labels:
+        raise Invalid(
+            f"invalid container label {LINK_LOCAL_LABEL!r}: expected it on a service "
+            "(`service create --label`, or `deploy.labels` in a stack file)"
+        )

@@ -1,0 +1,366 @@
+"""Forwarding is denied by default: every source against every destination, over TCP and UDP.
+
+Node 1 is under test. Besides the LAN it has a private network, whose one host also plays a cloud's
+metadata service. Every source routes every destination through node 1, and reverse path filtering
+is loose, so that only hivewire's filter can stop a packet. A feature that opens a path adds
+a row to `DESTINATIONS` or a member to `Source`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import select
+import socket
+import struct
+import subprocess
+import time
+from collections.abc import AsyncGenerator, Generator, Mapping
+from dataclasses import dataclass, replace
+from enum import Flag, auto
+from functools import partial
+from ipaddress import IPv4Address
+from pathlib import Path
+
+import pytest
+
+from dataplane.addressing import INGRESS_VNI, ingress_mac
+from dataplane.kernel import netns
+from dataplane.kernel.nftables import LibraryNft
+from dataplane.kernel.rtnetlink import mac_bytes
+from dataplane.plan import VXLAN_PORT, IngressBackend, NodePlan, Protocol, PublishedPort
+from tests.netns.lab import Lab, lab
+from tests.netns.test_hostile import PORT, datagram, send, send_raw
+from tests.netns.world import CLIENT, PUBLISHED, VNI, Replica, World, underlay
+
+WEB, REMOTE_WEB = Replica("web", 1, 11), Replica("remote-web", 2, 12)
+TASK, REMOTE_TASK = Replica("task", 1, 21), Replica("remote-task", 2, 22)
+LABELED_TASK = Replica("labeled", 1, 23)
+TARGET, UNPUBLISHED, HOST_TARGET = PORT, 5001, 5002
+PUBLISHED_REMOTE, PUBLISHED_HOST = 8081, 8082
+NODE, GATEWAY = underlay(1), IPv4Address("100.64.1.1")
+PRIVATE_HOST = IPv4Address("192.0.2.2")
+METADATA, NODE_LINK_LOCAL = IPv4Address("169.254.169.254"), IPv4Address("169.254.170.2")
+TIMEOUT_S = 10.0
+QUIET_S = 0.1
+"""Time for unexpected packets to arrive after all expected ones have."""
+
+
+class Source(Flag):
+    """Origins of connections. No task here shares a network with the `web` tasks."""
+
+    NODE = auto()
+    """Node 1 itself: the TLS proxy, port-forward and the DNS forwarder."""
+    LAN_HOST = auto()
+    OTHER_NODE = auto()
+    """Node 2, which sends everything but LAN traffic through the ingress tunnel."""
+    TASK = auto()
+    LABELED_TASK = auto()
+    REMOTE_TASK = auto()
+
+
+EVERYONE = ~Source(0)
+NODES = Source.NODE | Source.OTHER_NODE
+LABELED = Source.NODE | Source.LABELED_TASK
+LOCAL = LABELED | Source.TASK
+
+
+@dataclass(frozen=True)
+class Destination:
+    """An address, the sources that may reach it, and the server behind it."""
+
+    address: IPv4Address
+    port: int
+    allowed: Source
+    server: Replica | str
+    target_port: int = 0
+
+
+DESTINATIONS = {
+    "published port": Destination(NODE, PUBLISHED, EVERYONE, WEB, TARGET),
+    "remote published port": Destination(NODE, PUBLISHED_REMOTE, EVERYONE, REMOTE_WEB, TARGET),
+    "host-mode port": Destination(NODE, PUBLISHED_HOST, EVERYONE, WEB, HOST_TARGET),
+    "target port": Destination(WEB.gateway_address, TARGET, NODES, WEB),
+    "remote target port": Destination(REMOTE_WEB.gateway_address, TARGET, NODES, REMOTE_WEB),
+    "host-mode target port": Destination(WEB.gateway_address, HOST_TARGET, Source.NODE, WEB),
+    "unpublished port": Destination(WEB.gateway_address, UNPUBLISHED, Source.NODE, WEB),
+    "remote unpublished port": Destination(
+        REMOTE_WEB.gateway_address, UNPUBLISHED, Source.OTHER_NODE, REMOTE_WEB
+    ),
+    "node's gateway address": Destination(GATEWAY, PORT, LOCAL, "node1"),
+    "node's other network": Destination(PRIVATE_HOST, PORT, LOCAL, "private"),
+    "LAN": Destination(underlay(CLIENT), PORT, EVERYONE, "client"),
+    "link-local": Destination(METADATA, 80, LABELED, "private"),
+    "link-local resolver": Destination(METADATA, 53, LABELED, "private"),
+    # Traffic from the LAN to the host's own addresses is left to the host's firewall.
+    "link-local on the node": Destination(NODE_LINK_LOCAL, 80, LABELED | Source.LAN_HOST, "node1"),
+}
+
+
+def plan(node: int, *, is_open: bool = True) -> NodePlan:
+    """Return a node's plan. Without `is_open`, no task has ingress ports or link-local access."""
+    targets = tuple((protocol, PUBLISHED, TARGET) for protocol in Protocol if is_open)
+    blue = World(2, (WEB, REMOTE_WEB), ports=targets).plan(node)
+    red = World(2, (TASK, LABELED_TASK, REMOTE_TASK), ports=()).plan(node)
+    others = (
+        replace(
+            sandbox,
+            interfaces=(replace(sandbox.interfaces[0], network="red"),),
+            allows_link_local=is_open and sandbox.id == LABELED_TASK.name,
+        )
+        for sandbox in red.sandboxes
+    )
+    ports = (
+        PublishedPort(
+            protocol,
+            row.port,
+            (IngressBackend(row.server.node, row.server.gateway_address, row.target_port),),
+        )
+        for row in DESTINATIONS.values()
+        if row.address == underlay(node) and isinstance(row.server, Replica)
+        for protocol in Protocol
+    )
+    return replace(
+        blue,
+        networks=(*blue.networks, replace(red.networks[0], id="red", name="red", vni=VNI + 1)),
+        sandboxes=(*blue.sandboxes, *others),
+        ports=tuple(ports),
+    )
+
+
+def ip(place: Path, *commands: str) -> None:
+    run = partial(subprocess.run, ["ip", "-batch", "-"], input="\n".join(commands).encode())
+    netns.run_in_namespace(place, run).check_returncode()
+
+
+def sysctl(place: Path, name: str, value: int) -> None:
+    assert netns.run_in_namespace(place, lambda: netns.write_sysctl(f"net/ipv4/{name}", str(value)))
+
+
+def forwarding_sysctls(place: Path) -> dict[Path, str]:
+    paths = Path("/proc/sys/net").glob
+    return netns.run_in_namespace(
+        place, lambda: {path: path.read_text() for path in paths("ipv?/conf/*/forwarding")}
+    )
+
+
+@pytest.fixture
+async def site(tmp_path: Path) -> AsyncGenerator[Lab]:
+    """Return two nodes that do not forward yet, a LAN host, and node 1's private network."""
+    async with lab(tmp_path, nodes=2) as made, contextlib.AsyncExitStack() as stack:
+        node, private = made.nodes[1].namespace, tmp_path / "private"
+        netns.create_namespace(private)
+        stack.callback(netns.delete_namespace, private)
+        for place in (node, made.nodes[2].namespace):
+            sysctl(place, "conf/all/rp_filter", 2)
+        ip(
+            node,
+            f"link add eth1 up type veth peer name eth0 netns {private}",
+            "addr add 192.0.2.1/24 dev eth1",
+            f"addr add {NODE_LINK_LOCAL}/32 dev lo",
+            f"route add default via {PRIVATE_HOST}",
+        )
+        ip(
+            private,
+            "link set eth0 up",
+            f"addr add {PRIVATE_HOST}/24 dev eth0",
+            f"addr add {METADATA}/32 dev eth0",
+            "route add default via 192.0.2.1",
+        )
+        ip(made.client, f"route add default via {NODE}")
+        yield made
+
+
+async def join(site: Lab) -> None:
+    for number, node in site.nodes.items():
+        await node.apply(plan(number))
+    await site.nodes[2].kill()  # its driver must not react to the hostile route
+    ip(site.nodes[2].namespace, "route add default via 100.64.1.254 dev vx-ing onlink")
+
+
+def namespace(site: Lab, owner: Replica | str) -> Path:
+    return site.sandbox(owner) if isinstance(owner, Replica) else site.directory / owner
+
+
+SOURCES: dict[Source, Replica | str] = {
+    Source.NODE: "node1",
+    Source.LAN_HOST: "client",
+    Source.OTHER_NODE: "node2",
+    Source.TASK: TASK,
+    Source.LABELED_TASK: LABELED_TASK,
+    Source.REMOTE_TASK: REMOTE_TASK,
+}
+
+
+@contextlib.contextmanager
+def listening(place: Path, kind: socket.SocketKind, port: int) -> Generator[socket.socket]:
+    with netns.open_socket_in(place, socket.AF_INET, kind) as server:
+        server.settimeout(TIMEOUT_S)
+        server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        server.bind(("0.0.0.0", port))
+        if kind is socket.SOCK_STREAM:
+            server.listen()
+        yield server
+
+
+def check(site: Lab, table: Mapping[str, Destination], sources: Source = EVERYONE) -> None:
+    """Assert that exactly the allowed handshakes complete and the allowed datagrams arrive.
+
+    Datagrams are observed at the server, so a path that is open in one direction is found too.
+    """
+    expected, reached = set[str](), set[str]()
+    connecting: dict[socket.socket, str] = {}
+    receivers: list[socket.socket] = []
+    with contextlib.ExitStack() as stack:
+        for server, port in {(row.server, row.target_port or row.port) for row in table.values()}:
+            place = namespace(site, server)
+            stack.enter_context(listening(place, socket.SOCK_STREAM, port))
+            receivers.append(stack.enter_context(listening(place, socket.SOCK_DGRAM, port)))
+        for source in sources:
+            place = namespace(site, SOURCES[source])
+            for name, row in table.items():
+                tcp, udp = (f"{source.name} -> {name} ({protocol})" for protocol in Protocol)
+                if source in row.allowed:
+                    expected |= {tcp, udp}
+                client = netns.open_socket_in(place, socket.AF_INET, socket.SOCK_STREAM)
+                stack.enter_context(client).setblocking(False)
+                with contextlib.suppress(BlockingIOError):
+                    client.connect((str(row.address), row.port))
+                connecting[client] = tcp
+                send(place, udp.encode(), row.address, row.port)
+        while True:
+            timeout_s = QUIET_S if expected <= reached else TIMEOUT_S
+            readable, connected, _ = select.select(receivers, connecting, [], timeout_s)
+            if not readable and not connected:
+                break
+            reached.update(receiver.recv(100).decode() for receiver in readable)
+            for client in connected:
+                case = connecting.pop(client)
+                if client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == 0:
+                    reached.add(case)
+    assert reached == expected
+
+
+def check_transit(site: Lab, *, is_routed: bool) -> None:
+    """Assert whether node 1 routes from the LAN to its private network."""
+    row = replace(DESTINATIONS["node's other network"], allowed=EVERYONE if is_routed else LOCAL)
+    check(site, {"transit": row}, Source.LAN_HOST | Source.NODE)
+
+
+async def set_ip_forward(site: Lab, value: int) -> None:
+    """Change the global switch as another program would, and wait for the driver to follow."""
+    node, deadline = site.nodes[1], time.monotonic() + TIMEOUT_S
+    before = (await node.ask(b"look\n")).operations
+    sysctl(node.namespace, "ip_forward", value)
+    while (await node.ask(b"look\n")).operations == before:
+        assert time.monotonic() < deadline
+        await asyncio.sleep(0.02)
+
+
+async def test_only_listed_sources_reach_each_destination(site: Lab) -> None:
+    await join(site)
+    check(site, DESTINATIONS)
+
+    await site.nodes[1].apply(plan(1, is_open=False))
+    revoked = ("target port", "link-local")
+    check(site, {name: replace(DESTINATIONS[name], allowed=Source.NODE) for name in revoked})
+
+    await site.nodes[1].apply(plan(1))
+    check(site, DESTINATIONS)
+
+
+async def test_forged_sources_open_no_path(site: Lab) -> None:
+    await join(site)
+    outsider, web, task = IPv4Address("203.0.113.9"), WEB.gateway_address, TASK.gateway_address
+
+    def forge(place: Path, source: IPv4Address, to: IPv4Address, port: int, data: bytes) -> None:
+        send_raw(place, datagram(source, to, data, port), to)
+
+    def forge_vxlan(packet: bytes, sender: int = 2) -> None:
+        macs = mac_bytes(ingress_mac(1)) + mac_bytes(ingress_mac(sender))
+        frame = struct.pack("!II12sH", 0x08000000, INGRESS_VNI << 8, macs, 0x0800) + packet
+        forge(site.client, underlay(2), NODE, VXLAN_PORT, frame)
+
+    servers = ((WEB, TARGET), (WEB, UNPUBLISHED), ("private", PORT), ("node1", PORT))
+    with contextlib.ExitStack() as stack:
+        receivers = [
+            stack.enter_context(listening(namespace(site, owner), socket.SOCK_DGRAM, port))
+            for owner, port in servers
+        ]
+        forge(site.client, task, NODE, PUBLISHED, b"LAN host as task to published port")
+        forge(site.client, task, NODE, PORT, b"LAN host as task to node")
+        forge(site.client, task, PRIVATE_HOST, PORT, b"LAN host as task to private network")
+        forge(site.client, underlay(2), web, TARGET, b"LAN host as node")
+        forge(site.sandbox(TASK), LABELED_TASK.gateway_address, METADATA, PORT, b"task as other")
+        forge_vxlan(datagram(outsider, web, b"tunnel to unpublished port", UNPUBLISHED))
+        forge_vxlan(datagram(outsider, NODE, b"tunnel to node"))
+        forge_vxlan(datagram(task, web, b"tunnel as local task"))
+        forge_vxlan(datagram(PRIVATE_HOST, web, b"tunnel as unknown node"), sender=9)
+        forge_vxlan(datagram(outsider, METADATA, b"tunnel to link-local"), sender=9)
+        # The controls. An unencrypted tunnel cannot tell a forged node address from the real one.
+        forge(site.client, outsider + 1, NODE, PUBLISHED, b"control")
+        forge_vxlan(datagram(outsider + 2, web, b"control"))
+
+        received = [receivers[0].recv(100), receivers[0].recv(100)]
+        while readable := select.select(receivers, [], [], QUIET_S)[0]:
+            received.extend(receiver.recv(100) for receiver in readable)
+    assert received == [b"control", b"control"]
+
+
+@pytest.mark.parametrize(
+    "enabled",
+    [(), ("ip_forward",), ("conf/eth0/forwarding", "conf/eth1/forwarding")],
+    ids=["host", "router", "per-interface"],
+)
+async def test_host_forwarding_is_unchanged_by_join_restart_and_leave(
+    site: Lab, enabled: tuple[str, ...]
+) -> None:
+    node = site.nodes[1]
+    for name in enabled:
+        sysctl(node.namespace, name, 1)
+    before = forwarding_sysctls(node.namespace)
+
+    await join(site)
+    check_transit(site, is_routed=bool(enabled))
+
+    await node.kill()
+    netns.run_in_namespace(node.namespace, lambda: LibraryNft().run("flush ruleset"))
+    await node.start()
+    await node.apply(plan(1))
+    check_transit(site, is_routed=bool(enabled))
+    check(site, {name: row for name, row in DESTINATIONS.items() if row.server != "private"})
+
+    await node.apply(NodePlan())
+    assert forwarding_sysctls(node.namespace) == before
+
+
+async def test_transit_follows_ip_forward_when_another_program_changes_it(site: Lab) -> None:
+    await join(site)
+    await set_ip_forward(site, 1)
+    check_transit(site, is_routed=True)
+
+    await set_ip_forward(site, 0)
+    check(site, DESTINATIONS)
+
+    await set_ip_forward(site, 1)
+    await site.nodes[1].apply(NodePlan())
+    check_transit(site, is_routed=True)
+
+
+async def test_host_bridges_switch_frames_but_do_not_route(site: Lab) -> None:
+    """Where br_netfilter is loaded, switched frames pass the IP forward hook."""
+    node = site.nodes[1].namespace
+    await site.nodes[1].apply(plan(1))
+    for number, address in enumerate((NODE, "192.0.2.1")):
+        ip(
+            node,
+            f"link add br{number} up type bridge",
+            f"link set eth{number} master br{number}",
+            f"addr flush dev eth{number}",
+            f"addr add {address}/24 dev br{number}",
+        )
+    check_transit(site, is_routed=False)
+
+    ip(node, "link set eth1 master br0")
+    ip(site.client, "addr add 192.0.2.3/24 dev eth0")
+    check(site, {"bridged": Destination(PRIVATE_HOST, PORT, EVERYONE, "private")}, Source.LAN_HOST)
