@@ -2,7 +2,8 @@
 
 A packet must be accepted by every base chain of a hook, so ours cannot overrule the others, and
 their tables are not ours to change: the operator is told the command. A rule of theirs that names
-our tunnel says that this was done.
+our tunnel says that this was done. From outside, the commands accept only published ports (DNAT)
+and replies, so that the other firewall remains a second barrier behind `filter_rules`.
 
 Source: iptables(8) with its variants -nft and -legacy, ufw(8), firewall-cmd(1).
 """
@@ -17,9 +18,22 @@ from pathlib import Path
 from dataplane.kernel import inventory
 from dataplane.kernel.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.inventory import Chain
-from dataplane.kernel.names import INGRESS_DEVICE, PORT_PREFIX, TABLE
+from dataplane.kernel.names import INGRESS_DEVICE, INSIDE_GROUP, PORT_PREFIX, TABLE
 
 _DEVICES = (INGRESS_DEVICE, f"{PORT_PREFIX}+")
+_IPTABLES_MATCHES = (
+    f"-i {PORT_PREFIX}+",
+    f"-i {INGRESS_DEVICE} -o {PORT_PREFIX}+",
+    f"-i {INGRESS_DEVICE} -m conntrack --ctstate ESTABLISHED,RELATED",
+    *(f"-o {device} -m conntrack --ctstate DNAT,ESTABLISHED,RELATED" for device in _DEVICES),
+)
+_NFT_MATCHES = (
+    f'iifname "{PORT_PREFIX}*"',
+    f'iifname "{INGRESS_DEVICE}" oifname "{PORT_PREFIX}*"',
+    f'iifname "{INGRESS_DEVICE}" ct state established,related',
+    f"oifgroup {INSIDE_GROUP} ct state established,related",
+    f"oifgroup {INSIDE_GROUP} ct status dnat",
+)
 _FIREWALLD_TABLE = "firewalld"
 _CHAINS = {"DOCKER-USER": "Docker", "ufw-user-forward": "ufw"}
 """Whose a table is that has such a chain. Docker's first: its chain comes before the others."""
@@ -72,19 +86,22 @@ def _blame(chain: Chain, siblings: Collection[str]) -> str:
     if chain.name == "FORWARD":
         return _blame_iptables("iptables", siblings)
     place = f"{chain.family_name} {chain.table} {chain.name}"
-    names = (device.replace("+", "*") for device in _DEVICES)
-    rules = (f'{way} "{name}" accept' for name in names for way in ("iifname", "oifname"))
-    mend = " && ".join(f"nft 'insert rule {place} {rule}'" for rule in rules)
+    mend = " && ".join(f"nft 'insert rule {place} {match} accept'" for match in _NFT_MATCHES)
     return _sentence(f"the nftables chain {place}", mend)
 
 
 def _blame_iptables(command: str, chains: Collection[str]) -> str:
     chain, who = next(((c, who) for c, who in _CHAINS.items() if c in chains), ("FORWARD", ""))
     if who == "ufw":
-        do = "ufw route allow in on $d; ufw route allow out on $d"
+        # `ufw route` cannot match the state of a connection.
+        rule = "-A ufw-before-forward $m -j ACCEPT"
+        do = f'sed -i "/^# End required lines/a {rule}" /etc/ufw/before.rules'
     else:
-        do = f"{command} -I {chain} -i $d -j ACCEPT; {command} -I {chain} -o $d -j ACCEPT"
-    mend = f"for d in {' '.join(_DEVICES)}; do {do}; done"
+        do = f"{command} -I {chain} $m -j ACCEPT"
+    reload = "; ufw reload" if who == "ufw" else ""
+    # Through `sh`, because zsh would not split $m into words.
+    matches = " ".join(f'"{match}"' for match in _IPTABLES_MATCHES)
+    mend = f"sh -c 'for m in {matches}; do {do}; done{reload}'"
     return _sentence(who or f"the FORWARD policy of {command}", mend)
 
 

@@ -25,13 +25,14 @@ from pathlib import Path
 import pytest
 
 from dataplane.addressing import INGRESS_VNI, ingress_mac
-from dataplane.kernel import netns
+from dataplane.kernel import firewalls, netns
 from dataplane.kernel.nftables import LibraryNft
 from dataplane.kernel.rtnetlink import mac_bytes
 from dataplane.plan import VXLAN_PORT, IngressBackend, NodePlan, Protocol, PublishedPort
 from tests.netns.lab import Lab, lab
 from tests.netns.test_hostile import PORT, datagram, send, send_raw
 from tests.netns.world import CLIENT, PUBLISHED, VNI, Replica, World, underlay
+from tests.prerequisites import program, requires
 
 WEB, REMOTE_WEB = Replica("web", 1, 11), Replica("remote-web", 2, 12)
 TASK, REMOTE_TASK = Replica("task", 1, 21), Replica("remote-task", 2, 22)
@@ -364,3 +365,37 @@ async def test_host_bridges_switch_frames_but_do_not_route(site: Lab) -> None:
     ip(node, "link set eth1 master br0")
     ip(site.client, "addr add 192.0.2.3/24 dev eth0")
     check(site, {"bridged": Destination(PRIVATE_HOST, PORT, EVERYONE, "private")}, Source.LAN_HOST)
+
+
+@pytest.mark.parametrize(
+    "firewall",
+    [
+        pytest.param(
+            "nft 'add table inet host; add chain inet host forward "
+            "{ type filter hook forward priority 0; policy drop; }'",
+            marks=requires(program("nft")),
+            id="nftables",
+        ),
+        pytest.param(
+            "iptables -P FORWARD DROP", marks=requires(program("iptables")), id="iptables"
+        ),
+    ],
+)
+async def test_firewall_commands_of_doctor_do_not_open_tasks_to_the_lan(
+    site: Lab, firewall: str
+) -> None:
+    def follow_advice() -> None:
+        subprocess.run(["sh", "-ec", firewall], check=True)
+        (advice,) = firewalls.dropping()
+        subprocess.run(["sh", "-ec", advice.partition("As root: ")[2]], check=True)
+        assert firewalls.dropping() == []
+
+    node = site.nodes[1]
+    netns.run_in_namespace(node.namespace, follow_advice)
+    await join(site)
+    check(site, DESTINATIONS)
+
+    await node.kill()
+    remove_filter = "flush chain ip hivewire forward\ndelete chain ip hivewire forward"
+    netns.run_in_namespace(node.namespace, lambda: LibraryNft().run(remove_filter))
+    check(site, DESTINATIONS, Source.LAN_HOST)
