@@ -92,6 +92,8 @@ class Name:
     name: str
     """Lower case, without the network's name: `web`, `tasks.web`, `web.1.abc`."""
     addresses: tuple[Address, ...]
+    is_standalone: bool = False
+    """Whether it names standalone containers; any matching name of a service takes precedence."""
 
 
 @dataclass(frozen=True, slots=True)

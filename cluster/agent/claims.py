@@ -98,7 +98,8 @@ def _seniority(endpoint: Endpoint) -> tuple[int, str, str]:
 
 
 def _claims(record: EndpointRecord) -> Iterator[Claim]:
-    yield record.service_name.lower()
+    if not record.is_standalone:
+        yield record.service_name.lower()
     if record.vip is not None:
         yield record.vip
     for port in record.ports:

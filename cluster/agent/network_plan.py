@@ -47,6 +47,7 @@ def plan_network(
         for endpoint in stranded
         if (address := endpoint.record.address) is not None and address in subnet
     }
+    names = _names(settled, endpoints)
     return Network(
         id=network.id,
         name=name,
@@ -59,11 +60,8 @@ def plan_network(
             if e.owner in tunnels
         ),
         services=_services(settled, (e.record for e in endpoints.values()), serving, subnet),
-        names=tuple(
-            Name(n, tuple(sorted(found, key=int)))
-            for n, found in sorted(_names(settled, endpoints, serving).items())
-        ),
-        pointers=_pointers(settled, serving, name),
+        names=tuple(names[n] for n in sorted(names)),
+        pointers=_pointers(settled, serving, names, name),
         mtu=_mtu(network),
         internal=network.spec.internal,
         is_encrypted=network.spec.is_encrypted,
@@ -86,17 +84,21 @@ def _services(
     return tuple(VirtualService(vip, tuple(found)) for vip, found in backends.items())
 
 
-def _names(
-    settled: Settled,
-    endpoints: Mapping[Address, Endpoint],
-    serving: Mapping[Address, EndpointRecord],
-) -> dict[str, set[Address]]:
+def _names(settled: Settled, endpoints: Mapping[Address, Endpoint]) -> dict[str, Name]:
     """Return what each name stands for: endpoints that serve; where none does, all there are.
 
-    A name that exists is refused a connection rather than unknown: clients retry that.
+    A name that exists is refused a connection rather than unknown: clients retry that. Names of
+    services and their tasks replace those of standalone containers, which any worker can choose.
     """
-    others = _named(settled, {address: e.record for address, e in endpoints.items()})
-    return others | _named(settled, serving)
+    names: dict[str, Name] = {}
+    for is_standalone in (True, False):
+        records = {
+            a: e.record for a, e in endpoints.items() if e.record.is_standalone == is_standalone
+        }
+        serving = {a: record for a, record in records.items() if record.phase is Phase.SERVING}
+        for name, found in (_named(settled, records) | _named(settled, serving)).items():
+            names[name] = Name(name, tuple(sorted(found, key=int)), is_standalone)
+    return names
 
 
 def _named(settled: Settled, records: Mapping[Address, EndpointRecord]) -> dict[str, set[Address]]:
@@ -113,9 +115,17 @@ def _named(settled: Settled, records: Mapping[Address, EndpointRecord]) -> dict[
 
 
 def _pointers(
-    settled: Settled, serving: Mapping[Address, EndpointRecord], network: str
+    settled: Settled,
+    serving: Mapping[Address, EndpointRecord],
+    names: Mapping[str, Name],
+    network: str,
 ) -> tuple[Pointer, ...]:
-    called = {address: record.task_name for address, record in serving.items()}
+    reserved = {name.name for name in names.values() if not name.is_standalone}
+    called = {
+        address: record.task_name
+        for address, record in serving.items()
+        if not (record.is_standalone and record.task_name.lower() in reserved)
+    }
     for record in serving.values():
         vip = settled.vip_of(record) if record.mode is EndpointMode.VIP else None
         if vip is not None and settled.has_name(record):

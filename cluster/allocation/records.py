@@ -96,6 +96,11 @@ class EndpointRecord:
     gateway_address: Address | None = None
     ports: tuple[RecordPort, ...] = ()
 
+    @property
+    def is_standalone(self) -> bool:
+        """Whether the task is a container without a service, whose names its node chose."""
+        return str(self.service) == str(self.task)
+
 
 @dataclass(frozen=True, slots=True)
 class Sealed:

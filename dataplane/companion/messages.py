@@ -113,6 +113,7 @@ def _plain(names: NetworkNames) -> dict[str, object]:
         "addresses": {name: [int(a) for a in found] for name, found in names.addresses.items()},
         "pointers": [(int(address), name) for address, name in names.pointers.items()],
         "vips": [int(address) for address in names.vips],
+        "standalone": sorted(names.standalone),
     }
 
 
@@ -122,4 +123,5 @@ def _network(plain: Any) -> NetworkNames:  # noqa: ANN401  (of json; written by 
         addresses={name: tuple(map(ip_address, a)) for name, a in plain["addresses"].items()},
         pointers={ip_address(address): name for address, name in plain["pointers"]},
         vips=frozenset(map(ip_address, plain["vips"])),
+        standalone=frozenset(plain["standalone"]),
     )

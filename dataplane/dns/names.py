@@ -40,4 +40,5 @@ def names_in(network: Network) -> NetworkNames:
         addresses={name.name: name.addresses for name in network.names},
         pointers={pointer.address: pointer.name for pointer in network.pointers},
         vips=frozenset(service.vip for service in network.services),
+        standalone=frozenset(name.name for name in network.names if name.is_standalone),
     )

@@ -9,6 +9,7 @@ is first looked for as it is in each network, in the order of the sandbox's inte
 `name.network` at every dot, as Swarm does (moby daemon/libnetwork/sandbox.go, ResolveName).
 
 Differences from Swarm, on purpose:
+    - A standalone container answers to a name only if no service in any of the networks does.
     - Swarm gives every answer 600 s. We do so for virtual IPs, which stay. Addresses of tasks
       (`tasks.X`, dnsrr) get `TASK_TTL_S`: clients that cache would go on asking dead tasks.
     - Swarm knows no name of a virtual IP and asks the machine's resolvers, which cannot know it
@@ -59,6 +60,8 @@ class NetworkNames:
     addresses: Mapping[str, tuple[Address, ...]]
     pointers: Mapping[Address, str]
     vips: frozenset[Address]
+    standalone: frozenset[str] = frozenset()
+    """The keys of `addresses` that name standalone containers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,14 +121,21 @@ class Zone:
         return Reply(Rcode.NOERROR, Answer(shuffled, ttl_s))
 
     def _find(self, name: str) -> tuple[NetworkNames, tuple[Address, ...]] | None:
+        container = None
+        for names, key in self._matches(name):
+            if key not in names.standalone:
+                return names, names.addresses[key]
+            container = container or (names, names.addresses[key])
+        return container
+
+    def _matches(self, name: str) -> Iterator[tuple[NetworkNames, str]]:
         for names in self.networks:
             if name in names.addresses:
-                return names, names.addresses[name]
+                yield names, name
         for head, tail in _splits(name):
             for names in self.networks:
                 if tail == names.network and head in names.addresses:
-                    return names, names.addresses[head]
-        return None
+                    yield names, head
 
     def _answer_pointer(self, query: Query) -> Reply | Forward:
         address = reverse_address(query.name)
