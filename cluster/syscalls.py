@@ -52,7 +52,8 @@ _AT_RECURSIVE = 0x8000
 _OPEN_TREE_CLONE = 1
 _MOVE_MOUNT_F_EMPTY_PATH = 4
 _RESOLVE_NO_XDEV = 1
-_RESOLVE_NO_SYMLINKS = 4
+_RESOLVE_NO_MAGICLINKS, _RESOLVE_NO_SYMLINKS, _RESOLVE_IN_ROOT = 2, 4, 16
+_RESOLVE_ATTEMPTS = 128
 _MOUNT_ATTR_RDONLY, _MOUNT_ATTR_NOSUID, _MOUNT_ATTR_NODEV, _MOUNT_ATTR_NOEXEC = 1, 2, 4, 8
 _KEYCTL_AND_SECCOMP = {"x86_64": (250, 317), "ppc64le": (271, 358), "s390x": (280, 348)}
 """The two calls' numbers by processor; all younger ones share `_GENERIC`."""
@@ -143,16 +144,33 @@ def make_noexec(target: str) -> None:
     _set_mount_attribute(target, _MOUNT_ATTR_NOEXEC)
 
 
-def open_without_links(path: str) -> int:
-    """Return a descriptor that names `path`, and opens nothing; a link anywhere in it: ELOOP."""
-    how = struct.pack("<3Q", os.O_PATH | os.O_CLOEXEC, 0, _RESOLVE_NO_SYMLINKS)
-    return _call(path, _OPENAT2, _AT_FDCWD, os.fsencode(path), how, len(how))
+def open_without_links(path: str, flags: int = os.O_PATH) -> int:
+    """Open `path`, by default only as a location. A symlink anywhere in it fails with ELOOP."""
+    return _openat2(_AT_FDCWD, path, flags, _RESOLVE_NO_SYMLINKS)
 
 
 def open_in_mount(directory: int, name: str, flags: int) -> int:
     """Open `name` relative to `directory`; a link fails with ELOOP, a mount point with EXDEV."""
-    how = struct.pack("<3Q", flags | os.O_CLOEXEC, 0, _RESOLVE_NO_SYMLINKS | _RESOLVE_NO_XDEV)
-    return _call(name, _OPENAT2, directory, os.fsencode(name), how, len(how))
+    return _openat2(directory, name, flags, _RESOLVE_NO_SYMLINKS | _RESOLVE_NO_XDEV)
+
+
+def open_in_root(root: str, path: str, flags: int) -> int:
+    """Open `path` as if `root` were the root directory. Magic links of /proc fail with ELOOP."""
+    directory = os.open(root, os.O_PATH | os.O_DIRECTORY)
+    try:
+        return _openat2(directory, path, flags, _RESOLVE_IN_ROOT | _RESOLVE_NO_MAGICLINKS)
+    finally:
+        os.close(directory)
+
+
+def _openat2(directory: int, path: str, flags: int, resolve: int) -> int:
+    how = struct.pack("=3Q", flags | os.O_CLOEXEC, 0, resolve)
+    for _ in range(_RESOLVE_ATTEMPTS):
+        try:
+            return _call(path, _OPENAT2, directory, os.fsencode(path), how, len(how))
+        except BlockingIOError:  # any rename or mount on the host interrupts the lookup of ".."
+            continue
+    raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN), path)
 
 
 def mount_copy(descriptor: int, target: str, *, is_recursive: bool) -> None:

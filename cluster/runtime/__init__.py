@@ -36,11 +36,12 @@ Modules:
     process: tasks as processes of this machine
     processes: the processes of a task, and what they use
     remount: the API's socket in tasks that are older than their daemon
-    rootfs: paths, programs and users inside a task's root file system (lean)
+    rootfs: paths and programs inside a task's root file system (lean)
     seccomp: the system calls that a task may make
     supervised: the runtime of every node: tasks below supervisors
     supervisor: pid 1 of a task's namespace, which outlives the daemon (lean)
     terminal: terminals in the /dev/pts of a task (lean)
     ulimits: limits of a container's processes, as far as they can be had
+    users: resolves users and groups from a task's untrusted files (lean)
     zygote: forks the supervisors (lean)
 """

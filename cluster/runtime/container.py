@@ -24,8 +24,9 @@ from cluster.runtime import oci, prepare
 from cluster.runtime.base import ExecSpec, Execution, RuntimeFailure
 from cluster.runtime.id_map import last_user, why_not
 from cluster.runtime.launch import Launch
-from cluster.runtime.rootfs import Unrunnable, User, find_group, find_user
+from cluster.runtime.rootfs import Unrunnable
 from cluster.runtime.ulimits import allowed
+from cluster.runtime.users import User, find_user
 from cluster.volumes.mounts import ImageFiles
 
 _INITS = ("docker-init", "tini-static", "catatonit")
@@ -162,17 +163,10 @@ def _init() -> str:
 
 def _find_user(image: Image, user: str, groups: Sequence[str]) -> User:
     """Look a user and more groups up as the task would: of each file, the topmost layer's."""
-    groups_root = _top(image, "etc/group")
     try:
-        found = find_user(_top(image, "etc/passwd"), user or "0", groups_root)
-        found.groups += [find_group(groups_root, group) for group in groups]
+        found = find_user(image.layers, user, groups)
     except Unrunnable as error:
         raise RuntimeFailure(str(error)) from error
     if why := why_not(found.uid) or why_not(found.gid):
         raise RuntimeFailure(why)
     return found
-
-
-def _top(image: Image, path: str) -> str:
-    with_it = (layer for layer in image.layers if os.path.lexists(f"{layer}/{path}"))
-    return next(with_it, image.layers[-1])

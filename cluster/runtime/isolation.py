@@ -19,7 +19,8 @@ from collections.abc import Callable
 from cluster import syscalls
 from cluster.runtime import mounts, terminal
 from cluster.runtime.launch import MACHINE, Launch
-from cluster.runtime.rootfs import DEFAULT_PATH, Unrunnable, User, find_command, find_user
+from cluster.runtime.rootfs import DEFAULT_PATH, Unrunnable, find_command
+from cluster.runtime.users import User, find_user
 from cluster.syscalls import (
     CLONE_NEWCGROUP,
     CLONE_NEWIPC,
@@ -90,7 +91,7 @@ def _isolate(launch: Launch) -> None:
 
 def _become(launch: Launch) -> None:
     os.umask(0o022)
-    user = find_user("", launch.user)
+    user = find_user(["/"], launch.user)
     environment = _environment(launch, user)
     _reduce_privileges(launch, user)
     program = _find_program(launch, environment["PATH"])

@@ -17,8 +17,9 @@ from cluster.runtime.binds import FOLLOWS, HARMLESS_DEVICES
 from cluster.runtime.bundle import BUNDLE, FILES, MOUNTS
 from cluster.runtime.capabilities import held_by
 from cluster.runtime.files import SECRETS, SECRETS_PLACE, place
-from cluster.runtime.rootfs import DEFAULT_PATH, User
+from cluster.runtime.rootfs import DEFAULT_PATH
 from cluster.runtime.seccomp import oci_profile
+from cluster.runtime.users import User
 from cluster.volumes.plan import MountPoint
 
 ROOT = "rootfs"

@@ -17,6 +17,7 @@ from cluster.runtime import rootfs, terminal
 from cluster.runtime.base import Execution, RuntimeFailure
 from cluster.runtime.id_map import has_user, is_machines_root
 from cluster.runtime.launch import Mounts, TaskFiles
+from cluster.runtime.users import find_user
 from cluster.volumes.plan import MountPoint
 
 LAYER = "layer"
@@ -49,7 +50,7 @@ def check(execution: Execution, hidden: Sequence[str]) -> None:
     directory = execution.working_directory or "/"
     search_path = dict(execution.environment).get("PATH", rootfs.DEFAULT_PATH)
     try:
-        rootfs.find_user(root, execution.user)
+        find_user([root or "/"], execution.user)
         rootfs.check_directory(root, directory)
         rootfs.find_command(
             root, execution.arguments[0], search_path=search_path, working_directory=directory

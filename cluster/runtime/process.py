@@ -12,8 +12,8 @@ from cluster.runtime import prepare
 from cluster.runtime.base import ExecSpec, Execution
 from cluster.runtime.capabilities import held_by, mask_of
 from cluster.runtime.launch import MACHINE, Launch
-from cluster.runtime.rootfs import find_user
 from cluster.runtime.seccomp import compile_filter
+from cluster.runtime.users import find_user
 from cluster.volumes.mounts import ImageFiles
 
 
@@ -40,7 +40,7 @@ class Processes:
     def files(self, execution: Execution, directory: Path) -> ImageFiles:  # noqa: ARG002
         """See `supervised.Kind`."""
         root = prepare.image_root(execution.image)
-        user = find_user(root, prepare.user(execution))
+        user = find_user([root or MACHINE], prepare.user(execution))
         return ImageFiles((root,) if root else (), owner=(user.uid, user.gid))
 
     def launch(self, execution: Execution, directory: Path, sandbox: Path | None) -> Launch:

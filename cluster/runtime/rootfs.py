@@ -1,4 +1,4 @@
-"""Paths, programs and users inside a task's root file system, seen from outside of it.
+"""Paths and programs inside a task's root file system, seen from outside of it.
 
 Used on both sides: `prepare` refuses what cannot run, the task's own process finds what to run.
 Lean: see `launch`; hence os.path and not pathlib.
@@ -6,7 +6,7 @@ Lean: see `launch`; hence os.path and not pathlib.
 Invariant: a symbolic link in the root file system never leads out of it. Nothing here holds
 against someone who changes the directory at the same time; it is used before the task runs.
 """
-# ruff: noqa: PTH110, PTH112, PTH113, PTH115, PTH118, PTH123
+# ruff: noqa: PTH110, PTH112, PTH113, PTH115, PTH118
 
 from __future__ import annotations
 
@@ -79,58 +79,6 @@ def check_directory(root: str, path: str) -> None:
         raise Unrunnable(f'working directory "{path}": no such directory')
 
 
-class User:
-    """Who a task runs as."""
-
-    __slots__ = ("gid", "groups", "home", "uid")
-
-    def __init__(self, uid: int, gid: int, groups: list[int], home: str) -> None:
-        self.uid = uid
-        self.gid = gid
-        self.groups = groups
-        self.home = home
-
-
-def find_user(root: str, user: str, groups_root: str | None = None) -> User:
-    """Return who `user` (`name`, `uid`, either with `:group`) is in `root`; empty: this process's.
-
-    groups_root: where groups are looked up; None: in `root`, too.
-
-    Raises:
-        Unrunnable: no such user or group; the text is Docker's.
-    """
-    groups_root = root if groups_root is None else groups_root
-    name, _, group = user.partition(":")
-    wanted = name or str(os.geteuid())
-    match = next((e for e in _entries(root, "/etc/passwd", 6) if wanted in (e[0], e[2])), None)
-    if match is not None:
-        uid, gid, home = int(match[2]), int(match[3]), match[5] or "/"
-    elif wanted.isdecimal():
-        uid, gid, home = int(wanted), 0, "/"
-    else:
-        raise Unrunnable(f"unable to find user {name}: no matching entries in passwd file")
-    if group:
-        return User(uid, find_group(groups_root, group), [], home)
-    login = match[0] if match is not None else ""
-    entries = _entries(groups_root, "/etc/group", 4)
-    groups = [int(entry[2]) for entry in entries if login and login in entry[3].split(",")]
-    return User(uid, gid, groups, home)
-
-
-def find_group(root: str, group: str) -> int:
-    """Return the number of `group` (`name` or `gid`) in `root`.
-
-    Raises:
-        Unrunnable: there is none; the text is Docker's.
-    """
-    for entry in _entries(root, "/etc/group", 3):
-        if group in (entry[0], entry[2]):
-            return int(entry[2])
-    if group.isdecimal():
-        return int(group)
-    raise Unrunnable(f"unable to find group {group}: no matching entries in group file")
-
-
 def _check_program(root: str, path: str, command: str) -> str:
     found = resolve(root, path)
     if not os.path.exists(found):
@@ -142,19 +90,3 @@ def _check_program(root: str, path: str, command: str) -> str:
     if not os.access(found, os.X_OK):
         raise Unrunnable(f'exec: "{command}": permission denied')
     return path
-
-
-def _entries(root: str, path: str, fields: int) -> list[list[str]]:
-    """Return the lines of a colon-separated file with at least `fields` fields, ids numeric."""
-    try:
-        with open(resolve(root, path), encoding="utf-8", errors="surrogateescape") as file:
-            lines = file.read().splitlines()
-    except OSError:
-        return []
-    split = [line.split(":") for line in lines]
-    numeric = slice(2, 4) if fields > 4 else slice(2, 3)  # noqa: PLR2004  (passwd has a gid too)
-    return [
-        entry
-        for entry in split
-        if len(entry) >= fields and all(number.isdecimal() for number in entry[numeric])
-    ]

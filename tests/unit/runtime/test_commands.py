@@ -166,7 +166,7 @@ async def test_options_of_containers(tmp_path: Path, root: Path) -> None:
     await runtime.start(execution, None)
     task = Task(runtime, execution)
     status = await task.run("grep -E '^(CapEff|Groups)' /proc/1/status; cat /proc/1/oom_score_adj")
-    assert status == (0, "Groups:\t1234 \nCapEff:\t0000000000000020\n7\n")
+    assert status == (0, "Groups:\t0 1234 \nCapEff:\t0000000000000020\n7\n")
     assert await task.run("cat /proc/sys/kernel/msgmax") == (0, "5000\n")
     assert "50                   60" in (await task.run("grep 'open files' /proc/1/limits"))[1]
     assert "Read-only" in (await task.run("echo > /file"))[1]

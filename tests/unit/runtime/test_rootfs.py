@@ -11,9 +11,9 @@ from cluster.runtime.rootfs import (
     Unrunnable,
     check_directory,
     find_command,
-    find_user,
     resolve,
 )
+from cluster.runtime.users import find_user
 
 
 @pytest.fixture
@@ -87,13 +87,13 @@ def test_working_directories(root: Path) -> None:
 
 
 def test_users(root: Path) -> None:
-    base = str(root)
+    base = [str(root)]
     web = find_user(base, "web")
-    assert (web.uid, web.gid, web.groups, web.home) == (33, 34, [35], "/var/www")
+    assert (web.uid, web.gid, web.groups, web.home) == (33, 34, [34, 35], "/var/www")
     assert find_user(base, "33").home == "/var/www"
     assert find_user(base, "1234").gid == 0
     other = find_user(base, "web:adm")
-    assert (other.uid, other.gid, other.groups) == (33, 36, [])
+    assert (other.uid, other.gid, other.groups) == (33, 36, [36])
     assert find_user(base, "33:99").gid == 99
     for unknown in ("nobody", "web:nope"):
         with pytest.raises(Unrunnable, match="no matching entries"):
