@@ -12,8 +12,7 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Callable, Sequence
-from dataclasses import replace
+from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol
 
@@ -22,11 +21,9 @@ import msgspec
 from cluster.images.image import Image, ImageFailure, OnProgress
 from cluster.runtime import oci, prepare
 from cluster.runtime.base import ExecSpec, Execution, RuntimeFailure
-from cluster.runtime.id_map import last_user, why_not
+from cluster.runtime.id_map import why_not
 from cluster.runtime.launch import Launch
-from cluster.runtime.rootfs import Unrunnable
-from cluster.runtime.ulimits import allowed
-from cluster.runtime.users import User, find_user
+from cluster.runtime.users import User
 from cluster.volumes.mounts import ImageFiles
 
 _INITS = ("docker-init", "tini-static", "catatonit")
@@ -96,20 +93,15 @@ class Containers:
         image = image_of(directory)
         if image is None:
             raise RuntimeFailure(f"task {execution.task_id} was not prepared")
-        user = _find_user(image, execution.user or image.config.user, execution.options.groups)
         mounts = prepare.kept_mounts(directory)
-        options = msgspec.structs.replace(
-            execution.options, ulimits=tuple(allowed(execution.options.ulimits))
-        )
         configuration = oci.configuration(
-            replace(execution, options=options),
+            execution,
             image.config,
-            user,
+            _user(execution, image, directory),
             mounts=mounts,
             directory=directory,
             sandbox=sandbox,
             init=_init() if execution.options.has_init else "",
-            group_max=min(last_user(), oci.GROUPS_MAX),
         )
         return Launch(
             directory=str(directory),
@@ -129,13 +121,9 @@ class Containers:
         image = image_of(directory)
         if image is None:
             raise RuntimeFailure(f"task {execution.task_id} was not prepared")
-        wanted, config = spec.working_directory or execution.working_directory, image.config
-        return Launch(
-            working_directory=wanted or config.working_directory or "/",
-            user=spec.user or execution.user or config.user or "0",
-            may_gain_privileges="" if execution.options.has_no_new_privileges else "yes",
-            environment=(*config.environment, *execution.environment, *spec.environment),
-        )
+        user = _user(execution, image, directory)
+        config = oci.configuration(execution, image.config, user, directory=directory, sandbox=None)
+        return oci.to_exec_launch(config, spec, execution, image.config)
 
 
 def image_of(directory: Path, record: str = IMAGE) -> Image | None:
@@ -161,12 +149,9 @@ def _init() -> str:
     return found
 
 
-def _find_user(image: Image, user: str, groups: Sequence[str]) -> User:
-    """Look a user and more groups up as the task would: of each file, the topmost layer's."""
-    try:
-        found = find_user(image.layers, user, groups)
-    except Unrunnable as error:
-        raise RuntimeFailure(str(error)) from error
+def _user(execution: Execution, image: Image, directory: Path) -> User:
+    name = execution.user or image.config.user
+    found = prepare.pinned_user(directory, image.layers, name, execution.options.groups)
     if why := why_not(found.uid) or why_not(found.gid):
         raise RuntimeFailure(why)
     return found

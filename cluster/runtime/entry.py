@@ -10,9 +10,7 @@ Invariants: the command ends when the daemon hangs up; it has no more privileges
 
 from __future__ import annotations
 
-import contextlib
 import os
-import resource
 import select
 import signal
 import socket
@@ -32,8 +30,6 @@ from cluster.syscalls import (
     CLONE_NEWUTS,
 )
 
-_LIMITS = 16
-"""RLIM_NLIMITS of linux/resource.h."""
 DESCRIPTORS = 5
 """What comes with a request: the daemon's socket, a pidfd of the task's supervisor, and the three
 standard streams."""
@@ -46,6 +42,7 @@ def run(launch: Launch, daemon: socket.socket, supervisor: int, streams: Sequenc
     """Run the command of `launch` to its end and return this process's exit code."""
     syscalls.set_undumpable()  # the task will see a process that still has our memory
     try:
+        isolation.adjust_oom_score(launch)
         groups = [os.open(path, os.O_WRONLY | os.O_CLOEXEC) for path in launch.cgroups]
         syscalls.setns(_first_process(launch.directory, supervisor), _NAMESPACES)
     except (OSError, ValueError) as error:
@@ -93,6 +90,7 @@ def _first_process(directory: str, supervisor: int) -> int:
     ours.close()
     if not descriptors:
         raise ValueError("it has ended")
+    os.set_inheritable(descriptors[0], False)
     return descriptors[0]
 
 
@@ -106,11 +104,3 @@ def _prepare_command(groups: Sequence[int], streams: Sequence[int]) -> None:
             os.write(group, b"0")
     except OSError as error:
         raise Unrunnable(f"failed to join the task's cgroups: {error.strerror}") from error
-    _take_limits()
-
-
-def _take_limits() -> None:
-    """Give this process the limits of the task's first, which is 1 in its pid namespace."""
-    for limit in range(_LIMITS):
-        with contextlib.suppress(OSError, ValueError):  # higher than a user may go
-            resource.setrlimit(limit, resource.prlimit(1, limit))

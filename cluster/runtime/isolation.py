@@ -13,13 +13,14 @@ from __future__ import annotations
 
 import contextlib
 import os
+import resource
 import socket
 from collections.abc import Callable
 
 from cluster import syscalls
 from cluster.runtime import mounts, terminal
 from cluster.runtime.launch import MACHINE, Launch
-from cluster.runtime.rootfs import DEFAULT_PATH, Unrunnable, find_command
+from cluster.runtime.rootfs import Unrunnable, find_command
 from cluster.runtime.users import User, find_user
 from cluster.syscalls import (
     CLONE_NEWCGROUP,
@@ -30,12 +31,6 @@ from cluster.syscalls import (
 )
 
 _CAPABILITY_NUMBERS_MAX = 64
-_SYSCTLS = (
-    ("ip_unprivileged_port_start", "0"),
-    ("ping_group_range", "0 0"),  # a user namespace with one id takes no more
-    ("ping_group_range", "0 2147483647"),
-)
-"""Of the task's own network, as Docker has them: every user may take port 80, and ping."""
 _UNSEEN = (
     "tasks of image host see the machine's programs, but of /home, /root, /mnt, /run and /tmp only "
     "folders that the node shares (`--share DIR` of `hivewire daemon` and `hivewire local up`)"
@@ -73,6 +68,16 @@ def enter(launch: Launch, failure: int, prepare: Callable[[Launch], None]) -> No
     os._exit(127)
 
 
+def adjust_oom_score(launch: Launch) -> None:
+    """Set the OOM score of this process and its future children.
+
+    Call it before entering the task's root, whose /proc cannot be trusted (CVE-2025-52881).
+    Without CAP_SYS_RESOURCE, a score below the daemon's own minimum is not applied.
+    """
+    with contextlib.suppress(PermissionError), open("/proc/self/oom_score_adj", "wb") as file:
+        file.write(b"%d" % launch.oom_score_adjustment)
+
+
 def _isolate(launch: Launch) -> None:
     for members in launch.cgroups:
         with open(members, "w", encoding="ascii") as file:
@@ -80,8 +85,9 @@ def _isolate(launch: Launch) -> None:
     if launch.sandbox:
         namespace = os.open(launch.sandbox, os.O_RDONLY | os.O_CLOEXEC)
         syscalls.setns(namespace, CLONE_NEWNET)
-        _open_ports()
     syscalls.unshare(CLONE_NEWNS | CLONE_NEWUTS | CLONE_NEWIPC | CLONE_NEWCGROUP)
+    _set_sysctls(launch)
+    adjust_oom_score(launch)
     with contextlib.suppress(OSError):  # an ordinary user has 200 keyrings; no task can use one
         syscalls.join_new_session_keyring()
     socket.sethostname(launch.hostname)
@@ -91,18 +97,25 @@ def _isolate(launch: Launch) -> None:
 
 def _become(launch: Launch) -> None:
     os.umask(0o022)
-    user = find_user(["/"], launch.user)
-    environment = _environment(launch, user)
+    user = find_user(["/"], launch.user, launch.groups)
+    environment = {"HOME": user.home} | dict(launch.environment)
+    for limit, soft, hard in launch.rlimits:
+        resource.setrlimit(limit, (soft, hard))
     _reduce_privileges(launch, user)
     program = _find_program(launch, environment["PATH"])
     os.execve(program, launch.arguments, environment)  # noqa: S606  (that is the point)
 
 
-def _open_ports() -> None:
-    for name, value in _SYSCTLS:
-        # A user namespace with one id has no such range of groups.
-        with contextlib.suppress(OSError), open(f"/proc/sys/net/ipv4/{name}", "w") as file:
-            file.write(value)
+def _set_sysctls(launch: Launch) -> None:
+    for name, value in launch.sysctls:
+        if name.startswith("net.") and not launch.sandbox:
+            raise Unrunnable(f"invalid sysctl {name!r}: the task uses the host's network")
+        # /proc/sys can be read-only. The API allows these tasks only the defaults, which relax.
+        with (
+            contextlib.suppress(OSError),
+            open(f"/proc/sys/{name.replace('.', '/')}", "wb") as file,
+        ):
+            file.write(value.encode())
 
 
 def _find_program(launch: Launch, search_path: str) -> str:
@@ -123,20 +136,14 @@ def _find_program(launch: Launch, search_path: str) -> str:
         raise Unrunnable(f"{error}; {hint}") from error
 
 
-def _environment(launch: Launch, user: User) -> dict[str, str]:
-    minimal = {"PATH": DEFAULT_PATH, "HOSTNAME": launch.hostname, "HOME": user.home}
-    return minimal | dict(launch.environment)
-
-
 def _reduce_privileges(launch: Launch, user: User) -> None:
-    kept = int(launch.capabilities)
+    kept = launch.capabilities
     for capability in range(_CAPABILITY_NUMBERS_MAX):
         if not kept >> capability & 1 and not syscalls.drop_bounding_capability(capability):
             break
     if launch.filter:  # now: who has no privileges may only load it if he can gain none
         syscalls.filter_calls(launch.filter)
-    if launch.user:
-        _change_user(launch, user)
+    _change_user(launch, user)
     # A process that is no longer root lost its capabilities with its user id.
     syscalls.set_capabilities(kept if os.geteuid() == 0 else 0)
     if not launch.may_gain_privileges:
@@ -145,10 +152,11 @@ def _reduce_privileges(launch: Launch, user: User) -> None:
 
 def _change_user(launch: Launch, user: User) -> None:
     try:
+        with contextlib.suppress(PermissionError):  # a user namespace with one ID denies it
+            os.setgroups(user.groups)
         if (os.geteuid(), os.getegid()) != (user.uid, user.gid):
             for stream in (1, 2):
                 os.fchown(stream, user.uid, user.gid)  # /dev/stdout can be opened by its owner
-            os.setgroups(user.groups)
             os.setresgid(user.gid, user.gid, user.gid)
             os.setresuid(user.uid, user.uid, user.uid)
     except OSError as error:

@@ -47,20 +47,6 @@ _DEVICE_LINKS = (
     ("stderr", "/proc/self/fd/2"),
     ("ptmx", "pts/ptmx"),
 )
-_READ_ONLY = ("/proc/sys", "/proc/sysrq-trigger", "/proc/irq", "/proc/bus", "/proc/fs")
-_MASKED = (
-    "/proc/acpi",
-    "/proc/asound",
-    "/proc/kcore",
-    "/proc/keys",
-    "/proc/latency_stats",
-    "/proc/sched_debug",
-    "/proc/scsi",
-    "/proc/timer_list",
-    "/sys/devices/virtual/powercap",
-    "/sys/firmware",
-)
-"""Both after runc's and Docker's default specifications."""
 
 
 def build(launch: Launch) -> None:
@@ -76,9 +62,11 @@ def build(launch: Launch) -> None:
         syscalls.make_nodev(root)
     syscalls.mount("none", root, "", MS_REC | MS_PRIVATE)
     _mount_proc(root)
+    for path in launch.read_only_paths:
+        _make_read_only(root + path)
     _mount_devices(root)
     _mount_sys(root)
-    for path in _MASKED:
+    for path in launch.masked_paths:
         _mask(root + path)
     mount_points = MountPoints(launch, root)
     for place, (target, *_) in zip(staged, launch.mounts, strict=True):
@@ -109,9 +97,6 @@ def _mount_proc(root: str) -> None:
         # Another container's masks on /proc forbid a fresh one in a user namespace: the pids
         # that the task sees there are the machine's.
         syscalls.mount("/proc", target, "", MS_BIND | MS_REC)
-        return
-    for path in _READ_ONLY:
-        _make_read_only(root + path)
 
 
 def _mask(path: str) -> None:

@@ -1,4 +1,7 @@
-"""Writes the configuration of a container, as the OCI runtime specification has it (pure).
+"""Builds the OCI configuration of a task: the only definition of its process settings.
+
+crun reads the configuration of a container. `host` tasks, directory tasks and exec do not use crun;
+`to_launch` and `to_exec_launch` translate the same configuration for `isolation`.
 
 Source: opencontainers/runtime-spec, config.md and config-linux.md; the defaults are Docker's
 (moby, oci/defaults.go).
@@ -6,20 +9,23 @@ Source: opencontainers/runtime-spec, config.md and config-linux.md; the defaults
 
 from __future__ import annotations
 
+import resource
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from cluster.images.image import ImageConfig
-from cluster.runtime import prepare
-from cluster.runtime.base import Execution
+from cluster.runtime import prepare, terminal, ulimits
+from cluster.runtime.base import ExecSpec, Execution
 from cluster.runtime.binds import FOLLOWS, HARMLESS_DEVICES
 from cluster.runtime.bundle import BUNDLE, FILES, MOUNTS
-from cluster.runtime.capabilities import held_by
+from cluster.runtime.capabilities import held_by, mask_of
 from cluster.runtime.files import SECRETS, SECRETS_PLACE, place
+from cluster.runtime.id_map import last_user
+from cluster.runtime.launch import Launch
 from cluster.runtime.rootfs import DEFAULT_PATH
-from cluster.runtime.seccomp import oci_profile
-from cluster.runtime.users import User
+from cluster.runtime.seccomp import compile_filter, oci_profile
+from cluster.runtime.users import ID_MAX, User
 from cluster.volumes.plan import MountPoint
 
 ROOT = "rootfs"
@@ -45,8 +51,6 @@ _MASKED = (
 )
 _READ_ONLY = ("/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger")
 
-GROUPS_MAX = 2**31 - 1
-"""The highest that the kernel takes for who may ping."""
 _NO_LIMIT = 2**64 - 1
 """RLIM_INFINITY."""
 
@@ -68,15 +72,14 @@ def configuration(
     mounts: Sequence[MountPoint] = (),
     directory: Path,
     sandbox: Path | None,
-    init: str,
-    group_max: int,
+    init: str = "",
 ) -> Json:
-    """Return the container's configuration.
+    """Return the task's configuration.
 
     user: who runs it. mounts: what it asks for; the bundle has them, numbered. directory: the
     task's, with its files for /etc. sandbox: its network namespace; None: the daemon's own. init:
     program of the node that becomes the first process, and starts the command; empty: the command
-    itself is. group_max: the highest number of a group that there is.
+    itself is.
     """
     network = {"type": "network", "path": str(sandbox)}
     options = execution.options
@@ -97,7 +100,7 @@ def configuration(
                 *({"type": kind} for kind in ("pid", "ipc", "uts", "mount", "cgroup")),
                 *([network] if sandbox else ()),
             ],
-            "sysctl": {**(_sysctls(group_max) if sandbox else {}), **dict(options.sysctls)},
+            "sysctl": {**(_sysctls() if sandbox else {}), **dict(options.sysctls)},
             "seccomp": oci_profile(held_by(options)),
             "maskedPaths": _MASKED,
             "readonlyPaths": _READ_ONLY,
@@ -105,11 +108,64 @@ def configuration(
     }
 
 
-def _sysctls(group_max: int) -> dict[str, str]:
+def to_launch(config: Json) -> Launch:
+    """Return the process settings of a configuration. The caller adds the file system."""
+    process, linux = config["process"], config["linux"]
+    user, capabilities = process["user"], process["capabilities"]["bounding"]
+    return Launch(
+        arguments=process["args"],
+        environment=tuple(entry.partition("=")[::2] for entry in process["env"]),
+        working_directory=process["cwd"],
+        hostname=config["hostname"],
+        user=f"{user['uid']}:{user['gid']}",
+        groups=tuple(map(str, user["additionalGids"])),
+        capabilities=mask_of(capabilities),
+        filter=compile_filter(capabilities),
+        may_gain_privileges=not process["noNewPrivileges"],
+        oom_score_adjustment=process["oomScoreAdj"],
+        rlimits=tuple(map(_rlimit, process["rlimits"])),
+        sysctls=tuple(linux["sysctl"].items()),
+        masked_paths=linux["maskedPaths"],
+        read_only_paths=linux["readonlyPaths"],
+    )
+
+
+def to_exec_launch(
+    config: Json, spec: ExecSpec, execution: Execution, image: ImageConfig
+) -> Launch:
+    """Return the process settings of a task with the overrides of an exec.
+
+    Args:
+        config: Configuration of the task.
+        spec: The exec. As in Docker, its user is resolved later, in the task's current files.
+        execution: The task. Its additional groups and explicit HOME apply to every user.
+        image: Configuration of the task's image, which can also set HOME.
+    """
+    launch = to_launch(config)
+    if spec.user:
+        launch.user, launch.groups = spec.user, execution.options.groups
+        if "HOME" not in dict((*image.environment, *execution.environment)):
+            launch.environment = tuple(it for it in launch.environment if it[0] != "HOME")
+    launch.root = ""
+    launch.arguments = spec.command
+    launch.environment += spec.environment
+    launch.working_directory = spec.working_directory or launch.working_directory
+    launch.console = terminal.TERMINAL if spec.has_tty else ""
+    return launch
+
+
+def _rlimit(limit: Json) -> tuple[int, int, int]:
+    soft, hard = (
+        resource.RLIM_INFINITY if it == _NO_LIMIT else it for it in (limit["soft"], limit["hard"])
+    )
+    return getattr(resource, limit["type"]), soft, hard
+
+
+def _sysctls() -> dict[str, str]:
     """Return settings of the container's own network: every user may take port 80, and ping."""
     return {
         "net.ipv4.ip_unprivileged_port_start": "0",
-        "net.ipv4.ping_group_range": f"0 {group_max}",
+        "net.ipv4.ping_group_range": f"0 {min(last_user(), ID_MAX)}",
     }
 
 
@@ -135,7 +191,7 @@ def _process(execution: Execution, image: ImageConfig, user: User, *, has_init: 
         "oomScoreAdj": options.oom_score_adjustment,
         "rlimits": [
             {"type": f"RLIMIT_{it.name.upper()}", "soft": _limit(it.soft), "hard": _limit(it.hard)}
-            for it in options.ulimits
+            for it in ulimits.allowed(options.ulimits)
         ],
     }
 

@@ -1,10 +1,12 @@
 """Checks whether a task can run, and what it will see, before it starts.
 
-Called by `process` and `supervised`. It looks at the file system, and changes nothing.
+Called by `process` and `supervised`. It looks at the file system, and writes only to the task's
+directory.
 """
 
 from __future__ import annotations
 
+import contextlib
 import re
 import signal
 from collections.abc import Sequence
@@ -17,7 +19,7 @@ from cluster.runtime import rootfs, terminal
 from cluster.runtime.base import Execution, RuntimeFailure
 from cluster.runtime.id_map import has_user, is_machines_root
 from cluster.runtime.launch import Mounts, TaskFiles
-from cluster.runtime.users import find_user
+from cluster.runtime.users import User, find_user
 from cluster.volumes.plan import MountPoint
 
 LAYER = "layer"
@@ -26,6 +28,7 @@ _NOBODY = 65534
 """User and group of tasks of image `host` that name none."""
 _TASK_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
 _MOUNTS = "mounts.json"
+_USER = "user.json"
 _HOSTNAME_LENGTH = 12
 """Docker: the first 12 characters of a container's id."""
 _LOCALHOST = """\
@@ -94,6 +97,30 @@ def user(execution: Execution) -> str:
     if execution.user or execution.image != HOST_IMAGE:
         return execution.user
     return f"{_NOBODY}:{_NOBODY}" if is_machines_root() and has_user(_NOBODY) else ""
+
+
+def pinned_user(directory: Path, layers: Sequence[str], name: str, groups: Sequence[str]) -> User:
+    """Resolve a task's user once, so that every exec gets the identity of the first process.
+
+    Args:
+        directory: The task's directory, which stores the result.
+        layers: Directories of the root file system, topmost first.
+        name: `USER` or `USER:GROUP`.
+        groups: Additional groups.
+
+    Raises:
+        RuntimeFailure: If the user or a group cannot be resolved.
+    """
+    record = directory / _USER
+    with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
+        return User(*msgspec.json.decode(record.read_bytes(), type=tuple[int, int, list[int], str]))
+    try:
+        found = find_user(layers, name, groups)
+    except rootfs.Unrunnable as error:
+        raise RuntimeFailure(str(error)) from error
+    with contextlib.suppress(OSError):  # exec must work on a full disk
+        record.write_bytes(msgspec.json.encode((found.uid, found.gid, found.groups, found.home)))
+    return found
 
 
 def console(execution: Execution) -> str:

@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from cluster.runtime import prepare
+from cluster.images.image import ImageConfig
+from cluster.model.container import HOST_IMAGE
+from cluster.runtime import oci, prepare
 from cluster.runtime.base import ExecSpec, Execution
-from cluster.runtime.capabilities import held_by, mask_of
 from cluster.runtime.launch import MACHINE, Launch
-from cluster.runtime.seccomp import compile_filter
-from cluster.runtime.users import find_user
+from cluster.runtime.users import User
 from cluster.volumes.mounts import ImageFiles
 
 
@@ -37,41 +37,41 @@ class Processes:
         """See `supervised.Kind`."""
         prepare.check(execution, self._hidden)
 
-    def files(self, execution: Execution, directory: Path) -> ImageFiles:  # noqa: ARG002
+    def files(self, execution: Execution, directory: Path) -> ImageFiles:
         """See `supervised.Kind`."""
         root = prepare.image_root(execution.image)
-        user = find_user([root or MACHINE], prepare.user(execution))
+        user = _user(execution, directory)
         return ImageFiles((root,) if root else (), owner=(user.uid, user.gid))
 
     def launch(self, execution: Execution, directory: Path, sandbox: Path | None) -> Launch:
         """See `supervised.Kind`."""
         root = prepare.image_root(execution.image) or MACHINE
-        capabilities = held_by(execution.options)
         changes_root = root == MACHINE and self._is_host_writable
-        return Launch(
-            directory=str(directory),
-            sandbox=str(sandbox) if sandbox else "",
-            root=root,
-            console=prepare.console(execution),
-            log_bytes_max=prepare.log_bytes_max(execution),
-            layer="" if changes_root else str(directory / prepare.LAYER),
-            working_directory=execution.working_directory or "/",
-            hostname=prepare.hostname(execution),
-            user=prepare.user(execution),
-            arguments=execution.arguments,
-            hidden=self._hidden,
-            shared=self._shared,
-            capabilities=str(mask_of(capabilities)),
-            filter=compile_filter(capabilities),
-            environment=execution.environment,
-            mounts=prepare.launched(prepare.kept_mounts(directory)),
-            files=prepare.launched_files(execution),
-        )
+        launch = oci.to_launch(_configuration(execution, directory, sandbox))
+        launch.directory = str(directory)
+        launch.sandbox = str(sandbox) if sandbox else ""
+        launch.root = root
+        launch.layer = "" if changes_root else str(directory / prepare.LAYER)
+        launch.hidden, launch.shared = self._hidden, self._shared
+        launch.mounts = prepare.launched(prepare.kept_mounts(directory))
+        launch.files = prepare.launched_files(execution)
+        launch.console = prepare.console(execution)
+        launch.log_bytes_max = prepare.log_bytes_max(execution)
+        return launch
 
-    def enter(self, execution: Execution, directory: Path, spec: ExecSpec) -> Launch:  # noqa: ARG002
+    def enter(self, execution: Execution, directory: Path, spec: ExecSpec) -> Launch:
         """See `supervised.Kind`."""
-        return Launch(
-            working_directory=spec.working_directory or execution.working_directory or "/",
-            user=spec.user or prepare.user(execution),
-            environment=(*execution.environment, *spec.environment),
-        )
+        config = _configuration(execution, directory, None)
+        return oci.to_exec_launch(config, spec, execution, ImageConfig())
+
+
+def _configuration(execution: Execution, directory: Path, sandbox: Path | None) -> oci.Json:
+    user = _user(execution, directory)
+    config = oci.configuration(execution, ImageConfig(), user, directory=directory, sandbox=sandbox)
+    config["process"]["noNewPrivileges"] = True  # the host's setuid programs are within reach
+    return config
+
+
+def _user(execution: Execution, directory: Path) -> User:
+    root = MACHINE if execution.image == HOST_IMAGE else execution.image
+    return prepare.pinned_user(directory, [root], prepare.user(execution), execution.options.groups)

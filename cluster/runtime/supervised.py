@@ -38,7 +38,7 @@ from cluster.file_tree import remove_tree
 from cluster.images.image import Image
 from cluster.model.container import is_container_image, is_engine_socket
 from cluster.model.errors import ClusterError
-from cluster.runtime import console, eviction, prepare, supervisor, terminal
+from cluster.runtime import console, eviction, prepare, supervisor
 from cluster.runtime.attachment import attach
 from cluster.runtime.base import (
     Exec,
@@ -50,7 +50,7 @@ from cluster.runtime.base import (
     Streams,
     ignore,
 )
-from cluster.runtime.capabilities import held_by, mask_of
+from cluster.runtime.capabilities import held_by
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.container import ENDED_IMAGE, IMAGE, Containers, Images, image_of
 from cluster.runtime.launch import Launch
@@ -60,7 +60,6 @@ from cluster.runtime.logs import read_logs
 from cluster.runtime.process import Processes
 from cluster.runtime.processes import processes_of
 from cluster.runtime.remount import remount
-from cluster.runtime.seccomp import compile_filter
 from cluster.volumes.mounts import ImageFiles, TaskMounts
 
 KILL_TIMEOUT_S = 5.0
@@ -101,7 +100,7 @@ class Kind(Protocol):
         ...
 
     def enter(self, execution: Execution, directory: Path, spec: ExecSpec) -> Launch:
-        """Return who runs a further command in the running task, where and with what around it.
+        """Return the process settings of an exec, derived from the task's OCI configuration.
 
         Raises:
             RuntimeFailure: it cannot start.
@@ -256,15 +255,9 @@ class SupervisedRuntime:
         supervisor = _open_supervisor(directory)
         if supervisor is None:
             raise RuntimeFailure(f"container {execution.task_id} is not running")
-        capabilities = held_by(execution.options)
         try:
             launch = self._kind_of(execution).enter(execution, directory, spec)
-            launch.directory, launch.root = str(directory), ""
-            launch.hostname = prepare.hostname(execution)
-            launch.capabilities = str(mask_of(capabilities))
-            launch.filter = compile_filter(capabilities)
-            launch.console = terminal.TERMINAL if spec.has_tty else ""
-            launch.arguments = spec.command
+            launch.directory = str(directory)
             launch.cgroups = self._cgroups.members_files(execution.task_id)
             return await self._launcher.enter(launch, supervisor, has_input=spec.has_input)
         except OSError as error:

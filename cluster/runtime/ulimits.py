@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import resource
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -20,6 +21,7 @@ logger = logging.getLogger(__name__)
 
 _STATUS = Path("/proc/self/status")
 _CAP_SYS_RESOURCE = 24
+_WARNINGS_MAX = 64
 
 
 def allowed(limits: Iterable[Ulimit]) -> Sequence[Ulimit]:
@@ -30,10 +32,16 @@ def allowed(limits: Iterable[Ulimit]) -> Sequence[Ulimit]:
         if most == resource.RLIM_INFINITY or 0 <= limit.hard <= most or _may_raise():
             found.append(limit)
             continue
-        logger.warning("ulimit %s: this node allows %d, not %d", limit.name, most, limit.hard)
+        _warn_once(limit.name, most, limit.hard)
         soft = most if limit.soft < 0 else min(limit.soft, most)
         found.append(replace(limit, soft=soft, hard=most))
     return found
+
+
+@lru_cache(maxsize=_WARNINGS_MAX)
+def _warn_once(name: str, most: int, wanted: int) -> None:
+    """Log a lowered limit only once: every health check applies it again."""
+    logger.warning("ulimit %s: this node allows %d, not %d", name, most, wanted)
 
 
 def _may_raise() -> bool:

@@ -1,0 +1,49 @@
+"""Containers, `host` tasks, directory tasks and exec get the same settings."""
+
+from __future__ import annotations
+
+import pytest
+
+from cluster.model.container import ContainerOptions, Ulimit
+from tests.prerequisites import OTHER_USERS, requires
+from tests.unit.runtime.harness import KINDS, Harness
+
+pytestmark = requires(OTHER_USERS)
+SHOW_SETTINGS = """
+grep -E '^(Umask|Uid|Gid|Groups|Cap...|NoNewPrivs|Seccomp):' /proc/self/status
+cat /proc/self/oom_score_adj /proc/self/limits /proc/sys/kernel/msgmax /proc/sys/kernel/hostname
+export -p
+for it in interrupts keys timer_list; do head -c9 /proc/$it; done
+ls /sys/firmware /proc/self/fd
+for it in sys irq bus fs; do grep -c " /proc/$it ro" /proc/self/mountinfo; done
+"""
+
+
+@pytest.mark.parametrize("user", ["0:0", "4000:4001"])
+async def test_all_kinds_of_task_and_exec_have_equal_settings(harness: Harness, user: str) -> None:
+    (harness.root / "etc/passwd").write_text("root:x:0:0::/root:\n")
+    options = ContainerOptions(
+        groups=("4242",),
+        ulimits=(Ulimit("nofile", 500, 600),),
+        capabilities_dropped=("CAP_KILL",),
+        sysctls=(("kernel.msgmax", "5000"),),
+        has_no_new_privileges=True,
+        oom_score_adjustment=500,
+    )
+    fields = {"user": user, "hostname": "box", "working_directory": "/usr", "options": options}
+    expected = await harness.run("container", SHOW_SETTINGS, **fields)
+    for text in (" 4242 \n", "\n500\n", "\n5000\n", f"CapInh:\t{0:016}", f"CapAmb:\t{0:016}"):
+        assert text in expected
+    for kind in KINDS:
+        assert await harness.run(kind, SHOW_SETTINGS, **fields) == expected, kind
+        task = await harness.start(kind, "exec sleep 1000", **fields)
+        assert await harness.execute(task, SHOW_SETTINGS) == expected, kind
+
+
+async def test_only_explicit_exec_user_is_resolved_in_current_files(harness: Harness) -> None:
+    (harness.root / "etc/passwd").write_text("app:x:1000:1000::/app:\n")
+    task = await harness.start("container", user="app", options=ContainerOptions(groups=("7",)))
+    await harness.execute(task, "echo app:x:0:0::/new: > /etc/passwd", user="0")
+    show = "echo $(stat -c %u /proc/self/) $HOME $(grep Groups /proc/self/status)"
+    assert await harness.execute(task, show) == "1000 /app Groups: 7 1000\n"
+    assert await harness.execute(task, show, user="app") == "0 /new Groups: 0 7\n"
