@@ -18,8 +18,8 @@ import stat
 
 from cluster import syscalls
 from cluster.runtime.launch import Mounts
-from cluster.runtime.layers import QUIET, hide, try_mount
-from cluster.syscalls import MS_BIND, MS_PRIVATE, MS_REC
+from cluster.runtime.layers import QUIET, bind_device, hide
+from cluster.syscalls import MS_PRIVATE, MS_REC
 
 FOLLOWS = "rslave"
 """Option: what the machine mounts later appears, too."""
@@ -46,7 +46,7 @@ def stage(mounts: Mounts, directory: str) -> list[str]:
             os.makedirs(place, exist_ok=True)
             data = ",".join(option for option in options if option != "ro")
             syscalls.mount("tmpfs", place, "tmpfs", QUIET, data)
-        if "ro" in options:
+        if "ro" in options or source in HARMLESS_DEVICES:
             syscalls.make_read_only(place)
         places.append(place)
     return places
@@ -66,8 +66,8 @@ def _bind(source: str, place: str, options: list[str], hidden: list[str]) -> Non
     if source not in HARMLESS_DEVICES:
         syscalls.make_nodev(place)
     if source == _DEVICES:
-        for device in HARMLESS_DEVICES:
-            try_mount(device, place + device.removeprefix(source), "", MS_BIND)
+        for device in filter(os.path.exists, HARMLESS_DEVICES):
+            bind_device(device, place + device.removeprefix(source))
 
 
 def make_mount_point(path: str, *, is_directory: bool) -> None:

@@ -93,6 +93,8 @@ def _isolate(launch: Launch) -> None:
     socket.sethostname(launch.hostname)
     os.umask(0o022)  # before: users of the task search the directories that `build` makes
     mounts.build(launch)
+    if not launch.console:  # the inherited /dev/null is on the host's writable mount
+        os.dup2(os.open("/dev/null", os.O_RDONLY), 0)
 
 
 def _become(launch: Launch) -> None:

@@ -89,6 +89,11 @@ def mount_read_only(source: str, target: str) -> None:
     syscalls.make_read_only(target)
 
 
+def bind_device(device: str, target: str) -> None:
+    """Bind a device of the host. Read-only protects its owner and mode; I/O still works."""
+    mount_read_only(device, target)
+
+
 def cover(directory: str) -> None:
     """Show an empty directory in place of `directory`, which nobody can write to."""
     syscalls.mount("tmpfs", directory, "tmpfs", QUIET | MS_RDONLY, "size=4k,mode=0555")
@@ -99,4 +104,4 @@ def hide(path: str) -> None:
     if os.path.isdir(path):
         cover(path)
     elif os.path.exists(path):
-        syscalls.mount("/dev/null", path, "", MS_BIND)
+        bind_device("/dev/null", path)

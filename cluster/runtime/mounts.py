@@ -8,9 +8,9 @@ are both plain paths of the machine.
 
 Invariants: nothing is written to the machine's file system, nor to an image but for missing mount
 points where the kernel refuses a layer. What cannot be had without privilege is left out; only the
-root itself, /proc, secrets and configs are indispensable.
+root itself, /proc and its masks, secrets and configs are indispensable.
 """
-# ruff: noqa: PTH102, PTH103, PTH108, PTH110, PTH112, PTH114, PTH211
+# ruff: noqa: PTH102, PTH103, PTH108, PTH110, PTH114, PTH211
 
 from __future__ import annotations
 
@@ -20,10 +20,17 @@ from cluster import syscalls
 from cluster.runtime import binds, files
 from cluster.runtime.files import SECRETS
 from cluster.runtime.launch import MACHINE, Launch
-from cluster.runtime.layers import QUIET, mount_layered, try_mount
+from cluster.runtime.layers import (
+    QUIET,
+    bind_device,
+    hide,
+    mount_layered,
+    mount_read_only,
+    try_mount,
+)
 from cluster.runtime.machine import mount_machine
 from cluster.runtime.mount_points import MountPoints
-from cluster.runtime.rootfs import resolve
+from cluster.runtime.rootfs import Unrunnable, resolve
 from cluster.syscalls import (
     MNT_DETACH,
     MS_BIND,
@@ -39,7 +46,6 @@ ETC_FILES = ("resolv.conf", "hosts", "hostname")
 """Files of the task's directory that are bound into /etc."""
 ROOT_MOUNT_POINT = "root"
 """Directory in the task's directory where its root is put together."""
-_DEVICES = ("null", "zero", "full", "random", "urandom", "tty")
 _DEVICE_LINKS = (
     ("fd", "/proc/self/fd"),
     ("stdin", "/proc/self/fd/0"),
@@ -67,7 +73,7 @@ def build(launch: Launch) -> None:
     _mount_devices(root)
     _mount_sys(root)
     for path in launch.masked_paths:
-        _mask(root + path)
+        hide(root + path)
     mount_points = MountPoints(launch, root)
     for place, (target, *_) in zip(staged, launch.mounts, strict=True):
         mount_points.bind(place, target)
@@ -99,21 +105,14 @@ def _mount_proc(root: str) -> None:
         syscalls.mount("/proc", target, "", MS_BIND | MS_REC)
 
 
-def _mask(path: str) -> None:
-    if os.path.isdir(path):
-        try_mount("tmpfs", path, "tmpfs", QUIET | MS_RDONLY, "size=4k")
-    elif os.path.exists(path):
-        try_mount("/dev/null", path, "", MS_BIND)
-
-
 def _mount_devices(root: str) -> None:
     """Give the task the devices of a container, not the machine's disks."""
     devices = _directory(root, "/dev")
     flags = MS_NOSUID | MS_NOEXEC
     syscalls.mount("tmpfs", devices, "tmpfs", flags, "mode=0755,size=64k")
-    for name in _DEVICES:
-        _touch(f"{devices}/{name}")
-        try_mount(f"/dev/{name}", f"{devices}/{name}", "", MS_BIND)
+    for device in filter(os.path.exists, binds.HARMLESS_DEVICES):
+        _touch(root + device)
+        bind_device(device, root + device)
     for name, target in _DEVICE_LINKS:
         os.symlink(target, f"{devices}/{name}")
     os.mkdir(f"{devices}/shm")
@@ -181,13 +180,15 @@ def _mount_secrets(root: str, mount_points: MountPoints) -> str:
 
 
 def _make_read_only(path: str) -> None:
-    if os.path.exists(path) and try_mount(path, path, "", MS_BIND | MS_REC):
-        syscalls.make_read_only(path)
+    if os.path.exists(path):
+        mount_read_only(path, path)
 
 
 def _directory(root: str, path: str) -> str:
     """Return the machine's path of directory `path` of the root, made if it was missing."""
-    found = resolve(root, path)
+    found = root + path
+    if os.path.islink(found):  # masks and devices would be mounted in the wrong place
+        raise Unrunnable(f"invalid image: {path} is a symbolic link, expected a directory")
     os.makedirs(found, exist_ok=True)
     return found
 

@@ -235,7 +235,7 @@ def _own_mount(directory: Path, number: int, mount: MountPoint) -> Json:
         options += _QUIET
     elif mount.source not in HARMLESS_DEVICES:
         options.append("nodev")
-    if "ro" in mount.options:
+    if "ro" in mount.options or mount.source in HARMLESS_DEVICES:
         options.append("ro")
     return _mount(mount.target, "bind", f"{directory}/{BUNDLE}/{MOUNTS}/{number}", *options)
 
