@@ -10,7 +10,7 @@ import contextlib
 import os
 
 from cluster import syscalls
-from cluster.syscalls import MS_BIND, MS_NODEV, MS_NOEXEC, MS_NOSUID, MS_RDONLY, MS_REC
+from cluster.syscalls import MS_BIND, MS_NODEV, MS_NOEXEC, MS_NOSUID, MS_REC
 
 QUIET = MS_NOSUID | MS_NODEV | MS_NOEXEC
 """For what holds neither programs nor devices."""
@@ -94,9 +94,18 @@ def bind_device(device: str, target: str) -> None:
     mount_read_only(device, target)
 
 
-def cover(directory: str) -> None:
-    """Show an empty directory in place of `directory`, which nobody can write to."""
-    syscalls.mount("tmpfs", directory, "tmpfs", QUIET | MS_RDONLY, "size=4k,mode=0555")
+def cover(directory: str, mount_points: tuple[str, ...] = ()) -> None:
+    """Replace `directory` with a read-only one that contains only the given mount points.
+
+    Args:
+        directory: Absolute path.
+        mount_points: Absolute paths of directories. Those outside of `directory` are ignored.
+    """
+    syscalls.mount("tmpfs", directory, "tmpfs", QUIET, "size=4k,mode=0555")
+    for path in mount_points:
+        if path.startswith(f"{directory}/"):
+            os.makedirs(path, exist_ok=True)
+    syscalls.make_read_only(directory)
 
 
 def hide(path: str) -> None:

@@ -79,7 +79,7 @@ def _mount_disks(launch: Launch, root: str) -> None:
         layers.mount_read_only("/", root)
         for path in others:
             if os.path.isdir(root + path):
-                layers.cover(root + path)
+                layers.cover(root + path, tuple(root + shared for shared in launch.shared))
         return
     for number, path in enumerate(with_programs):
         layer = f"{launch.layer}/disks/{number}"

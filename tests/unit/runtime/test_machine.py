@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+from pathlib import Path
+
 from cluster.runtime.machine import other_disks
+from tests.prerequisites import USER_NAMESPACES, requires
 
 MOUNTS = """\
 21 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw
@@ -22,3 +27,35 @@ MOUNTS = """\
 
 def test_disks_with_programs_are_told_from_others() -> None:
     assert other_disks(MOUNTS, ("/var/lib/hivewire",)) == (["/usr", "/opt/my tools"], ["/data"])
+
+
+READ_SHARED_FILE = """
+import asyncio, sys
+from pathlib import Path
+from cluster.runtime.base import Execution
+from cluster.runtime.cgroups import Cgroups
+from cluster.runtime.supervised import SupervisedRuntime
+async def main():
+    runtime = SupervisedRuntime(Path(sys.argv[1]), shared=[Path("/boot/a/b")], cgroups=Cgroups(0))
+    script = "test -e /boot/a/b/file && ! test -e /boot/private && ! touch /boot/a/new"
+    task = Execution("task", "web.1", "host", ("sh", "-c", script))
+    await runtime.prepare(task)
+    await runtime.start(task, None)
+    code = (await runtime.wait("task")).code
+    await runtime.remove("task")
+    await runtime.close()
+    return code
+sys.exit(asyncio.run(main()))
+"""
+
+
+@requires(USER_NAMESPACES)
+def test_rootless_task_starts_when_shared_directory_is_on_own_mount(tmp_path: Path) -> None:
+    # /boot is a directory that tasks neither replace nor take programs from.
+    script = (
+        "mount -t tmpfs disk /boot; mkdir -p /boot/a/b; touch /boot/private /boot/a/b/file; "
+        'exec "$@"'
+    )
+    python = [sys.executable, "-c", READ_SHARED_FILE, str(tmp_path)]
+    command = ["unshare", "-Urnm", "sh", "-ec", script, "sh", *python]
+    subprocess.run(command, cwd=Path(__file__).parents[3], check=True)
