@@ -8,7 +8,7 @@ its own below.
 Invariant: the container's configuration, which has its environment, never lies on a disk; nor do
 its secrets and configs.
 """
-# ruff: noqa: PTH103, PTH110, PTH119, PTH123
+# ruff: noqa: PTH103, PTH108, PTH110, PTH116, PTH119, PTH123
 
 from __future__ import annotations
 
@@ -16,13 +16,14 @@ import contextlib
 import os
 import signal
 import socket
+import stat
 from collections.abc import Callable
 
 from cluster import syscalls
 from cluster.runtime import binds, files, terminal
 from cluster.runtime.launch import Launch
 from cluster.runtime.layers import QUIET, mount_image
-from cluster.runtime.rootfs import Unrunnable
+from cluster.runtime.rootfs import KERNEL_DIRECTORIES, Unrunnable, resolve_mount_target
 from cluster.syscalls import (
     CLONE_NEWCGROUP,
     CLONE_NEWNS,
@@ -72,8 +73,8 @@ def start(launch: Launch, source: int, output: int, errors: int) -> tuple[int, b
         return 0, _reason(log)
     with open(f"{bundle}/pid", encoding="ascii") as file:
         pid = int(file.read())
-    if not _in_child(lambda: _restore_nodev(pid)):
-        return 0, b"failed to remount the container's root file system with nodev"
+    if failure := _secure_root(pid, bundle):
+        return 0, failure
     if not _in_child(lambda: _become([*crun, "start", name], environment, [], ())):
         return 0, _reason(log)
     if terminals:
@@ -92,6 +93,16 @@ def _in_child(function: Callable[[], None]) -> bool:
         finally:
             os._exit(code)
     return os.waitpid(child, 0)[1] == 0
+
+
+def _secure_root(pid: int, bundle: str) -> bytes:
+    """Verify the root of a created container and make it nodev. Return an error message, if any."""
+    with contextlib.suppress(OSError):  # the container has died
+        if not os.path.samestat(os.stat(f"/proc/{pid}/root"), os.stat(f"{bundle}/rootfs")):
+            return b"invalid mount target: a symbolic link in a volume resolves to /"
+        if _in_child(lambda: _restore_nodev(pid)):
+            return b""
+    return b"failed to remount the container's root file system with nodev"
 
 
 def _restore_nodev(pid: int) -> None:
@@ -182,3 +193,14 @@ def _mount(launch: Launch, bundle: str) -> None:
     os.makedirs(root)
     if not mount_image(launch.layers, root, launch.layer):
         raise OSError(0, "its file system cannot hold a container's changes", launch.layer)
+    _replace_kernel_directories(root)
+    for target, *_ in launch.mounts:
+        resolve_mount_target(root, target)
+
+
+def _replace_kernel_directories(root: str) -> None:
+    """Make /dev, /proc and /sys directories: crun would follow symlinks out of the image."""
+    for path in (root + directory for directory in KERNEL_DIRECTORIES):
+        if os.path.lexists(path) and not stat.S_ISDIR(os.lstat(path).st_mode):
+            os.unlink(path)
+        os.makedirs(path, exist_ok=True)

@@ -23,6 +23,7 @@ from cluster.runtime import oci, prepare
 from cluster.runtime.base import ExecSpec, Execution, RuntimeFailure
 from cluster.runtime.id_map import why_not
 from cluster.runtime.launch import Launch
+from cluster.runtime.rootfs import is_kernel_path
 from cluster.runtime.users import User
 from cluster.volumes.mounts import ImageFiles
 
@@ -86,7 +87,11 @@ class Containers:
     def files(self, execution: Execution, directory: Path) -> ImageFiles:  # noqa: ARG002
         """See `supervised.Kind`."""
         image = image_of(directory)
-        return ImageFiles(image.layers, image.config.volumes) if image else ImageFiles()
+        if image is None:
+            return ImageFiles()
+        # A volume there would replace /dev or /proc with the image's files (CVE-2019-16884).
+        volumes = tuple(path for path in image.config.volumes if not is_kernel_path(path))
+        return ImageFiles(image.layers, volumes)
 
     def launch(self, execution: Execution, directory: Path, sandbox: Path | None) -> Launch:
         """See `supervised.Kind`."""

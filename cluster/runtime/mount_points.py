@@ -4,20 +4,49 @@ Used by `mounts`, in the task's own mount namespace. Lean: see `launch`; hence o
 pathlib.
 
 Invariants: the machine's file system gets none, nor does an image but where the kernel refuses a
-layer; what the node hides stays hidden.
+layer; what the node hides stays hidden. A resolved path is used only through descriptors: another
+task can replace a directory of a shared volume with a symlink at any time (CVE-2021-30465).
 """
-# ruff: noqa: PTH103, PTH112, PTH110, PTH120
+# ruff: noqa: PTH102, PTH103, PTH119, PTH112, PTH110, PTH120
 
 from __future__ import annotations
 
+import contextlib
 import os
+from collections.abc import Generator
 
 from cluster import syscalls
 from cluster.runtime.launch import MACHINE, Launch
 from cluster.runtime.layers import QUIET, mount_layered
 from cluster.runtime.machine import hide
-from cluster.runtime.rootfs import Unrunnable, resolve
+from cluster.runtime.rootfs import Unrunnable, resolve_mount_target
 from cluster.syscalls import MS_BIND, MS_REC
+
+
+@contextlib.contextmanager
+def pinned(path: str) -> Generator[str]:
+    """Yield an alias of `path` that cannot be redirected. A symlink in `path` raises OSError."""
+    descriptor = syscalls.open_without_links(path)
+    try:
+        yield f"/proc/self/fd/{descriptor}"
+    except OSError as error:
+        raise OSError(error.errno, error.strerror, path) from error
+    finally:
+        os.close(descriptor)
+
+
+def create_directories(path: str) -> None:
+    """Create a directory and its missing parents without following symlinks."""
+    if not os.path.isdir(path):
+        create_directories(os.path.dirname(path))
+        with pinned(os.path.dirname(path)) as parent, contextlib.suppress(FileExistsError):
+            os.mkdir(f"{parent}/{os.path.basename(path)}")
+
+
+def create_file(path: str) -> None:
+    """Create an empty file, unless `path` exists, without following symlinks."""
+    with pinned(os.path.dirname(path)) as parent, contextlib.suppress(FileExistsError):
+        os.close(os.open(f"{parent}/{os.path.basename(path)}", os.O_CREAT | os.O_EXCL, 0o644))
 
 
 class MountPoints:
@@ -39,7 +68,8 @@ class MountPoints:
         """
         is_directory = os.path.isdir(source)
         found = self.directory(path) if is_directory else self.file(path)
-        syscalls.mount(source, found, "", MS_BIND | MS_REC)
+        with pinned(found) as target:
+            syscalls.mount(source, target, "", MS_BIND | MS_REC)
         self._bound.append(found)
         if is_directory:
             self.add_own(found)
@@ -50,7 +80,7 @@ class MountPoints:
         Raises:
             Unrunnable: it is a file, or nothing can be made there.
         """
-        found = resolve(self._root, path)
+        found = resolve_mount_target(self._root, path)
         if not os.path.isdir(found):
             self._make_directory(found, path)
         return found
@@ -61,12 +91,12 @@ class MountPoints:
         Raises:
             Unrunnable: it is a directory, or nothing can be made there.
         """
-        found = resolve(self._root, path)
+        found = resolve_mount_target(self._root, path)
         if os.path.isdir(found):
             raise Unrunnable(f"{path} is a directory, so no file can be mounted there")
         if not os.path.exists(found):
             self._make_directory(os.path.dirname(found), path)
-            os.close(os.open(found, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644))
+            create_file(found)
         return found
 
     def add_own(self, directory: str) -> None:
@@ -83,7 +113,7 @@ class MountPoints:
             os.makedirs(cover, exist_ok=True)
             syscalls.mount("tmpfs", cover, "tmpfs", QUIET, "mode=0755,size=4m")
         below = [path for path in self._bound if path.startswith(f"{directory}/")]
-        opened = [os.open(path, os.O_PATH | os.O_CLOEXEC) for path in below]
+        opened = [syscalls.open_without_links(path) for path in below]
         if not mount_layered(directory, directory, f"{cover}/{len(self._own)}"):
             text = "lacks a file that the task needs, and no layer fits on it"
             raise Unrunnable(f"{directory.removeprefix(self._root) or '/'} {text}")
@@ -102,4 +132,4 @@ class MountPoints:
             text = f"{above.removeprefix(self._root)} is no directory"
             raise Unrunnable(f"{path} cannot be mounted: {text}")
         self.make_writable(above)
-        os.makedirs(found, exist_ok=True)
+        create_directories(found)

@@ -29,7 +29,7 @@ from cluster.runtime.layers import (
     try_mount,
 )
 from cluster.runtime.machine import mount_machine
-from cluster.runtime.mount_points import MountPoints
+from cluster.runtime.mount_points import MountPoints, create_directories, create_file, pinned
 from cluster.runtime.rootfs import Unrunnable, resolve
 from cluster.syscalls import (
     MNT_DETACH,
@@ -111,7 +111,7 @@ def _mount_devices(root: str) -> None:
     flags = MS_NOSUID | MS_NOEXEC
     syscalls.mount("tmpfs", devices, "tmpfs", flags, "mode=0755,size=64k")
     for device in filter(os.path.exists, binds.HARMLESS_DEVICES):
-        _touch(root + device)
+        create_file(root + device)
         bind_device(device, root + device)
     for name, target in _DEVICE_LINKS:
         os.symlink(target, f"{devices}/{name}")
@@ -148,10 +148,10 @@ def _make_etc_file(mount_points: MountPoints, name: str) -> None:
     """Make /etc/`name` where it is missing or a link to nowhere; the machine's /etc stays as is."""
     etc = mount_points.directory("/etc")
     mount_points.make_writable(etc)
-    path = f"{etc}/{name}"
-    if os.path.islink(path):
-        os.unlink(path)
-    _touch(path)
+    with pinned(etc) as directory:
+        if os.path.islink(f"{directory}/{name}"):
+            os.unlink(f"{directory}/{name}")
+    create_file(f"{etc}/{name}")
 
 
 def _bind_files(launch: Launch, root: str, mount_points: MountPoints) -> None:
@@ -171,10 +171,11 @@ def _mount_secrets(root: str, mount_points: MountPoints) -> str:
     try:
         # Where a task may change the machine, this one is left behind: a layer on /run would hide
         # what is mounted below it.
-        os.makedirs(target, exist_ok=True)
+        create_directories(target)
     except OSError:
         target = mount_points.directory(SECRETS)
-    syscalls.mount("tmpfs", target, "tmpfs", QUIET, "mode=0755,size=1m")
+    with pinned(target) as directory:
+        syscalls.mount("tmpfs", directory, "tmpfs", QUIET, "mode=0755,size=1m")
     mount_points.add_own(target)
     return target
 
@@ -191,7 +192,3 @@ def _directory(root: str, path: str) -> str:
         raise Unrunnable(f"invalid image: {path} is a symbolic link, expected a directory")
     os.makedirs(found, exist_ok=True)
     return found
-
-
-def _touch(path: str) -> None:
-    os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644))

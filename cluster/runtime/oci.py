@@ -23,7 +23,7 @@ from cluster.runtime.capabilities import held_by, mask_of
 from cluster.runtime.files import SECRETS, SECRETS_PLACE, place
 from cluster.runtime.id_map import last_user
 from cluster.runtime.launch import Launch
-from cluster.runtime.rootfs import DEFAULT_PATH
+from cluster.runtime.rootfs import DEFAULT_PATH, is_kernel_path
 from cluster.runtime.seccomp import compile_filter, oci_profile
 from cluster.runtime.users import ID_MAX, User
 from cluster.volumes.plan import MountPoint
@@ -83,17 +83,19 @@ def configuration(
     """
     network = {"type": "network", "path": str(sandbox)}
     options = execution.options
+    all_mounts = [
+        *_without(mounts, _mounts(directory)),
+        *(_own_mount(directory, number, mount) for number, mount in enumerate(mounts)),
+        *_file_mounts(directory, [file.path for file in execution.files]),
+        *([_mount(INIT, "bind", init, "bind", "ro")] if init else ()),
+    ]
     return {
         "ociVersion": "1.0.2",
         "process": _process(execution, image, user, has_init=bool(init)),
         "root": {"path": ROOT, "readonly": options.is_read_only},
         "hostname": prepare.hostname(execution),
-        "mounts": [
-            *_without(mounts, _mounts(directory)),
-            *(_own_mount(directory, number, mount) for number, mount in enumerate(mounts)),
-            *_file_mounts(directory, [file.path for file in execution.files]),
-            *([_mount(INIT, "bind", init, "bind", "ro")] if init else ()),
-        ],
+        # Kernel file systems come last, to cover any mount that a symlink has redirected there.
+        "mounts": sorted(all_mounts, key=lambda mount: is_kernel_path(mount["destination"])),
         "linux": {
             "rootfsPropagation": FOLLOWS if _follows(mounts) else "rprivate",
             "namespaces": [

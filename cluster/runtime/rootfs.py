@@ -14,12 +14,34 @@ import os
 
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 """What Docker gives a container."""
+KERNEL_DIRECTORIES = ("/dev", "/proc", "/sys")
+"""Provided by the runtime. An image must not control their contents."""
 _LINKS_MAX = 40
 """As the kernel (MAXSYMLINKS)."""
 
 
 class Unrunnable(Exception):
     """The command, directory or user does not exist in this root; the text is for people."""
+
+
+def is_kernel_path(path: str) -> bool:
+    """Return whether `path` is in `KERNEL_DIRECTORIES`, without following symlinks."""
+    top = os.path.normpath(f"/{path.lstrip('/')}").split("/")[1]
+    return f"/{top}" in KERNEL_DIRECTORIES
+
+
+def resolve_mount_target(root: str, path: str) -> str:
+    """Resolve the target of a mount like `resolve`.
+
+    Raises:
+        Unrunnable: If it is the root, or if a symlink redirects it into /proc or onto /dev or /sys.
+    """
+    found = resolve(root, path)
+    inside = found.removeprefix(root) or "/"
+    is_protected = inside in ("/", *KERNEL_DIRECTORIES) or inside.startswith("/proc/")
+    if is_protected and not is_kernel_path(path):
+        raise Unrunnable(f"invalid mount target {path!r}: it resolves to {inside}")
+    return found
 
 
 def resolve(root: str, path: str) -> str:

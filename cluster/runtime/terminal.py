@@ -12,6 +12,8 @@ import socket
 import struct
 import termios
 
+from cluster import syscalls
+
 TERMINAL, INPUT = "terminal", "input"
 """What a command can have as its standard streams (`Launch.console`), besides two outputs."""
 _TIOCSPTLCK = 0x40045431
@@ -26,7 +28,8 @@ def take(channel: int) -> None:
 
     channel: a socket; it is closed.
     """
-    ours = os.open("/dev/ptmx", os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC)
+    # The task can replace /dev/ptmx, but neither the mount point /dev/pts nor its contents.
+    ours = syscalls.open_without_links("/dev/pts/ptmx", os.O_RDWR | os.O_NOCTTY)
     fcntl.ioctl(ours, _TIOCSPTLCK, struct.pack("i", 0))
     theirs = fcntl.ioctl(ours, _TIOCGPTPEER, os.O_RDWR | os.O_NOCTTY)
     fcntl.ioctl(theirs, termios.TIOCSCTTY, 0)
