@@ -10,9 +10,9 @@ to it (CVE-2018-15664). Neither Python nor the C library loads code from the new
 
 from __future__ import annotations
 
+import _locale  # `locale` imports `re`, which would enlarge the supervisor of every task
 import contextlib
 import errno
-import locale
 import os
 import resource
 import sys
@@ -104,7 +104,7 @@ def disable_code_loading() -> None:
 
     Tracebacks and warnings quote source files, and import the codec that such a file names.
     """
-    locale.setlocale(locale.LC_ALL, "C")  # other locales load gconv libraries on demand
+    _locale.setlocale(_locale.LC_ALL, "C")  # other locales load gconv libraries on demand
     warnings.simplefilter("ignore")
     sys.meta_path.clear()
     sys.path.clear()

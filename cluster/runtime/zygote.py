@@ -20,12 +20,15 @@ import signal
 import socket
 
 from cluster import syscalls
+from cluster.confinement import disable_code_loading
 from cluster.runtime import entry, supervisor
 from cluster.runtime.launch import HEADER, LAUNCH_BYTES_MAX, Launch, decode
 
 FILES_OPEN = 1024
 """What a task may open unless it asks for more, up to the daemon's own limit: the kernel's default.
 Programs that use select(2) break above it."""
+_LAZY_IMPORTS = ("array", "encodings.ascii", "encodings.utf_8")
+"""Modules that `socket.send_fds` and `open` would import on first use."""
 
 
 def main(arguments: list[str], command_line: list[str]) -> None:
@@ -58,6 +61,9 @@ def serve(control: socket.socket) -> None:
     os.closerange(3, resource.getrlimit(resource.RLIMIT_NOFILE)[0])  # what the daemon let through
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(FILES_OPEN, most), most))
+    for module in _LAZY_IMPORTS:
+        __import__(module)
+    disable_code_loading()  # our children enter the roots of tasks with all capabilities
     gc.collect()
     gc.freeze()  # without cyclic collections, pages stay shared between the supervisors
     gc.disable()
