@@ -16,6 +16,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+COMMAND_BYTES_MAX = 8192
+"""A task can give each of its processes a command line of several MiB."""
 PROC = Path("/proc")
 TICKS = os.sysconf("SC_CLK_TCK")
 """Of processor time, per second."""
@@ -121,7 +123,8 @@ def _read(pid: int, *, own_time: bool = True) -> Process | None:
     path = PROC / str(pid)
     try:
         fields = _stat(pid)
-        arguments = (path / "cmdline").read_bytes().rstrip(b"\0").replace(b"\0", b" ")
+        with (path / "cmdline").open("rb") as file:
+            arguments = file.read(COMMAND_BYTES_MAX).rstrip(b"\0").replace(b"\0", b" ")
         name = (path / "comm").read_text(errors="replace").strip()
         uid = path.stat().st_uid
     except OSError:
