@@ -32,7 +32,7 @@ async def test_all_kinds_of_task_and_exec_have_equal_settings(harness: Harness, 
     )
     fields = {"user": user, "hostname": "box", "working_directory": "/usr", "options": options}
     expected = await harness.run("container", SHOW_SETTINGS, **fields)
-    for text in (" 4242 \n", "\n500\n", "\n5000\n", f"CapInh:\t{0:016}", f"CapAmb:\t{0:016}"):
+    for text in ("4242 \n", "\n500\n", "\n5000\n", f"CapInh:\t{0:016}", f"CapAmb:\t{0:016}"):
         assert text in expected
     for kind in KINDS:
         assert await harness.run(kind, SHOW_SETTINGS, **fields) == expected, kind
