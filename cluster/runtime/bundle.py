@@ -100,15 +100,18 @@ def _secure_root(pid: int, bundle: str) -> bytes:
     with contextlib.suppress(OSError):  # the container has died
         if not os.path.samestat(os.stat(f"/proc/{pid}/root"), os.stat(f"{bundle}/rootfs")):
             return b"invalid mount target: a symbolic link in a volume resolves to /"
-        if _in_child(lambda: _restore_nodev(pid)):
+        if _in_child(lambda: _restrict_mounts(pid)):
             return b""
     return b"failed to remount the container's root file system with nodev"
 
 
-def _restore_nodev(pid: int) -> None:
+def _restrict_mounts(pid: int) -> None:
     """Set nodev on the root of a created container: crun clears it, and OCI has no such option."""
     syscalls.setns(os.open(f"/proc/{pid}/ns/mnt", os.O_RDONLY), CLONE_NEWNS)
     syscalls.make_nodev("/", is_recursive=False)
+    # In a user namespace, crun binds the host's device files instead of creating new ones.
+    for device in filter(os.path.ismount, binds.HARMLESS_DEVICES):
+        syscalls.make_read_only(device)
 
 
 def _listen(bundle: str) -> socket.socket:
