@@ -362,7 +362,7 @@ async def test_a_task_may_ping_but_make_no_packets_by_hand(
 async def test_a_start_that_fails_leaves_nothing(
     tmp_path: Path, runtime: SupervisedRuntime
 ) -> None:
-    task = script("true")
+    task = script("sleep 1000")
     await runtime.prepare(task)
     with pytest.raises(RuntimeFailure, match="no such file"):
         await runtime.start(task, tmp_path / "nowhere")

@@ -32,7 +32,7 @@ TERMINAL = ContainerOptions(has_tty=True, is_stdin_open=True)
 async def runtime(tmp_path: Path, _namespaces: None) -> AsyncIterator[SupervisedRuntime]:
     root = tmp_path / "root"
     root.mkdir(mode=0o755)
-    copy_programs(root, "sh", "cat", "seq", "stty", "tty")
+    copy_programs(root, "sh", "cat", "seq", "sleep", "stty", "tty")
     images = DirectoryImages(tools=directory_image([root]))
     made = SupervisedRuntime(tmp_path / "tasks", images=images)
     yield made
