@@ -197,3 +197,5 @@ class NodePlan:
     ports: tuple[PublishedPort, ...] = ()
     seal: Seal | None = None
     """None: the cluster has no encrypted network."""
+    proxy_ports: frozenset[tuple[Protocol, int]] = frozenset()
+    """The only ports of this node's own ingress address that other nodes may connect to."""

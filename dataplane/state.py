@@ -14,7 +14,13 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from ipaddress import IPv4Network
 
-from dataplane.addressing import INGRESS_VNI, Address, gateway_address, sealed_address
+from dataplane.addressing import (
+    INGRESS_VNI,
+    Address,
+    gateway_address,
+    ingress_address,
+    sealed_address,
+)
 from dataplane.plan import (
     OVERLAY_MTU,
     SEAL_BYTES,
@@ -148,7 +154,7 @@ class IngressRules:
     vnis: frozenset[int] = frozenset()
     """Of the networks on this node, which only other nodes may send to."""
     ingress_targets: frozenset[tuple[Address, Protocol, int]] = frozenset()
-    """Gateway addresses and ports of local tasks that other nodes may connect to."""
+    """Addresses and ports of local tasks and the TLS proxy that other nodes may connect to."""
     link_local_clients: frozenset[Address] = frozenset()
     """Gateway addresses of the local tasks that may connect to link-local addresses."""
     host_forwarding: HostForwarding = _NO_FORWARDING
@@ -217,9 +223,8 @@ def wanted_state(
             peers,
             tuple(sorted(plan.ports, key=lambda port: (port.protocol, port.port))),
             frozenset(network.vni for network in plan.networks if not network.is_encrypted),
-            frozenset(
-                (a, *port) for a, sandbox in routed.items() for port in sandbox.ingress_ports
-            ),
+            frozenset((a, *port) for a, sandbox in routed.items() for port in sandbox.ingress_ports)
+            | {(ingress_address(base.index, base.pool), *port) for port in plan.proxy_ports},
             frozenset(a for a, sandbox in routed.items() if sandbox.allows_link_local),
             host_forwarding,
         ),

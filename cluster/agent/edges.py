@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv4Network
 
 from cluster.agent.gossip_view import Endpoint
 from cluster.allocation.records import BY_NAME, Phase
-from cluster.model.assignment import ClusterInfo, FileContent, HttpsInfo
+from cluster.model.assignment import ClusterInfo, FileContent, HttpsInfo, NodeInfo
 from cluster.model.https import PORT, REDIRECT_PORT
 from cluster.model.ids import FileId, ServiceId
+from cluster.model.node import NodeState
+from dataplane.addressing import ingress_address
 from dataplane.ingress.routes import (
     UDP,
     Credential,
@@ -35,6 +37,7 @@ class Edges:
 
 def edges(
     info: ClusterInfo,
+    own: NodeInfo,
     endpoints: Iterable[Endpoint],
     taken: Collection[int],
     plain: tuple[EdgePort, ...] = (),
@@ -45,8 +48,41 @@ def edges(
     nodes = frozenset(IPv4Address(a) for a in info.node_addresses if ":" not in a)
     shown = Transparency(nodes, IPv4Network(info.gateway_pool))
     balancers = tuple(map(IPv4Network, info.web_balancers))
-    ports = edge_ports(info.https, endpoints, taken, balancers, info.web_proofs)
+    forward = None if own.terminates_tls else _forwarding_route(info, own, balancers)
+    ports = edge_ports(info.https, endpoints, taken, balancers, info.web_proofs, forward=forward)
     return Edges((*ports, *plain), shown)
+
+
+def proxy_ports(info: ClusterInfo) -> frozenset[tuple[Protocol, int]]:
+    """Return the ports at which the proxy accepts connections that other nodes forward.
+
+    They are open on every node, because nodes learn of a drain at different times.
+    """
+    has_sites = any(https.needs_site_key for https in info.https)
+    return frozenset({(Protocol.TCP, PORT)} if has_sites else ())
+
+
+def _forwarding_route(
+    info: ClusterInfo, own: NodeInfo, balancers: tuple[IPv4Network, ...]
+) -> EdgeRoute:
+    """Return an unnamed route to the nodes that terminate TLS.
+
+    The ingress tunnel preserves the client's address. Rootless nodes are reachable only at their
+    advertised addresses, so they are used only if there are no others.
+    """
+    nodes = [it for it in info.nodes if it.terminates_tls and it.state is not NodeState.DOWN]
+    pool = IPv4Network(info.gateway_pool)
+    addresses = [ingress_address(it.index, pool) for it in nodes if not it.is_rootless]
+    is_balancer = False
+    if not addresses:
+        addresses = _advertised_ipv4(nodes)
+        is_balancer = any(it in network for it in _advertised_ipv4([own]) for network in balancers)
+    backends = tuple(EdgeBackend(address, PORT) for address in sorted(addresses))
+    return EdgeRoute("", backends, Speech.FORWARD, proxy_protocol=2 if is_balancer else 0)
+
+
+def _advertised_ipv4(nodes: Iterable[NodeInfo]) -> list[IPv4Address]:
+    return [IPv4Address(it.address) for it in nodes if it.address and ":" not in it.address]
 
 
 def plain_ports(ports: Iterable[PublishedPort]) -> tuple[EdgePort, ...]:
@@ -71,11 +107,14 @@ def edge_ports(
     taken: Collection[int],
     balancers: tuple[IPv4Network, ...] = (),
     proofs: tuple[str, ...] = (),
+    *,
+    forward: EdgeRoute | None = None,
 ) -> tuple[EdgePort, ...]:
     """Return the ports that the edge answers on.
 
     endpoints: those of the ingress scope. taken: TCP ports that are published otherwise.
     balancers, proofs: see `EdgePort`. What a route calls its credential is `credential_of`.
+    forward: replaces the routes that need a private key, on a node that does not terminate TLS.
     """
     if not https and not proofs:
         return ()
@@ -93,6 +132,8 @@ def edge_ports(
         for name in each.names:
             speech, credential = Speech(each.speech), credential_of(each)
             route = EdgeRoute(name, found, speech, credential, each.proxy_protocol)
+            if forward is not None and each.needs_site_key:
+                route = replace(forward, name=name)
             routes.setdefault(name, route)
     ports = [EdgePort(PORT, tuple(routes[name] for name in sorted(routes)), balancers)]
     if REDIRECT_PORT not in taken:

@@ -371,7 +371,7 @@ class PlanLoop:
                 "published ports left to programs that listen there: %s", ports or "none"
             )
             self._on_yield()
-        has_secrets = secrets_of(local.info.https) <= local.files
+        has_secrets = secrets_of(local.info.https_served_by(self._node)) <= local.files
         edges = planned.edges if has_secrets else None
         is_early = not self._listener.is_up_to_date
         return _Wanted(planned.plan, planned.draining, edges, is_early)

@@ -15,7 +15,7 @@ from functools import partial
 from ipaddress import AddressValueError, IPv4Address, IPv4Network, ip_address
 
 from cluster.agent.claims import Settled, resolve_conflicts, supersede
-from cluster.agent.edges import Edges, edges, plain_ports
+from cluster.agent.edges import Edges, edges, plain_ports, proxy_ports
 from cluster.agent.endpoints import endpoint_records
 from cluster.agent.gossip_view import Endpoint, Reading
 from cluster.agent.memo import Memo
@@ -138,10 +138,12 @@ def plan(view: View, memo: Memo | None = None) -> Planned | None:
         sandboxes=sandboxes,
         ports=tuple(p for p in ports if (p.protocol, p.port) not in view.taken),
         seal=_seal(node),
+        proxy_ports=proxy_ports(view.info),
     )
     yielded = frozenset((p.protocol.value, p.port) for p in ports) & frozenset(view.taken)
     served = edges(
         view.info,
+        own,
         scopes.get(INGRESS_SCOPE, _Scope()).endpoints,
         {port.port for port in ports if port.protocol is Protocol.TCP},
         () if view.has_reachable_ports else plain_ports(made.ports),

@@ -54,6 +54,7 @@ Modules:
     tasks: attempts at running replicas
     tcp_port: the API over TCP, with mutual TLS
     tls_info: what clients are shown of the CA certificate
+    tls_keys: rotates the private keys of HTTPS sites, and checks which nodes hold them
     ui: the live page and its read model
     unsupported: what a Docker engine has and hivewire has not
     users: `/hivewire/users`, who may use that

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import replace
 
 from aiohttp import web
@@ -21,11 +22,14 @@ from cluster.api.exchange import (
 from cluster.api.filters import Filters, read_filters_untrusted
 from cluster.api.lookup import find_node, node_name
 from cluster.api.tls_info import node_tls_info
+from cluster.api.tls_keys import check_tls_node_remains, node_removal_warnings
 from cluster.model.errors import FailedPrecondition
 from cluster.model.ids import NodeId
 from cluster.model.node import Node, NodeState, Role
 from cluster.state.changes import Change, DeleteNode, PutCluster, PutNode
 from cluster.state.snapshot import Snapshot
+
+logger = logging.getLogger(__name__)
 
 _FILTERS = frozenset({"id", "label", "node.label", "membership", "name", "role"})
 
@@ -78,6 +82,8 @@ class Nodes:
             spec=read_node_spec(body, node.spec),
             meta=replace(node.meta, updated_at=self._backend.now()),
         )
+        nodes = {**snapshot.nodes, node.id: changed}
+        check_tls_node_remains(snapshot, replace(snapshot, nodes=nodes))
         changes: list[Change] = [PutNode(changed, expect=version)]
         if changed.spec.role is not node.spec.role:
             if changed.spec.role is Role.WORKER:
@@ -103,7 +109,10 @@ class Nodes:
         if node.state is not NodeState.DOWN and not query_flag(request, "force"):
             raise FailedPrecondition(f"node {node.id} is not down and can't be removed")
         await self._backend.propose([DeleteNode(node.id, timestamp=self._backend.now())])
-        return web.Response()
+        warnings = node_removal_warnings(snapshot)
+        for warning in warnings:  # the Docker CLI ignores the response body
+            logger.warning("node removed: node=%s advice=%s", node.id, warning)
+        return answer({"Warnings": warnings}) if warnings else web.Response()
 
 
 def check_demotion(snapshot: Snapshot, raft: RaftView, node: NodeId) -> None:

@@ -60,6 +60,7 @@ from cluster.api.swarm import Swarm
 from cluster.api.system import OS_TYPE, System
 from cluster.api.tasks import Tasks
 from cluster.api.tcp_port import TcpPort
+from cluster.api.tls_keys import TlsKeys
 from cluster.api.ui.routes import Ui
 from cluster.api.unsupported import Unsupported
 from cluster.api.users import Users
@@ -122,7 +123,7 @@ def _routes(backend: Backend, events: Events, requests: Requests) -> list[Route]
         Pulls(backend), DiskUsage(backend), Files(backend, FileKind.SECRET),
         Files(backend, FileKind.CONFIG), Containers(backend), Processes(backend),
         Execs(backend), Attachments(backend), Runs(backend), Backups(backend), Users(backend),
-        Archives(backend), PortForward(backend), Challenges(), Unsupported(),
+        Archives(backend), PortForward(backend), Challenges(), TlsKeys(backend), Unsupported(),
     )  # fmt: skip
     return [route for part in parts for route in part.routes()]
 

@@ -30,6 +30,7 @@ from cluster.api.exchange import (
     require_same_release,
 )
 from cluster.api.tls_info import wanted_tls_info
+from cluster.api.tls_keys import check_tls_node_remains
 from cluster.api.web_names import check_acme
 from cluster.ca.unlock_keys import KEY_BYTES, format_unlock_key
 from cluster.model.cluster import JoinTokens
@@ -112,6 +113,9 @@ class Swarm:
         check_acme(spec, snapshot)
         if spec.renewal_grace_s != cluster.spec.renewal_grace_s:
             require_same_release(snapshot)
+        if spec.tls_constraints != cluster.spec.tls_constraints:
+            require_same_release(snapshot)
+            check_tls_node_remains(snapshot, replace(snapshot, cluster=replace(cluster, spec=spec)))
         tokens = cluster.join_tokens
         if query_flag(request, "rotateWorkerToken"):
             tokens = JoinTokens(self._backend.new_join_token(cluster), tokens.manager)

@@ -26,6 +26,7 @@ from cluster.cli.client import Client, segment
 from cluster.cli.document import Document
 from cluster.cli.failure import Failure, Refused
 from cluster.cli.machine_host import say
+from cluster.cli.node import remove_node
 from cluster.cli.options import client
 from cluster.cli.ssh import Remote, connect
 from cluster.cli.values import duration_ns
@@ -172,7 +173,7 @@ def remove(
                 say(remote, "draining")
                 _wait(remote, lambda: _undrained(daemon, node), timeout / 1e9)
             remote.run("hivewire swarm leave --force")
-            daemon.delete(f"/nodes/{segment(node)}", {"force": "1"})
+            remove_node(daemon, node, force=True)
             say(remote, f"node {node} has left the cluster")
         else:
             say(remote, _NOT_REMOVED)

@@ -137,10 +137,17 @@ def remove(*, names: tuple[str, ...], force: bool) -> None:
     daemon = client()
 
     def delete(name: str) -> None:
-        daemon.delete(f"/nodes/{segment(name)}", {"force": "1"} if force else None)
+        remove_node(daemon, name, force=force)
         click.echo(name)
 
     for_each(names, delete)
+
+
+def remove_node(daemon: Client, name: str, *, force: bool) -> None:
+    """Remove a node, and print the manager's warnings about the keys that it may know."""
+    result = daemon.delete(f"/nodes/{segment(name)}", {"force": "1"} if force else None)
+    for warning in result.texts("Warnings"):
+        click.echo(f"WARNING: {warning}", err=True)
 
 
 @node.command("ps")

@@ -257,6 +257,12 @@ def join_token(role: str, *, quiet: bool, rotate: bool) -> None:
     help="How long an expired node certificate can still be renewed; at first 8760h.",
 )
 @click.option("--autolock/--no-autolock", default=None, help="Lock managers when they restart.")
+@click.option(
+    "--tls-constraint",
+    multiple=True,
+    metavar="CONSTRAINT",
+    help="Send the sites' private keys only to matching nodes. Replaces the list; '' clears it.",
+)
 @_acme_options
 def update(
     *,
@@ -265,6 +271,7 @@ def update(
     cert_expiry: int | None,
     cert_renewal_grace: int | None,
     autolock: bool | None,
+    tls_constraint: tuple[str, ...],
     acme_directory: str | None,
     acme_mail: str | None,
     acme_agree: bool,
@@ -279,7 +286,7 @@ def update(
         ("EncryptionConfig", "AutoLockManagers", autolock),
     )
     has_acme = acme_agree or any(it is not None for it in (acme_directory, acme_mail, acme_ca))
-    if not has_acme and all(value is None for _, _, value in changes):
+    if not has_acme and not tls_constraint and all(value is None for _, _, value in changes):
         raise click.UsageError("nothing to change: see --help")
     daemon = client()
     cluster = daemon.get("/swarm")
@@ -287,6 +294,8 @@ def update(
     for part, key, value in changes:
         if value is not None:
             spec[part] = {**Document(spec).fields(part), key: value}
+    if tls_constraint:
+        spec["TLSConstraints"] = [text for text in tls_constraint if text]
     if has_acme:
         before = cluster.at("Spec.ACME")
         spec["ACME"] = _acme(before, acme_directory, acme_mail, acme_ca, is_agreed=acme_agree)
@@ -353,6 +362,19 @@ def ca(*, rotate: bool, ca_cert: TextIO | None, ca_key: TextIO | None, detach: b
     if not certificate:
         raise Failure("the daemon did not tell the cluster's certificate")
     click.echo(certificate, nl=not certificate.endswith("\n"))
+
+
+@swarm.command("rotate-tls-keys")
+def rotate_tls_keys() -> None:
+    """Order new keys and certificates for all ACME hostnames.
+
+    The old certificates are served until the new ones are issued. They are not revoked.
+    """
+    result = client().post("/hivewire/tls-keys/rotate")
+    names = ", ".join(result.texts("Names"))
+    click.echo(f"Ordering new certificates for {names}." if names else "No service uses ACME.")
+    for warning in result.texts("Warnings"):
+        click.echo(f"WARNING: {warning}", err=True)
 
 
 for command in (backup, backup_key, restore):

@@ -22,6 +22,7 @@ from operator import is_
 from typing import TypeVar
 
 from cluster.allocation.issue import Issuer
+from cluster.control.tls_nodes import terminates_tls
 from cluster.dispatch.messages import AssignmentDiff, FullAssignment, ManagerAddress, Removed
 from cluster.model.assignment import (
     Allocation,
@@ -155,7 +156,7 @@ def assignment_of(view: View, node: NodeId, issuer: Issuer) -> Assignment:
     assignment = Assignment(
         tasks=tasks,
         networks={i: networks[i] for i in wanted_networks if i in networks},
-        files=_files(tasks.values(), view),
+        files=_files(tasks.values(), view, node),
         services={
             **{i: _service_info(services[i]) for i in wanted_services if i in services},
             **{t.service: _own_service(t) for t in tasks.values() if is_standalone(t)},
@@ -232,7 +233,7 @@ def managers_in(info: ClusterInfo) -> tuple[ManagerAddress, ...]:
 
 def cluster_info(snapshot: Snapshot) -> ClusterInfo:
     """Return what every node is told of the cluster."""
-    nodes = tuple(_node_info(snapshot.nodes[i]) for i in sorted(snapshot.nodes))
+    nodes = tuple(_node_info(snapshot.nodes[i], snapshot) for i in sorted(snapshot.nodes))
     cluster = snapshot.cluster
     if cluster is None:
         return ClusterInfo(ClusterId(""), nodes)
@@ -248,19 +249,13 @@ def cluster_info(snapshot: Snapshot) -> ClusterInfo:
         web_balancers=balancers_of(it.spec.https for it in snapshot.services.values()),
         web_proofs=(proofs := _proofs(snapshot)),
         node_addresses=_node_addresses(snapshot)
-        if https or proofs or _is_rootless(snapshot)
+        if https or proofs or any(node.is_rootless for node in nodes)
         else (),
         gateway_pool=cluster.gateway_pool,
         heartbeat_period_s=cluster.spec.heartbeat_period_s,
         ca=cluster.trusted_roots,
         issuer=sha256(cluster.signer.certificate).digest(),
     )
-
-
-def _is_rootless(snapshot: Snapshot) -> bool:
-    """Return whether some node's edge answers on published ports."""
-    nodes = snapshot.nodes.values()
-    return any(Feature.CLEAR_NETWORKS not in node.description.features for node in nodes)
 
 
 def _node_addresses(snapshot: Snapshot) -> tuple[str, ...]:
@@ -352,10 +347,11 @@ def _allocations(
         yield task.id, issuer.issue(cluster, assigned, task, service, assignment.networks)
 
 
-def _files(tasks: Iterable[Task], view: View) -> dict[FileId, FileContent]:
+def _files(tasks: Iterable[Task], view: View, node: NodeId) -> dict[FileId, FileContent]:
     """Return the secrets and configs of the tasks that run, or are to, and of names on the web."""
     files = view.snapshot.files
-    web = {file for https in view.info.https for file in (https.secret, https.client_ca) if file}
+    served = view.info.https_served_by(node)
+    web = {file for https in served for file in (https.secret, https.client_ca) if file}
     wanted = web | {
         file
         for task in tasks
@@ -381,7 +377,7 @@ def _own_service(task: Task) -> ServiceInfo:
     return ServiceInfo(task.service, task.service_name, EndpointMode.DNSRR, Endpoint())
 
 
-def _node_info(node: Node) -> NodeInfo:
+def _node_info(node: Node, snapshot: Snapshot) -> NodeInfo:
     return NodeInfo(
         id=node.id,
         index=node.index,
@@ -394,6 +390,8 @@ def _node_info(node: Node) -> NodeInfo:
         manager_address=node.manager_address,
         tunnel_key=node.description.tunnel_key,
         gossip_key=node.description.gossip_key,
+        terminates_tls=terminates_tls(node, snapshot),
+        is_rootless=Feature.CLEAR_NETWORKS not in node.description.features,
     )
 
 

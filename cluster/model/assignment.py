@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from cluster.model.https import ACME_PROTOCOL
 from cluster.model.ids import ClusterId, FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network
 from cluster.model.node import NodeState, Role
@@ -87,6 +88,10 @@ class NodeInfo:
     tunnel_key: bytes = b""
     """See `NodeDescription`, also for the next."""
     gossip_key: bytes = b""
+    terminates_tls: bool = True
+    """Whether it receives the sites' private keys; otherwise it forwards their connections."""
+    is_rootless: bool = False
+    """Its proxy listens outside its network namespace, beyond the reach of the ingress tunnel."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +109,11 @@ class HttpsInfo:
     client_ca: FileId | None = None
     proxy_protocol: int = 0
     """Version of the header that connections to the tasks begin with; 0: with none."""
+
+    @property
+    def needs_site_key(self) -> bool:
+        """Whether serving it requires a site's private key; a challenge's key is disposable."""
+        return self.secret is not None and self.speech != ACME_PROTOCOL
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,3 +143,9 @@ class ClusterInfo:
     """The roots (PEM) to trust; empty: a manager of an older version, which has but one."""
     issuer: bytes = b""
     """SHA-256 of the root (PEM) that signs certificates now: who has one of another renews it."""
+
+    def https_served_by(self, node: NodeId) -> tuple[HttpsInfo, ...]:
+        """Return the entries of `https` that a node serves itself, and whose secrets it gets."""
+        if not self.https or any(it.id == node and it.terminates_tls for it in self.nodes):
+            return self.https
+        return tuple(https for https in self.https if not https.needs_site_key)

@@ -75,6 +75,8 @@ class ClusterSpec:
     """The spec as the client sent it, JSON, so that it reads back what it wrote."""
     renewal_grace_s: float = RENEWAL_GRACE_S
     """How long after its end the certificate of a member can still be renewed."""
+    tls_constraints: tuple[str, ...] = ()
+    """Placement constraints that a node must meet to receive the sites' private keys."""
 
 
 @dataclass(frozen=True, slots=True)

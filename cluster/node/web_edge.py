@@ -19,7 +19,7 @@ from cluster.task_group import TaskGroup
 from dataplane.ingress.client import Edge
 from dataplane.ingress.keeper import Keeper
 from dataplane.ingress.messages import Failure, RouteStats
-from dataplane.ingress.routes import Credential, EdgePort
+from dataplane.ingress.routes import Credential, EdgePort, Speech
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.kernel.node import prepare_for_edge
 
@@ -31,6 +31,7 @@ WARN_AGAIN_S = 600.0
 """Between two warnings of the same name and reason."""
 WARNINGS_MAX = 20
 """At one look."""
+_NO_TLS_NODE = "failed to forward to a node that terminates TLS"
 _WARNINGS = {
     Failure.CREDENTIAL: "failed to load the certificate, its key or the client CA",
     Failure.NO_REPLICA: "no task of the service serves",
@@ -97,10 +98,13 @@ class WebEdge:
         """Log whose clients got no replica; now: monotonic seconds."""
         self._warned = {k: at for k, at in self._warned.items() if at > now - WARN_AGAIN_S}
         new = [key for key in found if key not in self._warned]
+        routes = (route for port in self._ports for route in port.routes)
+        forwarded = {route.name for route in routes if route.speech is Speech.FORWARD}
         for name, reason in new[:WARNINGS_MAX]:
             self._warned[name, reason] = now
             clients = found[name, reason]
-            logger.warning("%s: name=%s clients=%d", _WARNINGS[reason], name, clients)
+            message = _NO_TLS_NODE if name in forwarded else _WARNINGS[reason]
+            logger.warning("%s: name=%s clients=%d", message, name, clients)
 
     def _start(self, directory: Path) -> Edge:
         return run_in_namespace(self._node, lambda: Edge.start(directory))

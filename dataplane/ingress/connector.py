@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import socket
 import struct
+from ipaddress import IPv4Address
 from time import monotonic
 
 from dataplane.ingress.answers import unavailable
@@ -41,7 +42,13 @@ class Connector:
     def connect(self, client: Side) -> None:
         """Find a replica for a client."""
         client.failure = Failure.NO_REPLICA
-        self._try(client, client.target.candidates(monotonic()))
+        candidates = client.target.candidates(monotonic())
+        if client.target.route.speech is Speech.FORWARD and self.transparency is not None:
+            source = IPv4Address(client.sock.getpeername()[0])
+            local = IPv4Address(client.sock.getsockname()[0])
+            may_forward = self.transparency.may_forward
+            candidates = tuple(it for it in candidates if may_forward(source, local, it.address))
+        self._try(client, candidates)
 
     def handle(self, replica: Side, client: Side) -> None:
         """Handle what came of a connection."""
@@ -77,7 +84,8 @@ class Connector:
         sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        if self.transparency is not None:
+        # Replies to the client's address return to this node only from within the gateway pool.
+        if self.transparency is not None and candidates[0].address in self.transparency.pool:
             speak_as(sock, client.ends.client, self.transparency)
         replica = Side(sock, State.CONNECTING, client.table)
         replica.candidates, replica.target = candidates, client.target

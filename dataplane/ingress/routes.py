@@ -28,6 +28,8 @@ class Speech(StrEnum):
     H2 = "h2"
     """HTTP/2 or gRPC, passed on as it is."""
     BYTES = "bytes"
+    FORWARD = "forward"
+    """TLS for which this node has no key. The backends are the nodes that terminate it."""
     PLAIN = "plain"
     """Anything, without TLS: a client has its replica before it says a word. Alone on its port."""
     REDIRECT = "redirect"
@@ -97,6 +99,14 @@ class Transparency:
             return False
         address = IPv4Address(client)
         return not address.is_loopback and address not in self.pool and address not in self.nodes
+
+    def may_forward(self, source: IPv4Address, local: IPv4Address, backend: IPv4Address) -> bool:
+        """Return whether a connection from `source` to `local` may be forwarded to another node.
+
+        Nodes can disagree on which of them terminate TLS. To prevent loops, a connection takes at
+        most one hop to an advertised address, followed by at most one through the ingress tunnel.
+        """
+        return local not in self.pool and (backend in self.pool or source not in self.nodes)
 
 
 @dataclass(frozen=True, slots=True)

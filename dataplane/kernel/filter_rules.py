@@ -140,7 +140,7 @@ def _input_new(base: Base) -> list[str]:
     unserved = "meta l4proto . th dport @rejected fib daddr type local"
     return [
         f"iifname {TUNNEL} icmp type echo-request accept",  # path MTU probes
-        f"iifname {TUNNEL} drop",
+        f"iifname {TUNNEL} goto from_tunnel",  # see `NodePlan.proxy_ports`
         f'{FROM_OUTSIDE} iifname != "lo" ip saddr {subnet} drop',
         f'{FROM_OUTSIDE} iifname != "lo" ip daddr {subnet} drop',
         _REFUSE_LINK_LOCAL,

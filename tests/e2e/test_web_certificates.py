@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from cryptography import x509
 
 from cluster.local import whoami
 from cluster.local.client import Api
@@ -83,6 +84,10 @@ def test_port_80_proves_a_name_where_port_443_cannot(tmp_path: Path) -> None:
             answer = wait_until("it is served", lambda: get(layout, worker, NAMES[0], trusted))
             assert b"task" in answer
 
+            old_key = public_key(layout, worker, trusted)
+            api.call("POST", "/hivewire/tls-keys/rotate")
+            wait_until("the key is new", lambda: public_key(layout, worker, trusted) != old_key)
+
 
 def order_from(pebble: Pebble, api: Api) -> None:
     """Let the cluster have its certificates from pebble."""
@@ -92,12 +97,27 @@ def order_from(pebble: Pebble, api: Api) -> None:
         "TermsAgreed": True,
         "CACertificate": pebble.certificate.read_text(),
     }
+    # Pebble validates at the worker, which must answer challenges without terminating TLS.
+    swarm["Spec"]["TLSConstraints"] = ["node.role==manager"]
     api.call("POST", f"/swarm/update?version={swarm['Version']['Index']}", swarm["Spec"])
 
 
 def certificate(api: Api) -> dict[str, str]:
     found: dict[str, str] = json.loads(api.call("GET", "/services/web"))["Certificate"]
     return found
+
+
+def public_key(layout: Layout, node: LocalNode, trusted: ssl.SSLContext) -> object:
+    """Return the public key of the certificate that a node presents."""
+    _, plain = ask_with_socket(
+        layout.control_socket, Request(do="connect", node=node.name, port=443)
+    )
+    assert plain is not None
+    plain.settimeout(5.0)
+    with trusted.wrap_socket(plain, server_hostname=NAMES[0]) as secure:
+        return x509.load_der_x509_certificate(
+            secure.getpeercert(binary_form=True) or b""
+        ).public_key()
 
 
 def get(layout: Layout, node: LocalNode, name: str, trusted: ssl.SSLContext) -> bytes:

@@ -94,6 +94,23 @@ def test_a_name_on_the_web(layout: Layout) -> None:
     with pytest.raises(ClusterError, match="is in use"):
         api.call("DELETE", "/secrets/site")
 
+    # A node without the key forwards to one that has it, and the client's address is preserved.
+    worker = layout.nodes[1]
+
+    def worker_has_key() -> bool:
+        metrics = Api(layout.socket(worker)).call("GET", "/metrics").decode()
+        return any("certificate" in line and NAME in line for line in metrics.splitlines())
+
+    def constrain(*constraints: str) -> None:
+        version = json.loads(api.call("GET", "/swarm"))["Version"]["Index"]
+        api.call("POST", f"/swarm/update?version={version}", {"TLSConstraints": [*constraints]})
+
+    constrain("node.role==manager")
+    lab.wait_until("the worker drops the key", lambda: not worker_has_key())
+    assert len(names(worker)) == 2
+    constrain()
+    lab.wait_until("the worker has the key again", worker_has_key)
+
 
 def test_a_wrong_port_is_named(layout: Layout) -> None:
     name, node = "wrong.example.com", layout.nodes[1]

@@ -40,6 +40,7 @@ LABELED_TASK = Replica("labeled", 1, 23)
 TARGET, UNPUBLISHED, HOST_TARGET = PORT, 5001, 5002
 PUBLISHED_REMOTE, PUBLISHED_HOST = 8081, 8082
 NODE, GATEWAY = underlay(1), IPv4Address("100.64.1.1")
+INGRESS, PROXY_PORT = IPv4Address("100.64.1.254"), 443
 PRIVATE_HOST = IPv4Address("192.0.2.2")
 METADATA, NODE_LINK_LOCAL = IPv4Address("169.254.169.254"), IPv4Address("169.254.170.2")
 TIMEOUT_S = 10.0
@@ -89,6 +90,8 @@ DESTINATIONS = {
         REMOTE_WEB.gateway_address, UNPUBLISHED, Source.OTHER_NODE, REMOTE_WEB
     ),
     "node's gateway address": Destination(GATEWAY, PORT, LOCAL, "node1"),
+    "TLS proxy": Destination(INGRESS, PROXY_PORT, LOCAL | Source.OTHER_NODE, "node1"),
+    "node's ingress address": Destination(INGRESS, PORT, LOCAL, "node1"),
     "node's other network": Destination(PRIVATE_HOST, PORT, LOCAL, "private"),
     "LAN": Destination(underlay(CLIENT), PORT, EVERYONE, "client"),
     "link-local": Destination(METADATA, 80, LABELED, "private"),
@@ -126,6 +129,7 @@ def plan(node: int, *, is_open: bool = True) -> NodePlan:
         networks=(*blue.networks, replace(red.networks[0], id="red", name="red", vni=VNI + 1)),
         sandboxes=(*blue.sandboxes, *others),
         ports=tuple(ports),
+        proxy_ports=frozenset((protocol, PROXY_PORT) for protocol in Protocol),
     )
 
 

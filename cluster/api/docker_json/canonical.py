@@ -53,7 +53,7 @@ _KNOWN = (
     "LogEntriesForSlowFollowers", "ElectionTick", "HeartbeatTick", "Dispatcher",
     "HeartbeatPeriod", "CAConfig", "NodeCertExpiry", "ExternalCAs", "SigningCACert",
     "SigningCAKey", "ForceRotate", "TaskDefaults", "EncryptionConfig",
-    "ACME", "Directory", "Mail", "TermsAgreed", "CACertificate",
+    "ACME", "Directory", "Mail", "TermsAgreed", "CACertificate", "TLSConstraints",
     "Data", "Templating", "UnlockKey",
     "File", "UID", "GID", "SecretID", "SecretName", "ConfigID", "ConfigName",
     "Cmd", "AttachStdin", "AttachStdout", "AttachStderr", "Privileged", "WorkingDir", "Detach",

@@ -14,6 +14,7 @@ from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.fields import INT64_MAX, Fields, Json, as_object
 from cluster.api.docker_json.service_view import meta_view
 from cluster.api.docker_json.text import nanoseconds
+from cluster.control.tls_nodes import validate_tls_constraints
 from cluster.model.cluster import (
     DEFAULT_ADDRESS_POOL,
     DEFAULT_SUBNET_SIZE,
@@ -132,8 +133,13 @@ def read_cluster_spec(body: Json, old: ClusterSpec) -> ClusterSpec:
     history = spec.fields("Orchestration").integer(
         "TaskHistoryRetentionLimit", old.task_history_limit, minimum=-1
     )
+    constraints = (
+        spec.texts("TLSConstraints") if spec.has("TLSConstraints") else old.tls_constraints
+    )
+    validate_tls_constraints(constraints)
     return replace(
         old,
+        tls_constraints=constraints,
         labels=spec.text_map("Labels") if spec.has("Labels") else old.labels,
         task_history_limit=history,
         heartbeat_period_s=heartbeat_s or old.heartbeat_period_s,
@@ -252,6 +258,7 @@ def cluster_spec_view(spec: ClusterSpec) -> Json:
             "TermsAgreed": spec.acme.is_agreed,
             "CACertificate": spec.acme.ca_certificate,
         },
+        "TLSConstraints": list(spec.tls_constraints),
         "TaskDefaults": as_object(sent.get("TaskDefaults")) or {},
         "EncryptionConfig": {"AutoLockManagers": spec.autolock},
     }

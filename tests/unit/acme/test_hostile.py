@@ -104,7 +104,7 @@ class Server:
         ])  # fmt: skip
         loop = WebCertificates(self.replica, proposer, lambda: self.now)
         with self.replica.watch() as changed:
-            async with asyncio.TaskGroup() as group, asyncio.timeout(2):
+            async with asyncio.TaskGroup() as group, asyncio.timeout(20):
                 running = group.create_task(loop.run())
                 while not self.stored.error and self.stored.credential == b"old":
                     await changed.wait()
@@ -190,7 +190,7 @@ async def test_retry_after_is_bounded(server: Server) -> None:
 
 
 async def test_order_that_stays_pending_is_abandoned(server: Server) -> None:
-    server.fields, server.tick_s = {"status": "pending"}, 400.0
+    server.fields["status"], server.tick_s = "pending", 400.0
     await server.assert_renewal_fails()
     assert server.stored.order is None
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 from ipaddress import IPv4Address
 
-from cluster.agent.edges import credentials, edge_ports, secrets_of
+from cluster.agent.edges import credentials, edge_ports, edges, secrets_named, secrets_of
 from cluster.agent.gossip_view import Endpoint
 from cluster.allocation.records import BY_NAME, Phase, RecordPort
-from cluster.model.assignment import FileContent, HttpsInfo
-from cluster.model.ids import FileId, NodeId, ServiceId
+from cluster.model.assignment import ClusterInfo, FileContent, HttpsInfo, NodeInfo
+from cluster.model.ids import ClusterId, FileId, NodeId, ServiceId
+from cluster.model.node import NodeState, Role
 from dataplane.ingress.routes import EdgeBackend, EdgePort, EdgeRoute, Speech
 from dataplane.plan import Protocol
 from tests.unit.agent.objects import WEB, A, B, ingress_record
@@ -64,3 +65,35 @@ def test_a_secret_has_key_and_certificate_in_one() -> None:
 def test_empty_client_ca_yields_no_credential() -> None:
     contents = {FileId("pair"): FileContent(b"pair"), FileId("ca"): FileContent(b"")}
     assert credentials(edge_ports((SITE,), (), taken=()), contents) == {}
+
+
+def node(index: int) -> NodeInfo:
+    address = f"192.0.2.{index}"
+    return NodeInfo(
+        NodeId(f"n{index}"), index, "", Role.WORKER, NodeState.READY, address, 0, address, ""
+    )
+
+
+KEYLESS = replace(node(1), terminates_tls=False)
+ROOTLESS = replace(node(2), is_rootless=True)
+
+
+def test_node_without_keys_forwards_sites_and_serves_challenges_and_passthrough() -> None:
+    challenge = HttpsInfo(ServiceId(""), ("acme-tls/1 b.org",), "acme-tls/1", FileId("proof"))
+    https = (replace(SITE, proxy_protocol=1), challenge, HttpsInfo(WEB, ("c.org",), "bytes", None))
+    nodes = (KEYLESS, ROOTLESS, node(3), replace(node(4), state=NodeState.DOWN))
+    info = ClusterInfo(ClusterId("c"), nodes, https=https)
+    ports = edges(info, KEYLESS, (), ()).ports
+    routes = {route.name: route for route in ports[0].routes}
+    tunnel = EdgeBackend(IPv4Address("100.64.3.254"), 443)
+    assert routes["b.org"] == EdgeRoute("b.org", (tunnel,), Speech.FORWARD)
+    assert routes["c.org"].speech is Speech.BYTES
+    assert secrets_named(ports) == secrets_of(info.https_served_by(KEYLESS.id)) == {"proof"}
+
+
+def test_rootless_tls_node_is_reached_at_its_advertised_address() -> None:
+    info = ClusterInfo(ClusterId("c"), (KEYLESS, ROOTLESS), https=(SITE,))
+    for balancers, version in (((), 0), (("192.0.2.0/24",), 2)):
+        route = edges(replace(info, web_balancers=balancers), KEYLESS, (), ()).ports[0].routes[0]
+        assert route.backends == (EdgeBackend(IPv4Address(ROOTLESS.address), 443),)
+        assert route.proxy_protocol == version

@@ -188,3 +188,10 @@ async def test_services_get_automatic_certificates_from_an_authority(api: Caller
 
 async def version(api: Caller) -> str:
     return str((await api.get("/swarm"))["Version"]["Index"])
+
+
+async def test_tls_constraints_survive_an_update_from_the_docker_cli(api: Caller) -> None:
+    constraints = ["node.role==manager"]
+    for spec in ({"TLSConstraints": constraints}, {"Labels": {"a": "b"}}):
+        await api.post("/swarm/update", spec, version=await version(api))
+        assert (await api.get("/swarm"))["Spec"]["TLSConstraints"] == constraints

@@ -1,0 +1,40 @@
+"""Selects the nodes that terminate TLS, and therefore receive the sites' private keys (pure).
+
+Invariant: the selection depends only on attributes that managers control. A worker reports its own
+hostname, address, platform and engine labels, and could obtain the keys by changing them.
+"""
+
+from __future__ import annotations
+
+from cluster.control.constraints import meets, parse_constraints
+from cluster.model.errors import Invalid
+from cluster.model.node import Availability, Node
+from cluster.state.snapshot import Snapshot
+
+CONSTRAINTS_MAX = 16
+
+
+def terminates_tls(node: Node, snapshot: Snapshot) -> bool:
+    """Return whether the node is not drained and meets the cluster's TLS constraints."""
+    constraints = snapshot.cluster.spec.tls_constraints if snapshot.cluster else ()
+    return node.spec.availability is not Availability.DRAIN and meets(node, constraints)
+
+
+def validate_tls_constraints(texts: tuple[str, ...]) -> None:
+    """Validate constraints such as `node.labels.tls == true`.
+
+    Raises:
+        Invalid: If there are too many, one is malformed, or managers do not control its attribute.
+    """
+    if len(texts) > CONSTRAINTS_MAX:
+        raise Invalid(f"invalid TLS constraints: expected at most {CONSTRAINTS_MAX}")
+    for constraint in parse_constraints(texts):
+        key = constraint.key.lower()
+        is_label = key.startswith("node.labels.") and key != "node.labels."
+        if not is_label and key not in ("node.id", "node.role"):
+            raise Invalid(
+                f"invalid TLS constraint key '{constraint.key}': expected node.id, node.role or "
+                "node.labels.NAME, which a worker cannot change"
+            )
+        if key == "node.role" and constraint.value.lower() not in ("manager", "worker"):
+            raise Invalid(f"invalid node.role '{constraint.value}': expected manager or worker")
