@@ -20,7 +20,10 @@ from tests.e2e.lab import leader, local_cluster, short_directory, wait_until
 from tests.e2e.pebble import DIRECTORY, Pebble, running_pebble
 from tests.prerequisites import LOCAL_CLUSTER, program, requires
 
-pytestmark = [requires(LOCAL_CLUSTER, program("pebble")), pytest.mark.timeout(180)]
+pytestmark = [
+    requires(LOCAL_CLUSTER, program("pebble"), program("openssl")),
+    pytest.mark.timeout(180),
+]
 NAMES = ["app.example.com", "www.example.com"]
 VALIDATION_S = 5
 LABELS = {"hivewire.https": ",".join(NAMES), "hivewire.https.port": "80"}
