@@ -18,7 +18,7 @@ from functools import cached_property, partial
 import pytest
 
 from cluster.runtime.cgroups import Cgroups
-from dataplane.kernel.nftables import find_nft
+from dataplane.kernel.nftables import LibraryNft, find_nft
 
 MARKER = "requires"
 AS_ROOT = "run as root on a host or in a privileged container"
@@ -110,13 +110,14 @@ TUN = Prerequisite(
     "access to /dev/net/tun", "as root, run `chmod 666 /dev/net/tun`", succeeds(": <>/dev/net/tun")
 )
 NFTABLES = Prerequisite("nftables", INSTALL, find_nft)
+LIBNFTABLES = Prerequisite("libnftables", INSTALL, lambda: isinstance(find_nft(), LibraryNft))
 
 _CREATE_VXLAN = f"{_NEW_NAMESPACES} ip link add probe type vxlan id 1 dstport 4789"
 KERNEL_NETWORKING = Prerequisite(
     "CAP_NET_ADMIN and a kernel with VXLAN",
     AS_ROOT,
     succeeds(f"unshare {_CREATE_VXLAN}"),
-    (NAMESPACES, NFTABLES, program("ip")),
+    (NAMESPACES, LIBNFTABLES, *map(program, ("nft", "ip", "bridge"))),
 )
 """The test process itself can run the kernel driver."""
 LOCAL_CLUSTER = Prerequisite(

@@ -18,7 +18,6 @@ from dataplane.kernel.channel import NETLINK_NETFILTER, Channel, NetlinkError
 from dataplane.kernel.listeners import listening_programs, open_ports
 from dataplane.kernel.nftables import CommandNft, LibraryNft, Nft, NftError
 from dataplane.kernel.rtnetlink import list_links, make_bridge, set_address, set_link, set_route
-from tests.prerequisites import program, requires
 
 
 @pytest.fixture
@@ -87,18 +86,10 @@ def test_first_refusal_of_a_batch_is_raised_and_the_rest_is_done(place: Path) ->
     assert {"one", "two"} <= set(netns.run_in_namespace(place, make))
 
 
-@pytest.mark.parametrize(
-    "nft",
-    [
-        pytest.param(LibraryNft(), id="library"),
-        pytest.param(
-            CommandNft(),
-            id="command",
-            marks=requires(program("nft")),
-        ),
-    ],
-)
-def test_nft_commands_are_one_transaction(place: Path, nft: Nft) -> None:
+@pytest.mark.parametrize("kind", [LibraryNft, CommandNft])
+def test_nft_commands_are_one_transaction(place: Path, kind: type[Nft]) -> None:
+    nft = kind()
+
     def chains() -> list[tuple[int, str]]:
         with Channel(NETLINK_NETFILTER) as channel:
             return inventory.read_chains(channel.dump(inventory.list_chains()), "t")

@@ -8,7 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.prerequisites import KERNEL_NETWORKING, LOCAL_CLUSTER, USER_NAMESPACES, requires
+from tests.prerequisites import (
+    KERNEL_NETWORKING,
+    LIBNFTABLES,
+    LOCAL_CLUSTER,
+    USER_NAMESPACES,
+    program,
+    requires,
+)
 
 HERE = Path(__file__).parent
 SMOKE = "virtual_address or every_node or kill_under_load or empty_plan or pasta"
@@ -16,7 +23,7 @@ _TIMEOUT_S = 280
 
 
 @pytest.mark.timeout(_TIMEOUT_S + 10)
-@requires(USER_NAMESPACES, LOCAL_CLUSTER)
+@requires(USER_NAMESPACES, LOCAL_CLUSTER, LIBNFTABLES, program("nft"), program("bridge"))
 def test_kernel_driver_needs_no_privilege_in_a_user_namespace(tmp_path: Path) -> None:
     # A privileged run has executed the whole suite already.
     selection = SMOKE if KERNEL_NETWORKING.is_met else "not rootless"
