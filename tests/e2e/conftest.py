@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Generator
 from pathlib import Path
 
@@ -13,8 +12,6 @@ from cluster.local.layout import Layout
 from tests.e2e.lab import local_cluster, short_directory
 from tests.e2e.test_docker_cli import Docker
 from tests.registry.server import Registry, running_registry, write_registries_conf
-
-collect_ignore = ["test_without_root.py"] if os.geteuid() == 0 else []
 
 
 @pytest.fixture(scope="module")

@@ -14,9 +14,11 @@ import pytest
 
 from cluster.node.rootless import HOLDER_FILE, NODE_FILE
 from tests.e2e import lab
-from tests.prerequisites import LOCAL_CLUSTER, program, requires
+from tests.prerequisites import LOCAL_CLUSTER, USER_NAMESPACES, program, requires
 
-pytestmark = [requires(LOCAL_CLUSTER, program("pasta")), pytest.mark.timeout(60)]
+pytestmark = [requires(LOCAL_CLUSTER, USER_NAMESPACES, program("pasta")), pytest.mark.timeout(60)]
+# Root's daemon would use /var/lib/hivewire, so root takes another ID in a user namespace.
+_AS_ORDINARY_USER = [] if os.geteuid() else ["unshare", "--map-user=1000", "--map-group=1000"]
 
 
 def test_somebody_holds_the_namespaces_while_there_is_a_daemon() -> None:
@@ -25,7 +27,7 @@ def test_somebody_holds_the_namespaces_while_there_is_a_daemon() -> None:
     run = data / "run" / "hivewire"
     environment = {k: v for k, v in os.environ.items() if not k.startswith("XDG_")}
     daemon = subprocess.Popen(
-        [sys.executable, "-m", "cluster.cli.main", "daemon"],
+        [*_AS_ORDINARY_USER, sys.executable, "-m", "cluster.cli.main", "daemon"],
         env={**environment, "HOME": str(home)},
     )
     try:
