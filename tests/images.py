@@ -30,14 +30,18 @@ def directory_image(layers: Sequence[Path], config: ImageConfig | None = None) -
     return Image("sha256:1", "sha256:2", (), tuple(map(str, layers)), config or ImageConfig())
 
 
+def libraries_of(program: str) -> list[str]:
+    """Return the paths of a program's shared libraries; none if it is linked statically."""
+    linked = subprocess.run(["ldd", program], check=False, capture_output=True, text=True)
+    return [word for word in linked.stdout.split() if word.startswith("/")]
+
+
 def copy_programs(root: Path, *names: str) -> None:
     """Put programs of this machine into `root`, with their libraries."""
     for name in names:
         program = shutil.which(name)
         assert program is not None
-        linked = subprocess.run(["ldd", program], check=True, capture_output=True, text=True)
-        libraries = [word for word in linked.stdout.split() if word.startswith("/")]
-        for file in (*libraries, program):
+        for file in (*libraries_of(program), program):
             target = root / file.lstrip("/")
             target.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(file, target)

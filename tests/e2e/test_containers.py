@@ -14,6 +14,7 @@ from docker import DockerClient
 from cluster.local.layout import Layout
 from tests.e2e.lab import wait_until
 from tests.e2e.test_docker_cli import Docker
+from tests.images import libraries_of
 from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 
 pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.timeout(180)]
@@ -92,10 +93,11 @@ def test_run(docker: Docker) -> None:
 
 
 def test_the_engines_socket_in_a_task(docker: Docker) -> None:
-    client = shutil.which("docker")
+    client = os.path.realpath(shutil.which("docker") or "")
+    libraries = [f"--volume={os.path.realpath(it)}:{it}:ro" for it in libraries_of(client)]
     shown = docker("run", "--rm", "--volume", "/var/run/docker.sock:/var/run/docker.sock",
                    "--volume", f"{client}:/bin/docker", "--user", "1000", "--group-add", "0",
-                   "alpine", "docker", "ps", "--format", "{{.Names}}")  # fmt: skip
+                   *libraries, "alpine", "docker", "ps", "--format", "{{.Names}}")  # fmt: skip
     assert "web." in shown
 
 

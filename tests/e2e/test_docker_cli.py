@@ -191,7 +191,6 @@ def test_errors_in_swarms_words(clean: Docker) -> None:
     for arguments, words in (
         (("service", "create", *FAST, "--name", "web", *SLEEP), "service web already exists"),
         (("service", "create", *FAST, "-p", "8082:80", *SLEEP), "port '8082' is already in use"),
-        (("service", "create", *FAST, "--network", "no", *SLEEP), "network no not found"),
         (("service", "create", *FAST, "Alpine", "top"), "must be lowercase"),
         (("service", "create", *FAST, "host"), "a command is required"),
         (("service", "inspect", "nope"), "no such service: nope"),
@@ -201,6 +200,9 @@ def test_errors_in_swarms_words(clean: Docker) -> None:
         (("swarm", "leave"), "participating as a manager"),
     ):
         assert words in clean(*arguments, code=1)
+    # Docker 20.10, which Debian 12 has, replaces the server's message with its own.
+    error = clean("service", "create", *FAST, "--network", "no", *SLEEP, code=1)
+    assert error.endswith(("network no not found", "No such network: no"))
 
 
 def test_a_spec_of_ten_megabytes_is_refused(clean: Docker, tmp_path: Path) -> None:

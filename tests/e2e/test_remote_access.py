@@ -63,7 +63,7 @@ def laptop(registry: Registry, tmp_path_factory: pytest.TempPathFactory) -> Gene
             ):
                 host = f"unix://{layout.socket(layout.node(manager))}"
                 advice = made(f"hivewire -H {host} user add {user} --role {role}").splitlines()[-1]
-                made(f"cd {user}; {advice.replace(' hive ', f' {user} ')}")
+                made(f"unset DOCKER_CONTEXT; cd {user}; {advice.replace(' hive ', f' {user} ')}")
             made(
                 "hivewire service create -q --name web -e KEY=hunter2 --constraint "
                 "node.role==worker busybox sh -c 'echo begun; exec httpd -fp 127.0.0.1:80 -h /srv'"

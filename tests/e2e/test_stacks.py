@@ -124,7 +124,7 @@ def test_a_job_runs_to_completion(docker: Docker) -> None:
 
 
 def test_a_stack_is_the_same_for_both_clients(docker: Docker, layout: Layout) -> None:
-    command = ["stack", "deploy", "--detach=true", "-c", str(STACKS / "wordpress.yml"), "blog"]
+    command = ["stack", "deploy", "-c", str(STACKS / "wordpress.yml"), "blog"]
     docker(*command)
     for service in ("blog_wordpress", "blog_db"):
         docker.wait_for(service, "1/1")
@@ -160,7 +160,7 @@ def test_an_imported_stack_serves(docker: Docker, layout: Layout, tmp_path: Path
     (moved / "secrets/st_se").write_text("password")
     code, text = apply(docker.environment["DOCKER_HOST"])
     assert code == 0, text
-    docker("stack", "deploy", "--detach=true", "-c", str(moved / "st.yml"), "st")
+    docker("stack", "deploy", "-c", str(moved / "st.yml"), "st")
 
     def release() -> bytes:
         url = f"http://{layout.nodes[1].host_address}:8190/tag"
