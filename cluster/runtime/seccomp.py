@@ -119,6 +119,8 @@ _PERSONALITIES = (0x0, 0x8, 0x20000, 0x20008, 0xFFFFFFFF)
 """Linux, 32-bit addresses, uname 2.6, both, and the question which one it is."""
 _AF_ALG, _AF_VSOCK = 38, 40
 """The kernel's own cryptography, and a way to the machine's virtual machines."""
+_AF_MAX = 46
+"""Number of address families in Linux 5.15."""
 
 
 def missing() -> list[str]:
@@ -177,8 +179,9 @@ def _rules(capabilities: Collection[str]) -> Iterator[Rule]:
     for personality in _PERSONALITIES:
         yield Rule(("personality",), ((0, Operator.EQ, personality, 0),))
     yield Rule(("socket",), ((0, Operator.LT, _AF_ALG, 0),))
-    yield Rule(("socket",), ((0, Operator.EQ, _AF_ALG + 1, 0),))
-    yield Rule(("socket",), ((0, Operator.GT, _AF_VSOCK, 0),))
+    # No "greater than" rule: the filter compares 64 bits, but the kernel uses only the low 32.
+    for family in (_AF_ALG + 1, *range(_AF_VSOCK + 1, _AF_MAX)):
+        yield Rule(("socket",), ((0, Operator.EQ, family, 0),))
     if "clone" not in allowed:
         flags = 1 if platform.machine() == "s390x" else 0
         yield Rule(("clone",), ((flags, Operator.MASKED_EQ, _NAMESPACES, 0),))
