@@ -22,6 +22,7 @@ ID_MAX = 2**31 - 1
 """Docker's limit. Larger IDs wrap around to root, or mean "unchanged" to setresuid(2)."""
 FILE_BYTES_MAX = 1024 * 1024
 """About 15,000 accounts."""
+_LAYER_LINKS_MAX = 8
 _PASSWD_FIELDS, _GROUP_FIELDS = 6, 4
 
 
@@ -111,17 +112,33 @@ def _entries(text: str, count: int) -> Iterator[list[str]]:
             yield fields[:count]
 
 
-def _read(layers: Sequence[str], path: str) -> str:
+def _read(layers: Sequence[str], path: str, links: int = 0) -> str:
+    if links > _LAYER_LINKS_MAX:
+        raise Unrunnable(f"failed to read {path}: too many levels of symbolic links")
     for layer in layers:
         try:
             return _read_regular_file(layer, path).decode(errors="replace")
         except FileNotFoundError:
-            continue
+            if target := _link_target(layer, path):  # it may be in another layer
+                return _read(layers, target, links + 1)
         except NotADirectoryError:  # a whiteout of /etc
             break
         except OSError as error:
             raise Unrunnable(f"failed to read {path}: {error.strerror}") from error
     return ""
+
+
+def _link_target(root: str, path: str) -> str | None:
+    """Return the absolute target of `path` inside `root`, or None if it is not a symlink."""
+    try:
+        descriptor = syscalls.open_in_root(root, path, os.O_PATH | os.O_NOFOLLOW)
+        try:
+            target = os.readlink("", dir_fd=descriptor)
+        finally:
+            os.close(descriptor)
+    except OSError:
+        return None
+    return os.path.normpath(os.path.join(path, "..", target))  # noqa: PTH118
 
 
 def _read_regular_file(root: str, path: str) -> bytes:

@@ -83,3 +83,23 @@ def test_file_replaced_by_fifo_does_not_block(root: Path, monkeypatch: pytest.Mo
     passwd.write_text("root:x:0:0::/root:")
     monkeypatch.setattr(syscalls, "open_in_root", open_and_replace)
     assert find_user([str(root)], "0").home == "/"
+
+
+@pytest.mark.parametrize("target", ["/store/passwd", "../store/passwd"])
+def test_account_file_can_link_to_another_layer(tmp_path: Path, target: str) -> None:
+    """Nix builds images this way."""
+    upper, lower = tmp_path / "upper", tmp_path / "lower"
+    for directory in (upper / "etc", lower / "etc", lower / "store"):
+        directory.mkdir(parents=True)
+    (upper / "etc/passwd").symlink_to(target)
+    (lower / "etc/passwd").write_text("app:x:0:0::/:")
+    (lower / "store/passwd").write_text("app:x:77:77::/:")
+    assert find_user([str(upper), str(lower)], "app").uid == 77
+
+
+def test_link_loop_across_layers_is_rejected(tmp_path: Path) -> None:
+    for name, target in (("passwd", "other"), ("other", "passwd")):
+        (tmp_path / name / "etc").mkdir(parents=True)
+        (tmp_path / name / "etc" / name).symlink_to(target)
+    with pytest.raises(Unrunnable, match="symbolic links"):
+        find_user([str(tmp_path / "passwd"), str(tmp_path / "other")], "0")
