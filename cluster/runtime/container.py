@@ -79,6 +79,7 @@ class Containers:
             )
             if not oci.arguments(execution, image.config):
                 raise RuntimeFailure("No command specified")
+            prepare.check_groups(image.layers, execution.options.groups)
             (directory / IMAGE).write_bytes(msgspec.json.encode(image))
             await self._images.hold(execution.task_id, image, directory / IMAGE)
         except ImageFailure as error:

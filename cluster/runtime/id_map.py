@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 _ID_MAP = Path("/proc/self/uid_map")
+_GID_MAP = Path("/proc/self/gid_map")
 
 
 def is_machines_root() -> bool:
@@ -15,6 +16,11 @@ def is_machines_root() -> bool:
 def has_user(uid: int) -> bool:
     """Whether there is a user `uid`; an ordinary user may have but his own."""
     return any(first <= uid < first + count for first, _, count in _id_ranges())
+
+
+def has_group(gid: int) -> bool:
+    """Return whether group `gid` is mapped in this user namespace."""
+    return any(first <= gid < first + count for first, _, count in _id_ranges(_GID_MAP))
 
 
 def why_not(uid: int) -> str:
@@ -29,7 +35,7 @@ def last_user() -> int:
     return max(first + count - 1 for first, _, count in _id_ranges())
 
 
-def _id_ranges() -> list[tuple[int, int, int]]:
+def _id_ranges(path: Path | None = None) -> list[tuple[int, int, int]]:
     """Return the ranges: the first one here, who that is outside, how many (user_namespaces(7))."""
-    lines = _ID_MAP.read_text().splitlines()
+    lines = (path or _ID_MAP).read_text().splitlines()
     return [(int(a), int(b), int(c)) for a, b, c in map(str.split, lines)]

@@ -17,7 +17,7 @@ import msgspec
 from cluster.model.container import HOST_IMAGE
 from cluster.runtime import rootfs, terminal
 from cluster.runtime.base import Execution, RuntimeFailure
-from cluster.runtime.id_map import has_user, is_machines_root
+from cluster.runtime.id_map import has_group, has_user, is_machines_root
 from cluster.runtime.launch import Mounts, TaskFiles
 from cluster.runtime.users import User, find_user
 from cluster.volumes.plan import MountPoint
@@ -50,6 +50,7 @@ def check(execution: Execution, hidden: Sequence[str]) -> None:
         _check_is_apart(Path(root), hidden)
     if not execution.arguments:
         raise RuntimeFailure("No command specified")
+    check_groups([root or "/"], execution.options.groups)
     directory = execution.working_directory or "/"
     search_path = dict(execution.environment).get("PATH", rootfs.DEFAULT_PATH)
     try:
@@ -97,6 +98,28 @@ def user(execution: Execution) -> str:
     if execution.user or execution.image != HOST_IMAGE:
         return execution.user
     return f"{_NOBODY}:{_NOBODY}" if is_machines_root() and has_user(_NOBODY) else ""
+
+
+def check_groups(layers: Sequence[str], groups: Sequence[str]) -> None:
+    """Check additional groups, which a user namespace with a single ID would silently drop.
+
+    Args:
+        layers: Directories of the root file system, topmost first.
+        groups: Names or IDs.
+
+    Raises:
+        RuntimeFailure: If a group is unknown, or is not mapped on this node.
+    """
+    try:
+        gids = find_user(layers, "0:0", groups).groups if groups else ()
+    except rootfs.Unrunnable as error:
+        raise RuntimeFailure(str(error)) from error
+    for gid in gids:
+        if not has_group(gid):
+            raise RuntimeFailure(
+                f"failed to add group {gid}: it is not mapped on this rootless node; "
+                "install the package uidmap, add a range to /etc/subuid and /etc/subgid, and reboot"
+            )
 
 
 def pinned_user(directory: Path, layers: Sequence[str], name: str, groups: Sequence[str]) -> User:
