@@ -53,7 +53,7 @@ def mount_machine(launch: Launch, root: str) -> None:
         syscalls.mount("/", root, "", MS_BIND | MS_REC)
     else:
         _mount_disks(launch, root)
-        for path in OWN:
+        for path in (*OWN, *launch.homes):
             target = resolve(root, path)
             if os.path.isdir(target):
                 syscalls.mount("tmpfs", target, "tmpfs", MS_NOSUID | MS_NODEV, "mode=0755,size=64m")

@@ -5,6 +5,8 @@ Driven by `supervised`, which keeps what a task has whatever it runs.
 
 from __future__ import annotations
 
+import contextlib
+import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -13,6 +15,7 @@ from cluster.model.container import HOST_IMAGE
 from cluster.runtime import oci, prepare
 from cluster.runtime.base import ExecSpec, Execution
 from cluster.runtime.launch import MACHINE, Launch
+from cluster.runtime.layers import is_in_user_namespace
 from cluster.runtime.users import User
 from cluster.volumes.mounts import ImageFiles
 
@@ -53,6 +56,7 @@ class Processes:
         launch.root = root
         launch.layer = "" if changes_root else str(directory / prepare.LAYER)
         launch.hidden, launch.shared = self._hidden, self._shared
+        launch.homes = _rootless_homes()
         launch.mounts = prepare.launched(prepare.kept_mounts(directory))
         launch.files = prepare.launched_files(execution)
         launch.console = prepare.console(execution)
@@ -63,6 +67,16 @@ class Processes:
         """See `supervised.Kind`."""
         config = _configuration(execution, directory, None)
         return oci.to_exec_launch(config, spec, execution, ImageConfig())
+
+
+def _rootless_homes() -> tuple[str, ...]:
+    """Return the home of a rootless daemon, wherever it is: `host` tasks run as its owner."""
+    with contextlib.suppress(OSError):
+        home = Path.home().resolve()
+        # Some system accounts have a home such as / or /usr/sbin, which tasks need.
+        if is_in_user_namespace() and home != home.parent and home.stat().st_uid == os.geteuid():
+            return (str(home),)
+    return ()
 
 
 def _configuration(execution: Execution, directory: Path, sandbox: Path | None) -> oci.Json:
