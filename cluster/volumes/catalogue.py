@@ -30,7 +30,10 @@ ANONYMOUS = "com.docker.volume.anonymous"
 """Docker's label for a volume that nobody named."""
 _NAME_BYTES = 32
 _MODE = 0o755
-"""Of a new volume: Docker's. The way there is closed by the node's own directory."""
+"""Of a new volume: Docker's. """
+_ROOT_MODE = 0o700
+"""Volumes contain private data and setuid programs, and an existing data root may be open to all
+local users (CVE-2021-41091)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +90,8 @@ class Catalogue:
         self._volumes: dict[str, Volume] = {}
         self._uses: dict[str, list[Use]] = {}
         self._is_loaded = False
+        with suppress(OSError):  # earlier releases left it open; `save` reports a failure
+            self.docker_root.chmod(_ROOT_MODE)
 
     def data(self, name: str) -> Path:
         """Return where a volume's files are."""
@@ -209,6 +214,7 @@ class Catalogue:
         """Write the loaded catalog to disk, and create missing directories."""
         kept = _File(list(self._volumes.values()), self._uses)
         self._directories.mkdir(mode=0o711, parents=True, exist_ok=True)
+        self.docker_root.chmod(_ROOT_MODE)
         self._deleted.mkdir(mode=0o700, exist_ok=True)  # impossible later, on a full disk
         write_private(self._path, msgspec.json.encode(kept))
         for name in self._volumes:

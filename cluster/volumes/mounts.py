@@ -111,6 +111,7 @@ class TaskMounts:
         wanted = Path(normpath(mount.source))
         docker_root = self._store.docker_root
         if wanted.is_relative_to(DOCKER_ROOT):
+            docker_root.mkdir(mode=0o700, parents=True, exist_ok=True)
             for name in _SHOWN:
                 (docker_root / name).mkdir(mode=0o711, parents=True, exist_ok=True)
             wanted = docker_root / wanted.relative_to(DOCKER_ROOT)
