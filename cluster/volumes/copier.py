@@ -30,7 +30,6 @@ def main(target: str, destination: str, *layers: str) -> None:
         destination: The volume's directory on the node.
         *layers: The image's directories, topmost first.
     """
-    has_all_ids = _has_all_ids()
     syscalls.unshare(syscalls.CLONE_NEWNS)  # only the owner of a namespace may copy its mounts
     volume = syscalls.copy_mount(destination)
     confine(_root(layers), FILE_CAPABILITIES | CAP_SETFCAP, keep=(volume,))
@@ -47,9 +46,6 @@ def main(target: str, destination: str, *layers: str) -> None:
             with contextlib.suppress(FileExistsError):  # the top, or left by an interrupted copy
                 os.mkdir(path, 0o700)
         elif entry.is_leaving or _copy_file(entry, path, copies):
-            # A user namespace may lack the owners: the files then belong to the task's user.
-            if has_all_ids:
-                os.lchown(path, entry.status.st_uid, entry.status.st_gid)
             _copy_metadata(f"{source}/{path}", entry.status, path)
 
 
@@ -84,6 +80,11 @@ def _copy_file(entry: Entry, path: str, copies: dict[tuple[int, int], str]) -> b
 
 
 def _copy_metadata(source: str, status: os.stat_result, path: str) -> None:
+    try:
+        os.lchown(path, status.st_uid, status.st_gid)
+    except OSError as error:
+        if error.errno != errno.EINVAL:  # the ID is not mapped on a rootless node
+            raise
     if not stat.S_ISLNK(status.st_mode):
         os.chmod(path, stat.S_IMODE(status.st_mode))
         try:
