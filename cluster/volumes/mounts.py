@@ -73,6 +73,9 @@ class TaskMounts:
             if mount.kind is MountKind.VOLUME and not mount.is_not_copied:
                 volume = volumes[mount.target]
                 await self._store.fill(volume, mount.target, image.layers, image.owner)
+        for mount in mounts:
+            if mount.kind is MountKind.VOLUME and not mount.is_read_only:
+                await self._store.abandon_fill(volumes[mount.target])
         return points
 
     async def release(self, task: str) -> None:

@@ -5,7 +5,7 @@ what waits for the disk, one thing after the other. What takes long, mounts and 
 those alone who want the same volume.
 
 Invariants: a volume is filled from an image before any task sees it, and while it is empty only; a
-copy that was cut off is made again.
+copy that was cut off is made again, unless a task has had write access since.
 """
 
 from __future__ import annotations
@@ -136,6 +136,13 @@ class VolumeStore:
             elif not volume.is_bound:  # else the directory is somebody's
                 os.chown(volume.path, *owner)
 
+    async def abandon_fill(self, volume: Attached) -> None:
+        """Give up an interrupted copy before a task writes: a retry would overwrite its data."""
+        async with self._busy_with(volume.name):
+            if (await self.find(volume.name)).is_being_filled:
+                note = partial(self._catalogue.set_being_filled, is_being_filled=False)
+                await self._do(partial(note, volume.name))
+
     async def release(self, task: str) -> None:
         """Take a task's volumes from it, and delete those that it had for itself."""
         for name in await self._do(partial(self._catalogue.release, task)):
@@ -176,11 +183,12 @@ class VolumeStore:
         await self._do(partial(note, is_being_filled=True))
         command = helper_command("cluster.volumes.copier", target, str(volume.path), *layers)
         trouble = await run(*command, timeout_s=COPY_TIMEOUT_S, environment={})
+        if not trouble or not any(volume.path.iterdir()):
+            await self._do(partial(note, is_being_filled=False))
         if trouble:
             raise FailedPrecondition(
                 f"cannot copy {target} of the image to volume {volume.name}: {trouble}"
             )
-        await self._do(partial(note, is_being_filled=False))
 
     async def _delete_files(self) -> None:
         for path in await self._do(self._catalogue.deleted):
