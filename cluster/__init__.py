@@ -17,6 +17,7 @@ Modules:
     control: the managers' control loops, as pure functions
     dispatch: port 2377: joining, sessions between nodes and managers
     file_tree: walks, measures and removes untrusted directory trees
+    free_space: keeps images from filling the disk
     image_attributes: the extended attributes that an image may set
     images: container images: pulled, unpacked, collected
     local: a cluster of several nodes on one machine

@@ -16,7 +16,6 @@ Modules:
     relay: runs skopeo for daemons that reach no registry themselves
     removal: what `docker rmi` removes, and when it refuses (pure)
     skopeo: the program that speaks to registries
-    space: keeps pulls from filling the disk
     store: the images of a node
     unpack: unpacks one layer, as a process of its own (lean)
     uses: which tasks need which images

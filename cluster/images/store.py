@@ -28,6 +28,7 @@ from pathlib import Path
 import msgspec
 
 from cluster.file_tree import measure_tree, remove_tree
+from cluster.free_space import check_space
 from cluster.images.catalog import Catalog, Entry
 from cluster.images.image import Image, ImageFailure, OnProgress, Progress
 from cluster.images.inventory import Layer, StoredImage
@@ -44,7 +45,6 @@ from cluster.images.manifest import (
 )
 from cluster.images.reference import Reference, parse_reference
 from cluster.images.registry import Registry
-from cluster.images.space import check_space
 from cluster.images.uses import Uses
 from cluster.model.errors import Invalid
 from cluster.task_group import TaskGroup, causes

@@ -4,7 +4,7 @@ Its root is the image, read-only. Its working directory is a detached mount of t
 no parent. A link therefore leads to nothing writable outside the volume, even if another task
 changes the volume during the copy. Devices and sockets are not copied.
 """
-# ruff: noqa: PTH101, PTH102, PTH108, PTH112, PTH123, PTH211
+# ruff: noqa: PTH101, PTH102, PTH108, PTH112, PTH123, PTH208, PTH211
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from functools import partial
 
 from cluster import image_attributes, syscalls
 from cluster.confinement import CAP_SETFCAP, FILE_CAPABILITIES, Root, confine, image_root
-from cluster.file_tree import Entry, walk
+from cluster.file_tree import Entry, measure_tree, walk
+from cluster.free_space import check_space
 
 _ALL_IDS = 2**32 - 1
 
@@ -30,6 +31,8 @@ def main(target: str, destination: str, *layers: str) -> None:
         destination: The volume's directory on the node.
         *layers: The image's directories, topmost first.
     """
+    # A volume that is its own file system, such as a small tmpfs, may be filled completely.
+    shares_disk = not os.path.ismount(destination)
     syscalls.unshare(syscalls.CLONE_NEWNS)  # only the owner of a namespace may copy its mounts
     volume = syscalls.copy_mount(destination)
     confine(_root(layers), FILE_CAPABILITIES | CAP_SETFCAP, keep=(volume,))
@@ -37,11 +40,16 @@ def main(target: str, destination: str, *layers: str) -> None:
     source = f"/{target}/."
     if not os.path.isdir(source):
         return
+    # Fail before writing anything, if possible.
+    if shares_disk and not os.listdir() and (size_bytes := measure_tree(source).size_bytes):
+        check_space(".", size_bytes)
     parts: list[str] = []
     copies: dict[tuple[int, int], str] = {}
     for entry in walk(source, _skip_mounts):
         parts[entry.depth :] = [entry.name]
         path = "/".join(parts)
+        if shares_disk and entry.depth:
+            check_space(".", entry.status.st_size)
         if stat.S_ISDIR(entry.status.st_mode) and not entry.is_leaving:
             with contextlib.suppress(FileExistsError):  # the top, or left by an interrupted copy
                 os.mkdir(path, 0o700)

@@ -1,4 +1,4 @@
-"""Keeps pulls from filling the disk: a registry can send, and a blob can expand to, any amount."""
+"""Keeps images from filling the disk when they are pulled, unpacked or copied into volumes."""
 
 from __future__ import annotations
 
@@ -17,6 +17,6 @@ def check_space(path: str | os.PathLike[str], wanted_bytes: int = 0) -> None:
     """
     disk = os.statvfs(path)
     if disk.f_bavail * disk.f_frsize < wanted_bytes + SPARE_BYTES_MIN:
-        raise OSError(errno.ENOSPC, "no space left on device for this layer")
+        raise OSError(errno.ENOSPC, "no space left on device")
     if disk.f_files and disk.f_favail < SPARE_INODES_MIN:  # Btrfs reports no inode counts
-        raise OSError(errno.ENOSPC, "no inodes left on device for this layer")
+        raise OSError(errno.ENOSPC, "no inodes left on device")

@@ -1,0 +1,95 @@
+"""Volumes keep their data and owners, stay private, and cannot be used to fill the disk."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Generator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from cluster.confinement import helper_command
+from cluster.model.container import Mount, MountKind
+from cluster.model.errors import FailedPrecondition
+from cluster.volumes.catalogue import Catalogue, Wanted
+from cluster.volumes.mounts import ImageFiles, TaskMounts
+from cluster.volumes.store import VolumeStore
+from tests.prerequisites import NAMESPACES, OTHER_USERS, USER_NAMESPACES, requires
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Generator[VolumeStore]:
+    with closing(VolumeStore(tmp_path, lambda: 1.0)) as store:
+        yield store
+
+
+@pytest.fixture
+def layer(tmp_path: Path) -> Path:
+    (tmp_path / "layer/data").mkdir(parents=True)
+    (tmp_path / "layer/data/file").write_text("image")
+    return tmp_path / "layer"
+
+
+def test_volumes_are_closed_to_other_users_when_data_root_is_open(tmp_path: Path) -> None:
+    tmp_path.chmod(0o755)
+    catalog = Catalogue(tmp_path, lambda: 1.0)
+    catalog.create("db", {}, {})
+    assert catalog.docker_root.stat().st_mode & 0o077 == 0
+    catalog.docker_root.chmod(0o755)  # as earlier releases created it
+    assert Catalogue(tmp_path, lambda: 1.0).docker_root.stat().st_mode & 0o077 == 0
+
+
+@requires(USER_NAMESPACES, OTHER_USERS)
+def test_rootless_copy_keeps_mapped_owners(tmp_path: Path, layer: Path) -> None:
+    volume = tmp_path / "volume"
+    volume.mkdir()
+    os.chown(layer / "data", 999, 998)
+    os.chown(layer / "data/file", 2000, 2000)
+    copy = helper_command("cluster.volumes.copier", "/data", str(volume), str(layer))
+    command = ["unshare", "--user", "sh", "-c", 'echo; read _; exec "$@"', "sh", *copy]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        process.stdout.readline()
+        for name in ("uid_map", "gid_map"):
+            Path(f"/proc/{process.pid}/{name}").write_text("0 0 1\n1 1 999")
+        process.communicate(b"\n")
+    assert process.returncode == 0
+    assert (volume.stat().st_uid, volume.stat().st_gid) == (999, 998)
+    assert (volume / "file").stat().st_uid == 0
+
+
+@requires(NAMESPACES)
+@pytest.mark.parametrize("writer", ["nocopy", "host"])
+async def test_interrupted_copy_is_not_repeated_over_task_data(
+    tmp_path: Path, store: VolumeStore, layer: Path, writer: str
+) -> None:
+    catalog = Catalogue(tmp_path, lambda: 1.0)
+    catalog.create("db", {}, {})
+    catalog.set_being_filled("db", is_being_filled=True)
+    mounts = TaskMounts(store, socket=tmp_path / "api", private=[])
+    mount = Mount(MountKind.VOLUME, "/data", "db", is_not_copied=writer == "nocopy")
+    await mounts.prepare("writer", [mount], ImageFiles())
+    (catalog.data("db") / "file").write_text("task")
+    mount = Mount(MountKind.VOLUME, "/data", "db")
+    await mounts.prepare("next", [mount], ImageFiles((str(layer),)))
+    assert (catalog.data("db") / "file").read_text() == "task"
+
+
+@pytest.mark.usefixtures("canary")
+async def test_copy_cannot_fill_the_disk(store: VolumeStore, layer: Path) -> None:
+    os.truncate(layer / "data/file", 300 * 1024**2)  # the throwaway root has 512 MiB
+    volume = (await store.attach("task", [Wanted("/data", "db")]))["/data"]
+    with pytest.raises(FailedPrecondition, match="no space left"):
+        await store.fill(volume, "/data", [str(layer)], (0, 0))
+    assert not list(volume.path.iterdir())
+    assert not (await store.find("db")).is_being_filled
+
+
+@pytest.mark.usefixtures("canary")
+async def test_small_tmpfs_volume_is_filled(store: VolumeStore, layer: Path) -> None:
+    options = {"type": "tmpfs", "device": "tmpfs", "o": "size=1m"}
+    volume = (await store.attach("task", [Wanted("/data", "db", options=options)]))["/data"]
+    await store.fill(volume, "/data", [str(layer)], (0, 0))
+    assert (volume.path / "file").read_text() == "image"
