@@ -30,7 +30,7 @@ help:
 	@echo "make fuzz    fuzz every decoder for SECONDS (600) each (one: make fuzz NAME=gossip_body|...)"
 
 # setup-GROUP also installs the system packages of a group in deploy/setup.
-SETUP_GROUPS := $(addprefix setup-,demo test nodejs browser fresh vm)
+SETUP_GROUPS := $(addprefix setup-,demo test nodejs browser bench fresh vm)
 .PHONY: $(SETUP_GROUPS)
 .NOTPARALLEL:
 setup $(SETUP_GROUPS):
@@ -93,7 +93,7 @@ fuzz: setup
 		$(BIN)/pip install -q --disable-pip-version-check --require-hashes -r deploy/requirements-fuzz.txt
 	@$(BIN)/python -m tests.fuzz --seconds $(SECONDS) $(NAME)
 
-bench: setup-test
+bench: setup-bench
 	@$(BIN)/python -m bench $(NAME)
 
 # The built page is committed, so users need no Node.js.

@@ -36,7 +36,7 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 
 def main() -> None:
     """Measure and print."""
-    need("haproxy", "haproxy")
+    need("haproxy")
     asyncio.run(_main())
 
 

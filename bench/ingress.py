@@ -26,7 +26,7 @@ _HAPROXY_PORT = 8081
 
 def main() -> None:
     """Measure and print."""
-    need("haproxy", "haproxy")
+    need("haproxy")
     asyncio.run(_main())
 
 

@@ -28,7 +28,7 @@ _HAND_PORT = 4790
 
 def main() -> None:
     """Measure and print."""
-    need("iperf3", "iperf3")
+    need("iperf3")
     asyncio.run(_main())
 
 

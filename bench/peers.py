@@ -1,10 +1,9 @@
-"""Installing and running the peers: programs from Debian, on loopback, ended by their own pid."""
+"""Runs the programs that benchmarks compare against. `deploy/setup` installs them."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import shutil
 import socket
 import subprocess
@@ -13,33 +12,18 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from bench.report import say
-
 START_TIMEOUT_S = 20.0
 STOP_TIMEOUT_S = 5.0
 
 
 class PeerMissing(Exception):
-    """A peer is not installed and may not be."""
+    """A peer is not installed."""
 
 
-def need(command: str, package: str) -> None:
-    """Make sure that a command is there, by apt when root.
-
-    Raises:
-        PeerMissing: it is not, and cannot be installed.
-    """
-    if shutil.which(command):
-        return
-    if os.geteuid() != 0 or not shutil.which("apt-get"):
-        raise PeerMissing(f"this benchmark needs `{command}` (Debian package {package})")
-    say(f"installing {package}")
-    environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive", "RUNLEVEL": "1"}
-    subprocess.run(["apt-get", "update", "-qq"], check=True, env=environment)
-    subprocess.run(
-        ["apt-get", "install", "-y", "-qq", package],
-        check=True, env=environment, stdout=subprocess.DEVNULL,
-    )  # fmt: skip
+def need(command: str) -> None:
+    """Raise PeerMissing unless a program is on PATH."""
+    if not shutil.which(command):
+        raise PeerMissing(f"{command} is not installed: run the benchmark with `make bench`")
 
 
 def free_ports(count: int) -> list[int]:
@@ -87,7 +71,7 @@ async def running(*arguments: str, log: Path) -> AsyncGenerator[asyncio.subproce
 @asynccontextmanager
 async def etcd(members: int = 3) -> AsyncGenerator[list[int]]:
     """Run an etcd cluster on loopback, fsync on, TLS between its members; yield client ports."""
-    need("etcd", "etcd-server")
+    need("etcd")
     ports = free_ports(members * 2)
     clients, peers = ports[:members], ports[members:]
     names = [f"e{i}" for i in range(members)]

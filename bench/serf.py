@@ -102,7 +102,7 @@ class Agent:
 @contextmanager
 def agents(size: int, directory: Path) -> Generator[list[Agent]]:
     """Run agents that know nobody yet."""
-    need("serf", "serf")
+    need("serf")
     ports = free_ports(2 * size)
     made: list[Agent] = []
     try:

@@ -181,7 +181,7 @@ def main() -> None:
     arguments = parser.parse_args()
     if _is_node():
         parser.error("hivewire runs on this machine, or ran: its networks would be lost")
-    need("iperf3", "iperf3")
+    need("iperf3")
     if arguments.command == "serve":
         asyncio.run(_serve())
     else:

@@ -59,7 +59,7 @@ PAGE = Path(sampling.__file__).with_name("page")
 def main() -> None:
     """Measure and print."""
     if not (shutil.which("chromium") and (PAGE / "node_modules").exists()):
-        raise PeerMissing("needs Chromium and Node.js: apt install chromium npm; make ui")
+        raise PeerMissing("needs Chromium and Node.js: run `make setup-browser ui`")
     with tempfile.TemporaryDirectory(prefix="hw-") as directory:
         asyncio.run(_measure_large(Path(directory)))
     _measure_real()

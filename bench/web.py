@@ -20,8 +20,8 @@ _UNITS = {"KB": 1e3, "MB": 1e6, "GB": 1e9, "B": 1.0}
 @asynccontextmanager
 async def servers(made: Lab) -> AsyncGenerator[None]:
     """Run nginx in every server sandbox while the block runs; `/` is short, `/big` is 1 MiB."""
-    need("nginx", "nginx-light")
-    need("wrk", "wrk")
+    need("nginx")
+    need("wrk")
     made.forget_closed_connections()
     (made.directory / "big").write_bytes(bytes(BIG_BYTES))
     (made.directory / "small").write_bytes(b"hello\n")
@@ -43,6 +43,8 @@ error_log stderr error;
 events {{ worker_connections 4096; }}
 http {{
   access_log off; sendfile on; keepalive_requests 1000000; client_body_temp_path {directory}/b;
+  proxy_temp_path {directory}/b; fastcgi_temp_path {directory}/b;
+  uwsgi_temp_path {directory}/b; scgi_temp_path {directory}/b;
   server {{ listen {SERVER_PORT} backlog=4096; root {directory};
     location = / {{ try_files /small =404; }} location = /big {{ }} }}
 }}

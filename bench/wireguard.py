@@ -40,8 +40,8 @@ Places = tuple[Path, ...]
 
 def main() -> None:
     """Measure and print."""
-    need("iperf3", "iperf3")
-    need("wireguard-go", "wireguard-go")
+    need("iperf3")
+    need("wireguard-go")
     joined: dict[str, Callable[[Nodes], AbstractAsyncContextManager[Places]]]
     joined = {"speaker": _speakers, "wireguard-go": _wireguard_go}
     best = dict.fromkeys(joined, 0.0)
