@@ -31,6 +31,7 @@ def capability_warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineFact
         *_images(spec, nodes),
         *_low_ports(spec, facts),
         *_taken_ports(spec, snapshot),
+        *_gossip_ports(spec, snapshot),
     ]
 
 
@@ -85,6 +86,15 @@ def _taken_ports(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
             text = f"port {port.published_port}/{port.protocol} is in use on {_some_of(takers)}"
             found.append(f"{text}: those nodes do not answer there until it is free")
     return found
+
+
+def _gossip_ports(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
+    return [
+        f"port {port} is the gossip port of {_some_of(names)}, and publishing it can disrupt "
+        "gossip there: publish another port, or change `hivewire daemon --gossip-port`"
+        for port in sorted({port.published_port for port in spec.ports})
+        if (names := [node_name(it) for it in snapshot.nodes.values() if it.gossip_port == port])
+    ]
 
 
 def _some_of(nodes: list[str]) -> str:

@@ -8,13 +8,16 @@ from typing import Protocol, TypeVar
 from cluster.model.container import NodeNetwork
 from cluster.model.errors import Forbidden, Invalid, NotFound
 from cluster.model.file import ClusterFile, FileKind
-from cluster.model.ids import TaskId
+from cluster.model.ids import NodeId, TaskId
 from cluster.model.network import Network
 from cluster.model.node import Node
 from cluster.model.service import Service
 from cluster.model.task import Task, is_standalone, task_name
 from cluster.model.text import printable
 from cluster.state.snapshot import Snapshot
+
+_DISTINCT_PREFIX_LENGTH = 4
+"""Shorter hostnames, such as `w1`, too often match a random ID by chance."""
 
 
 class _Identified(Protocol):
@@ -42,8 +45,22 @@ def find_network(snapshot: Snapshot, text: str) -> Network:
 
 
 def find_node(snapshot: Snapshot, text: str) -> Node:
-    """Return the node, by host name too. Raises NotFound, or Invalid when it is ambiguous."""
-    return _find("node", text, snapshot.nodes.values(), node_name)
+    """Return a node by ID, assigned name, hostname or ID prefix.
+
+    Workers choose their hostnames, so a hostname does not override another node's ID prefix.
+
+    Raises:
+        NotFound: If no node matches.
+        Invalid: If several nodes match.
+    """
+    if node := snapshot.nodes.get(NodeId(text)):
+        return node
+    nodes = snapshot.nodes.values()
+    named = [node for node in nodes if text and node.spec.name == text]
+    matching = {node.id: node for node in nodes if printable(node.description.hostname) == text}
+    if not matching or len(text) >= _DISTINCT_PREFIX_LENGTH:
+        matching |= {node.id: node for node in nodes if text and node.id.startswith(text)}
+    return _only("node", text, named or list(matching.values()))
 
 
 def find_task(snapshot: Snapshot, text: str) -> Task:
@@ -74,6 +91,10 @@ def _find(
         or [o for o in objects if name(o) == text]
         or [o for o in objects if text and o.id.startswith(text)]
     )
+    return _only(kind, text, found)
+
+
+def _only(kind: str, text: str, found: list[_Object]) -> _Object:
     if not found:
         raise NotFound(f"{kind} {text} not found")
     if len(found) > 1:

@@ -13,8 +13,9 @@ import click
 
 from cluster.cli.values import duration_ns, host_and_port, key_values
 from cluster.model.errors import ClusterError
+from cluster.model.node import GOSSIP_PORT
 from cluster.node import footprint, rootless
-from cluster.node.config import GOSSIP_PORT, BackupPlan, NodeConfig, Profile
+from cluster.node.config import BackupPlan, NodeConfig, Profile
 from cluster.user_namespace import lowest_port
 
 logger = logging.getLogger(__name__)

@@ -48,7 +48,7 @@ def check_ports(spec: ServiceSpec, snapshot: Snapshot, service_id: ServiceId) ->
         Invalid: `spec` publishes a port twice.
         FailedPrecondition: another service has it, or the nodes talk to each other there.
     """
-    held = ports_of_nodes(snapshot)
+    held = ports_of_nodes(snapshot, trusts_workers=False)
     seen: set[tuple[str, int]] = set()
     for port in spec.ports:
         key = (port.protocol, port.published_port)

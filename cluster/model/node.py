@@ -9,6 +9,7 @@ from cluster.model.ids import NodeId
 from cluster.model.meta import Meta
 from cluster.model.text import printable
 
+GOSSIP_PORT = 7946
 REMOVED_NODES_MAX = 1024
 """Removed nodes that are remembered; then the one removed first is forgotten. Without a
 node object nobody opens that one a session, and it is in no list of members.
@@ -145,7 +146,7 @@ class Node:
     `dataplane.addressing`)."""
     address: str = ""
     """Advertised IP address, without port: gossip and control."""
-    gossip_port: int = 7946
+    gossip_port: int = GOSSIP_PORT
     data_address: str = ""
     """Data-path IP address."""
     manager_address: str = ""

@@ -8,8 +8,9 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 
+from cluster.model.node import GOSSIP_PORT
+
 CONTROL_PORT = 2377
-GOSSIP_PORT = 7946
 
 
 class Profile(StrEnum):

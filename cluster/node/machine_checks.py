@@ -13,8 +13,9 @@ from pathlib import Path
 from cluster import syscalls
 from cluster.model.cluster import ENCRYPTED_PATH_PORT
 from cluster.model.finding import Finding, Verdict
+from cluster.model.node import GOSSIP_PORT
 from cluster.node import state_file
-from cluster.node.config import CONTROL_PORT, GOSSIP_PORT, NodeConfig
+from cluster.node.config import CONTROL_PORT, NodeConfig
 from cluster.runtime import seccomp
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.features import missing_programs

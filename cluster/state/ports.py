@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from cluster.model.ids import ServiceId
+from cluster.model.node import GOSSIP_PORT, Role
 from cluster.model.service import PortSpec, PublishMode, Service
 from cluster.state.files import references
 from cluster.state.snapshot import Snapshot
@@ -49,17 +50,19 @@ def can_roll_back(snapshot: Snapshot, service: Service) -> bool:
     )
 
 
-def ports_of_nodes(snapshot: Snapshot) -> set[tuple[str, int]]:
+def ports_of_nodes(snapshot: Snapshot, *, trusts_workers: bool = True) -> set[tuple[str, int]]:
     """Return (protocol, port) of everything that the nodes say to each other.
 
     Published, such a port would take the cluster's own new connections on every node.
+    Without `trusts_workers`, nonstandard gossip ports that only workers report are omitted.
     """
     cluster = snapshot.cluster
     held = {("udp", cluster.data_path_port if cluster is not None else VXLAN_PORT)}
     if cluster is not None and any(n.spec.is_encrypted for n in snapshot.networks.values()):
         held.add(("udp", cluster.encrypted_path_port))
     for node in snapshot.nodes.values():
-        held |= {("udp", node.gossip_port), ("tcp", node.gossip_port)}
+        if trusts_workers or node.spec.role is Role.MANAGER or node.gossip_port == GOSSIP_PORT:
+            held |= {("udp", node.gossip_port), ("tcp", node.gossip_port)}
         if node.manager_address:
             held.add(("tcp", int(node.manager_address.rpartition(":")[2])))
     return held
