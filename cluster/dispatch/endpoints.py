@@ -14,7 +14,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
@@ -176,12 +176,15 @@ class Endpoints:
         wanted = body.make or body.start or body.remove
         if wanted is None:
             raise MalformedMessage("a call about no container")
-        await self.sessions.write_budget.spend(identity.node, len(encode_body(body)))
-        await self.read_barrier()
-        self.admission.member(identity)
-        if isinstance(wanted, MakeContainer):
-            self.validate_container(wanted)
-        await self.propose(decide(self.replica.snapshot(), identity.node, wanted, self.clock()))
+        budget = self.sessions.write_budget
+        await budget.spend(identity.node, len(encode_body(body)))
+        # Concurrent creations would all pass the checks of the container limit and of names.
+        async with budget.lock(identity.node) if body.make else nullcontext():
+            await self.read_barrier()
+            self.admission.member(identity)
+            if isinstance(wanted, MakeContainer):
+                self.validate_container(wanted)
+            await self.propose(decide(self.replica.snapshot(), identity.node, wanted, self.clock()))
         return web.Response(status=HTTPStatus.NO_CONTENT)
 
     async def _session(self, request: web.Request) -> web.StreamResponse:

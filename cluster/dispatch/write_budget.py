@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from weakref import WeakValueDictionary
 
 from cluster.dispatch.messages import NODE_MESSAGE_BYTES_MAX
 from cluster.model.ids import NodeId
@@ -20,6 +21,11 @@ class WriteBudget:
 
     def __init__(self) -> None:
         self._buckets = TokenBuckets(rate=BYTES_PER_S, most=BURST_BYTES)
+        self._locks = WeakValueDictionary[NodeId, asyncio.Lock]()
+
+    def lock(self, node: NodeId) -> asyncio.Lock:
+        """Return the lock that serializes a node's writes that are checked against a quota."""
+        return self._locks.setdefault(node, asyncio.Lock())
 
     async def spend(self, node: NodeId, size_bytes: int) -> None:
         """Wait until the node may write `size_bytes`, which must not exceed `BURST_BYTES`."""

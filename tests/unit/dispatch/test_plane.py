@@ -16,7 +16,9 @@ import pytest
 from cluster.ca.certificates import new_request
 from cluster.ca.files import CertificateDirectory
 from cluster.ca.tls import pinning_context
+from cluster.control import standalone
 from cluster.control.standalone import MakeContainer, RemoveContainer, StartContainer
+from cluster.dispatch import write_budget
 from cluster.dispatch.client import SessionClient
 from cluster.dispatch.connections import WORKER_CONNECTIONS_MAX, PortLimits
 from cluster.dispatch.messages import LogRecord, ManagerAddress
@@ -28,7 +30,7 @@ from cluster.model.logs import LogOptions, LogStream
 from cluster.model.node import Role
 from cluster.model.service import TaskSpec
 from cluster.model.task import Task, TaskState, TaskStatus
-from cluster.state.changes import DeleteNode, DeleteTask, PutNode, PutTask
+from cluster.state.changes import Change, DeleteNode, DeleteTask, PutNode, PutTask
 from tests.unit.dispatch.control_plane import (
     REGISTRATION,
     Certified,
@@ -382,3 +384,43 @@ async def test_container_is_rejected_when_its_node_was_removed(world: World) -> 
         await world.propose(DeleteNode(worker.node, timestamp=world.clock()))
         with pytest.raises(Forbidden, match="was removed"):
             await peers.change_container([manager.at], request)
+
+
+def container_request(number: int) -> MakeContainer:
+    return MakeContainer(TaskId(f"{number:025}"), f"box{number}", TaskSpec("alpine"))
+
+
+async def test_container_limit_holds_for_concurrent_requests(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    propose = world.proposer.propose
+
+    async def replicate(changes: Sequence[Change]) -> int:
+        await asyncio.sleep(0.05)
+        return await propose(changes)
+
+    monkeypatch.setattr(world.proposer, "propose", replicate)
+    monkeypatch.setattr(standalone, "CONTAINERS_MAX", 1)
+    manager, worker = Manager(world), world.certify(Role.WORKER)
+    async with running(manager), worker.peers() as peers:
+        await world.add_node(worker, Role.WORKER)
+        calls = (peers.change_container([manager.at], container_request(i)) for i in range(4))
+        await asyncio.gather(*calls, return_exceptions=True)
+        assert len(world.snapshot().tasks) == 1
+
+
+async def test_container_request_waits_for_the_write_budget_of_its_node_only(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(write_budget, "BURST_BYTES", write_budget.WRITE_BYTES_MIN)
+    monkeypatch.setattr(write_budget, "BYTES_PER_S", 1)
+    manager, one, two = Manager(world), world.certify(Role.WORKER), world.certify(Role.WORKER)
+    async with running(manager), one.peers() as flooding, two.peers() as honest:
+        await world.add_node(one, Role.WORKER)
+        await world.add_node(two, Role.WORKER)
+        await flooding.change_container([manager.at], container_request(1))
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0.2):
+                await flooding.change_container([manager.at], container_request(2))
+        await honest.change_container([manager.at], container_request(3))
+        assert {task.service_name for task in world.snapshot().tasks.values()} == {"box1", "box3"}
