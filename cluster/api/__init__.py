@@ -31,6 +31,7 @@ Modules:
     forwarding: what workers ask of managers, for tasks that have the engine's socket
     gossip: `/hivewire/gossip`, what this node knows of the others
     hijack: connections that become a program's keyboard and screen
+    https_commit: serializes changes that could create HTTPS conflicts
     images: `/images` of this node
     key_pairs: secrets with key and certificate
     logs: what tasks wrote

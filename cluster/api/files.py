@@ -31,6 +31,7 @@ from cluster.api.exchange import (
     require_manager,
 )
 from cluster.api.filters import Filters, read_filters_untrusted
+from cluster.api.https_commit import commit_file
 from cluster.api.lookup import find_file
 from cluster.api.web_names import check_new_secret
 from cluster.model.errors import Invalid
@@ -88,7 +89,7 @@ class Files:
             check_new_secret(file, snapshot, self._backend.now())
         if query_flag(request, DRY_RUN):
             return answer({})
-        await self._backend.propose([PutFile(file)])
+        await commit_file(self._backend, snapshot, file, [PutFile(file)])
         return answer({"ID": file.id}, 201)
 
     async def update(self, request: web.Request) -> web.Response:
@@ -118,7 +119,8 @@ class Files:
         is_template = sent.is_template or old.is_template
         new = self._new(FileSpec(old.name, old.labels, sent.data, is_template), snapshot)
         check_new_secret(new, snapshot, self._backend.now())
-        await self._backend.propose(file_versions.update(snapshot, old, new, self._backend.now()))
+        changes = file_versions.update(snapshot, old, new, self._backend.now())
+        await commit_file(self._backend, snapshot, new, changes)
         return _replaced(new, file_versions.users(snapshot, old))
 
     async def rollback(self, request: web.Request) -> web.Response:
@@ -127,8 +129,9 @@ class Files:
         current = find_file(snapshot, self._kind, request.match_info["id"])
         _check_current(current)
         last, changes = file_versions.rollback(snapshot, current, self._backend.now())
-        check_new_secret(replace(last, name=current.name), snapshot, self._backend.now())
-        await self._backend.propose(changes)
+        restored = replace(last, name=current.name)
+        check_new_secret(restored, snapshot, self._backend.now())
+        await commit_file(self._backend, snapshot, restored, changes)
         return _replaced(last, file_versions.users(snapshot, current))
 
     async def delete(self, request: web.Request) -> web.Response:

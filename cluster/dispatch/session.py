@@ -33,7 +33,7 @@ from cluster.model.assignment import (
     NodeInfo,
     ServiceInfo,
 )
-from cluster.model.https import ACME_PROTOCOL, balancers_of
+from cluster.model.https import ACME_PROTOCOL, Https, balancers_of
 from cluster.model.ids import ClusterId, FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.link_local import allows_link_local
 from cluster.model.meta import Meta
@@ -43,7 +43,7 @@ from cluster.model.task import Task, TaskStatus, is_ended, is_standalone
 from cluster.model.text import printable
 from cluster.model.web_certificate import Challenge, ChallengeType, certificate_key
 from cluster.state.files import references
-from cluster.state.https import covers_other_service, missing_secret, secrets_by_name
+from cluster.state.https import covers, covers_other_service, missing_secret, secrets_by_name
 from cluster.state.snapshot import Snapshot, differing
 from cluster.state.tasks import NO_TASKS, Group
 
@@ -291,7 +291,16 @@ def _https(snapshot: Snapshot) -> tuple[HttpsInfo, ...]:
         else:
             services.append(whole)
     by_tls = (it for it in _challenges(snapshot) if it.type is ChallengeType.TLS_ALPN)
-    return (*services, *map(_challenge, by_tls))
+    protected = (it for *_, it in found if it.client_ca or not it.is_automatic)
+    return (*services, *_blocked(protected, services), *map(_challenge, by_tls))
+
+
+def _blocked(sites: Iterable[Https], served: Iterable[HttpsInfo]) -> Iterator[HttpsInfo]:
+    """Yield a route without tasks for withheld hostnames that a wildcard would otherwise serve."""
+    routed = {name for site in served for name in site.names}
+    withheld = {name for site in sites for name in site.names} - routed
+    if names := sorted(name for name in withheld if covers(routed, name)):
+        yield HttpsInfo(ServiceId(""), tuple(names), "bytes", None)
 
 
 def _proofs(snapshot: Snapshot) -> tuple[str, ...]:

@@ -15,12 +15,13 @@ from cluster.api.backend import Backend
 from cluster.api.docker_json.fields import Json, as_object
 from cluster.api.docker_json.service_view import spec_view
 from cluster.api.exchange import fresh_snapshot
+from cluster.api.https_commit import commit_service
 from cluster.api.lookup import find_node, find_service
 from cluster.api.services import update_change
 from cluster.model.errors import Conflict, Forbidden, Invalid
 from cluster.model.node import Availability
 from cluster.model.service import Service, ServiceMode
-from cluster.state.changes import Change, PutNode
+from cluster.state.changes import Change, PutNode, PutService
 from cluster.state.snapshot import Snapshot
 
 
@@ -47,7 +48,12 @@ async def perform_untrusted(backend: Backend, body: Json) -> None:
         action = msgspec.convert(body, Action)
     except msgspec.ValidationError as error:
         raise Invalid(f"invalid action: {error}") from None
-    await backend.propose([_change(action, await fresh_snapshot(backend), backend.now())])
+    snapshot = await fresh_snapshot(backend)
+    change = _change(action, snapshot, backend.now())
+    if isinstance(change, PutService):
+        await commit_service(backend, snapshot, change)
+    else:
+        await backend.propose([change])
 
 
 def _change(action: Action, snapshot: Snapshot, now: float) -> Change:

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Sequence
 from dataclasses import replace
+from itertools import count
 from random import Random
 
 import pytest
 
+from cluster.agent.edges import edge_ports
+from cluster.cli.document import Document
+from cluster.cli.web_names import shown_names
 from cluster.control.orchestrator import decide
 from cluster.dispatch.session import cluster_info
 from cluster.model.https import Https
@@ -15,7 +21,8 @@ from cluster.model.service import Service, UpdateState, UpdateStatus
 from cluster.model.task import TaskState, TaskStatus
 from cluster.model.web_certificate import WebCertificate
 from cluster.state.apply import apply
-from cluster.state.changes import PutService, ReportStatus
+from cluster.state.changes import Change, PutService, ReportStatus
+from dataplane.ingress.table import RouteTable
 from tests.unit.api.caller import Caller, container
 from tests.unit.api.memory_backend import MemoryBackend
 from tests.unit.api.test_web_names import secret, version, web
@@ -142,3 +149,69 @@ async def test_h2_does_not_use_older_acme_certificate_of_other_service(
     older = WebCertificate(("a.test", "b.test"), file=FileId("pair"), credential=b"pair")
     state = replace(backend.snapshot(), certificates={older.key: older})
     assert [it.names for it in cluster_info(state).https] == [("b.test",)]
+
+
+async def test_service_list_shows_why_site_is_not_served(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    await api.post("/services/create", web(tls="passthrough"), 201)
+    await store_unchecked(backend, Https(("a.test",), 80, client_ca="ca", is_automatic=True))
+    (listed,) = await api.get("/services")
+    assert shown_names(Document(listed), full=False) == [f"https://a.test (not served: {MISSING})"]
+
+
+@pytest.mark.parametrize(
+    "https",
+    [
+        Https(("a.test",), 80, "site", "gone"),
+        Https(("a.test",), 80, "gone"),
+        Https(("a.test",), 80, client_ca="site", is_automatic=True),
+    ],
+)
+async def test_withheld_hostname_is_not_routed_to_wildcard_of_other_service(
+    api: Caller, backend: MemoryBackend, https: Https
+) -> None:
+    await api.post("/secrets/create", secret("a.test"), 201)
+    await api.post("/services/create", web(), 201)
+    await api.post("/services/create", other("*.test"), 201)
+    await store_unchecked(backend, https)
+    sites, table = cluster_info(backend.snapshot()).https, RouteTable()
+    table.apply(edge_ports(sites, (), ())[0])
+    assert table.find("a.test") is not table.find("b.test")
+    assert stored(backend).id not in {site.service for site in sites}
+
+
+def synchronize_proposals(backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make two requests pass their checks before either of them commits."""
+    propose, both, calls = backend.propose, asyncio.Barrier(2), count()
+
+    async def wait_and_propose(changes: Sequence[Change]) -> int:
+        if next(calls) < both.parties:
+            await both.wait()
+        return await propose(changes)
+
+    monkeypatch.setattr(backend, "propose", wait_and_propose)
+
+
+@pytest.mark.parametrize(("hostname", "accepted"), [("b.test", 1), ("b.example", 2)])
+@pytest.mark.parametrize("action", ["create", "update", "rotate"])
+async def test_simultaneous_requests_cannot_create_h2_conflict(
+    api: Caller, backend: MemoryBackend, action: str, hostname: str, accepted: int
+) -> None:
+    await api.post("/secrets/create", secret("a.test" if action == "rotate" else "*.test"), 201)
+    path, body = "/services/create", web(speaks="h2")
+    if action == "update":
+        await api.post(path, web(), 201)
+        path = f"/services/web/update?version={await version(api, '/services/web')}"
+    elif action == "rotate":
+        await api.post(path, body, 201)
+        path, body = "/hivewire/secrets/site/replace", secret("*.test")
+    with pytest.MonkeyPatch.context() as patch:
+        synchronize_proposals(backend, patch)
+        responses = await asyncio.gather(
+            api.client.post(path, json=body),
+            api.client.post("/services/create", json=other(hostname)),
+        )
+    assert sum(response.ok for response in responses) == accepted
+    for response in responses:
+        assert response.ok or CONFLICT in await response.text()
