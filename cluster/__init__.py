@@ -16,6 +16,7 @@ Modules:
     consensus: Raft: the only door to pysyncobj
     control: the managers' control loops, as pure functions
     dispatch: port 2377: joining, sessions between nodes and managers
+    fault_barrier: keeps one object from failing a list, a session or a control loop
     file_tree: walks, measures and removes untrusted directory trees
     free_space: keeps images from filling the disk
     image_attributes: the extended attributes that an image may set

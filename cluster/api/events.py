@@ -25,6 +25,7 @@ from cluster.api.exchange import Route
 from cluster.api.filters import Filters, read_filters_untrusted
 from cluster.api.forwarding import is_worker
 from cluster.api.streaming import lines, stream
+from cluster.fault_barrier import FaultBarrier
 from cluster.model.assignment import Assignment
 from cluster.model.errors import ClusterError
 from cluster.task_group import TaskGroup
@@ -49,6 +50,7 @@ class Events:
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
+        self._barrier = FaultBarrier("events")
         self._kept: deque[tuple[int, Event]] = deque(maxlen=EVENTS_KEPT_MAX)
         self._count = 0
         self._added = asyncio.Condition()
@@ -82,7 +84,8 @@ class Events:
             with self._backend.watch() as changed:
                 latest = self._backend.snapshot()
                 if seen.index and latest.index:  # else it has just joined, or left: no news
-                    await self._add(events_between(seen, latest, self._backend.now()))
+                    with self._barrier("snapshot"):
+                        await self._add(events_between(seen, latest, self._backend.now()))
                 seen = latest
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(WATCH_PERIOD_S):

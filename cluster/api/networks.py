@@ -25,6 +25,7 @@ from cluster.api.exchange import (
 from cluster.api.filters import Filters, read_filters_untrusted
 from cluster.api.lookup import find_network
 from cluster.control.admission import validate_network
+from cluster.fault_barrier import FaultBarrier
 from cluster.model.container import NodeNetwork
 from cluster.model.errors import (
     Conflict,
@@ -53,6 +54,7 @@ class Networks:
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
+        self._barrier = FaultBarrier("networks")
 
     def routes(self) -> list[Route]:
         """Return the calls that this object answers."""
@@ -77,11 +79,14 @@ class Networks:
         ]
         if self._backend.membership().is_manager:
             snapshot = await fresh_snapshot(self._backend)
-            views += [
-                network_view(network, snapshot)
-                for network in snapshot.networks.values()
-                if _matches(network, snapshot, filters)
-            ]
+            views += self._barrier.map(
+                lambda network: network_view(network, snapshot),
+                (
+                    network
+                    for network in snapshot.networks.values()
+                    if _matches(network, snapshot, filters)
+                ),
+            )
         return answer(views)
 
     async def inspect(self, request: web.Request) -> web.Response:

@@ -23,6 +23,7 @@ from cluster.api.filters import Filters, read_filters_untrusted
 from cluster.api.lookup import find_node, node_name
 from cluster.api.tls_info import node_tls_info
 from cluster.api.tls_keys import check_tls_node_remains, node_removal_warnings
+from cluster.fault_barrier import FaultBarrier
 from cluster.model.errors import FailedPrecondition
 from cluster.model.ids import NodeId
 from cluster.model.node import Node, NodeState, Role
@@ -39,6 +40,7 @@ class Nodes:
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
+        self._barrier = FaultBarrier("nodes")
 
     def routes(self) -> list[Route]:
         """Return the calls that this object answers."""
@@ -56,11 +58,10 @@ class Nodes:
         cluster = require_cluster(snapshot)
         raft = self._backend.raft_view()
         return answer(
-            [
-                node_view(node, raft, node_tls_info(cluster, node.description))
-                for _, node in sorted(snapshot.nodes.items())
-                if _matches(node, filters)
-            ]
+            self._barrier.map(
+                lambda node: node_view(node, raft, node_tls_info(cluster, node.description)),
+                (node for _, node in sorted(snapshot.nodes.items()) if _matches(node, filters)),
+            )
         )
 
     async def inspect(self, request: web.Request) -> web.Response:

@@ -16,6 +16,7 @@ from cluster.api.exchange import Route, answer, fresh_snapshot
 from cluster.api.filters import Filters, read_filters_untrusted
 from cluster.api.lookup import find_node, find_service, find_task
 from cluster.control.slots import is_outdated
+from cluster.fault_barrier import FaultBarrier
 from cluster.model.errors import Invalid, NotFound
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.node import Node
@@ -29,6 +30,7 @@ TASKS_PER_TURN = 200
 _FILTERS = frozenset({
     "_up-to-date", "desired-state", "id", "label", "name", "node", "runtime", "service",
 })  # fmt: skip
+_BARRIER = FaultBarrier("tasks")
 _DESIRED_STATES = frozenset({"running", "shutdown", "accepted", "ready", "complete", "remove"})
 
 
@@ -66,7 +68,8 @@ async def list_tasks(snapshot: Snapshot, filters: Filters) -> web.Response:
     views = TaskViews(snapshot)
     encoded: list[msgspec.Raw] = []
     for count, task in enumerate(tasks, 1):
-        encoded.append(msgspec.Raw(msgspec.json.encode(views.of(task))))
+        with _BARRIER(task.id):
+            encoded.append(msgspec.Raw(msgspec.json.encode(views.of(task))))
         if count % TASKS_PER_TURN == 0:
             await asyncio.sleep(0)
     return answer(encoded)

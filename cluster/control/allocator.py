@@ -19,6 +19,7 @@ from ipaddress import IPv4Address, IPv4Network
 
 from cluster.control.address_usage import UsageIndex
 from cluster.control.addresses import AddressPool, carve, first_host, parse_subnet
+from cluster.model.barrier import Barrier, no_barrier
 from cluster.model.cluster import Cluster
 from cluster.model.ids import NetworkId, ServiceId
 from cluster.model.network import Network
@@ -62,11 +63,13 @@ def decide(
     now: float,
     services: Iterable[ServiceId] | None = None,
     index: UsageIndex | None = None,
+    barrier: Barrier = no_barrier,
 ) -> list[Change]:
     """Return the allocations that can be made now.
 
     services: those to look at, besides those whose tasks wait; None: all.
     index: that of earlier calls, which saves reading every service.
+    barrier: isolates the failure of one service or task.
     """
     if snapshot.cluster is None:
         return []
@@ -82,7 +85,10 @@ def decide(
         services = dict.fromkeys([*services, *(task.service for task in new_tasks)])
     shortages: dict[ServiceId, Shortage] = {}
     for service in _those(snapshot, services):
-        match endpoints.allocate(service):
+        allocated: Endpoint | Shortage = Shortage("internal error: see the leader's log")
+        with barrier(service.id):
+            allocated = endpoints.allocate(service)
+        match allocated:
             case Shortage() as shortage:
                 shortages[service.id] = shortage
             case endpoint if endpoint != service.endpoint:
@@ -90,17 +96,25 @@ def decide(
             case _:
                 pass
     for task in new_tasks:
-        changes += _allocate_task(task, shortages.get(task.service), addresses, now)
+        with barrier(task.id):
+            changes += _allocate_task(task, shortages.get(task.service), addresses, now)
     return changes
 
 
 def short_of(
-    snapshot: Snapshot, services: Iterable[ServiceId], index: UsageIndex
+    snapshot: Snapshot,
+    services: Iterable[ServiceId],
+    index: UsageIndex,
+    barrier: Barrier = no_barrier,
 ) -> list[ServiceId]:
     """Return those of `services` that wait for an address or a port."""
     endpoints = _Endpoints(snapshot, _Addresses(snapshot, snapshot.networks, index))
-    found = _those(snapshot, services)
-    return [s.id for s in found if isinstance(endpoints.allocate(s), Shortage)]
+    waiting: list[ServiceId] = []
+    for service in _those(snapshot, services):
+        with barrier(service.id):
+            if isinstance(endpoints.allocate(service), Shortage):
+                waiting.append(service.id)
+    return waiting
 
 
 def _those(snapshot: Snapshot, services: Iterable[ServiceId] | None) -> Iterable[Service]:

@@ -13,6 +13,7 @@ from random import Random
 
 from cluster.control import allocator, orchestrator, reaper, scheduler
 from cluster.control.address_usage import UsageIndex
+from cluster.model.barrier import Barrier, no_barrier
 from cluster.model.ids import ServiceId
 from cluster.state.apply import apply
 from cluster.state.changes import Change
@@ -31,18 +32,21 @@ def decide_all(
     rng: Random,
     services: Collection[ServiceId] | None = None,
     index: UsageIndex | None = None,
+    *,
+    barrier: Barrier = no_barrier,
 ) -> list[Change]:
     """Return what orchestrator, allocator, scheduler and reaper ask for, in this order.
 
     But tasks are given up first: the others count on their places and addresses.
     services: those to look at; None: all. (`incremental` knows which.)
     index: see `allocator.decide`.
+    barrier: isolates waiting tasks, which are processed regardless of `services`.
     """
     loops: tuple[Callable[[Snapshot], list[Change]], ...] = (
         lambda view: reaper.give_up(view, now),
         lambda view: orchestrator.decide(view, now, rng, services),
-        lambda view: allocator.decide(view, now, services, index),
-        lambda view: scheduler.decide(view, now),
+        lambda view: allocator.decide(view, now, services, index, barrier),
+        lambda view: scheduler.decide(view, now, barrier),
         lambda view: reaper.forget(view, services),
     )
     decided: list[Change] = []

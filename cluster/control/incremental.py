@@ -20,6 +20,7 @@ from random import Random
 from cluster.control import allocator, batch, orchestrator, reaper
 from cluster.control.address_usage import UsageIndex
 from cluster.control.slots import all_services
+from cluster.model.barrier import Barrier, no_barrier
 from cluster.model.ids import ServiceId
 from cluster.state.changes import Change
 from cluster.state.snapshot import Snapshot, differing
@@ -33,7 +34,8 @@ SOON_S = 0.001
 class IncrementalBatch:
     """Decides for one leader."""
 
-    def __init__(self, rng: Random) -> None:
+    def __init__(self, rng: Random, barrier: Barrier = no_barrier) -> None:
+        self._barrier = barrier
         self._rng = rng
         self._addresses = UsageIndex()
         self._seen = Snapshot()
@@ -41,7 +43,7 @@ class IncrementalBatch:
         self._changed: dict[ServiceId, None] = {}
         """Services to look at, in this order."""
         self._short: dict[ServiceId, None] = {}
-        """Services that wait for an address or a port."""
+        """Services that wait for an address or a port, or whose last decision failed."""
         self._due: dict[ServiceId, float] = {}
         """When time alone may ask for something, unix seconds."""
         self._now = 0.0
@@ -58,15 +60,18 @@ class IncrementalBatch:
             i for i, at in self._due.items() if at <= now or was_set_back
         )
         looked_at = self._take(snapshot)
-        changes = batch.decide_all(snapshot, now, self._rng, looked_at, self._addresses)
+        changes = self._decide_isolated(snapshot, now, looked_at)
         if changes:
             self._changed |= dict.fromkeys(looked_at)  # until nothing is left to do
             return changes
-        self._short |= dict.fromkeys(allocator.short_of(snapshot, looked_at, self._addresses))
+        self._short |= dict.fromkeys(
+            allocator.short_of(snapshot, looked_at, self._addresses, self._barrier)
+        )
         for service in looked_at:
-            due_at = orchestrator.due_at(snapshot, now, service)
-            if due_at is not None:
-                self._due[service] = due_at
+            with self._barrier(service):
+                due_at = orchestrator.due_at(snapshot, now, service)
+                if due_at is not None:
+                    self._due[service] = due_at
         return []
 
     def next_wakeup(self, snapshot: Snapshot, now: float) -> float | None:
@@ -75,6 +80,20 @@ class IncrementalBatch:
             return SOON_S
         delays = [reaper.next_wakeup(snapshot, now), *(at - now for at in self._due.values())]
         return min((max(delay, SOON_S) for delay in delays if delay is not None), default=None)
+
+    def _decide_isolated(
+        self, snapshot: Snapshot, now: float, services: list[ServiceId]
+    ) -> list[Change]:
+        """Decide for `services`; after a failure, bisect them to skip only those that cause it."""
+        with self._barrier(services[0] if len(services) == 1 else "batch"):
+            return batch.decide_all(
+                snapshot, now, self._rng, services, self._addresses, barrier=self._barrier
+            )
+        if middle := len(services) // 2:
+            first = self._decide_isolated(snapshot, now, services[:middle])
+            return first or self._decide_isolated(snapshot, now, services[middle:])
+        self._short |= dict.fromkeys(services)
+        return []
 
     def _take(self, snapshot: Snapshot) -> list[ServiceId]:
         """Return the next services to look at, and forget what is known of them."""

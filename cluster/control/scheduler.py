@@ -18,6 +18,7 @@ from functools import partial
 from heapq import heapify, heappop, heapreplace
 
 from cluster.control.constraints import label_of, meets, required_features
+from cluster.model.barrier import Barrier, no_barrier
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.node import Availability, Feature, Node, NodeState, go_architecture
 from cluster.model.service import PortSpec
@@ -36,7 +37,7 @@ ASSIGNMENTS_MAX = 1000
 """Most assignments of one look; the rest waits for the next."""
 
 
-def decide(snapshot: Snapshot, now: float) -> list[Change]:
+def decide(snapshot: Snapshot, now: float, barrier: Barrier = no_barrier) -> list[Change]:
     """Return an assignment for each pending task that fits somewhere, and why others do not."""
     pending = snapshot.tasks.by_node.get(None, NO_TASKS).derive(_pending)
     if not pending:
@@ -47,17 +48,18 @@ def decide(snapshot: Snapshot, now: float) -> list[Change]:
     left: list[tuple[Task, _Equals]] = []
     candidates: dict[_Equals, list[_Rank]] = {}
     for task, equals in pending:
-        if equals not in candidates:
-            candidates[equals] = _candidates(task, seats)
-        seat = _choose(task, candidates[equals], seats, filters) if candidates[equals] else None
-        if seat is None:
-            left.append((task, equals))
-        else:
-            host = seat.add(task)
-            changes.append(AssignTask(task.id, seat.node.id, host, now))
-            if len(changes) == ASSIGNMENTS_MAX:
-                return changes
-    return changes + _explain(left, seats, filters, now)
+        with barrier(task.service):
+            if equals not in candidates:
+                candidates[equals] = _candidates(task, seats)
+            seat = _choose(task, candidates[equals], seats, filters) if candidates[equals] else None
+            if seat is None:
+                left.append((task, equals))
+            else:
+                host = seat.add(task)
+                changes.append(AssignTask(task.id, seat.node.id, host, now))
+                if len(changes) == ASSIGNMENTS_MAX:
+                    return changes
+    return changes + _explain(left, seats, filters, now, barrier)
 
 
 _Equals = tuple[ServiceId, int, tuple[PortSpec, ...] | None, NodeId | None]
@@ -321,19 +323,20 @@ def _rank(task: Task, seat: _Seat, groups: Counter[tuple[str, ...]]) -> _Rank:
 
 
 def _explain(
-    left: list[tuple[Task, _Equals]], seats: _Seats, filters: _Filters, now: float
+    left: list[tuple[Task, _Equals]], seats: _Seats, filters: _Filters, now: float, barrier: Barrier
 ) -> list[Change]:
     """Tell each task of `left`, unless it was told, what kept it from every node."""
     errors: dict[_Equals, str] = {}
     changes: list[Change] = []
     for task, equals in left:
-        if equals not in errors:
-            eligible = map(seats.of, sorted(_eligible(task, seats)))
-            errors[equals] = _no_suitable_node(task, eligible, filters)
-        error = errors[equals]
-        if task.status.error != error:
-            status = replace(task.status, timestamp=now, error=error)
-            changes.append(ReportStatus(task.id, task.node, status))
+        with barrier(task.service):
+            if equals not in errors:
+                eligible = map(seats.of, sorted(_eligible(task, seats)))
+                errors[equals] = _no_suitable_node(task, eligible, filters)
+            error = errors[equals]
+            if task.status.error != error:
+                status = replace(task.status, timestamp=now, error=error)
+                changes.append(ReportStatus(task.id, task.node, status))
     return changes
 
 

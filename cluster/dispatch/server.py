@@ -62,6 +62,7 @@ from cluster.dispatch.session import (
 from cluster.dispatch.sightings import REPORT_AFTER_S, Sightings
 from cluster.dispatch.statuses import RETRY_S, Propose, StatusBatcher, StatusStats
 from cluster.dispatch.write_budget import WriteBudget
+from cluster.fault_barrier import FaultBarrier
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.errors import ClusterError, FailedPrecondition, NotFound
 from cluster.model.ids import NodeId, new_id
@@ -154,6 +155,7 @@ class SessionServer:
         """clock: unix time, seconds."""
         self.logs = LogBroker()
         self.write_budget = WriteBudget()
+        self._barrier = FaultBarrier("sessions")
         self._replica = replica
         self._propose = propose
         self._forward = forward
@@ -379,7 +381,8 @@ class SessionServer:
         sources = sources_of(view, session.node)
         if is_same(sources, session.sources):
             return
-        assignment, sequence = assignment_of(view, session.node, self._issuer), view.snapshot.index
+        assignment = assignment_of(view, session.node, self._issuer, self._barrier)
+        sequence = view.snapshot.index
         session.sources = sources
         pages: Iterator[FullAssignment | AssignmentDiff]
         if session.told is None:

@@ -33,6 +33,7 @@ from cluster.model.assignment import (
     NodeInfo,
     ServiceInfo,
 )
+from cluster.model.barrier import Barrier, no_barrier
 from cluster.model.https import ACME_PROTOCOL, Https, balancers_of
 from cluster.model.ids import ClusterId, FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.link_local import allows_link_local
@@ -147,7 +148,9 @@ def _needs(tasks: Group) -> tuple[Sequence[ServiceId], Sequence[NetworkId]]:
     )
 
 
-def assignment_of(view: View, node: NodeId, issuer: Issuer) -> Assignment:
+def assignment_of(
+    view: View, node: NodeId, issuer: Issuer, barrier: Barrier = no_barrier
+) -> Assignment:
     """Return everything that the node is to run, with its networks and services."""
     group = view.snapshot.tasks.by_node.get(node, NO_TASKS)
     tasks = dict(group)
@@ -162,7 +165,7 @@ def assignment_of(view: View, node: NodeId, issuer: Issuer) -> Assignment:
             **{t.service: _own_service(t) for t in tasks.values() if is_standalone(t)},
         },
     )
-    assignment.allocations.update(_allocations(view.snapshot, node, assignment, issuer))
+    assignment.allocations.update(_allocations(view.snapshot, node, assignment, issuer, barrier))
     return assignment
 
 
@@ -344,7 +347,7 @@ def _challenges(snapshot: Snapshot) -> Iterator[Challenge]:
 
 
 def _allocations(
-    snapshot: Snapshot, node: NodeId, assignment: Assignment, issuer: Issuer
+    snapshot: Snapshot, node: NodeId, assignment: Assignment, issuer: Issuer, barrier: Barrier
 ) -> Iterator[tuple[TaskId, tuple[Allocation, ...]]]:
     cluster, assigned = snapshot.cluster, snapshot.nodes.get(node)
     if cluster is None or assigned is None:
@@ -353,7 +356,10 @@ def _allocations(
         service = assignment.services.get(task.service)
         if service is None or is_ended(task.status.state):
             continue
-        yield task.id, issuer.issue(cluster, assigned, task, service, assignment.networks)
+        issued: tuple[Allocation, ...] = ()
+        with barrier(task.id):
+            issued = issuer.issue(cluster, assigned, task, service, assignment.networks)
+        yield task.id, issued
 
 
 def _files(tasks: Iterable[Task], view: View, node: NodeId) -> dict[FileId, FileContent]:

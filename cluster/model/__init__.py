@@ -5,6 +5,7 @@ values travel and persist as they are; `dataplane` has them as numbers.
 
 Modules:
     assignment: what a node is told
+    barrier: lets pure code isolate failures per object
     cluster: the cluster's settings, trust and keys
     container: mounts, secrets, health checks and limits of a task
     errors: what can be wrong with a request

@@ -12,6 +12,7 @@ from cluster.ca.authority import new_join_tokens
 from cluster.control import allocation_key, ca_rotation, liveness
 from cluster.control.incremental import IncrementalBatch
 from cluster.control.liveness import Evidence
+from cluster.fault_barrier import FaultBarrier
 from cluster.reconcile import reconcile
 from cluster.state.changes import Change
 from cluster.state.snapshot import Snapshot
@@ -55,7 +56,7 @@ class Leader:
         monotonic = asyncio.get_running_loop().time
         begun = monotonic()
         logger.info("leading: index=%d", self._replica.snapshot().index)
-        tasks = IncrementalBatch(self._rng)
+        tasks = IncrementalBatch(self._rng, FaultBarrier("control"))
 
         def decide_liveness(snapshot: Snapshot) -> Sequence[Change]:
             now = self._clock()

@@ -18,6 +18,7 @@ from datetime import datetime
 from pathlib import Path
 from random import Random
 from typing import Any, get_args
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -46,6 +47,7 @@ from cluster.dispatch import requests as r
 from cluster.dispatch.admission import check_networks, described, new_node
 from cluster.dispatch.endpoints import Endpoints
 from cluster.dispatch.session import assignment_of, full_pages, view_of
+from cluster.fault_barrier import FaultBarrier
 from cluster.model.assignment import Assignment
 from cluster.model.container import FileReference
 from cluster.model.errors import ClusterError, Invalid
@@ -177,6 +179,7 @@ def get() -> Generator[Get]:
     backend, stack = MemoryBackend(), AsyncExitStack()
     runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
     with runner, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(FaultBarrier, "report", Mock(side_effect=AssertionError("object skipped")))
         api = runner.run(stack.enter_async_context(serving(backend)))
         runner.run(api.post("/swarm/init", {}))
 

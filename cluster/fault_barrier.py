@@ -1,0 +1,76 @@
+"""Keeps a bug that one object triggers from failing a list, a session or a control loop.
+
+Validation is the first defense. If an object raises nevertheless, it is skipped and logged, so that
+the cluster keeps working and an operator can remove it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from typing import Protocol, TypeVar
+
+logger = logging.getLogger(__name__)
+
+REPORTED_MAX = 4096
+"""Failures that a barrier remembers, in order to log each only once."""
+
+
+class _Identified(Protocol):
+    @property
+    def id(self) -> str: ...
+
+
+_Object = TypeVar("_Object", bound=_Identified)
+_Result = TypeVar("_Result")
+
+
+class FaultBarrier:
+    """A `model.barrier.Barrier` that logs exceptions and suppresses them."""
+
+    def __init__(self, component: str) -> None:
+        self._component = component
+        self._reported = OrderedDict[tuple[str, type[Exception]], None]()
+
+    def __call__(self, object_id: str) -> AbstractContextManager[None, bool]:
+        """Return the context in which one object is processed."""
+        return _Scope(self, object_id)
+
+    def map(
+        self, function: Callable[[_Object], _Result], objects: Iterable[_Object]
+    ) -> list[_Result]:
+        """Return the results of `function` for the objects for which it does not raise."""
+        results: list[_Result] = []
+        for each in objects:
+            with self(each.id):
+                results.append(function(each))
+        return results
+
+    def report(self, object_id: str, error: Exception) -> None:
+        """Log a failure, unless it repeats an earlier one."""
+        key = (object_id, type(error))
+        if key in self._reported:
+            return
+        self._reported[key] = None
+        if len(self._reported) > REPORTED_MAX:
+            self._reported.popitem(last=False)
+        message = "object skipped after an internal error: component=%s id=%s"
+        logger.error(message, self._component, object_id, exc_info=error)
+
+
+@dataclass(slots=True)
+class _Scope:
+    barrier: FaultBarrier
+    object_id: str
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> bool:
+        if not isinstance(error, Exception):
+            return False
+        self.barrier.report(self.object_id, error)
+        return True
