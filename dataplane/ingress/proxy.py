@@ -220,7 +220,10 @@ class Proxy:
             self._sides.close(side)
 
     def _reconnect(self, client: Side) -> None:
-        self._connector.connect(client)
+        if client.table.find(client.server_name) is client.target:
+            self._connector.connect(client)
+        else:  # the addresses of an obsolete route may belong to other tasks by now
+            self._sides.close(client)
 
     def _listen(self, port: int, listener: socket.socket) -> None:
         if port & UDP:

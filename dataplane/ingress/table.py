@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from copy import copy
 from ipaddress import IPv4Address, IPv4Network
 
 from dataplane.ingress.messages import Failure, RouteStats
@@ -33,6 +34,20 @@ class Target:
         self.connections = 0
         self.requests = 0
         self.failures: Counter[Failure] = Counter()
+
+    def updated(self, route: EdgeRoute) -> Target:
+        """Return the target for a new version of the route, with the same counters.
+
+        If the protocol or TLS termination changes, open connections keep the previous route.
+        Otherwise their decrypted requests would be sent to a backend that expects TLS.
+        """
+        old = self.route
+        is_compatible = old.speech is route.speech and bool(old.credential) == bool(
+            route.credential
+        )
+        target = self if is_compatible else copy(self)
+        target.route = route
+        return target
 
     def candidates(self, now: float) -> tuple[EdgeBackend, ...]:
         """Return the replicas to try for a new connection, in order."""
@@ -74,8 +89,8 @@ class RouteTable:
         known = self._targets
         self._targets = {}
         for route in routes:
-            target = self._targets[route.name] = known.get(route.name) or Target(route)
-            target.route = route
+            target = known.get(route.name)
+            self._targets[route.name] = Target(route) if target is None else target.updated(route)
         self.has_redirects = any(route.speech is Speech.REDIRECT for route in routes)
         targets = self._targets.values()
         self.plain = next((it for it in targets if it.route.speech is Speech.PLAIN), None)
@@ -100,6 +115,7 @@ class RouteTable:
             return False
         return one is other or (
             bool(one.route.backends)
+            and one.route.speech is not Speech.FORWARD  # all such routes have the same backends
             and one.route.backends == other.route.backends
             and one.route.credential == other.route.credential
         )
