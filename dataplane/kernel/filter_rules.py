@@ -5,7 +5,7 @@ A new connection is forwarded only in these cases:
     from            to
     outside, task   a task on any node, after DNAT (a published port)
     ingress tunnel  a port in `Sandbox.ingress_ports` of a local task
-    task            outside; link-local addresses only with `Sandbox.allows_link_local`
+    task            outside; link-local and metadata addresses only with `Sandbox.allows_link_local`
     outside         outside, if the host would forward it without hivewire (see `forwarding`)
 
 "Outside" is every interface that hivewire did not create. Packets of a task's established
@@ -40,22 +40,22 @@ SETS = {
     "link_local_clients": ("set", "type ipv4_addr"),
 }
 """Keyword and type of the sets that `elements` fills."""
-DROP_FORGED_SOURCE = f"{FROM_SANDBOX} fib saddr . iif oif missing drop"
-"""A prerouting rule. An uplink's strict `rp_filter` has no effect if `conf.all.rp_filter` is 2."""
 
 _BRIDGES_MAX = 65_535
 # A connection to a sandbox that is gone is reset, not left to hang.
 _REFUSE_UNASSIGNED = f'oifname "{GATEWAY_DEVICE}" goto refuse'
+_METADATA = "169.254.0.0/16, 100.100.100.200, 168.63.129.16, 192.0.0.192"
+"""Link-local addresses, and the metadata services of Alibaba Cloud, Azure and Oracle Cloud."""
 # Refused rather than dropped: cloud SDKs probe the metadata service at startup.
 _REFUSE_LINK_LOCAL = (
-    f"{FROM_SANDBOX} ct original ip daddr 169.254.0.0/16 "
+    f"{FROM_SANDBOX} ct original ip daddr {{ {_METADATA} }} "
     "ip saddr != @link_local_clients goto refuse"
 )
 _REFUSE = ["meta l4proto tcp reject with tcp reset", "reject with icmp type port-unreachable"]
 _INPUT = [
     "ct state established,untracked accept",
     f"{FROM_INSIDE} icmp type redirect drop",
-    "ct state new goto input_new",
+    "ct state new,invalid goto input_new",
 ]
 _OUTPUT = [
     # A reply that turns round on the node is no reason to tell a sandbox of a shortcut.
@@ -70,6 +70,16 @@ def elements(rules: IngressRules) -> dict[str, frozenset[str]]:
         "ingress_targets": frozenset(" . ".join(map(str, t)) for t in rules.ingress_targets),
         "link_local_clients": frozenset(map(str, rules.link_local_clients)),
     }
+
+
+def drop_forged_sources(base: Base) -> list[str]:
+    """Return prerouting rules; older kernels look up a source's route only in that hook."""
+    return [
+        # An uplink's strict `rp_filter` has no effect if `conf.all.rp_filter` is 2.
+        f"{FROM_SANDBOX} fib saddr . iif oif missing drop",
+        # Only the subnets of nodes: real clients (Tailscale, CGNAT) may use the rest of the pool.
+        f"{FROM_OUTSIDE} ip saddr {base.pool} fib saddr oifname {TUNNEL} drop",
+    ]
 
 
 def blocks(rules: IngressRules) -> list[str]:
@@ -98,7 +108,7 @@ def _forward(base: Base) -> list[str]:
         "ct state invalid,untracked drop",
         f"iifname {TUNNEL} goto from_tunnel",
         # The reply to a forged gateway address would reach any port of the task that has it.
-        f"{FROM_OUTSIDE} ip saddr {base.pool} drop",
+        f"{FROM_OUTSIDE} ip saddr {gateway_subnet(base.index, base.pool)} drop",
         f"{TO_INSIDE} ct status dnat accept",
         _REFUSE_LINK_LOCAL,
         f"{FROM_SANDBOX} {TO_OUTSIDE} accept",

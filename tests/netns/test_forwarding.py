@@ -43,6 +43,7 @@ NODE, GATEWAY = underlay(1), IPv4Address("100.64.1.1")
 INGRESS, PROXY_PORT = IPv4Address("100.64.1.254"), 443
 PRIVATE_HOST = IPv4Address("192.0.2.2")
 METADATA, NODE_LINK_LOCAL = IPv4Address("169.254.169.254"), IPv4Address("169.254.170.2")
+OTHER_METADATA = tuple(map(IPv4Address, ("100.100.100.200", "168.63.129.16", "192.0.0.192")))
 TIMEOUT_S = 10.0
 QUIET_S = 0.1
 """Time for unexpected packets to arrive after all expected ones have."""
@@ -96,6 +97,7 @@ DESTINATIONS = {
     "LAN": Destination(underlay(CLIENT), PORT, EVERYONE, "client"),
     "link-local": Destination(METADATA, 80, LABELED, "private"),
     "link-local resolver": Destination(METADATA, 53, LABELED, "private"),
+    **{f"metadata at {it}": Destination(it, 80, LABELED, "private") for it in OTHER_METADATA},
     # Traffic from the LAN to the host's own addresses is left to the host's firewall.
     "link-local on the node": Destination(NODE_LINK_LOCAL, 80, LABELED | Source.LAN_HOST, "node1"),
 }
@@ -169,7 +171,7 @@ async def site(tmp_path: Path) -> AsyncGenerator[Lab]:
             private,
             "link set eth0 up",
             f"addr add {PRIVATE_HOST}/24 dev eth0",
-            f"addr add {METADATA}/32 dev eth0",
+            *(f"addr add {address}/32 dev eth0" for address in (METADATA, *OTHER_METADATA)),
             "route add default via 192.0.2.1",
         )
         ip(made.client, f"route add default via {NODE}")
@@ -274,6 +276,28 @@ async def test_only_listed_sources_reach_each_destination(site: Lab) -> None:
     check(site, DESTINATIONS)
 
 
+async def test_client_in_unassigned_part_of_gateway_pool_reaches_published_ports(site: Lab) -> None:
+    """Carrier-grade NAT and Tailscale assign addresses from the range of the default pool."""
+    await join(site)
+    client = "100.70.0.9"
+    ip(site.client, f"addr add {client}/32 dev eth0", f"route add {NODE} dev eth0 src {client}")
+    ip(site.nodes[1].namespace, f"route add {client} dev eth0")
+    check(site, DESTINATIONS, Source.LAN_HOST)
+
+
+async def test_invalid_packets_do_not_reach_the_gateway_address(site: Lab) -> None:
+    await join(site)
+    unsolicited_echo_reply = struct.pack("!BBHI", 0, 0, 0xFFFF, 0)
+    raw = partial(socket.socket, socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP)
+    with netns.run_in_namespace(site.nodes[1].namespace, raw) as receiver:
+        receiver.bind((str(GATEWAY), 0))
+        for owner, arrives in (("client", False), ("node2", False), ("node1", True)):
+            with netns.run_in_namespace(namespace(site, owner), raw) as sender:
+                sender.sendto(unsolicited_echo_reply, (str(GATEWAY), 0))
+            readable, _, _ = select.select([receiver], [], [], TIMEOUT_S if arrives else QUIET_S)
+            assert bool(readable) == arrives, owner
+
+
 async def test_forged_sources_open_no_path(site: Lab) -> None:
     await join(site)
     outsider, web, task = IPv4Address("203.0.113.9"), WEB.gateway_address, TASK.gateway_address
@@ -294,6 +318,8 @@ async def test_forged_sources_open_no_path(site: Lab) -> None:
         ]
         forge(site.client, task, NODE, PUBLISHED, b"LAN host as task to published port")
         forge(site.client, task, NODE, PORT, b"LAN host as task to node")
+        for port in (PUBLISHED, PORT):
+            forge(site.client, REMOTE_WEB.gateway_address, NODE, port, b"LAN host as remote task")
         forge(site.client, task, PRIVATE_HOST, PORT, b"LAN host as task to private network")
         forge(site.client, underlay(2), web, TARGET, b"LAN host as node")
         forge(site.sandbox(TASK), LABELED_TASK.gateway_address, METADATA, PORT, b"task as other")
