@@ -31,7 +31,6 @@ _CAPABILITY_HEADER = struct.pack("Ii", 0x20080522, 0)
 """_LINUX_CAPABILITY_VERSION_3, for the calling thread."""
 _PR_SET_DUMPABLE, _PR_SET_KEEPCAPS, _PR_CAPBSET_DROP = 4, 8, 24
 _SOCK_TYPE_MASK = 0xF
-_SO_BINDTODEVICE = 25
 _PROC = Path("/proc/self")
 _LAZY_IMPORTS = ("array", "unicodedata")
 """Modules that `socket` (since Python 3.14) and `traceback` import on first use."""
@@ -98,6 +97,15 @@ def descriptor_path(descriptor: int) -> str:
     return f"{_PROC}/fd/{descriptor}" if _PROC.exists() else f"/{descriptor}"
 
 
+def reset_connection(sock: socket.socket) -> None:
+    """Abort a TCP connection with a reset, without SO_LINGER, which a sidecar may not set.
+
+    See AF_UNSPEC in connect(2). Errors are ignored; the caller still closes the socket.
+    """
+    address = struct.pack("H14x", socket.AF_UNSPEC)
+    _libc.connect(sock.fileno(), address, len(address))
+
+
 def _change_root_and_user(user_id: int) -> None:
     has_user = _is_mapped(user_id, "uid_map") and _is_mapped(user_id, "gid_map")
     policy = _PROC / "setgroups"
@@ -152,7 +160,8 @@ def _socket_rules() -> Iterator[Rule]:
     for level in (socket.IPPROTO_IP, socket.IPPROTO_IPV6, socket.IPPROTO_TCP, socket.IPPROTO_UDP):
         yield Rule(("setsockopt",), (_equals(1, level),))
     # Only the basic options: CAP_NET_RAW would also permit SO_MARK, which the firewall trusts.
-    is_basic = (2, Operator.LT, _SO_BINDTODEVICE, 0)
+    # A socket with SO_LINGER, attached to a reply, would block the daemon when it is closed there.
+    is_basic = (2, Operator.LT, socket.SO_LINGER, 0)
     yield Rule(("setsockopt",), (_equals(1, socket.SOL_SOCKET), is_basic))
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import socket
-import struct
 from ipaddress import IPv4Address
 from time import monotonic
 
@@ -15,6 +14,7 @@ from dataplane.ingress.relay import Relay
 from dataplane.ingress.routes import EdgeBackend, Speech, Transparency
 from dataplane.ingress.sides import IN, OUT, Side, Sides, State
 from dataplane.ingress.transparent import speak_as
+from dataplane.privileges import reset_connection
 
 CONNECT_S_MAX = 1.0
 """For a replica to accept; the client waits meanwhile."""
@@ -26,8 +26,6 @@ _ERRORS = {
     Failure.CONNECTION_TIMEOUT: "connection_timeout",
 }
 """What clients are told, in the words of RFC 9209 (2.3)."""
-_RESET = struct.pack("ii", 1, 0)
-"""SO_LINGER: closing resets the connection, so that the client knows it has failed."""
 
 
 class Connector:
@@ -103,7 +101,7 @@ class Connector:
     def _give_up(self, client: Side) -> None:
         client.target.failures[client.failure] += 1
         if client.target.route.speech is not Speech.HTTP or client.tls is None:
-            client.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+            reset_connection(client.sock)  # so that the client knows that it has failed
             self._sides.close(client)
         elif client.heads is not None or client.tls.has_input:
             self.refuse(client)

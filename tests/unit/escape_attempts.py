@@ -31,6 +31,7 @@ def main(profile: str, directory: Path) -> None:
         "packet-socket": lambda: socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM),
         "netlink": lambda: socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM),
         "mark": lambda: udp.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, 1),
+        "linger": lambda: udp.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1" * 8),
         "signal": lambda: os.kill(parent, 0),
         "sigio": lambda: fcntl.fcntl(udp, fcntl.F_SETOWN, parent),
         "prlimit": lambda: resource.prlimit(parent, resource.RLIMIT_NOFILE),
