@@ -21,6 +21,7 @@ Modules:
     memory: a driver for tests and the simulator
     plan: the desired state
     privileges: confines the DNS, WireGuard and TLS proxy processes
+    replies: validates the replies of those processes
     speaker: WireGuard in user space, for kernels without it
     state: what a plan means for one node
 """

@@ -12,6 +12,7 @@ from typing import ClassVar, Self, TypeVar
 
 from dataplane.detached import connect, kill, start_detached
 from dataplane.documents import receive, send
+from dataplane.replies import REPLY_BYTES_MAX
 
 ANSWER_S_MAX = 15.0
 """A process that takes longer hangs."""
@@ -78,7 +79,8 @@ class ControlClient:
         """Return the answer to a request; a process that does not answer is killed."""
         try:
             send(self._connection, request, descriptors)
-            return decode(receive(self._connection))
+            document, _ = receive(self._connection, bytes_max=REPLY_BYTES_MAX)
+            return decode(document)
         except TimeoutError:
             self.close()
             kill(self._path)
@@ -90,5 +92,5 @@ class ControlClient:
         """Ask the process to end, and return when it has."""
         with contextlib.suppress(ConnectionError):  # it has ended
             ask()
-            receive(self._connection)
+            receive(self._connection, bytes_max=REPLY_BYTES_MAX)
         self._path.unlink(missing_ok=True)  # the process has no access to the directory

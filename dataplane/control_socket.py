@@ -12,7 +12,7 @@ import socket
 import sys
 from collections.abc import Callable, Sequence
 
-from dataplane.documents import DESCRIPTORS_MAX, receive_with, send
+from dataplane.documents import DESCRIPTORS_MAX, receive, send
 
 CONNECTIONS_MAX = 8
 """Of daemons; one more ends the oldest."""
@@ -78,7 +78,7 @@ class ControlSocket:
 
     def _serve(self, connection: socket.socket) -> None:
         try:
-            document, descriptors = receive_with(connection, DESCRIPTORS_MAX)
+            document, descriptors = receive(connection, DESCRIPTORS_MAX)
             answer, lent = self._answer(document, descriptors)
             send(connection, answer, lent)
         except ConnectionResetError:

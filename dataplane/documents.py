@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import os
 import socket
+import stat
+import sys
 from collections.abc import Sequence
 
 from dataplane.memfd import memfd_create
@@ -32,19 +34,37 @@ def send(connection: socket.socket, document: bytes, descriptors: Sequence[int] 
         socket.send_fds(connection, [_PACKET], sent, socket.MSG_NOSIGNAL)
 
 
-def receive(connection: socket.socket) -> bytes:
-    """Return the next document. Raises OSError: the other side has gone, or there is none yet."""
-    document, _ = receive_with(connection, 0)
-    return document
+def receive(
+    connection: socket.socket, descriptors_max: int = 0, bytes_max: int = sys.maxsize
+) -> tuple[bytes, list[int]]:
+    """Return the next document and the descriptors that came with it.
 
-
-def receive_with(connection: socket.socket, descriptors_max: int) -> tuple[bytes, list[int]]:
-    """Return the next document and the descriptors that came with it; see `receive`."""
+    Raises:
+        OSError: If the peer has disconnected, has sent nothing yet, or sent an invalid document.
+    """
     _, descriptors, _, _ = socket.recv_fds(
         connection, len(_PACKET), 1 + descriptors_max, socket.MSG_CMSG_CLOEXEC
     )
     if not descriptors:
         raise ConnectionResetError("the other side has gone")
-    with os.fdopen(descriptors[0], "rb") as file:
-        file.seek(0)
-        return file.read(), descriptors[1:]
+    file, *others = descriptors
+    try:
+        return _read(file, bytes_max), others
+    except OSError:
+        close_all(others)
+        raise
+    finally:
+        os.close(file)
+
+
+def close_all(descriptors: Sequence[int]) -> None:
+    """Close received descriptors."""
+    for descriptor in descriptors:
+        os.close(descriptor)
+
+
+def _read(file: int, bytes_max: int) -> bytes:
+    status = os.fstat(file)
+    if not stat.S_ISREG(status.st_mode) or status.st_size > bytes_max:
+        raise ConnectionError(f"invalid document: expected a file of at most {bytes_max} bytes")
+    return os.pread(file, status.st_size, 0)

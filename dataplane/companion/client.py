@@ -21,6 +21,7 @@ from dataplane.companion.messages import (
 from dataplane.detached import connect, kill
 from dataplane.dns.resolv_conf import ResolvConf
 from dataplane.dns.zone import Names, NetworkNames
+from dataplane.documents import close_all
 from dataplane.memfd import memfd_create
 
 ANSWER_S_MAX = 15.0
@@ -87,12 +88,17 @@ class Client:
         except TimeoutError:
             kill(self._path)
             raise TimeoutError(f"no answer in {self._answer_s_max:g} s, killed it") from None
-        if not packet:
-            raise ConnectionResetError("it has ended")
         try:
-            return decode_status(packet), received
-        except (ValueError, LookupError, TypeError, RecursionError) as error:
-            raise ConnectionError(f"cannot read its answer: {error!r}") from error
+            status = decode_status(packet)
+        except ValueError as error:
+            close_all(received)
+            if not packet:
+                raise ConnectionResetError("it has ended") from None
+            raise ConnectionError(f"cannot read its answer: {error}") from error
+        if request.do is Do.SOCKETS:
+            return status, received
+        close_all(received)
+        return status, []
 
 
 def _file_with(content: bytes) -> BinaryIO:

@@ -13,9 +13,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
+import math
 from collections.abc import Callable, Sequence
 from collections.abc import Set as AbstractSet
+from dataclasses import fields
 from pathlib import Path
 
 from dataplane.companion.client import Client
@@ -24,6 +25,7 @@ from dataplane.detached import code_version, start_detached
 from dataplane.dns.names import names_of
 from dataplane.dns.server import DnsStats, Sockets
 from dataplane.dns.zone import Names
+from dataplane.documents import close_all
 from dataplane.plan import NodePlan
 
 logger = logging.getLogger(__name__)
@@ -69,6 +71,7 @@ class Keeper:
         self._waiting: list[asyncio.Future[None]] = []
         self._unserved: frozenset[str] = frozenset()
         self._trouble = ""
+        self._lost_at = -math.inf
 
     async def apply(self, plan: NodePlan, *, is_early: bool = False) -> None:
         """Answer in every sandbox of `plan` as planned.
@@ -101,7 +104,7 @@ class Keeper:
 
     def stats(self) -> DnsStats:
         """Return what the companion counted when it was looked at last."""
-        return DnsStats(**self._status.dns)
+        return DnsStats(*(self._status.dns.get(field.name, 0) for field in fields(DnsStats)))
 
     async def _try(self) -> bool:
         """Bring the companion up to date; return whether nothing is left to do."""
@@ -134,7 +137,10 @@ class Keeper:
         if self._client is not None:
             self._client.unwatch()
         self._hang_up()
-        self._wake.set()
+        # A process that keeps disconnecting must not make the daemon spin.
+        loop = asyncio.get_running_loop()
+        loop.call_at(max(loop.time(), self._lost_at + RETRY_S), self._wake.set)
+        self._lost_at = loop.time()
 
     def _hang_up(self) -> None:
         if self._client is not None:
@@ -247,8 +253,7 @@ async def _take_over(client: Client, other: Client, wanted: AbstractSet[str]) ->
             try:
                 await client.serve(sandbox_id, sockets)
             finally:
-                for descriptor in sockets:
-                    os.close(descriptor)
+                close_all(sockets)
         await other.stop()
     finally:
         other.close()

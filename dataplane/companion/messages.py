@@ -16,6 +16,7 @@ from enum import StrEnum
 from ipaddress import ip_address
 from typing import Any
 
+from dataplane import replies
 from dataplane.dns.zone import Names, NetworkNames, View
 
 
@@ -76,9 +77,14 @@ def encode_status(status: Status) -> bytes:
 
 
 def decode_status(packet: bytes) -> Status:
-    """Return the status in a packet."""
-    read = json.loads(packet)
-    return Status(frozenset(read["sandboxes"]), read["dns"])
+    """Return the status in a packet. Raises ValueError if it is invalid."""
+    try:
+        read = json.loads(packet)
+        return Status(
+            frozenset(map(replies.text, read["sandboxes"])), replies.counters(read["dns"])
+        )
+    except replies.DECODE_ERRORS as error:
+        raise ValueError(f"no status: {error!r:.200}") from error
 
 
 def encode_names(names: Names, known: Mapping[str, NetworkNames]) -> bytes:

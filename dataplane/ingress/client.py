@@ -9,7 +9,7 @@ from pathlib import Path
 
 from dataplane.control_client import ControlClient
 from dataplane.detached import code_version
-from dataplane.documents import DESCRIPTORS_MAX, receive_with, send
+from dataplane.documents import DESCRIPTORS_MAX, close_all, receive, send
 from dataplane.ingress.messages import (
     Do,
     Request,
@@ -19,6 +19,7 @@ from dataplane.ingress.messages import (
     encode_request,
 )
 from dataplane.ingress.routes import Credential, EdgePort, Transparency, protocol_and_port
+from dataplane.replies import REPLY_BYTES_MAX
 
 SOCKET, LOG = "edge.sock", "edge.log"
 """In the run directory."""
@@ -87,11 +88,20 @@ class Edge(ControlClient):
         New clients wait until that one has them.
         """
         send(self._connection, encode_request(Request(Do.RETIRE)))
-        document, descriptors = receive_with(self._connection, DESCRIPTORS_MAX)
+        document, descriptors = receive(self._connection, DESCRIPTORS_MAX, REPLY_BYTES_MAX)
         self.close()
-        ports = sorted(decode_status(document).ports)
-        listeners = [socket.socket(fileno=descriptor) for descriptor in descriptors]
-        return dict(zip(ports, listeners, strict=False))
+        listeners: dict[int, socket.socket] = {}
+        try:
+            ports = sorted(decode_status(document).ports)
+            for port, descriptor in zip(ports, descriptors, strict=False):
+                listeners[port] = socket.socket(fileno=descriptor)
+        except (OSError, ValueError) as error:
+            for listener in listeners.values():
+                listener.close()
+            raise ConnectionError(f"failed to take over the listeners: {error}") from error
+        finally:
+            close_all(descriptors[len(listeners) :])
+        return listeners
 
     def ports(self) -> frozenset[int]:
         """Return the ports that it listens on."""

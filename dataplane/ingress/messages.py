@@ -13,6 +13,7 @@ from enum import StrEnum
 from ipaddress import IPv4Address, IPv4Network
 from typing import Any
 
+from dataplane import replies
 from dataplane.ingress.routes import (
     Credential,
     EdgeBackend,
@@ -91,9 +92,6 @@ class Request:
     """Of APPLY. None: replicas see the edge's address."""
 
 
-_STATS_FIELDS = 5
-
-
 @dataclass(frozen=True, slots=True)
 class Status:
     """How an edge is."""
@@ -157,10 +155,20 @@ def decode_status(document: bytes) -> Status:
     try:
         read = json.loads(document)
         # An edge of a later version may send more.
-        routes = tuple(RouteStats(*fields[:_STATS_FIELDS]) for fields in read["routes"])
-        return Status(frozenset(read["ports"]), routes, read.get("version", ""))
-    except (LookupError, TypeError, AttributeError) as error:
-        raise ValueError(f"no status: {error!r}") from error
+        routes = tuple(
+            RouteStats(
+                replies.integer(port),
+                replies.text(name),
+                replies.integer(connections),
+                replies.integer(requests),
+                replies.counters(failures),
+            )
+            for port, name, connections, requests, failures, *_ in read["routes"]
+        )
+        ports = frozenset(map(replies.integer, read["ports"]))
+        return Status(ports, routes, replies.text(read.get("version", "")))
+    except replies.DECODE_ERRORS as error:
+        raise ValueError(f"no status: {error!r:.200}") from error
 
 
 def _plain_port(port: EdgePort) -> dict[str, object]:

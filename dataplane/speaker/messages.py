@@ -13,6 +13,9 @@ from enum import StrEnum
 from ipaddress import IPv4Address
 from typing import Any
 
+from dataplane import replies
+
+_KEY_BYTES = 32
 Endpoint = tuple[IPv4Address, int]
 """An address and UDP port."""
 
@@ -123,19 +126,26 @@ def decode_status(document: bytes) -> Status:
         read = json.loads(document)
         peers = tuple(
             PeerState(
-                bytes.fromhex(peer["key"]),
+                _key(peer["key"]),
                 _endpoint(peer["endpoint"]),
-                peer["last_handshake_s_ago"],
-                peer["received_bytes"],
-                peer["sent_bytes"],
+                None if (age_s := peer["last_handshake_s_ago"]) is None else replies.seconds(age_s),
+                replies.integer(peer["received_bytes"]),
+                replies.integer(peer["sent_bytes"]),
             )
             for peer in read["peers"]
         )
         return Status(
-            bytes.fromhex(read["key"]), peers, read["dropped"], read.get("confined", False)
+            _key(read["key"]), peers, replies.counters(read["dropped"]), bool(read.get("confined"))
         )
-    except (LookupError, TypeError) as error:
-        raise ValueError(f"no status: {error!r}") from error
+    except replies.DECODE_ERRORS as error:
+        raise ValueError(f"no status: {error!r:.200}") from error
+
+
+def _key(digits: str) -> bytes:
+    key = bytes.fromhex(digits)
+    if len(key) != _KEY_BYTES:
+        raise ValueError(f"expected a key of {_KEY_BYTES} bytes")
+    return key
 
 
 def _plain(endpoint: Endpoint | None) -> tuple[str, int] | None:
@@ -143,4 +153,4 @@ def _plain(endpoint: Endpoint | None) -> tuple[str, int] | None:
 
 
 def _endpoint(plain: Any) -> Endpoint | None:  # noqa: ANN401  (of json; written by `_plain`)
-    return None if plain is None else (IPv4Address(plain[0]), plain[1])
+    return None if plain is None else (IPv4Address(plain[0]), replies.integer(plain[1]))
