@@ -11,11 +11,13 @@ from collections.abc import Generator
 
 import pytest
 
-from cluster.local import whoami
+from cluster.local import control, whoami
 from cluster.local.client import Api
 from cluster.local.control import Request, ask_with_socket
 from cluster.local.layout import UNDERLAY_CLIENTS, Layout, LocalNode
 from cluster.model.errors import ClusterError
+from dataplane.detached import connect, kill
+from dataplane.ingress.client import Edge
 from tests.e2e import lab
 from tests.prerequisites import LOCAL_CLUSTER, requires
 from tests.unit.ingress.authority import authority
@@ -133,3 +135,19 @@ def test_a_wrong_port_is_named(layout: Layout) -> None:
 
     lab.wait_until("clients are refused", is_refused)
     lab.wait_until("the log says why", is_logged)
+
+
+def test_daemon_starts_when_the_proxy_does_not_respond(layout: Layout) -> None:
+    node = layout.nodes[1]
+    path = layout.data_root(node) / "run" / Edge.socket_name
+    control.ask(layout.control_socket, Request(do="kill", node=node.name))
+    kill(path)
+    path.unlink(missing_ok=True)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as proxy:
+        proxy.bind(str(path))
+        proxy.listen(0)
+        with connect(path):  # fills the backlog
+            control.ask(layout.control_socket, Request(do="start", node=node.name))
+            lab.wait_until("the daemon notices", lambda: "Errno 11" in layout.log(node).read_text())
+    assert "CRITICAL" not in layout.log(node).read_text()
+    Api(layout.socket(node)).call("GET", "/info")
