@@ -111,6 +111,7 @@ class DiskDirectory:
         try:
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
             sync_directory(path.parent)
+            sync_directory(path)  # the last process may have died between a rename and its sync
         except OSError as error:
             raise _failure("make", path, error) from error
 

@@ -46,7 +46,6 @@ class ReservedDirectory(DiskDirectory):
             StorageFailure, OSError: If the directory is not usable.
         """
         super().__init__(path)
-        sync_directory(path)  # the previous process may have died between a rename and its sync
         share_bytes = int(shutil.disk_usage(path).total * LOG_RESERVE_SHARE_MAX)
         self._log_bytes = min(LOG_RESERVE_BYTES_MAX, max(MEBIBYTE, share_bytes))
         self._lock = threading.Lock()  # snapshots are written in another thread
