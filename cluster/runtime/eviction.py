@@ -2,6 +2,7 @@
 
 Eviction kills the task and deletes its layer; volumes and logs remain. Because this loses data, it
 happens only if layers caused the shortage. Raft does not depend on it (see `consensus.reserve`).
+The writable files that are bound into /etc count as part of the layer.
 
 Source: the kubelet's node-pressure eviction.
 """
@@ -13,10 +14,12 @@ import logging
 import os
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 
-from cluster.file_tree import Usage, measure_tree
+from cluster.file_tree import Usage, measure_tree, remove_tree
 from cluster.runtime.base import RuntimeFailure
+from cluster.runtime.oci import ETC_FILES
 from cluster.runtime.prepare import LAYER
 
 logger = logging.getLogger(__name__)
@@ -31,6 +34,7 @@ LAYER_SHARE_MIN = 0.1
 """A layer that uses a smaller share of the file system is never evicted."""
 BLAME_SHARE_MIN = 0.25
 """Share of the recently consumed amount that layers must account for."""
+_STAT_BLOCK_BYTES = 512
 _PAUSE_PER_SCAN = 10
 """Scans that evict nothing use at most about a tenth of a CPU."""
 
@@ -91,8 +95,28 @@ async def watch_disk(directory: Path, evict: Callable[[str, str], Awaitable[None
         await asyncio.sleep(max(CHECK_INTERVAL_S, _PAUSE_PER_SCAN * (clock() - started)))
 
 
+def remove_layer(task_directory: Path) -> None:
+    """Delete a stopped task's writable layer and the files that were bound into its /etc.
+
+    Raises:
+        OSError: If a file cannot be removed.
+    """
+    for name in (*ETC_FILES, LAYER):
+        remove_tree(task_directory / name)
+
+
+def _measure_layer(task_directory: Path) -> Usage:
+    size_bytes, allocated_bytes, inodes = measure_tree(task_directory / LAYER)
+    for name in ETC_FILES:
+        with suppress(OSError):
+            status = (task_directory / name).stat()
+            size_bytes += status.st_size
+            allocated_bytes += status.st_blocks * _STAT_BLOCK_BYTES
+    return Usage(size_bytes, allocated_bytes, inodes)
+
+
 def _measure_layers(directory: Path) -> dict[str, Usage]:
-    return {task.name: measure_tree(task / LAYER) for task in directory.iterdir()}
+    return {task.name: _measure_layer(task) for task in directory.iterdir()}
 
 
 def _choose(

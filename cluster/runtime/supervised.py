@@ -353,7 +353,7 @@ class SupervisedRuntime:
         if self.pid(task_id):
             self._evictions[task_id] = reason
             await self.stop(task_id, signal="SIGKILL", grace_s=KILL_TIMEOUT_S)
-        await asyncio.to_thread(remove_tree, self._task_directory(task_id) / prepare.LAYER)
+        await asyncio.to_thread(eviction.remove_layer, self._task_directory(task_id))
 
     def _exit(self, task_id: str) -> Exit:
         if reason := self._evictions.get(task_id):

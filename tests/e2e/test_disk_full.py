@@ -155,6 +155,9 @@ def test_task_that_fills_its_layer_is_evicted(single_manager: Layout) -> None:
     create_service(api, "bytes", "head -c 100M /dev/zero >/tmp/fill")
     lab.wait_until("it is evicted", lambda: b"low on disk space" in api.call("GET", "/tasks"))
     lab.wait_until("its layer is deleted", lambda: shutil.disk_usage(root).free > 32 << 20)
+    create_service(api, "hosts", "head -c 100M /dev/zero >>/etc/hosts")
+    lab.wait_until("it is evicted", lambda: api.call("GET", "/tasks").count(b"on disk space") > 1)
+    lab.wait_until("the file is deleted", lambda: shutil.disk_usage(root).free > 32 << 20)
     create_service(api, "files", "cd /tmp; seq 3000 | xargs touch 2>&-")
     lab.wait_until("it is evicted", lambda: b"low on inodes" in api.call("GET", "/tasks"))
     assert [task.id for task in api.running("innocent")] == [innocent.id]
