@@ -99,3 +99,38 @@ async def test_a_task_sends_from_its_own_address_only(three: Lab) -> None:
             send_raw(three.sandbox(HOSTILE), packet, underlay(CLIENT))
         send(three.sandbox(HOSTILE), b"honest", underlay(CLIENT), PORT)
         assert await asyncio.get_running_loop().sock_recv(bound, 100) == b"honest"
+
+
+def ipv6_interfaces() -> set[str]:
+    settings = Path("/proc/sys/net/ipv6/conf").glob("*/disable_ipv6")
+    enabled = {path.parent.name for path in settings if path.read_text() == "0\n"}
+    return enabled - {"all", "default", "lo"}
+
+
+async def test_ipv6_is_disabled_on_every_created_interface(three: Lab) -> None:
+    """Moby's CVE-2020-13401 and CVE-2024-32473: nothing accepts router advertisements."""
+    await three.apply(WORLD)
+    node = three.nodes[HOSTILE.node]
+    assert netns.run_in_namespace(node.namespace, ipv6_interfaces) <= {"eth0"}
+    for place in (three.sandbox(HOSTILE), node.directory / "netns" / "n-blue"):
+        assert not netns.run_in_namespace(place, ipv6_interfaces)
+
+
+async def test_task_cannot_reach_or_impersonate_the_nodes_loopback(three: Lab) -> None:
+    """Kubernetes' CVE-2020-8558: uplinks have `route_localnet`."""
+    await three.apply(WORLD)
+    node, loopback = three.nodes[HOSTILE.node].namespace, IPv4Address("127.0.0.1")
+    with (
+        netns.open_socket_in(node, socket.AF_INET, socket.SOCK_DGRAM) as bound,
+        netns.open_socket_in(three.sandbox(HOSTILE), socket.AF_PACKET, socket.SOCK_DGRAM) as raw,
+    ):
+        bound.setblocking(False)
+        bound.bind(("0.0.0.0", PORT))
+        for packet in (
+            datagram(HOSTILE.gateway_address, loopback, b"to loopback"),
+            datagram(loopback + 1, underlay(HOSTILE.node), b"from loopback"),
+            datagram(HOSTILE.gateway_address, underlay(HOSTILE.node), b"honest"),
+        ):
+            for interface in ("eth0", "eth1"):
+                raw.sendto(packet, (interface, 0x0800, 0, 0, b"\xff" * 6))
+        assert await asyncio.get_running_loop().sock_recv(bound, 100) == b"honest"

@@ -236,6 +236,17 @@ async def test_clear_frames_do_not_get_in(three: Lab) -> None:
     assert not await hears(three, three.client, b"forged")
 
 
+async def test_encrypted_network_stays_closed_after_a_firewall_flush(three: Lab) -> None:
+    """Moby's CVE-2026-115538 and CVE-2026-92542. No daemon runs that could restore the rules."""
+    await seal(three)
+    for node in three.nodes.values():
+        await node.kill()
+        netns.run_in_namespace(node.namespace, lambda: LibraryNft().run("flush ruleset"))
+    for place in (three.client, three.nodes[1].namespace, three.nodes[2].namespace):
+        assert not await hears(three, place, b"forged")
+    assert await hears(three, sealed_path(three.nodes[1].directory / "netns"), b"a member")
+
+
 async def test_a_node_sends_to_networks_that_it_is_in_only(three: Lab) -> None:
     await seal(three)
 

@@ -7,13 +7,14 @@ import gc
 from asyncio.sslproto import SSLProtocol
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
 
 import pytest
 
-from cluster.ca.certificates import new_request
+from cluster.ca.certificates import new_request, read_identity_untrusted
 from cluster.ca.files import CertificateDirectory
 from cluster.ca.tls import pinning_context
 from cluster.control import standalone
@@ -156,6 +157,17 @@ async def test_a_manager_that_is_behind_does_not_renew_for_a_removed_node(world:
         async with worker.peers() as peers:
             with pytest.raises(Forbidden, match="was removed from this cluster"):
                 await peers.renew([manager.at], new_request().csr)
+
+
+async def test_stale_manager_renews_a_demoted_node_as_a_worker(world: World) -> None:
+    async with running(Manager(world)) as manager:
+        demoted = world.certify(Role.MANAGER)
+        node = await world.add_node(demoted, Role.MANAGER)
+        spec = replace(node.spec, role=Role.WORKER)
+        manager.committed_elsewhere = (PutNode(replace(node, spec=spec)),)
+        async with demoted.peers() as peers:
+            renewed = read_identity_untrusted(await peers.renew([manager.at], new_request().csr))
+        assert (renewed.node, renewed.role) == (node.id, Role.WORKER)
 
 
 async def test_a_manager_that_has_not_caught_up_has_no_sessions(world: World) -> None:
