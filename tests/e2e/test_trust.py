@@ -357,7 +357,7 @@ async def test_a_manager_from_the_future_is_not_believed(world: World) -> None:
     ahead.certified = world.certify(Role.MANAGER, now=real_clock() + 10 * 86400)
     ahead.contexts = ahead.certified.contexts()
     async with running(ahead):
-        with pytest.raises(NotThatManager, match="not yet valid; is a clock wrong"):
+        with pytest.raises(NotThatManager, match=r"not yet valid.*; is a clock wrong"):
             await open_session(world.certify(Role.WORKER), ahead.at)
 
 
