@@ -40,10 +40,10 @@ setup $(SETUP_GROUPS):
 demo: setup-demo
 	@$(BIN)/python -m tests.registry $(BIN)/python -m cluster.local.demo
 
-# Clusters of real daemons mostly wait: two at a time, each with the tests of one file.
+# Clusters of real daemons mostly wait: three at a time, each with the tests of one file.
 test: setup-test
-	$(BIN)/python -m pytest tests/netns tests/sim tests/unit -n 3 --dist worksteal
-	$(BIN)/python -m pytest tests/machines tests/chaos tests/e2e -n 2 --dist loadfile --no-loadscope-reorder -m 'not thorough'
+	$(BIN)/python -m pytest tests/netns tests/sim tests/unit -n 4 --dist worksteal
+	$(BIN)/python -m pytest tests/machines tests/chaos tests/e2e -n 3 --dist loadfile --no-loadscope-reorder -m 'not thorough'
 
 check: setup-test lint types
 	$(BIN)/python -m pytest tests/sim tests/unit -n auto
