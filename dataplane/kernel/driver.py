@@ -186,28 +186,17 @@ class KernelDriver:
         """See `Driver.tunnels`."""
         return await asyncio.to_thread(seal.read_tunnels, self._directory, now)
 
-    async def replace_unconfined_speaker(self) -> bool:
-        """Restart a privileged WireGuard process that an earlier release left running.
+    async def warn_of_unconfined_speaker(self) -> None:
+        """Log an error if an earlier release left a privileged WireGuard process running.
 
-        The new process has a new key, so call this only while a manager can distribute it.
-
-        Returns:
-            Whether no such process remains. If False, call again later.
+        It is not restarted automatically: that would change the node's key and interrupt traffic.
         """
-        async with self._lock:
-            try:
-                if not await asyncio.to_thread(seal.has_unconfined_speaker, self._directory):
-                    return True
-                if (plan := self._plan) is None:
-                    return False
-                logger.info("replacing the unconfined WireGuard process")
-                self._state = self._plan = None
-                await asyncio.to_thread(seal.stop_speaker, self._directory)
-                await self._apply_in_thread(plan)
-            except (OSError, DriverError) as error:
-                logger.warning("failed to replace the WireGuard process: error=%s", error)
-                return False
-        return True
+        with contextlib.suppress(OSError):  # `apply` handles a process that does not respond
+            if await asyncio.to_thread(seal.has_unconfined_speaker, self._directory):
+                logger.error(
+                    "the WireGuard process of an earlier release runs with the daemon's "
+                    "privileges: drain and reboot this node"
+                )
 
     async def greet_tunnels(self) -> None:
         """See `Driver.greet_tunnels`."""

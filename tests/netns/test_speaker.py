@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import socket
 import time
@@ -165,27 +164,23 @@ def test_a_speaker_that_nobody_can_find_ends(nodes: Nodes) -> None:
     one.start_speaker().close()  # the device's name and the port are free
 
 
-async def test_unconfined_speaker_of_previous_release_is_replaced(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+async def test_unconfined_speaker_of_previous_release_is_reported(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     node, _ = nodes
     monkeypatch.setattr("dataplane.kernel.seal.open_wire", node.open_wire)
     plan = NodePlan(underlay=Underlay(1, node.address), seal=Seal(PORT))
-    announced = asyncio.Event()
-    driver = KernelDriver(node.directory, node=node.outside, on_new_key=announced.set)
+    driver = KernelDriver(node.directory, node=node.outside)
     try:
         await driver.apply(plan)
-        old_key = driver.tunnel_key
-        announced.clear()
-        assert await driver.replace_unconfined_speaker()
-        assert driver.tunnel_key == old_key, "a confined process keeps running"
+        await driver.warn_of_unconfined_speaker()
+        assert "reboot" not in caplog.text
 
         def decode_old_status(document: bytes) -> Status:
             return decode_status(document.replace(b', "confined": true', b""))
 
         monkeypatch.setattr("dataplane.speaker.client.decode_status", decode_old_status)
-        assert await driver.replace_unconfined_speaker()
-        assert driver.tunnel_key not in (old_key, b"")
-        assert announced.is_set()
+        await driver.warn_of_unconfined_speaker()
+        assert "drain and reboot this node" in caplog.text
     finally:
         await driver.apply(NodePlan())
