@@ -14,13 +14,13 @@ MINUTES ?= 30
 PYTHONS ?= 3.11 3.12 3.13
 AS ?= root
 
-.PHONY: help setup demo test check format lint types unit sim netns e2e fresh upgrade vm vm-quick chaos fuzz bench ui browser package lock clean
+.PHONY: help setup demo test check format lint types unit sim netns e2e fresh machines vm vm-quick chaos fuzz bench ui browser package lock clean
 
 help:
 	@echo "make demo    run a real cluster of five nodes on this machine and prove that it works"
-	@echo "make test    run every test that this machine can run"
+	@echo "make test    run the unit, simulator, network, end-to-end and chaos tests"
 	@echo "make fresh   run both on a new, minimal Debian 12 (as root; AS=root|user|container)"
-	@echo "make upgrade upgrade a cluster from the previous release, under load"
+	@echo "make machines  install the package with ssh and Ansible; upgrade a cluster under load"
 	@echo "make vm      clusters of virtual machines, with each kernel of Debian's (as root, with QEMU)"
 	@echo "make check   format, lint, types, import contracts, unit and simulator tests"
 	@echo "make bench   measure against peers (one: make bench NAME=commits|overlay|vip|ingress|...)"
@@ -43,7 +43,7 @@ demo: setup-demo
 # Clusters of real daemons mostly wait: three at a time, each with the tests of one file.
 test: setup-test
 	$(BIN)/python -m pytest tests/netns tests/sim tests/unit -n 4 --dist worksteal
-	$(BIN)/python -m pytest tests/machines tests/chaos tests/e2e -n 3 --dist loadfile --no-loadscope-reorder -m 'not thorough'
+	$(BIN)/python -m pytest tests/chaos tests/e2e -n 3 --dist loadfile --no-loadscope-reorder
 
 check: setup-test lint types
 	$(BIN)/python -m pytest tests/sim tests/unit -n auto
@@ -72,8 +72,8 @@ sim: setup
 fresh: setup-fresh
 	tests/fresh $(AS) demo test
 
-upgrade: setup-test
-	$(BIN)/python -m pytest tests/machines/test_upgrade.py
+machines: setup-test
+	$(BIN)/python -m pytest tests/machines -m 'not thorough'
 
 # One cluster, with the oldest kernel only.
 vm-quick: setup-vm

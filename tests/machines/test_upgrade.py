@@ -43,7 +43,7 @@ from tests.prerequisites import LOCAL_CLUSTER, TUN, requires
 from tests.unit.ingress.authority import authority
 
 logger = logging.getLogger(__name__)
-pytestmark = [requires(LOCAL_CLUSTER, TUN), pytest.mark.thorough, pytest.mark.timeout(600)]
+pytestmark = [requires(LOCAL_CLUSTER, TUN), pytest.mark.timeout(600)]
 PAUSE_S = 0.01
 PYTHON = (sys.executable, "-I", "-S")
 """For tasks."""
