@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from collections import Counter
@@ -23,6 +24,10 @@ settings.load_profile("hivewire")
 # deploy/setup unpacks some programs into the virtual environment, and Debian omits the sbin
 # directories from an ordinary user's PATH.
 os.environ["PATH"] += f":{sys.prefix}/bin:/usr/sbin:/sbin"
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()  # modules and test items stay alive, so later collections need not scan them
 
 
 @pytest.hookimpl(tryfirst=True)
