@@ -59,6 +59,7 @@ Modules:
     ui: the live page and its read model
     unsupported: what a Docker engine has and hivewire has not
     users: `/hivewire/users`, who may use that
+    volume_bindings: `/hivewire/volume-bindings`, and checks that protect stateful services
     volumes: `/volumes` of this node
     web_names: a service's names on the web, checked against the others
 """

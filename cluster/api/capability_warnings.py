@@ -8,10 +8,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cluster.api.backend import EngineFacts
-from cluster.api.lookup import node_name
 from cluster.control.constraints import meets, required_features
 from cluster.model.https import REDIRECT_PORT
-from cluster.model.node import Feature, Node, NodeState
+from cluster.model.node import Feature, Node, NodeState, node_name
 from cluster.model.service import PublishMode, Resources, ServiceSpec
 from cluster.state.snapshot import Snapshot
 

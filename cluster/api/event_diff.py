@@ -12,8 +12,7 @@ from typing import Generic, Protocol, TypeVar
 
 from cluster.api.docker_json.fields import Json
 from cluster.api.filters import Filters
-from cluster.api.lookup import node_name
-from cluster.model.node import Node
+from cluster.model.node import Node, node_name
 from cluster.model.service import Service, ServiceMode
 from cluster.model.web_certificate import WebCertificate, certificate_key
 from cluster.state.snapshot import Snapshot

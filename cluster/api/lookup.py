@@ -78,11 +78,6 @@ def find_file(snapshot: Snapshot, kind: FileKind, text: str) -> ClusterFile:
     return _find(kind, text, files, lambda f: f.name)
 
 
-def node_name(node: Node) -> str:
-    """Return what a node is called: its given name, else its host name."""
-    return node.spec.name or printable(node.description.hostname)
-
-
 def _find(
     kind: str, text: str, objects: Collection[_Object], name: Callable[[_Object], str]
 ) -> _Object:

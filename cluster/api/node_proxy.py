@@ -29,10 +29,10 @@ from cluster.api.containers import find_container
 from cluster.api.exchange import Route, require_manager
 from cluster.api.execs import exec_id_prefix
 from cluster.api.hijack import is_upgrade, pass_through
-from cluster.api.lookup import find_node, node_name
+from cluster.api.lookup import find_node
 from cluster.api.streaming import cut_off_on_error, stream, while_connected
 from cluster.model.errors import Invalid, NotFound, Unavailable
-from cluster.model.node import Node, NodeState
+from cluster.model.node import Node, NodeState, node_name
 from cluster.model.task import (
     SHORT_ID_LENGTH,
     Task,

@@ -20,15 +20,17 @@ from cluster.api.exchange import (
     require_cluster,
 )
 from cluster.api.filters import Filters, read_filters_untrusted
-from cluster.api.lookup import find_node, node_name
+from cluster.api.lookup import find_node
 from cluster.api.tls_info import node_tls_info
 from cluster.api.tls_keys import check_tls_node_remains, node_removal_warnings
+from cluster.api.volume_bindings import bound_volume_warnings, check_unforced_removal
 from cluster.fault_barrier import FaultBarrier
 from cluster.model.errors import FailedPrecondition
 from cluster.model.ids import NodeId
-from cluster.model.node import Node, NodeState, Role
+from cluster.model.node import Availability, Node, NodeState, Role, node_name
 from cluster.state.changes import Change, DeleteNode, PutCluster, PutNode
 from cluster.state.snapshot import Snapshot
+from cluster.state.volumes import check_manager_release
 
 logger = logging.getLogger(__name__)
 
@@ -89,11 +91,19 @@ class Nodes:
         if changed.spec.role is not node.spec.role:
             if changed.spec.role is Role.WORKER:
                 check_demotion(snapshot, self._backend.raft_view(), node.id)
+            check_manager_release(snapshot, changed)
             cluster = require_cluster(snapshot)
             # Two demotions at once must not end all managers: the second finds another version.
             changes.append(PutCluster(cluster, expect=cluster.meta.version))
         await self._backend.propose(changes)
-        return web.Response()
+        if changed.spec.availability is not Availability.DRAIN:
+            return web.Response()
+        warnings = bound_volume_warnings(
+            snapshot, node, "a drain does not move or stop their tasks"
+        )
+        for warning in warnings:  # the Docker CLI ignores the response body
+            logger.warning("node drained: node=%s advice=%s", node.id, warning)
+        return answer({"Warnings": warnings}) if warnings else web.Response()
 
     async def delete(self, request: web.Request) -> web.Response:
         """Remove a node that is down (with `force`: any worker, or a dead manager)."""
@@ -109,8 +119,12 @@ class Nodes:
             check_demotion(snapshot, raft, node.id)
         if node.state is not NodeState.DOWN and not query_flag(request, "force"):
             raise FailedPrecondition(f"node {node.id} is not down and can't be removed")
+        if not query_flag(request, "force"):
+            check_unforced_removal(snapshot, node)
         await self._backend.propose([DeleteNode(node.id, timestamp=self._backend.now())])
-        warnings = node_removal_warnings(snapshot)
+        warnings = node_removal_warnings(snapshot) + bound_volume_warnings(
+            snapshot, node, "their tasks stay pending until you run `hivewire volume release`"
+        )
         for warning in warnings:  # the Docker CLI ignores the response body
             logger.warning("node removed: node=%s advice=%s", node.id, warning)
         return answer({"Warnings": warnings}) if warnings else web.Response()

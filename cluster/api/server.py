@@ -64,6 +64,7 @@ from cluster.api.tls_keys import TlsKeys
 from cluster.api.ui.routes import Ui
 from cluster.api.unsupported import Unsupported
 from cluster.api.users import Users
+from cluster.api.volume_bindings import VolumeBindings
 from cluster.api.volumes import Volumes
 from cluster.connection import Connection
 from cluster.model.errors import ClusterError
@@ -120,6 +121,7 @@ def _routes(backend: Backend, events: Events, requests: Requests) -> list[Route]
         System(backend), Swarm(backend), Nodes(backend), Networks(backend), Ui(backend, events),
         Services(backend), Tasks(backend), Logs(backend), events, Metrics(backend, requests),
         Gossip(backend), Doctor(backend), Volumes(backend), Registries(backend), Images(backend),
+        VolumeBindings(backend),
         Pulls(backend), DiskUsage(backend), Files(backend, FileKind.SECRET),
         Files(backend, FileKind.CONFIG), Containers(backend), Processes(backend),
         Execs(backend), Attachments(backend), Runs(backend), Backups(backend), Users(backend),

@@ -30,6 +30,7 @@ from cluster.cli.node import remove_node
 from cluster.cli.options import client
 from cluster.cli.ssh import Remote, connect
 from cluster.cli.values import duration_ns
+from cluster.cli.volume import BINDINGS_PATH
 
 UNCHECKED = "hivewire.unchecked"
 """Label of a node that `add` has paused; a node that an operator has paused stays so."""
@@ -140,7 +141,12 @@ def add(
     show_default=True,
     help="How long its tasks may take to run elsewhere.",
 )
-@click.option("-f", "--force", is_flag=True, help="Do not wait until its tasks run elsewhere.")
+@click.option(
+    "-f",
+    "--force",
+    is_flag=True,
+    help="Ignore bound volumes, and do not wait until its tasks run elsewhere.",
+)
 @_ssh_options
 def remove(
     *,
@@ -167,6 +173,8 @@ def remove(
             if node == _own_id(daemon):
                 raise remote.failure("is the manager that this command talks to: use another one")
             _verify_identity(daemon, remote, node)
+            if not force:
+                _check_no_bound_volumes(daemon, remote, node)
             _set_role(daemon, remote, node, "worker")
             _update(daemon, node, Availability="drain")
             if not force:
@@ -310,6 +318,20 @@ def _set_role(daemon: Client, remote: Remote, node: str, role: str) -> None:
         _update(daemon, node, Role=role)
         say(remote, "promoted" if role == "manager" else "demoted")
     _wait(remote, unchanged, WAIT_S)
+
+
+def _check_no_bound_volumes(daemon: Client, remote: Remote, node: str) -> None:
+    volumes = sorted(
+        f"{binding.text('Name')} ({binding.text('Owner')})"
+        for binding in daemon.get(BINDINGS_PATH).items()
+        if binding.text("NodeID") == node and binding.number("Slot")
+    )
+    if volumes:
+        raise remote.failure(
+            f"holds the volumes {', '.join(volumes)}. Copy their data to another node and run "
+            "`hivewire volume release` (docs/volumes.md). --force removes the machine and leaves "
+            "their tasks pending; the data is deleted only with --volumes"
+        )
 
 
 def _undrained(daemon: Client, node: str) -> str:

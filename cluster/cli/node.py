@@ -126,7 +126,8 @@ def _set_roles(names: tuple[str, ...], role: str, done: str) -> None:
 
 def _put_spec(daemon: Client, item: Document, spec: Mapping[str, object]) -> None:
     version = str(item.number("Version.Index"))
-    daemon.post(f"/nodes/{segment(item.text('ID'))}/update", {"version": version}, spec)
+    path = f"/nodes/{segment(item.text('ID'))}/update"
+    _print_warnings(daemon.post(path, {"version": version}, spec))
 
 
 @node.command("rm")
@@ -144,8 +145,11 @@ def remove(*, names: tuple[str, ...], force: bool) -> None:
 
 
 def remove_node(daemon: Client, name: str, *, force: bool) -> None:
-    """Remove a node, and print the manager's warnings about the keys that it may know."""
-    result = daemon.delete(f"/nodes/{segment(name)}", {"force": "1"} if force else None)
+    """Remove a node, and print the manager's warnings about its keys and volumes."""
+    _print_warnings(daemon.delete(f"/nodes/{segment(name)}", {"force": "1"} if force else None))
+
+
+def _print_warnings(result: Document) -> None:
     for warning in result.texts("Warnings"):
         click.echo(f"WARNING: {warning}", err=True)
 

@@ -1,32 +1,110 @@
-"""`hivewire volume`: what tasks of this node keep."""
+"""`hivewire volume`: this node's volumes, and the cluster's volume bindings."""
 
 from __future__ import annotations
 
 import click
 
-from cluster.cli.client import segment
+from cluster.cli.client import Client, segment
 from cluster.cli.document import Document
-from cluster.cli.failure import for_each
+from cluster.cli.failure import Failure, for_each
 from cluster.cli.options import client, format_option, list_options
 from cluster.cli.output import Table, show, show_objects
 from cluster.cli.values import filters as parse_filters
 from cluster.cli.values import key_values
+from cluster.model.text import printable
 
 _HEADERS = {"Driver": "DRIVER", "Name": "VOLUME NAME"}
+_CLUSTER_HEADERS = {**_HEADERS, "Node": "NODE", "Owner": "OWNER", "Status": "STATUS"}
+BINDINGS_PATH = "/hivewire/volume-bindings"
 
 
 @click.group()
 def volume() -> None:
-    """Manage the volumes of this node."""
+    """Manage volumes. Except for ls and release, commands act on this node."""
 
 
 @volume.command("ls")
+@click.option("--local", is_flag=True, help="List only this node's volumes; implied by --quiet.")
 @list_options
-def list_volumes(*, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool) -> None:
-    """List the volumes."""
+def list_volumes(
+    *, local: bool, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool
+) -> None:
+    """List the cluster's volumes with node and owner; on a worker, only its own."""
     del no_trunc  # names are shown whole
-    volumes = client().get("/volumes", {"filters": parse_filters(filters)}).items("Volumes")
-    show(Table(_HEADERS, [_row(item) for item in volumes]), style, quiet=quiet)
+    daemon = client()
+    volumes = daemon.get("/volumes", {"filters": parse_filters(filters)}).items("Volumes")
+    # Bare names are passed to `volume rm`, which acts on this node.
+    if local or quiet or not (swarm := daemon.get("/info").at("Swarm")).flag("ControlAvailable"):
+        show(Table(_HEADERS, [_row(item) for item in volumes]), style, quiet=quiet)
+    else:
+        rows = _cluster_rows(daemon, swarm.text("NodeID"), volumes, filters)
+        show(Table(_CLUSTER_HEADERS, rows), style)
+
+
+def _cluster_rows(
+    daemon: Client, own_id: str, own_volumes: list[Document], filters: tuple[str, ...]
+) -> list[dict[str, str]]:
+    """Join the volumes that the nodes report with the managers' bindings."""
+    rows: dict[tuple[str, str], dict[str, str]] = {}
+    for node in daemon.get("/nodes").items():
+        node_id = node.text("ID")
+        name = node.text("Spec.Name") or node.text("Description.Hostname")
+        for item in own_volumes if node_id == own_id else _remote_volumes(daemon, node, filters):
+            details = {"Node": name, "Owner": "", "Status": "not bound"}
+            rows[item.text("Name"), node_id] = _row(item) | details
+    for binding in daemon.get(BINDINGS_PATH).items():
+        key, state = (binding.text("Name"), binding.text("NodeID")), binding.text("NodeState")
+        if filters and key not in rows:  # only a volume's node can evaluate filters
+            continue
+        details = {"Driver": "local", "Node": binding.text("Node"), "Owner": ""}
+        row = rows.setdefault(key, _row(binding) | details)
+        row["Owner"] = ",".join(filter(None, (row["Owner"], binding.text("Owner"))))
+        row["Status"] = "bound" if state == "ready" else f"bound, node {state}"
+    return sorted(rows.values(), key=lambda row: (row["Name"], row["Node"]))
+
+
+def _remote_volumes(daemon: Client, node: Document, filters: tuple[str, ...]) -> list[Document]:
+    """Return another node's volumes, or print a warning if it cannot be reached."""
+    state = node.text("Status.State")
+    cause = f"it is {state}"
+    if state == "ready":
+        path = f"/hivewire/nodes/{segment(node.text('ID'))}/volumes"
+        try:
+            return daemon.get(path, {"filters": parse_filters(filters)}).items("Volumes")
+        except Failure as error:
+            cause = str(error)
+    name = node.text("Description.Hostname")
+    click.echo(printable(f"WARNING: failed to list all volumes of node {name}: {cause}"), err=True)
+    return []
+
+
+@volume.command()
+@click.argument("name", metavar="VOLUME")
+@click.option("--node", default="", help="Name or ID of the node; required if several have VOLUME.")
+@click.option("-f", "--force", is_flag=True, help="Do not ask for confirmation.")
+def release(*, name: str, node: str, force: bool) -> None:
+    """Let a volume's owners start on another node, without their data. Deletes no files."""
+    daemon = client()
+    bindings = [it for it in daemon.get(BINDINGS_PATH).items() if it.text("Name") == name]
+    if node:
+        by_id = [it for it in bindings if it.text("NodeID") == node]
+        bindings = by_id or [it for it in bindings if it.text("Node") == node]
+    nodes = {it.text("NodeID"): it.text("Node") for it in bindings}
+    if not nodes:
+        raise Failure(f"volume {name} is not bound to {node or 'a node'}: see `hivewire volume ls`")
+    if len(nodes) > 1:
+        choices = ", ".join(f"{hostname} ({node_id})" for node_id, hostname in nodes.items())
+        raise Failure(f"volume {name} is bound to several nodes: {choices}. Choose one with --node")
+    [(node_id, hostname)] = nodes.items()
+    if not force:
+        owners = ", ".join(it.text("Owner") for it in bindings)
+        click.confirm(
+            f"{owners} may then start on another node with an empty or outdated volume. "
+            f"Release volume {name} on node {hostname}?",
+            abort=True,
+        )
+    daemon.delete(BINDINGS_PATH, {"volume": name, "node": node_id})
+    click.echo(name)
 
 
 def _row(item: Document) -> dict[str, str]:

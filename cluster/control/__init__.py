@@ -26,6 +26,7 @@ Modules:
     slot_updates: what becomes of a slot: restarts, lost tasks, old specs
     slots: a service's tasks by slot
     standalone: tasks without a service, which nodes ask for
+    stateful: keeps tasks on the nodes of their volumes, and at-most-one tasks apart
     tls_nodes: selects the nodes that terminate TLS
     web_certificates: which certificates are ordered, renewed, retried and forgotten
 """

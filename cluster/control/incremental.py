@@ -5,7 +5,8 @@ until one of the things that its answer follows from is another object, or a dea
 
 - the service itself, or one of its tasks;
 - a node that its tasks are on; for a global service, any node;
-- the cluster's settings.
+- for a service that follows other services' volumes, the volume bindings;
+- the cluster's settings, or a manager's support for volume bindings.
 
 Services that wait for an address or a port, and tasks that wait for a node, are looked at each
 time: what they wait for may become free anywhere.
@@ -20,11 +21,13 @@ from random import Random
 from cluster.control import allocator, batch, orchestrator, reaper
 from cluster.control.address_usage import UsageIndex
 from cluster.control.slots import all_services
+from cluster.control.stateful import volume_readers
 from cluster.model.barrier import Barrier, no_barrier
 from cluster.model.ids import ServiceId
 from cluster.state.changes import Change
 from cluster.state.snapshot import Snapshot, differing
 from cluster.state.tasks import NO_TASKS
+from cluster.state.volumes import can_store_bindings, is_legacy_manager
 
 TASKS_MAX = 1000
 """About the most tasks of one look, which takes some 15 ms then; others run before the next."""
@@ -118,7 +121,11 @@ def changed_services(before: Snapshot, after: Snapshot) -> dict[ServiceId, None]
     changed = differing(before.services, after.services)
     changed |= differing(before.tasks.by_service, after.tasks.by_service)
     nodes = differing(before.nodes, after.nodes)
+    if before.volumes is not after.volumes:
+        changed |= dict.fromkeys(volume_readers(after))
     for node in nodes:
+        if is_legacy_manager(before.nodes.get(node)) and can_store_bindings(after):
+            changed |= dict.fromkeys(after.services)
         tasks = after.tasks.by_node.get(node, NO_TASKS)
         changed |= dict.fromkeys(task.service for task in tasks.values())
     if nodes:

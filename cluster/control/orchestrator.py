@@ -14,7 +14,7 @@ Source: swarmkit manager/orchestrator (replicated, global, restart, constrainten
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import count, islice
 from random import Random
@@ -37,6 +37,7 @@ from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.node import Availability, Node, NodeState
 from cluster.model.service import Service
 from cluster.model.task import Task, TaskState, is_standalone
+from cluster.model.volume import is_at_most_one, is_node_bound
 from cluster.state.apply import apply
 from cluster.state.changes import Change
 from cluster.state.https import https_problem
@@ -168,13 +169,33 @@ def _replicated_layout(
     slots = slots_of(tasks)
     replicas = service.spec.replicas
     kept = [s for s in slots.values() if s.newest.desired_state < TaskState.REMOVE]
+    spec = service.spec
+    # Stateful slots are not interchangeable, so scaling must not depend on which ones are running.
+    is_stateful = not spec.mode.is_job and (
+        is_node_bound(spec.task, spec.labels) or is_at_most_one(spec.task, spec.labels)
+    )
     if len(kept) > replicas:
-        kept = _best_first(kept, look.places)[:replicas]
+        kept = (kept if is_stateful else _best_first(kept, look.places))[:replicas]
     keys = {slot.key for slot in kept}
     changes = [c for slot in slots.values() if slot.key not in keys for c in updates.remove(slot)]
     missing = min(replicas - len(keys), CHANGES_MAX)
-    vacant = islice((key for key in count(1) if key not in keys), missing)
+    numbers = _stateful_slot_numbers(look.snapshot, service, kept) if is_stateful else count(1)
+    vacant = islice((key for key in numbers if key not in keys), missing)
     return _Layout([s for s in slots.values() if s.key in keys], list(vacant), changes)
+
+
+def _stateful_slot_numbers(
+    snapshot: Snapshot, service: Service, kept: Sequence[Slot]
+) -> Iterator[int]:
+    """Yield the slots that were bound, then new ones that a scale-down would remove first.
+
+    The order differs from 1, 2, 3 only if a service had gaps before it became stateful.
+    """
+    bindings = (it for owners in snapshot.volumes.values() for it in owners.values())
+    bound = {it.slot for it in bindings if it.service == service.spec.name and it.slot}
+    yield from sorted(bound)
+    highest = max((slot.newest.slot for slot in kept), default=0)
+    yield from (number for number in count(highest + 1) if number not in bound)
 
 
 def _best_first(slots: Iterable[Slot], places: EligibleNodes) -> list[Slot]:

@@ -5,6 +5,7 @@ of the ended ones before it, as many as the cluster's history limit or the resta
 attempts asks for. A negative limit keeps everything, as Swarm does.
 
 A task whose node has been down for a day is given up: it is ORPHANED, and its addresses are free.
+At-most-one tasks are exempt: only their node, or its removal, can end them.
 Source: swarmkit manager/orchestrator/taskreaper; dispatcher (orphans).
 """
 
@@ -23,6 +24,7 @@ from cluster.state.apply import apply
 from cluster.state.changes import Change, DeleteTask, ReportStatus
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
+from cluster.state.volumes import needs_confirmed_stop
 
 ORPHANED_AFTER_S = 24 * 3600.0
 """Down for so long, a node's tasks are given up (swarmkit's default)."""
@@ -48,7 +50,9 @@ def give_up(snapshot: Snapshot, now: float) -> list[Change]:
         ReportStatus(task.id, task.node, status)
         for place in places
         for task in snapshot.tasks.by_node.get(place, NO_TASKS).values()
-        if task.node in lost and not is_ended(task.status.state)
+        if task.node in lost
+        and not is_ended(task.status.state)
+        and not needs_confirmed_stop(snapshot, task)
     ]
 
 

@@ -1,7 +1,8 @@
 """Chooses a node for each pending task (pure).
 
 A node must pass every filter; among those that do, the task goes where it spreads its service best.
-A task that fits nowhere says why, in swarmkit's words, and waits.
+A task that fits nowhere says why, in swarmkit's words, and waits. `stateful` narrows the choice
+for tasks with local volumes, and holds back at-most-one tasks.
 
 Invariants: only nodes READY and ACTIVE get tasks; the tasks of a node that have not ended have
 different gateway hosts and host-mode ports, and together reserve no more than it has. Tasks that
@@ -18,6 +19,7 @@ from functools import partial
 from heapq import heapify, heappop, heapreplace
 
 from cluster.control.constraints import label_of, meets, required_features
+from cluster.control.stateful import Restriction, StatefulPlacement
 from cluster.model.barrier import Barrier, no_barrier
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.node import Availability, Feature, Node, NodeState, go_architecture
@@ -44,22 +46,31 @@ def decide(snapshot: Snapshot, now: float, barrier: Barrier = no_barrier) -> lis
         return []
     filters = _Filters(snapshot)
     seats = _Seats(snapshot, now)
+    stateful = StatefulPlacement(snapshot)
     changes: list[Change] = []
     left: list[tuple[Task, _Equals]] = []
-    candidates: dict[_Equals, list[_Rank]] = {}
+    candidates: dict[tuple[_Equals, Restriction | None], list[_Rank]] = {}
+
+    def choose(task: Task, equals: _Equals, restriction: Restriction | None) -> _Seat | None:
+        key = (equals, restriction)
+        if key not in candidates:
+            candidates[key] = _candidates(task, seats, restriction)
+        return _choose(task, candidates[key], seats, filters) if candidates[key] else None
+
     for task, equals in pending:
         with barrier(task.service):
-            if equals not in candidates:
-                candidates[equals] = _candidates(task, seats)
-            seat = _choose(task, candidates[equals], seats, filters) if candidates[equals] else None
+            restriction = stateful.restriction(task)
+            first_choice = restriction or stateful.preference(task)
+            seat = choose(task, equals, first_choice) or choose(task, equals, restriction)
             if seat is None:
                 left.append((task, equals))
             else:
+                changes += stateful.assign(task, seat.node)
                 host = seat.add(task)
                 changes.append(AssignTask(task.id, seat.node.id, host, now))
-                if len(changes) == ASSIGNMENTS_MAX:
+                if len(changes) >= ASSIGNMENTS_MAX:
                     return changes
-    return changes + _explain(left, seats, filters, now, barrier)
+    return changes + _explain(left, seats, filters, now, barrier, stateful=stateful)
 
 
 _Equals = tuple[ServiceId, int, tuple[PortSpec, ...] | None, NodeId | None]
@@ -254,12 +265,12 @@ def _has_gateway_host(_: Task, seat: _Seat) -> bool:
 _Rank = tuple[int, tuple[int, ...], int, int, NodeId]
 
 
-def _candidates(task: Task, seats: _Seats) -> list[_Rank]:
+def _candidates(task: Task, seats: _Seats, restriction: Restriction | None) -> list[_Rank]:
     """Return the nodes to look at for a task and its equals, as a heap.
 
     Each has a lower bound of its rank, which is cheap; `_choose` corrects those that come first.
     """
-    nodes = _eligible(task, seats)
+    nodes = _eligible(task, seats, restriction)
     ranked: list[_Rank] = [(0, (), 0, seats.load(node).active_total, node) for node in nodes]
     heapify(ranked)
     return ranked
@@ -286,8 +297,10 @@ def _choose(task: Task, candidates: list[_Rank], seats: _Seats, filters: _Filter
     return None
 
 
-def _eligible(task: Task, seats: _Seats) -> Iterable[NodeId]:
+def _eligible(task: Task, seats: _Seats, restriction: Restriction | None) -> Iterable[NodeId]:
     """Return the nodes to look at: for a global service's task, its own only."""
+    if restriction is not None:
+        return [node for node in restriction.nodes if node in seats.nodes]
     if task.node is None:
         return seats.nodes
     return [task.node] if task.node in seats.nodes else []
@@ -323,28 +336,40 @@ def _rank(task: Task, seat: _Seat, groups: Counter[tuple[str, ...]]) -> _Rank:
 
 
 def _explain(
-    left: list[tuple[Task, _Equals]], seats: _Seats, filters: _Filters, now: float, barrier: Barrier
+    left: list[tuple[Task, _Equals]],
+    seats: _Seats,
+    filters: _Filters,
+    now: float,
+    barrier: Barrier,
+    *,
+    stateful: StatefulPlacement,
 ) -> list[Change]:
     """Tell each task of `left`, unless it was told, what kept it from every node."""
-    errors: dict[_Equals, str] = {}
+    errors: dict[tuple[_Equals, Restriction | None], str] = {}
     changes: list[Change] = []
     for task, equals in left:
         with barrier(task.service):
-            if equals not in errors:
-                eligible = map(seats.of, sorted(_eligible(task, seats)))
-                errors[equals] = _no_suitable_node(task, eligible, filters)
-            error = errors[equals]
+            restriction = stateful.restriction(task)
+            key = (equals, restriction)
+            if key not in errors:
+                eligible = map(seats.of, sorted(_eligible(task, seats, restriction)))
+                errors[key] = _no_suitable_node(task, eligible, filters, restriction)
+            error = errors[key]
             if task.status.error != error:
                 status = replace(task.status, timestamp=now, error=error)
                 changes.append(ReportStatus(task.id, task.node, status))
     return changes
 
 
-def _no_suitable_node(task: Task, seats: Iterable[_Seat], filters: _Filters) -> str:
+def _no_suitable_node(
+    task: Task, seats: Iterable[_Seat], filters: _Filters, restriction: Restriction | None
+) -> str:
     failed = [next((text for fits, text in filters.all if not fits(task, s)), "") for s in seats]
     reasons = [
         text.format(nodes="1 node" if count == 1 else f"{count} nodes")
         for text, count in Counter(failed).most_common()
         if text
     ]
+    if restriction is not None:
+        reasons.insert(0, restriction.reason)
     return f"no suitable node ({'; '.join(reasons)})" if reasons else "no suitable node"

@@ -4,7 +4,9 @@
 acts on it.
 A task is lost when its node may not, or cannot, run it: the node is down, drained, deleted, or does
 not meet the constraints any more. A lost task is replaced at once, though it may still run where
-nobody sees it; any other task is replaced when it has ended.
+nobody sees it; any other task is replaced when it has ended. The scheduler holds back the
+replacement of an at-most-one task (`stateful`). A replica that is bound to its node survives a
+drain, because it cannot run elsewhere.
 
 `rollout` says when a slot with an old spec has its turn. Slots where nothing runs do not wait for
 it. While an update is paused, what ends is replaced by a task of its own spec: the new one has
@@ -34,13 +36,16 @@ from cluster.control.slots import (
     is_wanted,
     stop,
 )
+from cluster.control.stateful import is_misplaced_reader
 from cluster.model.ids import NodeId, TaskId, new_id
 from cluster.model.meta import Meta
 from cluster.model.node import Availability, Node, NodeState
 from cluster.model.service import Placement, RestartCondition, Service, UpdateOrder
 from cluster.model.task import Task, TaskState, TaskStatus, is_ended
+from cluster.model.volume import is_at_most_one, is_node_bound
 from cluster.state.changes import Change, PutTask
 from cluster.state.snapshot import Snapshot
+from cluster.state.volumes import service_labels
 
 
 class Outlook(Enum):
@@ -66,6 +71,7 @@ class EligibleNodes:
     """Where tasks may stay."""
 
     def __init__(self, snapshot: Snapshot) -> None:
+        self._snapshot = snapshot
         self._nodes = snapshot.nodes
 
     def is_lost(self, task: Task) -> bool:
@@ -73,7 +79,11 @@ class EligibleNodes:
         if task.node is None:
             return False
         node = self._nodes.get(task.node)
-        return node is None or not _is_usable(node, task.spec.placement)
+        if node is None or is_misplaced_reader(self._snapshot, task):
+            return True
+        if task.slot and is_node_bound(task.spec, service_labels(self._snapshot, task)):
+            return node.state is NodeState.DOWN or not meets(node, task.spec.placement.constraints)
+        return not _is_usable(node, task.spec.placement)
 
     def usable(self, placement: Placement) -> frozenset[NodeId]:
         """Return the nodes that tasks with this placement may stay on."""
@@ -203,6 +213,8 @@ class SlotUpdates:
             stopped = replace(new, desired_state=max(new.desired_state, TaskState.SHUTDOWN))
             rest = [task for task in slot.tasks if task is not old and task is not new]
             return Slot(slot.key, (*rest, stopped, old)), others + self.stop(new)
+        if is_at_most_one(new.spec, self._service.spec.labels):  # set during a start-first update
+            return slot, others + self.stop(old)
         return slot, others
 
     def _replace(self, slot: Slot) -> list[Change]:
@@ -216,7 +228,10 @@ class SlotUpdates:
     def _take(self, slot: Slot) -> list[Change]:
         """Return the first step from the old spec to the new one."""
         task = slot.newest
-        if config_of(self._service).order is UpdateOrder.START_FIRST and is_serving(task):
+        spec = self._service.spec
+        may_overlap = not any(is_at_most_one(it, spec.labels) for it in (task.spec, spec.task))
+        is_start_first = config_of(self._service).order is UpdateOrder.START_FIRST
+        if is_start_first and may_overlap and is_serving(task):
             return [self.new_task(slot.key, before=task, is_update=True)]
         return self.stop(task)
 

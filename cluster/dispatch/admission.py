@@ -25,6 +25,7 @@ from cluster.model.meta import Meta
 from cluster.model.node import Feature, Node, NodeSpec, Role
 from cluster.state.changes import ABSENT, Change, DescribeNode, PutNode
 from cluster.state.snapshot import Snapshot
+from cluster.state.volumes import check_manager_release
 from cluster.store.replica import Replica
 from dataplane.addressing import GATEWAY_POOL_PREFIX_LENGTH, clash
 from gossip.timers import TokenBuckets
@@ -280,6 +281,7 @@ class Admission:
                 now=self._clock(),
                 choose=self._rng.choice if attempt else min,
             )
+            check_manager_release(snapshot, node)
             try:
                 await self._propose([PutNode(node, expect=ABSENT)])
             except Conflict as error:

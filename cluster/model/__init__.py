@@ -14,6 +14,7 @@ Modules:
     health: what health checks tell of a task
     https: a service's names on the web
     ids: identifiers
+    labels: names of the boolean service labels
     link_local: the service label that opens link-local addresses
     logs: output of tasks
     meta: version and times of an object
@@ -25,5 +26,6 @@ Modules:
     text: makes untrusted text safe to print
     user: people and programs that use the API over TCP
     version: the version of hivewire
+    volume: volume bindings, and the mounts and labels that make a task stateful
     web_certificate: certificates that the cluster orders for names on the web
 """

@@ -27,16 +27,3 @@ def check_link_local_label(labels: Mapping[str, str]) -> None:
     value = labels.get(LINK_LOCAL_LABEL, "false")
     if value not in ("true", "false"):
         raise Invalid(f"invalid label {LINK_LOCAL_LABEL} {value!r}: expected true or false")
-
-
-def check_container_labels(labels: Mapping[str, str]) -> None:
-    """Reject the label on a container, where it has no effect: only managers grant the access.
-
-    Raises:
-        Invalid: If the label is present.
-    """
-    if LINK_LOCAL_LABEL in labels:
-        raise Invalid(
-            f"invalid container label {LINK_LOCAL_LABEL!r}: expected it on a service "
-            "(`service create --label`, or `deploy.labels` in a stack file)"
-        )

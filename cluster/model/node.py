@@ -156,6 +156,11 @@ class Node:
     meta: Meta = Meta()
 
 
+def node_name(node: Node) -> str:
+    """Return what a node is called: its given name, else its host name."""
+    return node.spec.name or printable(node.description.hostname)
+
+
 @dataclass(frozen=True, slots=True)
 class RemovedNode:
     """A node that the managers removed: it stays out, though its certificates are valid yet."""

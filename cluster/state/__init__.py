@@ -11,4 +11,5 @@ Modules:
     ports: which service holds a published port
     snapshot: all objects at one Raft index
     tasks: the table of all tasks, by service and by node
+    volumes: queries on the table of volume bindings
 """

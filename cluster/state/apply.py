@@ -74,6 +74,7 @@ class Draft:
         self._files = base.files
         self._removed = base.removed
         self._certificates = base.certificates
+        self._volumes = base.volumes
 
     def snapshot(self) -> Snapshot:
         """Return what it has become; it must not be used any more."""
@@ -87,6 +88,7 @@ class Draft:
             files=self._files,
             removed=self._removed,
             certificates=self._certificates,
+            volumes=self._volumes,
         )
 
     def apply_next(self, change: c.Change, index: int) -> None:
@@ -147,11 +149,27 @@ class Draft:
                 self._certificates = {**self._certificates, new.key: new}
             case c.DeleteCertificate():
                 self._certificates = _without(self._certificates, change.key)
+            case c.PutVolumeBinding(binding=binding):
+                owners = {**self._volumes.get(binding.volume, {}), binding.owner: binding}
+                self._volumes = {**self._volumes, binding.volume: owners}
+            case c.ReleaseVolume():
+                self._release_volume(change)
             case _:
                 assert_never(change)
 
     def _stamp(self, meta: Meta) -> Meta:
         return Meta(self._index, meta.created_at, meta.updated_at)
+
+    def _release_volume(self, change: c.ReleaseVolume) -> None:
+        """Mark the bindings as released; delete those of services that no longer exist."""
+        services = {service.spec.name for service in self._services.values()}
+        owners = {
+            owner: replace(binding, is_released=True) if binding.node == change.node else binding
+            for owner, binding in self._volumes.get(change.volume, {}).items()
+            if binding.node != change.node or binding.service in services
+        }
+        others = _without(self._volumes, change.volume)
+        self._volumes = {**others, change.volume: owners} if owners else others
 
     def _put_cluster(self, change: c.PutCluster) -> None:
         old, cluster = self._cluster, change.cluster

@@ -18,6 +18,7 @@ from cluster.model.network import Network
 from cluster.model.node import Node, NodeDescription, NodeState
 from cluster.model.service import Endpoint, Service, UpdateStatus
 from cluster.model.task import Attachment, Task, TaskState, TaskStatus
+from cluster.model.volume import VolumeBinding
 from cluster.model.web_certificate import WebCertificate
 
 ABSENT = 0
@@ -252,17 +253,34 @@ class DeleteCertificate:
     key: str
 
 
+@dataclass(frozen=True, slots=True)
+class PutVolumeBinding:
+    """Create or replace the binding of one slot and volume."""
+
+    binding: VolumeBinding
+
+
+@dataclass(frozen=True, slots=True)
+class ReleaseVolume:
+    """Release all bindings of a volume on one node."""
+
+    volume: str
+    node: NodeId
+
+
 Change = (
     PutCluster | PutNode | DeleteNode | PutNetwork | DeleteNetwork | PutService | DeleteService
     | PutTask | DeleteTask | AllocateNetwork | AllocateService | AllocateTask | AssignTask
     | SetDesiredState | ReportStatus | SetNodeState | DescribeNode | SetUpdateStatus
     | RollBackService | PutFile | RelabelFile | DeleteFile | PutCertificate | DeleteCertificate
+    | PutVolumeBinding | ReleaseVolume
 )  # fmt: skip
 
 CHANGES: tuple[type[Change], ...] = (
     PutCluster, PutNode, DeleteNode, PutNetwork, DeleteNetwork, PutService, DeleteService,
     PutTask, DeleteTask, AllocateNetwork, AllocateService, AllocateTask, AssignTask,
     SetDesiredState, ReportStatus, SetNodeState, DescribeNode, SetUpdateStatus, RollBackService,
-    PutFile, RelabelFile, DeleteFile, PutCertificate, DeleteCertificate,
+    PutFile, RelabelFile, DeleteFile, PutCertificate, DeleteCertificate, PutVolumeBinding,
+    ReleaseVolume,
 )  # fmt: skip
 """All kinds, in the order of their tags on the wire: append only."""

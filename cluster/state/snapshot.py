@@ -15,6 +15,7 @@ from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId
 from cluster.model.network import Network
 from cluster.model.node import Node, RemovedNode
 from cluster.model.service import Service
+from cluster.model.volume import VolumeBinding
 from cluster.model.web_certificate import WebCertificate
 from cluster.state.tasks import Tasks, tasks_of
 
@@ -38,6 +39,10 @@ class Snapshot:
     """In the order of their removal; at most REMOVED_NODES_MAX."""
     certificates: dict[str, WebCertificate] = field(default_factory=dict[str, WebCertificate])
     """For names on the web, by their `certificate_key`."""
+    volumes: dict[str, dict[str, VolumeBinding]] = field(
+        default_factory=dict[str, dict[str, VolumeBinding]]
+    )
+    """Bindings by volume name, then by owner."""
 
 
 def differing(before: Mapping[_K, object], after: Mapping[_K, object]) -> dict[_K, None]:

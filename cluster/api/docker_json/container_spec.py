@@ -21,7 +21,7 @@ from cluster.images.reference import parse_reference
 from cluster.model.container import HOST_IMAGE, is_container_image
 from cluster.model.errors import Invalid
 from cluster.model.file import FileKind
-from cluster.model.link_local import check_container_labels
+from cluster.model.labels import check_container_labels
 from cluster.model.service import TaskSpec
 from cluster.model.templates import HOSTNAME_TEMPLATE_LENGTH_MAX, check, is_template
 

@@ -8,10 +8,10 @@ from ipaddress import IPv4Network
 
 from msgspec.structs import replace
 
-from cluster.api.lookup import node_name
 from cluster.api.ui.reports import NodeReport, ServiceReport, Traffic
 from cluster.api.ui.rows import BalancerRow, Tables, TaskRow
 from cluster.model.ids import NodeId, ServiceId, TaskId
+from cluster.model.node import node_name
 from cluster.model.service import Endpoint, PublishMode
 from cluster.state.snapshot import Snapshot
 from dataplane.addressing import gateway_subnet

@@ -12,14 +12,13 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from ipaddress import IPv4Network
 
-from cluster.api.lookup import node_name
 from cluster.api.ui.rows import EventRow, Level, NetworkRow, NodeRow, ServiceRow, TaskRow, Update
 from cluster.api.ui.timeline import failures, has_failed, replica_name
 from cluster.control.slot_updates import EligibleNodes
 from cluster.control.slots import SlotKey, slot_key
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.network import Network
-from cluster.model.node import Node, NodeState
+from cluster.model.node import Node, NodeState, node_name
 from cluster.model.service import PublishMode, RestartCondition, Service, ServiceMode, UpdateState
 from cluster.model.task import Task, TaskState, is_ended
 from cluster.model.web_certificate import certificate_key

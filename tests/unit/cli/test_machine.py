@@ -16,7 +16,8 @@ from cluster.cli.main import main
 from cluster.cli.ssh import Remote, Result
 from cluster.model.ids import NodeId
 from cluster.model.node import Role
-from cluster.state.changes import PutNode
+from cluster.model.volume import VolumeBinding
+from cluster.state.changes import PutNode, PutVolumeBinding
 from tests.unit.api.memory_backend import MemoryBackend, make_node
 from tests.unit.cli.conftest import Shell
 
@@ -83,3 +84,14 @@ async def test_machine_rm_removes_the_proven_node(shell: Shell, claims: list[str
     claims.append(OWN)
     await shell.run("machine", "rm", "host")
     assert shell.backend.snapshot().nodes.keys() & {OWN, VICTIM} == {VICTIM}
+
+
+@pytest.mark.parametrize("options", [(), ("--volumes",)])
+async def test_machine_rm_changes_nothing_when_volumes_are_bound(
+    shell: Shell, claims: list[str], options: tuple[str, ...]
+) -> None:
+    claims.append(OWN)
+    await shell.backend.commit([PutVolumeBinding(VolumeBinding("data", "db", 1, OWN, "w2"))])
+    before = shell.backend.snapshot()
+    assert "data (db.1)" in await shell.run("machine", "rm", *options, "host", code=1)
+    assert shell.backend.snapshot() is before

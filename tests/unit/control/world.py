@@ -4,12 +4,12 @@ Each command is a line; a word `key=value` sets something. Times are seconds sin
 
     cluster [pool=CIDR,...] [size=24] [history=5]
     node NAME [role=worker] [state=ready] [availability=active] [cpus=4] [memory=8] [label.K=V]
-        [lacks=users,...]
+        [lacks=users,...] [version=0.1.0]
     network NAME [subnet=CIDR] [gateway=IP] [range=CIDR] [ingress=yes]
     service NAME [replicas=1] [mode=replicated] [networks=A,B] [ports=8080:80/tcp/ingress,...]
         [endpoint=vip] [image=X] [constraints=node.role==manager,...] [spread=node.labels.K,...]
         [max=N] [platforms=s390x,...] [cpus=1] [memory=1] [restart=any] [delay=5] [attempts=0]
-        [window=0] [user=] [concurrent=1]
+        [window=0] [user=] [concurrent=1] [volumes=A,B:ro] [label.K=V] [name=NAME]
         [update|rollback=KEY:VALUE,...]
                                   as a user creates or updates it; update=parallelism:2,delay:10,
                                   monitor:5,ratio:0.3,action:rollback,order:start-first
@@ -34,6 +34,7 @@ from random import Random
 from cluster.control import allocator, batch, orchestrator, reaper, scheduler
 from cluster.control.incremental import IncrementalBatch
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
+from cluster.model.container import Mount, MountKind
 from cluster.model.errors import ClusterError, NotFound
 from cluster.model.ids import ClusterId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network, NetworkSpec, SubnetSpec
@@ -216,6 +217,7 @@ class World:
             ),
             description=NodeDescription(
                 hostname=names[0],
+                engine_version=options.get("version", ""),
                 nano_cpus=int(float(options.get("cpus", "4")) * 1e9),
                 memory_bytes=int(options.get("memory", "8")) << 30,
                 networks=tuple(filter(None, options.get("uses", "").split(","))),
@@ -352,6 +354,10 @@ def _service_spec(name: str, options: Options) -> ServiceSpec:
 
     task = TaskSpec(
         image=options.get("image", "x"),
+        mounts=tuple(
+            Mount(MountKind.VOLUME, f"/{i}", it.removesuffix(":ro"), it.endswith(":ro"))
+            for i, it in enumerate(several("volumes"))
+        ),
         user=options.get("user", ""),
         reservations=Resources(
             int(float(options.get("cpus", "0")) * 1e9), int(options.get("memory", "0")) << 30
@@ -371,8 +377,9 @@ def _service_spec(name: str, options: Options) -> ServiceSpec:
         networks=tuple(NetworkAttachmentSpec(NetworkId(n)) for n in several("networks")),
     )
     return ServiceSpec(
-        name,
+        options.get("name", name),
         task,
+        labels={k[6:]: v for k, v in options.items() if k.startswith("label.")},
         mode=ServiceMode(options.get("mode", "replicated")),
         replicas=int(options.get("replicas", "1")),
         concurrency_max=int(options.get("concurrent", "1")),

@@ -1,0 +1,253 @@
+"""Keeps tasks on the nodes of their volumes, and at-most-one tasks apart (pure).
+
+The scheduler asks `StatefulPlacement` before every assignment, so the rules hold whatever created
+the task. `adopt` binds slots that were scheduled by an earlier release or before a label changed.
+
+Invariants: a binding is committed no later than the assignment that causes it, once all managers
+understand bindings. An at-most-one task is assigned only after all other tasks of its slot have
+ended, including those of a removed service with the same name.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import chain
+
+from cluster.control.slots import is_live, slots_of
+from cluster.model.ids import NodeId, ServiceId
+from cluster.model.node import Availability, Node, NodeState, node_name
+from cluster.model.service import Service
+from cluster.model.task import Task, TaskState, is_standalone, slot_name
+from cluster.model.volume import (
+    VolumeBinding,
+    is_at_most_one,
+    local_mounts,
+    volume_name,
+    written_volumes,
+)
+from cluster.state.changes import Change, PutVolumeBinding
+from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS, Group
+from cluster.state.volumes import bindings_of, can_store_bindings, may_be_running, service_labels
+
+LOCATIONS_SHOWN_MAX = 4
+"""Most volume locations in the status of a pending task."""
+
+
+@dataclass(frozen=True, slots=True)
+class Restriction:
+    """Limits the nodes to which a pending task may be assigned now."""
+
+    nodes: frozenset[NodeId]
+    """Empty if the task has to wait."""
+    reason: str
+
+
+def adopt(snapshot: Snapshot, services: Iterable[ServiceId] | None = None) -> list[Change]:
+    """Return the missing bindings of already scheduled tasks, for `services` or else for all."""
+    changes: list[Change] = [
+        PutVolumeBinding(binding)
+        for service in (snapshot.services if services is None else services)
+        for binding in _unrecorded_bindings(snapshot, service)
+    ]
+    return changes if changes and can_store_bindings(snapshot) else []
+
+
+def follows_volumes(service: Service | None) -> bool:
+    """Return whether a service must run where other slots keep the volumes that it mounts."""
+    if service is None or service.spec.mode.is_global:
+        return False
+    return service.spec.mode.is_job or service.spec.replicas == 1
+
+
+def volume_readers(snapshot: Snapshot) -> list[ServiceId]:
+    """Return the services that follow volumes and have a read-only mount."""
+    return [
+        service.id
+        for service in snapshot.services.values()
+        if any(it.is_read_only for it in service.spec.task.mounts) and follows_volumes(service)
+    ]
+
+
+def is_misplaced_reader(snapshot: Snapshot, task: Task) -> bool:
+    """Return whether a task reads a volume that has since been bound to another node.
+
+    This happens when a stack creates its backup service before its database.
+    """
+    if not task.spec.mounts or not follows_volumes(snapshot.services.get(task.service)):
+        return False
+    labels = service_labels(snapshot, task)
+    return any(
+        (bindings := bindings_of(snapshot, volume_name(task, mount)))
+        and all(binding.node != task.node for binding in bindings)
+        for mount in local_mounts(task.spec, labels)
+        if mount.is_read_only
+    )
+
+
+class StatefulPlacement:
+    """Applies both rules during one pass of the scheduler, including its own assignments."""
+
+    def __init__(self, snapshot: Snapshot) -> None:
+        self._snapshot = snapshot
+        self._added = defaultdict[str, dict[str, VolumeBinding]](dict)
+        """Bindings that the snapshot lacks, by volume and owner."""
+        self._adopted: set[ServiceId] = set()
+        self._assigned: dict[str, tuple[Task, NodeId]] = {}
+        """Assignments of this pass, by slot name."""
+
+    def restriction(self, task: Task) -> Restriction | None:
+        """Return the restriction on a pending task, or None if it may run anywhere now."""
+        labels = service_labels(self._snapshot, task)
+        is_exclusive = is_at_most_one(task.spec, labels)
+        if is_standalone(task) or not (task.spec.mounts or is_exclusive):
+            return None
+        nodes = None if task.node is None else frozenset({task.node})
+        locations: set[str] = set()
+        for mount in local_mounts(task.spec, labels) if task.node is None else ():
+            if bindings := self._required(task, volume_name(task, mount)):
+                holders = frozenset(binding.node for binding in bindings)
+                nodes = holders if nodes is None else nodes & holders
+                locations.update(map(self._location, bindings))
+        reasons = sorted(locations)[:LOCATIONS_SHOWN_MAX]
+        if is_exclusive and (blocker := self._blocker(task, nodes or frozenset())):
+            other, node_id = blocker
+            node = self._snapshot.nodes.get(node_id)
+            name = node_id if node is None else node_name(node)
+            reasons.append(f"waiting for node {name} to confirm that task {other.id} has stopped")
+            nodes = frozenset[NodeId]()
+        return Restriction(nodes, "; ".join(reasons)) if reasons and nodes is not None else None
+
+    def preference(self, task: Task) -> Restriction | None:
+        """Return the nodes to try first for an unrestricted task: those that read its new volumes.
+
+        A backup service that was scheduled first may be bound there by a volume of its own.
+        """
+        if task.node is not None or not task.spec.mounts:
+            return None
+        written = written_volumes(task, service_labels(self._snapshot, task))
+        new = {it for it in written if not self._added[it] and not bindings_of(self._snapshot, it)}
+        nodes = frozenset(
+            node
+            for reader, node in (chain(self._readers, self._assigned.values()) if new else ())
+            for mount in reader.spec.mounts
+            if mount.is_read_only and volume_name(reader, mount) in new
+        )
+        return Restriction(nodes, "") if nodes else None
+
+    def assign(self, task: Task, node: Node) -> list[Change]:
+        """Record an assignment, and return the bindings to commit before it."""
+        if is_standalone(task):  # workers create these, and must not attract services with them
+            return []
+        self._assigned[slot_name(task)] = (task, node.id)
+        changes: list[Change] = []
+        for binding in _bindings_for(self._snapshot, task, node):
+            self._added[binding.volume][binding.owner] = binding
+            if _recorded(self._snapshot, binding) != binding and self._can_store:
+                changes.append(PutVolumeBinding(binding))
+        return changes
+
+    def _required(self, task: Task, volume: str) -> list[VolumeBinding]:
+        """Return the bindings among whose nodes the task must run; empty if there is no limit."""
+        if task.service not in self._adopted:
+            self._adopted.add(task.service)
+            for binding in _unrecorded_bindings(self._snapshot, task.service):
+                self._added[binding.volume][binding.owner] = binding
+        stored, added = self._snapshot.volumes.get(volume, {}), self._added[volume]
+        own = added.get(slot_name(task)) or stored.get(slot_name(task))
+        if own is not None and not own.is_released:
+            return [own]
+        if not follows_volumes(self._snapshot.services.get(task.service)):
+            return []
+        return [binding for binding in (stored | added).values() if not binding.is_released]
+
+    def _blocker(self, task: Task, nodes: frozenset[NodeId]) -> tuple[Task, NodeId] | None:
+        """Return a task that must end before `task` starts on one of `nodes`, and its node."""
+        slot = slot_name(task)
+        siblings = self._snapshot.tasks.by_service[task.service].derive(_running_by_slot)
+        if found := self._assigned.get(slot) or siblings.get(slot) or self._leftovers.get(slot):
+            return found
+        # The service may have been redeployed under another name or in another mode.
+        volumes = set(written_volumes(task, service_labels(self._snapshot, task)))
+        for other, node in self._leftovers.values():
+            if node in nodes and volumes.intersection(written_volumes(other, other.service_labels)):
+                return other, node
+        return None
+
+    @cached_property
+    def _readers(self) -> list[tuple[Task, NodeId]]:
+        groups = self._snapshot.tasks.by_service
+        return [
+            (task, task.node)
+            for service in volume_readers(self._snapshot)
+            for task in groups.get(service, NO_TASKS).derive(_last_scheduled)
+            if task.node
+        ]
+
+    @cached_property
+    def _leftovers(self) -> dict[str, tuple[Task, NodeId]]:
+        """Tasks of removed services that may still be running, by slot name."""
+        groups = self._snapshot.tasks.by_service
+        found: dict[str, tuple[Task, NodeId]] = {}
+        for service in sorted(groups.keys() - self._snapshot.services.keys()):
+            found |= groups[service].derive(_running_by_slot)
+        return found
+
+    @cached_property
+    def _can_store(self) -> bool:
+        return can_store_bindings(self._snapshot)
+
+    def _location(self, binding: VolumeBinding) -> str:
+        node = self._snapshot.nodes.get(binding.node)
+        text = f"volume {binding.volume} is on node "
+        if node is None:
+            return f"{text}{binding.node_name}, which was removed: see `hivewire volume release`"
+        text += node_name(node)
+        if node.state is not NodeState.READY:
+            return f"{text}, which is {node.state}"
+        if node.spec.availability is not Availability.ACTIVE:
+            return f"{text}, whose availability is {node.spec.availability}"
+        return text
+
+
+def _running_by_slot(tasks: Group) -> dict[str, tuple[Task, NodeId]]:
+    return {slot_name(t): (t, t.node) for t in tasks.values() if t.node and may_be_running(t)}
+
+
+def _last_scheduled(tasks: Group) -> list[Task]:
+    """Return each slot's latest task that has mounts and may have started."""
+    scheduled = (
+        task
+        for task in tasks.values()
+        if task.spec.mounts
+        and task.gateway_host
+        and task.status.state is not TaskState.REJECTED
+        and not is_standalone(task)
+    )
+    return [slot.newest for slot in slots_of(scheduled).values()]
+
+
+def _unrecorded_bindings(snapshot: Snapshot, service: ServiceId) -> Iterator[VolumeBinding]:
+    """Derive bindings from tasks. A live task overrides the table; history only fills gaps."""
+    if service not in snapshot.services:
+        return
+    for task in snapshot.tasks.by_service.get(service, NO_TASKS).derive(_last_scheduled):
+        node = snapshot.nodes.get(task.node) if task.node else None
+        for binding in _bindings_for(snapshot, task, node) if node else ():
+            recorded = _recorded(snapshot, binding)
+            if recorded is None or (is_live(task) and recorded != binding):
+                yield binding
+
+
+def _bindings_for(snapshot: Snapshot, task: Task, node: Node) -> list[VolumeBinding]:
+    return [
+        VolumeBinding(volume, task.service_name, task.slot, node.id, node_name(node))
+        for volume in written_volumes(task, service_labels(snapshot, task))
+    ]
+
+
+def _recorded(snapshot: Snapshot, binding: VolumeBinding) -> VolumeBinding | None:
+    return snapshot.volumes.get(binding.volume, {}).get(binding.owner)

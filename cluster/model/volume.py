@@ -1,0 +1,117 @@
+"""Volume bindings, and the mounts and labels that make a task stateful (pure).
+
+See `docs/volumes.md` for the rules and `docs/decisions/0023-slots-are-bound-to-their-volumes.md`
+for the reasons.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from cluster.model.container import Mount, MountKind, is_engine_socket
+from cluster.model.errors import Invalid
+from cluster.model.ids import NodeId
+from cluster.model.labels import AT_MOST_ONE_LABEL, NODE_BOUND_LABEL
+from cluster.model.service import TaskSpec
+from cluster.model.task import Task
+from cluster.model.templates import expand, is_template, values_of
+
+_NODE_PLACEHOLDERS = {"Node.ID": "{{.Node.ID}}"}
+
+
+@dataclass(frozen=True, slots=True)
+class VolumeBinding:
+    """Records the node on which one slot keeps one volume."""
+
+    volume: str
+    """The volume's name, or the source path of a bind mount."""
+    service: str
+    """The service's name, because its ID changes when it is redeployed."""
+    slot: int
+    """0 for a global service."""
+    node: NodeId
+    node_name: str
+    """For messages after the node's removal."""
+    is_released: bool = False
+    """A released binding has one effect: it is not derived again from the task history."""
+
+    @property
+    def owner(self) -> str:
+        """The slot's name, as `cluster.model.task.slot_name` returns it."""
+        return f"{self.service}.{self.slot or self.node}"
+
+
+def local_mounts(spec: TaskSpec, labels: Mapping[str, str]) -> list[Mount]:
+    """Return the mounts whose data outlives the task and exists only on its node.
+
+    Args:
+        spec: The task spec.
+        labels: The labels of its service.
+    """
+    setting = labels.get(NODE_BOUND_LABEL)
+    if setting == "false":
+        return []
+    return [
+        mount
+        for mount in spec.mounts
+        if _is_local_storage(mount, includes_bind_mounts=setting == "true")
+        and not _is_per_task(mount.source)
+    ]
+
+
+def is_node_bound(spec: TaskSpec, labels: Mapping[str, str]) -> bool:
+    """Return whether a task writes to local storage, given the labels of its service."""
+    return bool(spec.mounts) and any(not it.is_read_only for it in local_mounts(spec, labels))
+
+
+def is_at_most_one(spec: TaskSpec, labels: Mapping[str, str]) -> bool:
+    """Return whether a task must not overlap with another task of its slot."""
+    setting = labels.get(AT_MOST_ONE_LABEL)
+    return setting == "true" or (setting != "false" and is_node_bound(spec, labels))
+
+
+def volume_name(task: Task, mount: Mount) -> str:
+    """Return the mount's source with templates expanded, except for the node's placeholders.
+
+    Those remain, so that the result is the same before and after the task is scheduled.
+    """
+    if not is_template(mount.source):
+        return mount.source
+    values = values_of(task, "{{.Node.Hostname}}", "{{.Node.Platform.Architecture}}")
+    return expand(mount.source, {**values, **_NODE_PLACEHOLDERS})
+
+
+def written_volumes(task: Task, labels: Mapping[str, str]) -> list[str]:
+    """Return the sorted names of the local volumes that a task can write to."""
+    mounts = local_mounts(task.spec, labels)
+    return sorted({volume_name(task, mount) for mount in mounts if not mount.is_read_only})
+
+
+def check_stateful_labels(spec: TaskSpec, labels: Mapping[str, str]) -> None:
+    """Validate a service's node-bound and at-most-one labels.
+
+    Raises:
+        Invalid: If a value is neither `true` nor `false`, or if there is no mount to bind.
+    """
+    for label in (NODE_BOUND_LABEL, AT_MOST_ONE_LABEL):
+        if labels.get(label, "true") not in ("true", "false"):
+            raise Invalid(f"invalid label {label} {labels[label]!r}: expected true or false")
+    if labels.get(NODE_BOUND_LABEL) == "true" and not local_mounts(spec, labels):
+        raise Invalid(
+            f"invalid label {NODE_BOUND_LABEL} 'true': "
+            "expected a service with a bind mount or a local named volume"
+        )
+
+
+def _is_local_storage(mount: Mount, *, includes_bind_mounts: bool) -> bool:
+    if mount.kind is MountKind.BIND:
+        return includes_bind_mounts and not is_engine_socket(mount)
+    # Driver options mount NFS, CIFS or tmpfs, unless they name a directory of the node.
+    options = dict(mount.driver_options)
+    is_directory = not options or not {"bind", "rbind"}.isdisjoint(options.get("o", "").split(","))
+    return mount.kind is MountKind.VOLUME and is_directory
+
+
+def _is_per_task(source: str) -> bool:
+    return not source or (is_template(source) and (".Task.ID" in source or ".Task.Name" in source))

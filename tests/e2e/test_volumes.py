@@ -1,0 +1,44 @@
+"""A service keeps its volume, and never runs twice, on real daemons."""
+
+from __future__ import annotations
+
+from click.testing import CliRunner
+
+from cluster.cli.main import main
+from cluster.local.layout import Layout
+from tests.e2e.lab import wait_until
+from tests.prerequisites import CLUSTER_CONTAINERS, requires
+
+pytestmark = requires(CLUSTER_CONTAINERS)
+SCRIPT = (
+    "trap 'sleep 0.3; echo stop >>/data/log; exit' TERM; echo start >>/data/log; sleep 600 & wait"
+)
+
+
+def test_service_keeps_its_volume_through_update_and_redeployment(layout: Layout) -> None:
+    def hivewire(command: str, *arguments: str) -> str:
+        host = f"unix://{layout.socket(layout.node('m1'))}"
+        result = CliRunner().invoke(main, ["-H", host, *command.split(), *arguments])
+        assert result.exit_code == 0, result.output
+        return result.output
+
+    def wait_for_start(number: int) -> None:
+        log = layout.data_root(layout.node("w1")) / "docker/volumes/data/_data/log"
+        wait_until(
+            "it starts on w1", lambda: log.exists() and log.read_text().count("start") == number
+        )
+        assert log.read_text() == "stop\n".join(["start\n"] * number)
+
+    create = "service create -d --name db --mount src=data,dst=/data --update-order start-first"
+    hivewire("node update --availability pause m1")
+    assert "stop-first" in hivewire(f"{create} alpine sh -c", SCRIPT)
+    wait_for_start(1)
+    hivewire("service create -d --name filler alpine sleep 600")  # the scheduler now prefers m1
+    hivewire("node update --availability active m1")
+    hivewire("service update -d --force db")
+    wait_for_start(2)
+    hivewire("service rm db")
+    hivewire(f"{create} alpine sh -c", SCRIPT)
+    wait_for_start(3)
+    _, row = hivewire("volume ls").splitlines()
+    assert row.split() == ["local", "data", "w1", "db.1", "bound"]

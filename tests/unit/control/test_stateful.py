@@ -1,0 +1,252 @@
+"""Slots stay with their volumes, and never run two tasks at once."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from cluster.control.batch import decide_all
+from cluster.control.incremental import IncrementalBatch
+from cluster.model.container import Mount, MountKind
+from cluster.model.ids import NodeId, ServiceId, TaskId
+from cluster.model.labels import NODE_BOUND_LABEL
+from cluster.model.node import NodeState
+from cluster.model.service import TaskSpec
+from cluster.model.task import TaskState, TaskStatus, slot_name
+from cluster.model.volume import is_node_bound
+from cluster.state import changes as c
+from cluster.state.codec import decode_changes, decode_snapshot, encode_changes, encode_snapshot
+from cluster.state.volumes import all_bindings
+from tests.unit.control.world import World
+
+DB = "service db volumes=data"
+SINGLETON = "service db label.hivewire.at-most-one=true"
+PREFER_B = "service filler replicas=3 constraints=node.id==a"
+
+
+def run(world: World, *commands: str) -> dict[str, str | None]:
+    """Settle after each command; return the node, or the pending task's error, of each slot."""
+    for command in commands:
+        assert world.handle(f"{command}\nrun") == ""
+    return {
+        slot_name(task): task.status.error or task.node
+        for task in world.tasks()
+        if task.desired_state is TaskState.RUNNING and task.service != "filler"
+    }
+
+
+@pytest.fixture
+def world() -> World:
+    made = World()
+    made.handle("cluster\nnode a\nnode b")
+    return made
+
+
+@pytest.mark.parametrize(
+    ("mount", "by_default", "with_label"),
+    [
+        (Mount(MountKind.VOLUME, "/d", "data"), True, True),
+        (Mount(MountKind.VOLUME, "/d", "data", driver_options=(("o", "rw,bind"),)), True, True),
+        (Mount(MountKind.VOLUME, "/d", "data", driver_options=(("type", "nfs"),)), False, False),
+        (Mount(MountKind.VOLUME, "/d", "data", is_read_only=True), False, False),
+        (Mount(MountKind.VOLUME, "/d", "data-{{.Task.ID}}"), False, False),
+        (Mount(MountKind.VOLUME, "/d"), False, False),
+        (Mount(MountKind.TMPFS, "/d"), False, False),
+        (Mount(MountKind.BIND, "/d", "/srv"), False, True),
+        (Mount(MountKind.BIND, "/d", "/run/docker.sock"), False, False),
+    ],
+)
+def test_only_writable_local_mounts_bind(mount: Mount, by_default: bool, with_label: bool) -> None:
+    spec = TaskSpec("x", mounts=(mount,))
+    assert is_node_bound(spec, {}) is by_default
+    assert is_node_bound(spec, {NODE_BOUND_LABEL: "true"}) is with_label
+    assert not is_node_bound(spec, {NODE_BOUND_LABEL: "false"})
+
+
+@pytest.mark.parametrize("volume", ["data", "d{{.Task.Slot}}", "{{.Node.ID}}{{.Node.Hostname}}"])
+@pytest.mark.parametrize("event", ["{} image=v2", "{} replicas=0", "delete service db"])
+def test_slot_returns_to_its_volume(world: World, volume: str, event: str) -> None:
+    service = f"service db volumes={volume}"
+    assert run(world, service, PREFER_B, event.format(service), service) == {"db.1": "a"}
+
+
+def test_slot_moves_when_label_opts_out(world: World) -> None:
+    cache = f"{DB} label.{NODE_BOUND_LABEL}=false"
+    assert run(world, DB, cache, "node a state=down") == {"db.1": "b"}
+
+
+def test_slot_waits_for_its_node_until_released(world: World) -> None:
+    assert "volume data is on node a, which is down" in str(run(world, DB, "node a state=down"))
+    assert "node a, which was removed" in str(run(world, "remove a"))
+    world.apply([c.ReleaseVolume("data", NodeId("a"))])
+    assert run(world, "run") == {"db.1": "b"}
+
+
+def test_release_is_not_undone_by_history_and_confirms_no_stop(world: World) -> None:
+    run(world, DB, "node a state=down")
+    world.apply([c.ReleaseVolume("data", NodeId("a"))])
+    assert "waiting for node a" in str(run(world, "run"))
+    assert run(world, "node a availability=drain") == {"db.1": "b"}
+
+
+def test_drain_keeps_bound_task_running(world: World) -> None:
+    run(world, DB, "node a availability=drain")
+    assert world.handle("tasks") == "db.1#1 RUNNING node=a"
+
+
+@pytest.mark.parametrize("options", ["data", "data:ro", "data:ro mode=replicated-job"])
+def test_backup_follows_the_volume(world: World, options: str) -> None:
+    assert run(world, DB, f"service backup volumes={options}") == {"db.1": "a", "backup.1": "a"}
+
+
+def test_reader_moves_to_the_volume_when_created_before_its_owner(world: World) -> None:
+    run(world, "service backup volumes=data:ro")
+    world.handle(f"{DB} constraints=node.id==b")
+    world.apply(decide_all(world.snapshot, world.now, world.rng))
+    assert run(world, "run") == {"db.1": "b", "backup.1": "b"}
+
+
+@pytest.mark.parametrize("separator", ["\n", "\nrun\n"])
+def test_new_volume_is_placed_with_its_bound_reader(world: World, separator: str) -> None:
+    commands = f"service backup volumes=data:ro,dumps{separator}{DB}"
+    assert run(world, commands) == {"db.1": "a", "backup.1": "a"}
+
+
+def test_scaling_keeps_the_original_data_when_slot_numbers_have_gaps(world: World) -> None:
+    run(world, "service db replicas=2", "report db.1#1 failed", "service db")
+    original = run(world, DB)
+    assert list(original) == ["db.2"]
+    assert run(world, f"{DB} replicas=2", DB, "delete service db", DB) == original
+
+
+def test_bindings_are_stored_only_after_the_last_manager_is_upgraded(world: World) -> None:
+    old = "node b role=manager version=0.1.0"
+    assert run(world, old, DB, PREFER_B, f"{DB} image=v2") == {"db.1": "a"}
+    assert "volume data is on node a" in str(run(world, "node a state=down"))
+    loops = IncrementalBatch(world.rng)
+    assert not loops.decide(world.snapshot, world.now)
+    assert not world.snapshot.volumes
+    world.handle("node b role=manager version=0.2.0")
+    world.apply(loops.decide(world.snapshot, world.now))
+    assert [(it.owner, it.node) for it in all_bindings(world.snapshot)] == [("db.1", "a")]
+
+
+def test_at_most_one_task_is_replaced_after_node_removal_but_not_by_timer(world: World) -> None:
+    assert "waiting for node a" in str(run(world, SINGLETON, "node a state=down", "at 999999"))
+    assert run(world, "remove a") == {"db.1": "b"}
+
+
+@pytest.mark.parametrize(("label", "tasks"), [("", 1), ("label.hivewire.at-most-one=false", 2)])
+def test_start_first_overlaps_only_with_label(world: World, label: str, tasks: int) -> None:
+    run(world, DB)
+    world.handle(f"{DB} image=v2 update=order:start-first {label}\ndecide")
+    assert [task.node for task in world.tasks()] == ["a"] * tasks
+
+
+def test_renamed_service_waits_for_the_removed_one(world: World) -> None:
+    run(world, DB)
+    assert "waiting for node a" in world.handle(
+        "delete service db\nservice pg volumes=data\ndecide"
+    )
+    assert run(world, "run") == {"pg.1": "a"}
+
+
+class Simulation:
+    """Applies random operations, and tracks processes and data apart from the managers' state."""
+
+    SERVICES = (
+        ("db", "volumes=data"),
+        ("shard", "volumes=shard{{.Task.Slot}}"),
+        ("agent", "volumes=agent mode=global"),
+        ("cron", "label.hivewire.at-most-one=true"),
+        ("backup", "volumes=data:ro"),
+    )
+
+    def __init__(self, seed: int) -> None:
+        self.rng = Random(seed)
+        self.world = World()
+        self.world.handle(f"cluster history={seed % 3}\nnode a\nnode b\nnode c")
+        self.loops = IncrementalBatch(self.rng)
+        self.processes: dict[TaskId, str] = {}
+        self.data: dict[str, NodeId] = {}
+        self.generations = Counter[str]()
+
+    def operate(self) -> None:
+        world, pick = self.world, self.rng.choice
+        name, options = pick(self.SERVICES)
+        service_id = ServiceId(f"{name}{self.generations[name]}")
+        service = world.snapshot.services.get(service_id)
+        match pick(["deploy", "deploy", "deploy", "rollback", "rm", "node", "wait", "restore"]):
+            case "deploy":
+                world.handle(
+                    f"service {service_id} name={name} {options} replicas={pick('01123')} "
+                    f"image={pick('xy')} rollback=order:start-first "
+                    f"update=order:{pick(['start', 'stop'])}-first,"
+                    f"action:{pick(['pause', 'rollback'])}"
+                )
+            case "rollback" if service and service.previous_spec:
+                world.apply([c.PutService(replace(service, spec=service.previous_spec))])
+            case "rm":
+                world.handle(f"delete service {service_id}")
+                self.generations[name] += 1
+            case "node":
+                state = pick(["", "", "state=down", "availability=drain"])
+                world.handle(f"node {pick('abc')} {state}")
+            case "restore":
+                world.snapshot = decode_snapshot(encode_snapshot(world.snapshot))
+                self.loops = IncrementalBatch(self.rng)
+            case _:
+                world.now += pick([1, 10, 90_000])
+
+    def decide(self, *, may_truncate: bool) -> None:
+        world = self.world
+        changes = self.loops.decide(world.snapshot, world.now)
+        assert changes or not decide_all(world.snapshot, world.now, self.rng)
+        if may_truncate:
+            changes = changes[: self.rng.randint(0, 3 * len(changes))]
+        world.apply(decode_changes(encode_changes(changes)))
+        for change in changes:
+            if isinstance(change, c.AssignTask):
+                slot = slot_name(world.snapshot.tasks[change.id])
+                if not slot.startswith("backup"):
+                    assert slot not in self.processes.values(), "two tasks in one slot"
+                if not slot.startswith(("backup", "cron")):
+                    assert self.data.setdefault(slot, change.node) == change.node, "data left"
+                self.processes[change.id] = slot
+
+    def report(self, *, is_reliable: bool) -> None:
+        world = self.world
+        for task in world.tasks():
+            if task.id not in self.processes or task.node is None:
+                continue
+            luck = 1 if is_reliable else self.rng.random()
+            if world.snapshot.nodes[task.node].state is NodeState.DOWN or luck < 0.5:
+                continue
+            state = TaskState.FAILED if luck < 0.52 else min(task.desired_state, TaskState.SHUTDOWN)
+            if state is not task.status.state:
+                world.apply([c.ReportStatus(task.id, task.node, TaskStatus(state, world.now))])
+            if state is not TaskState.RUNNING:
+                del self.processes[task.id]
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_data_stays_and_tasks_never_overlap_under_random_operations(seed: int) -> None:
+    simulation = Simulation(seed)
+    for _ in range(100):
+        simulation.operate()
+        simulation.decide(may_truncate=True)
+        simulation.report(is_reliable=False)
+    world = simulation.world
+    world.handle("node a\nnode b\nnode c")
+    for _ in range(20):
+        world.now += 10
+        simulation.decide(may_truncate=False)
+        simulation.report(is_reliable=True)
+    running = Counter(
+        it.service_name for it in world.tasks() if it.status.state is TaskState.RUNNING
+    )
+    specs = [service.spec for service in world.snapshot.services.values()]
+    assert running == Counter({it.name: 3 if it.mode.is_global else it.replicas for it in specs})
