@@ -17,7 +17,7 @@ from cluster.allocation.records import Phase
 from cluster.model.container import NodeNetwork
 from cluster.model.health import HealthReport
 from cluster.model.ids import TaskId
-from cluster.model.task import Task, TaskState, TaskStatus
+from cluster.model.task import Task, TaskState, TaskStatus, is_ended
 from cluster.runtime.base import Exit, Runtime
 
 Port = tuple[str, int]
@@ -46,6 +46,12 @@ class LocalTask:
     def has_process(self) -> bool:
         """Whether its process runs, as far as is known."""
         return self.is_started and self.exit is None
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether its process may still be running, although it is no longer wanted."""
+        is_unwanted = self.is_deleted or is_ended(max(self.task.desired_state, self.status.state))
+        return is_unwanted and (self.has_process or self.is_adopting)
 
     @property
     def is_on_host(self) -> bool:
@@ -133,6 +139,8 @@ class Host:
     """Returns the ports that the task's service declares."""
     open_ports: Callable[[TaskId], Awaitable[AbstractSet[Port] | None]]
     """Returns the ports that the task listens on; None: nobody can tell."""
+    may_overlap: Callable[[Task], bool]
+    """Returns whether an at-most-one task must wait before it starts."""
     starts: asyncio.Semaphore
     """Bounds how many tasks are started at one time."""
     health: HealthChecks

@@ -46,6 +46,8 @@ class TaskView:
     """Its secrets and configs are here; only managers keep them over a restart of the daemon."""
     has_login: bool = True
     """Its registry login is here, or it has none. Like a secret, a login is kept in memory only."""
+    may_overlap: bool = False
+    """It is an at-most-one task, and another task of its slot may be running."""
     is_drained: bool = False
     """No node gives it new connections any more, or it was waited for long enough."""
 
@@ -190,6 +192,8 @@ def _start(view: TaskView) -> Step:
         return Prepare() if view.has_login else AwaitFiles()
     if not view.has_files:
         return AwaitFiles()
+    if view.may_overlap:
+        return Rest()
     return Start() if view.is_remembered else AwaitRecord()
 
 

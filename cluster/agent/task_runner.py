@@ -155,6 +155,7 @@ class TaskRunner:
             has_names=local.is_on_host or self._host.network.has_names(local.task),
             is_drained=local.is_drained,
             is_remembered=self._host.memory.holds(local.task.id),
+            may_overlap=not local.is_started and self._host.may_overlap(local.task),
             has_login=local.task.spec.registry_auth != WITHHELD_LOGIN,
             has_files=has_contents(local.task.spec, self._host.contents()),
         )

@@ -36,8 +36,9 @@ from cluster.agent.task_table import TaskTable
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.health import HealthReport
 from cluster.model.ids import ClusterId, NodeId, TaskId
-from cluster.model.task import Task, TaskState, TaskStatus
+from cluster.model.task import Task, TaskState, TaskStatus, is_standalone, slot_name
 from cluster.model.templates import with_hostname
+from cluster.model.volume import is_at_most_one
 from cluster.runtime.base import Exec, ExecSpec, Runtime, RuntimeFailure
 from cluster.task_group import TaskGroup
 from dataplane.addressing import gateway_address, gateway_subnet
@@ -134,6 +135,8 @@ class Worker:
         """The secrets and configs that came with it."""
         self._unknown = set[str]()
         """Tasks that the runtime keeps and no assignment has named yet."""
+        self._stopping_unknown = set[str]()
+        """Such tasks whose stop has begun and is not confirmed."""
         self._has_begun = False
         """What was saved is taken up."""
         self._is_leaving = False
@@ -165,6 +168,7 @@ class Worker:
             contents=lambda: self._contents,
             declared_ports=self._tasks.declared_ports,
             open_ports=self._plans.open_ports,
+            may_overlap=self._may_overlap,
             starts=asyncio.Semaphore(STARTS_MAX),
             health=HealthChecks(asyncio.Semaphore(CHECKS_MAX), now),
             node=self._node_facts,
@@ -290,6 +294,7 @@ class Worker:
         if self._told is not None:
             for unknown in sorted(self._unknown):
                 self._spawn(self._remove_unknown(unknown))
+            self._stopping_unknown |= self._unknown
             self._unknown.clear()
         self._wake()
         self._update()
@@ -319,6 +324,8 @@ class Worker:
         for _ in range(UNKNOWN_ATTEMPTS_MAX):
             try:
                 await self._runtime.stop(task_id, signal="SIGTERM", grace_s=UNKNOWN_GRACE_S)
+                self._stopping_unknown.discard(task_id)
+                self._wake()
                 await self._runtime.remove(task_id)
             except Exception:
                 logger.exception("task=%s cannot be removed, will retry", task_id)
@@ -326,12 +333,29 @@ class Worker:
             else:
                 return
 
+    def _may_overlap(self, task: Task) -> bool:
+        """Return whether an at-most-one task must wait before it starts.
+
+        The scheduler keeps such tasks apart, but managers that were restored from a backup do not
+        know every process, and a saved assignment may be outdated.
+        """
+        if is_standalone(task) or not is_at_most_one(task.spec, task.service_labels):
+            return False
+        if self._told is None or self._stopping_unknown:
+            return True
+        others = (runner.local for runner in self._tasks.runners.values())
+        return any(it.is_stopping and slot_name(it.task) == slot_name(task) for it in others)
+
     def _changed(self, task_id: TaskId) -> None:
         if task_id not in self._tasks.runners:
             return  # gone, while something still watched it
         status = self._tasks.to_report(task_id)
         if status is not None:
             self._report(task_id, status)
+        if self._tasks.runners[task_id].local.exit is not None:
+            for runner in self._tasks.runners.values():  # see `_may_overlap`
+                if runner.local.status.state is TaskState.STARTING and not runner.local.is_started:
+                    runner.wake()
         self._update()
 
     def _node_facts(self) -> NodeFacts:

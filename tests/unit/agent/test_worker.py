@@ -21,6 +21,7 @@ from cluster.allocation.records import INGRESS_SCOPE, Phase, decode_untrusted
 from cluster.model.assignment import Assignment, FileContent
 from cluster.model.container import ContainerOptions, FileReference, NodeNetwork
 from cluster.model.ids import FileId
+from cluster.model.labels import AT_MOST_ONE_LABEL
 from cluster.model.service import EndpointMode, PublishMode
 from cluster.model.task import TaskState
 from cluster.private_file import next_of
@@ -1016,3 +1017,31 @@ def test_registry_login_of_earlier_release_is_erased_on_load(tmp_path: Path) -> 
     (tmp_path / "state").write_bytes(b"hivewire worker 1\n" + checksum + payload)
     assert StateFile(tmp_path).load().assignment == assignment(task)
     assert not any(b"hush" in it.read_bytes() for it in tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("is_state_lost", [False, True])
+@virtual
+async def test_at_most_one_task_waits_for_a_process_that_the_managers_forgot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_state_lost: bool
+) -> None:
+    stop = MemoryRuntime.stop
+
+    async def slow_stop(self: MemoryRuntime, task_id: str, *, signal: str, grace_s: float) -> None:
+        await asyncio.sleep(60)
+        await stop(self, task_id, signal=signal, grace_s=grace_s)
+
+    monkeypatch.setattr(MemoryRuntime, "stop", slow_stop)
+    bench = Bench(tmp_path)
+    async with bench.worker() as worker:
+        worker.set_cluster_info(info())
+        worker.set_assignment(assignment(ONE))
+        await wait_until(lambda: S.RUNNING in bench.states(ONE.id))
+    if is_state_lost:
+        (tmp_path / "worker" / "state").unlink()
+    successor = replace(TWO, slot=ONE.slot, service_labels={AT_MOST_ONE_LABEL: "true"})
+    async with bench.worker() as worker:
+        worker.set_cluster_info(info())
+        worker.set_assignment(assignment(successor))
+        await asyncio.sleep(59)
+        assert bench.status(TWO.id).state is S.STARTING
+        await wait_until(lambda: S.RUNNING in bench.states(TWO.id))
