@@ -58,3 +58,10 @@ def restore(*, file: BinaryIO, key_file: TextIO | None, advertise_addr: str) -> 
         headers={_KEY_HEADER: key},
     )
     click.echo(f"Swarm restored: current node ({node_id.text('')}) is its only manager.")
+    if client().get(f"/nodes/{node_id.text('')}").text("Spec.Availability") == "pause":
+        click.echo(
+            "WARNING: this node is paused. A backup contains no volume data: restore the node's "
+            "volumes (`hivewire volume ls`), then run "
+            "`hivewire node update --availability active self`.",
+            err=True,
+        )

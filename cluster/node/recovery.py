@@ -7,6 +7,9 @@ other managers, each with an empty disk. Runs while the node takes no part in a 
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
 
 from cluster.consensus.bootstrap import Bootstrap, found, new_disk_id
 from cluster.consensus.errors import StorageFailure
@@ -14,14 +17,19 @@ from cluster.consensus.files import DiskDirectory
 from cluster.consensus.recovery import Remains, revive, salvage
 from cluster.consensus.sessions import Sessions
 from cluster.model.errors import FailedPrecondition
+from cluster.model.ids import NodeId
+from cluster.model.node import Availability
 from cluster.node import state_file
 from cluster.node.backup import Backup
 from cluster.node.bootstrap import RAFT_DIRECTORY, data_key
 from cluster.node.state_file import MembershipRecord
 from cluster.node.vault import Vault
-from cluster.state.changes import PutCluster
+from cluster.state.changes import Change, PutCluster, PutNode
 from cluster.state.codec import encode_changes
+from cluster.state.snapshot import Snapshot
+from cluster.state.volumes import all_bindings
 from cluster.store.replica import Replica
+from cluster.volumes.catalogue import data_directory
 
 logger = logging.getLogger(__name__)
 
@@ -70,7 +78,24 @@ def restore(vault: Vault, record: MembershipRecord, backup: Backup, now: float) 
         data_key=data_key(vault),
     )
     replica.restore(backup.state)
-    _revive(vault, record, backup.remains, replica, now)
+    changes = pause_if_volumes_are_missing(replica.snapshot(), record.node, vault.root)
+    _revive(vault, record, backup.remains, replica, now, changes=changes)
+
+
+def pause_if_volumes_are_missing(
+    snapshot: Snapshot, node_id: NodeId, data_root: Path
+) -> list[Change]:
+    """Return the change that pauses a restored manager whose machine lacks its bound volumes.
+
+    A backup has the node's identity but not its volumes, so its tasks would start with empty ones.
+    """
+    volumes = {it.volume for it in all_bindings(snapshot) if it.node == node_id}
+    missing = sorted(name for name in volumes if not data_directory(data_root, name).exists())
+    node = snapshot.nodes.get(node_id)
+    if not missing or node is None or node.spec.availability is not Availability.ACTIVE:
+        return []
+    logger.error("node paused, restore its volumes and activate it: volumes=%s", ",".join(missing))
+    return [PutNode(replace(node, spec=replace(node.spec, availability=Availability.PAUSE)))]
 
 
 def _revive(
@@ -79,6 +104,8 @@ def _revive(
     remains: Remains,
     replica: Replica,
     now: float,
+    *,
+    changes: Sequence[Change] = (),
 ) -> None:
     cluster = replica.snapshot().cluster
     revive(
@@ -89,6 +116,6 @@ def _revive(
         data_key=data_key(vault),
         address=(record.address, record.control_port),
         machine=replica,
-        command=encode_changes([PutCluster(cluster)] if cluster else []),
+        command=encode_changes([PutCluster(cluster), *changes] if cluster else []),
         now=now,
     )

@@ -76,6 +76,11 @@ class _File(msgspec.Struct):
     uses: dict[str, list[Use]] = msgspec.field(default_factory=dict[str, list[Use]])
 
 
+def data_directory(data_root: Path, name: str) -> Path:
+    """Return the directory of a volume's files, whether or not it exists."""
+    return data_root / "docker" / "volumes" / name / "_data"
+
+
 class Catalogue:
     """The volumes of one node. Every method may wait for the disk, and raise OSError."""
 
@@ -95,7 +100,7 @@ class Catalogue:
 
     def data(self, name: str) -> Path:
         """Return where a volume's files are."""
-        return self._directories / name / "_data"
+        return data_directory(self.docker_root.parent, name)
 
     def volumes(self) -> Sequence[Volume]:
         """Return all volumes, by name."""

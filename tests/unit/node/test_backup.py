@@ -17,14 +17,18 @@ from cluster.consensus.recovery import Remains
 from cluster.control import ca_rotation
 from cluster.model.cluster import Cluster, NextCa, RootCa
 from cluster.model.errors import Invalid, Unavailable
+from cluster.model.node import Availability
+from cluster.model.volume import VolumeBinding
 from cluster.node.backup import Backup, format_key, open_untrusted, seal
 from cluster.node.backup_schedule import keep_backups, name_of
 from cluster.node.config import BackupPlan
+from cluster.node.recovery import pause_if_volumes_are_missing
 from cluster.node.state_file import MembershipRecord
 from cluster.state.apply import apply
-from cluster.state.changes import PutCluster
+from cluster.state.changes import PutCluster, PutVolumeBinding
 from cluster.state.codec import encode_snapshot
 from cluster.state.snapshot import Snapshot
+from cluster.volumes.catalogue import data_directory
 from tests.unit.node.founded import MADE
 from tests.unit.virtual_time import virtual
 
@@ -109,3 +113,13 @@ def test_backup_key_survives_ca_rotation(*, is_upgraded: bool) -> None:
     assert change.cluster.ca_key == b"new key"
     assert change.cluster.effective_backup_key == cluster.effective_backup_key
     assert (cluster.effective_backup_key == derived) is is_upgraded
+
+
+def test_restored_manager_is_paused_only_if_it_lacks_a_bound_volume(tmp_path: Path) -> None:
+    node = MADE.node.id
+    binding = PutVolumeBinding(VolumeBinding("data", "db", 1, node, "m1"))
+    snapshot = apply(Snapshot(), [*MADE.changes, binding], 3)
+    restored = apply(snapshot, pause_if_volumes_are_missing(snapshot, node, tmp_path), 4)
+    assert restored.nodes[node].spec.availability is Availability.PAUSE
+    data_directory(tmp_path, "data").mkdir(parents=True)
+    assert not pause_if_volumes_are_missing(snapshot, node, tmp_path)
