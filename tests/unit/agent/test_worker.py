@@ -1045,3 +1045,16 @@ async def test_at_most_one_task_waits_for_a_process_that_the_managers_forgot(
         await asyncio.sleep(59)
         assert bench.status(TWO.id).state is S.STARTING
         await wait_until(lambda: S.RUNNING in bench.states(TWO.id))
+
+
+@virtual
+async def test_saved_at_most_one_task_starts_only_with_a_manager(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    told = assignment(ONE, replace(TWO, service_labels={AT_MOST_ONE_LABEL: "true"}))
+    StateFile(tmp_path / "worker").save(WorkerState(told, info()))
+    async with bench.worker() as worker:
+        await asyncio.sleep(60)
+        assert bench.runtime.pid(ONE.id)
+        assert not bench.runtime.pid(TWO.id)
+        worker.set_assignment(told)
+        await wait_until(lambda: S.RUNNING in bench.states(TWO.id))
