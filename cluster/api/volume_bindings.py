@@ -14,7 +14,7 @@ from cluster.model.labels import AT_MOST_ONE_LABEL
 from cluster.model.node import Node, node_name
 from cluster.model.service import ServiceSpec, UpdateOrder
 from cluster.model.task import slot_name
-from cluster.model.volume import VolumeBinding, is_at_most_one, written_volumes
+from cluster.model.volume import VolumeBinding, is_at_most_one, local_mounts, written_volumes
 from cluster.state.changes import ReleaseVolume
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
@@ -72,6 +72,21 @@ def update_order_warnings(spec: ServiceSpec) -> list[str]:
         f"their data. If they can share it, set the service label {AT_MOST_ONE_LABEL}=false"
     )
     return [warning]
+
+
+def shared_volume_warnings(spec: ServiceSpec) -> list[str]:
+    """Return a warning for each volume that two replicas could write to at the same time."""
+    replicas = min(spec.replicas, spec.concurrency_max) if spec.mode.is_job else spec.replicas
+    is_one_per_node = spec.mode.is_global or spec.task.placement.replicas_max_per_node == 1
+    if replicas <= 1 or is_one_per_node or not is_at_most_one(spec.task, spec.labels):
+        return []
+    return [
+        f"replicas on the same node share the volume {mount.source}, which corrupts a database. "
+        "Use --replicas-max-per-node 1 or, if they can share it, set the service label "
+        f"{AT_MOST_ONE_LABEL}=false"
+        for mount in local_mounts(spec.task, spec.labels)
+        if not mount.is_read_only and ".Task.Slot" not in mount.source
+    ]
 
 
 def bound_volume_warnings(snapshot: Snapshot, node: Node, consequence: str) -> list[str]:

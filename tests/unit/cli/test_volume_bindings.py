@@ -58,3 +58,21 @@ async def test_setting_without_effect_is_reported(
     assert message in await shell.run(
         "service", "create", "-d", *options.split(), "nginx", code=code
     )
+
+
+@pytest.mark.parametrize(
+    ("options", "is_warned"),
+    [
+        ("src=data", True),
+        ("src=data,ro", False),
+        ("src=data{{.Task.Slot}}", False),
+        ("src=data --replicas-max-per-node 1", False),
+        ("src=data --label hivewire.at-most-one=false", False),
+    ],
+)
+async def test_scaling_warns_if_replicas_could_share_a_volume(
+    shell: Shell, options: str, is_warned: bool
+) -> None:
+    create = f"service create -d --name db --mount dst=/d,{options} nginx"
+    assert "same node" not in await shell.run(*create.split())
+    assert ("same node" in await shell.run("service", "scale", "-d", "db=2")) is is_warned
