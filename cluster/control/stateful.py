@@ -17,6 +17,7 @@ from functools import cached_property
 from itertools import chain
 
 from cluster.control.slots import is_live, slots_of
+from cluster.model.container import Mount
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.node import Availability, Node, NodeState, node_name
 from cluster.model.service import Service
@@ -108,7 +109,7 @@ class StatefulPlacement:
         nodes = None if task.node is None else frozenset({task.node})
         locations: set[str] = set()
         for mount in local_mounts(task.spec, labels) if task.node is None else ():
-            if bindings := self._required(task, volume_name(task, mount)):
+            if bindings := self._required(task, mount):
                 holders = frozenset(binding.node for binding in bindings)
                 nodes = holders if nodes is None else nodes & holders
                 locations.update(map(self._location, bindings))
@@ -150,19 +151,49 @@ class StatefulPlacement:
                 changes.append(PutVolumeBinding(binding))
         return changes
 
-    def _required(self, task: Task, volume: str) -> list[VolumeBinding]:
+    def _required(self, task: Task, mount: Mount) -> list[VolumeBinding]:
         """Return the bindings among whose nodes the task must run; empty if there is no limit."""
         if task.service not in self._adopted:
             self._adopted.add(task.service)
             for binding in _unrecorded_bindings(self._snapshot, task.service):
                 self._added[binding.volume][binding.owner] = binding
+        volume = volume_name(task, mount)
         stored, added = self._snapshot.volumes.get(volume, {}), self._added[volume]
         own = added.get(slot_name(task)) or stored.get(slot_name(task))
         if own is not None and not own.is_released:
             return [own]
         if not follows_volumes(self._snapshot.services.get(task.service)):
-            return []
-        return [binding for binding in (stored | added).values() if not binding.is_released]
+            # A service that is redeployed under another name takes over slot by slot.
+            return [
+                it
+                for it in (() if mount.is_read_only else stored.values())
+                if it.slot == task.slot and it.service not in self._replicas and not it.is_released
+            ]
+        bindings = (stored | added).values()
+        return self._current(bindings) or [
+            it
+            for it in bindings
+            if not it.is_released
+            # Two replicas of one service must not be sent to write to the same files.
+            and (mount.is_read_only or not it.slot or it.service != task.service_name)
+        ]
+
+    def _current(self, bindings: Iterable[VolumeBinding]) -> list[VolumeBinding]:
+        """Return one volume's bindings that belong to current replicas, or to a first replica.
+
+        The others may be stale or empty: a scale-down leaves volumes behind, and a global service
+        creates one on every node.
+        """
+        by_service = defaultdict[str, list[VolumeBinding]](list)
+        for binding in sorted(bindings, key=lambda it: it.slot):
+            if binding.slot:
+                by_service[binding.service].append(binding)
+        return [
+            binding
+            for service, slots in by_service.items()
+            for binding in slots[: self._replicas.get(service) or 1]
+            if not binding.is_released
+        ]
 
     def _blocker(self, task: Task, nodes: frozenset[NodeId]) -> tuple[Task, NodeId] | None:
         """Return a task that must end before `task` starts on one of `nodes`, and its node."""
@@ -176,6 +207,11 @@ class StatefulPlacement:
             if node in nodes and volumes.intersection(written_volumes(other, other.service_labels)):
                 return other, node
         return None
+
+    @cached_property
+    def _replicas(self) -> dict[str, int]:
+        """The replica count of each service, by name."""
+        return {it.spec.name: it.spec.replicas for it in self._snapshot.services.values()}
 
     @cached_property
     def _readers(self) -> list[tuple[Task, NodeId]]:

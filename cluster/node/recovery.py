@@ -19,15 +19,18 @@ from cluster.consensus.sessions import Sessions
 from cluster.model.errors import FailedPrecondition
 from cluster.model.ids import NodeId
 from cluster.model.node import Availability
+from cluster.model.task import TaskState
+from cluster.model.volume import volume_name
 from cluster.node import state_file
 from cluster.node.backup import Backup
 from cluster.node.bootstrap import RAFT_DIRECTORY, data_key
 from cluster.node.state_file import MembershipRecord
 from cluster.node.vault import Vault
-from cluster.state.changes import Change, PutCluster, PutNode
+from cluster.state.changes import Change, PutCluster, PutNode, SetDesiredState
 from cluster.state.codec import encode_changes
 from cluster.state.snapshot import Snapshot
-from cluster.state.volumes import all_bindings
+from cluster.state.tasks import NO_TASKS
+from cluster.state.volumes import all_bindings, may_be_running
 from cluster.store.replica import Replica
 from cluster.volumes.catalogue import data_directory
 
@@ -85,17 +88,29 @@ def restore(vault: Vault, record: MembershipRecord, backup: Backup, now: float) 
 def pause_if_volumes_are_missing(
     snapshot: Snapshot, node_id: NodeId, data_root: Path
 ) -> list[Change]:
-    """Return the change that pauses a restored manager whose machine lacks its bound volumes.
+    """Return the changes that pause a restored manager whose machine lacks its bound volumes.
 
     A backup has the node's identity but not its volumes, so its tasks would start with empty ones.
+    Tasks that were already starting are shut down, because a pause affects only new ones.
     """
     volumes = {it.volume for it in all_bindings(snapshot) if it.node == node_id}
     missing = sorted(name for name in volumes if not data_directory(data_root, name).exists())
     node = snapshot.nodes.get(node_id)
-    if not missing or node is None or node.spec.availability is not Availability.ACTIVE:
+    if not missing or node is None:
         return []
+    changes: list[Change] = [
+        SetDesiredState(task.id, TaskState.SHUTDOWN)
+        for task in snapshot.tasks.by_node.get(node_id, NO_TASKS).values()
+        if may_be_running(task)
+        and task.status.state < TaskState.RUNNING
+        and task.desired_state <= TaskState.RUNNING
+        and any(volume_name(task, mount) in missing for mount in task.spec.mounts)
+    ]
+    if node.spec.availability is Availability.ACTIVE:
+        paused = replace(node.spec, availability=Availability.PAUSE)
+        changes.append(PutNode(replace(node, spec=paused)))
     logger.error("node paused, restore its volumes and activate it: volumes=%s", ",".join(missing))
-    return [PutNode(replace(node, spec=replace(node.spec, availability=Availability.PAUSE)))]
+    return changes
 
 
 def _revive(

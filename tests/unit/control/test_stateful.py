@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -17,6 +18,7 @@ from cluster.model.node import NodeState
 from cluster.model.service import TaskSpec
 from cluster.model.task import TaskState, TaskStatus, slot_name
 from cluster.model.volume import is_node_bound
+from cluster.node.recovery import pause_if_volumes_are_missing
 from cluster.state import changes as c
 from cluster.state.codec import decode_changes, decode_snapshot, encode_changes, encode_snapshot
 from cluster.state.volumes import all_bindings
@@ -152,6 +154,53 @@ def test_renamed_service_waits_for_the_removed_one(world: World) -> None:
         "delete service db\nservice pg volumes=data\ndecide"
     )
     assert run(world, "run") == {"pg.1": "a"}
+
+
+@pytest.mark.parametrize("volume", ["data", "d{{.Task.Slot}}"])
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_renamed_service_inherits_each_slot(world: World, volume: str, replicas: int) -> None:
+    old = run(world, f"service db volumes={volume} replicas=2", PREFER_B)
+    new = run(world, "delete service db", f"service pg volumes={volume} replicas={replicas}")
+    assert list(new.values()) == list(old.values())[:replicas]
+
+
+@pytest.mark.parametrize("replicas", [0, 1])
+def test_backup_ignores_the_volume_of_a_removed_replica(world: World, replicas: int) -> None:
+    run(world, f"{DB} replicas=2", f"{DB} replicas={replicas}", PREFER_B)
+    assert run(world, "service backup volumes=data:ro")["backup.1"] == "a"
+
+
+def test_backup_ignores_empty_volumes_created_by_a_global_job(world: World) -> None:
+    run(world, DB, "service chown volumes=data mode=global-job", "delete service chown")
+    assert run(world, "service backup volumes=data:ro")["backup.1"] == "a"
+
+
+def test_released_slot_does_not_take_the_volume_of_another_replica(world: World) -> None:
+    run(world, f"{DB} replicas=2", f"{DB} replicas=0", "node c")
+    world.apply([c.ReleaseVolume("data", NodeId("a"))])
+    assert run(world, f"{DB} constraints=node.id==c") == {"db.1": "c"}
+
+
+def test_reader_settles_when_only_a_removed_replica_is_bound(world: World) -> None:
+    run(world, f"{DB} replicas=2", f"{DB} replicas=0")
+    world.apply([c.ReleaseVolume("data", NodeId("a"))])
+    assert run(world, "service backup volumes=data:ro") == {"backup.1": "b"}
+
+
+def test_rejected_slot_moves_after_release(world: World) -> None:
+    world.handle(f"{DB}\ndecide\nreport db.1#1 rejected")
+    assert "volume data is on node a" in str(run(world, f"{DB} constraints=node.id==b"))
+    world.apply([c.ReleaseVolume("data", NodeId("a"))])
+    assert run(world, "run") == {"db.1": "b"}
+
+
+@pytest.mark.parametrize("availability", ["active", "drain"])
+def test_restore_stops_a_starting_task_whose_volume_is_missing(
+    world: World, tmp_path: Path, availability: str
+) -> None:
+    world.handle(f"{DB}\ndecide\nreport db.1#1 starting\nnode a availability={availability}")
+    world.apply(pause_if_volumes_are_missing(world.snapshot, NodeId("a"), tmp_path))
+    assert "volume data is on node a" in str(run(world, "run"))
 
 
 class Simulation:
