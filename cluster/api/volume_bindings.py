@@ -89,6 +89,21 @@ def shared_volume_warnings(spec: ServiceSpec) -> list[str]:
     ]
 
 
+def second_writer_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
+    """Return a warning for each writable volume that is bound to another existing service."""
+    if not is_at_most_one(spec.task, spec.labels):
+        return []
+    others = {service.spec.name for service in snapshot.services.values()} - {spec.name}
+    return [
+        f"service {owner} also writes to the volume {mount.source}, and two servers corrupt a "
+        "database. Remove one service, mount the volume read-only or, if they can share it, set "
+        f"the service label {AT_MOST_ONE_LABEL}=false"
+        for mount in local_mounts(spec.task, spec.labels)
+        if not mount.is_read_only
+        for owner in sorted(others & {it.service for it in bindings_of(snapshot, mount.source)})
+    ]
+
+
 def bound_volume_warnings(snapshot: Snapshot, node: Node, consequence: str) -> list[str]:
     """Return a warning, ending in `consequence`, if replicas are bound to the node."""
     volumes = sorted(

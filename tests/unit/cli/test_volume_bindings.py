@@ -76,3 +76,9 @@ async def test_scaling_warns_if_replicas_could_share_a_volume(
     create = f"service create -d --name db --mount dst=/d,{options} nginx"
     assert "same node" not in await shell.run(*create.split())
     assert ("same node" in await shell.run("service", "scale", "-d", "db=2")) is is_warned
+
+
+async def test_create_warns_if_another_service_writes_to_the_volume(shell: Shell) -> None:
+    for name, options, is_warned in (("db", "", False), ("backup", ",ro", False), ("pg", "", True)):
+        create = f"service create -d --name {name} --mount src=data,dst=/d{options} nginx"
+        assert ("service db also writes" in await shell.run(*create.split())) is is_warned
