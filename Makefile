@@ -12,14 +12,14 @@ NAME ?=
 SECONDS ?= 600
 MINUTES ?= 30
 PYTHONS ?= 3.11 3.12 3.13
-AS ?= root
+MODE ?= root
 
 .PHONY: help setup demo test check format lint types unit sim netns e2e fresh machines vm vm-quick chaos fuzz bench ui browser package lock clean
 
 help:
 	@echo "make demo    run a real cluster of five nodes on this machine and prove that it works"
 	@echo "make test    run the unit, simulator, network, end-to-end and chaos tests"
-	@echo "make fresh   run both on a new, minimal Debian 12 (as root; AS=root|user|container)"
+	@echo "make fresh   run both on a new, minimal Debian 12 (as root; MODE=root|user|container)"
 	@echo "make machines  install the package with ssh and Ansible; upgrade a cluster under load"
 	@echo "make vm      clusters of virtual machines, with each kernel of Debian's (as root, with QEMU)"
 	@echo "make check   format, lint, types, import contracts, unit and simulator tests"
@@ -70,7 +70,7 @@ sim: setup
 
 # Run this whenever a dependency changes. It tests the last commit, not the working tree.
 fresh: setup-fresh
-	tests/fresh $(AS) demo test
+	tests/fresh $(MODE) demo test
 
 machines: setup-test
 	$(BIN)/python -m pytest tests/machines -m 'not thorough'
