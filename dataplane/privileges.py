@@ -37,7 +37,8 @@ _LAZY_IMPORTS = ("array", "unicodedata")
 
 # Lists every variant that a C library may choose, on any 64-bit CPU.
 _COMMON_CALLS = """
-    read readv pread64 write writev pwrite64 lseek close dup fstat newfstatat statx memfd_create
+    read readv pread64 write writev pwrite64 lseek close dup memfd_create
+    stat lstat fstat newfstatat statx
     epoll_create1 epoll_ctl epoll_wait epoll_pwait epoll_pwait2 poll ppoll select pselect6
     accept accept4 getpeername getsockname getsockopt recvfrom recvmsg sendmsg sendto shutdown
     brk madvise mmap mprotect mremap munmap futex sched_yield getpid gettid getrandom
