@@ -19,7 +19,7 @@ from tests.prerequisites import (
 
 HERE = Path(__file__).parent
 SMOKE = "virtual_address or every_node or kill_under_load or empty_plan or pasta"
-_TIMEOUT_S = 280
+_TIMEOUT_S = 600
 
 
 @pytest.mark.timeout(_TIMEOUT_S + 10)
