@@ -90,7 +90,9 @@ def test_files(laptop: Laptop, client: str) -> None:
         tar cz tree | {client} cp - web.1:/{client}
         {client} cp web.1:/{client}/tree/deep/größe - | tar xO | cmp - ../bulk
     """)
-    assert "No such file" in laptop(f"{client} cp bulk web.1:/no/where", code=1)
+    error = laptop(f"{client} cp bulk web.1:/no/where", code=1)
+    # Docker 20.10 replaces the server's message with its own.
+    assert "No such file" in error or error == "Error: No such container:path: web.1:/no"
 
 
 def test_a_copy_replaces_no_special_file_and_no_link(laptop: Laptop) -> None:
