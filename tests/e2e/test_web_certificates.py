@@ -21,7 +21,7 @@ from tests.e2e.pebble import DIRECTORY, Pebble, running_pebble
 from tests.prerequisites import LOCAL_CLUSTER, program, requires
 
 pytestmark = [
-    requires(LOCAL_CLUSTER, program("pebble"), program("openssl")),
+    requires(LOCAL_CLUSTER, *map(program, ("pebble", "pebble-challtestsrv", "openssl"))),
     pytest.mark.timeout(180),
 ]
 NAMES = ["app.example.com", "www.example.com"]
