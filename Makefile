@@ -14,12 +14,13 @@ MINUTES ?= 30
 PYTHONS ?= 3.11 3.12 3.13
 MODE ?= root
 
-.PHONY: help setup demo test check format lint types unit sim netns e2e fresh machines vm vm-quick chaos fuzz bench ui browser package lock clean
+.PHONY: help setup demo test check format lint types unit sim netns e2e fresh applications machines vm vm-quick chaos fuzz bench ui browser package lock clean
 
 help:
 	@echo "make demo    run a real cluster of five nodes on this machine and prove that it works"
 	@echo "make test    run the unit, simulator, network, end-to-end and chaos tests"
 	@echo "make fresh   run both on a new, minimal Debian 12 (as root; MODE=root|user|container)"
+	@echo "make applications  run PostgreSQL, nginx and HAProxy through faults, with default timers (as root)"
 	@echo "make machines  install the package with ssh and Ansible; upgrade a cluster under load"
 	@echo "make vm      clusters of virtual machines, with each kernel of Debian's (as root, with QEMU)"
 	@echo "make check   format, lint, types, import contracts, unit and simulator tests"
@@ -30,7 +31,7 @@ help:
 	@echo "make fuzz    fuzz every decoder for SECONDS (600) each (one: make fuzz NAME=gossip_body|...)"
 
 # setup-GROUP also installs the system packages of a group in deploy/setup.
-SETUP_GROUPS := $(addprefix setup-,demo test nodejs browser bench fresh vm)
+SETUP_GROUPS := $(addprefix setup-,demo test nodejs browser bench fresh applications vm)
 .PHONY: $(SETUP_GROUPS)
 .NOTPARALLEL:
 setup $(SETUP_GROUPS):
@@ -71,6 +72,9 @@ sim: setup
 # Run this whenever a dependency changes. It tests the last commit, not the working tree.
 fresh: setup-fresh
 	tests/fresh $(MODE) demo test
+
+applications: setup-applications
+	$(BIN)/python -m pytest tests/applications -n 3 --dist loadfile --timeout 900
 
 machines: setup-test
 	$(BIN)/python -m pytest tests/machines -m 'not thorough'

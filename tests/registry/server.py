@@ -33,9 +33,15 @@ class Registry(ThreadingHTTPServer):
     block_on_close = False
     request_queue_size = 128
 
-    def __init__(self, port: int = 0, images: Mapping[str, PackedImage] | None = None) -> None:
-        """Listen on 127.0.0.1; images: by `name:tag`, before all others."""
-        super().__init__(("127.0.0.1", port), _Handler)
+    def __init__(
+        self,
+        port: int = 0,
+        images: Mapping[str, PackedImage] | None = None,
+        host: str = "127.0.0.1",
+    ) -> None:
+        """Listen on `host`; images: by `name:tag`, before all others."""
+        super().__init__((host, port), _Handler)
+        self._host = host
         self.images = dict(images or {})
         self.blobs: dict[str, Blob] = {}
         self.requests: list[str] = []
@@ -44,7 +50,7 @@ class Registry(ThreadingHTTPServer):
     @property
     def address(self) -> str:
         """Return `host:port`."""
-        return f"127.0.0.1:{self.server_port}"
+        return f"{self._host}:{self.server_port}"
 
     def manifest(self, name: str, reference: str) -> Blob | None:
         """Return what a tag or digest leads to."""
@@ -152,10 +158,10 @@ def write_registries_conf(path: Path, address: str) -> None:
 
 @contextmanager
 def running_registry(
-    port: int = 0, images: Mapping[str, PackedImage] | None = None
+    port: int = 0, images: Mapping[str, PackedImage] | None = None, host: str = "127.0.0.1"
 ) -> Generator[Registry]:
     """Serve while the block runs."""
-    with Registry(port, images) as registry:
+    with Registry(port, images, host) as registry:
         thread = threading.Thread(target=registry.serve_forever, args=(0.05,), daemon=True)
         thread.start()
         try:

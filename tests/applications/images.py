@@ -1,0 +1,131 @@
+"""Container images of real applications, built from Debian's packages and cached.
+
+They behave like Docker's official images where it matters: stop signals, users, declared volumes,
+and an entry point that starts as root and reads a secret.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import gzip
+import hashlib
+import os
+import subprocess
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests.registry.packing import Layer, PackedImage, pack
+
+SEARCH_PATH = "/usr/local/bin:/usr/sbin:/usr/bin"
+_UNUSED_FILES = (
+    "/usr/share/doc /usr/share/man /usr/share/locale /usr/share/i18n /usr/share/perl*"
+    " /usr/lib/*/perl* /usr/lib/*/gconv /usr/lib/*/libLLVM* /usr/lib/*/libz3*"
+)
+
+
+@dataclass(frozen=True)
+class Image:
+    """The recipe of an image.
+
+    Attributes:
+        name: Repository name. The lab's registry serves the image as `NAME:latest`.
+        packages: Debian packages, in addition to the essential ones and curl.
+        config: The `config` object of the OCI image configuration.
+        script: Shell commands that run inside the image after the packages are installed.
+    """
+
+    name: str
+    packages: tuple[str, ...]
+    config: Mapping[str, object]
+    script: str = ""
+
+    def build(self) -> PackedImage:
+        """Return the image. The first call on a machine downloads its packages."""
+        key = hashlib.sha256(repr((self.packages, self.script)).encode()).hexdigest()[:12]
+        cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+        archive = cache / "hivewire" / "images" / f"{self.name}-{key}.tar.gz"
+        archive.parent.mkdir(parents=True, exist_ok=True)
+        with archive.with_suffix(".lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            if not archive.exists():
+                partial = archive.with_suffix(".partial")
+                partial.write_bytes(gzip.compress(self._root_file_system(), compresslevel=1))
+                partial.rename(archive)
+        blob = archive.read_bytes()
+        layer = Layer(blob, f"sha256:{hashlib.sha256(gzip.decompress(blob)).hexdigest()}")
+        return pack([layer], {"Env": [f"PATH={SEARCH_PATH}"], **self.config}, is_docker=False)
+
+    def _root_file_system(self) -> bytes:
+        command = [
+            "unshare", "--mount", "mmdebstrap", "--quiet", "--variant=essential",
+            "--dpkgopt=force-unsafe-io", f"--include=curl,{','.join(self.packages)}",
+            '--customize-hook=chroot "$1" sh -ec "$SCRIPT"', "--skip=output/dev",
+            "bookworm", "-", "http://deb.debian.org/debian",
+        ]  # fmt: skip
+        env = {**os.environ, "SCRIPT": f"{self.script}\nrm -rf {_UNUSED_FILES}"}
+        return subprocess.run(command, env=env, stdout=subprocess.PIPE, check=True).stdout
+
+
+POSTGRES = Image(
+    "postgres",
+    ("postgresql-15",),
+    {
+        "Entrypoint": ["entrypoint"],
+        "Cmd": ["postgres"],
+        "Env": [
+            f"PATH=/usr/lib/postgresql/15/bin:{SEARCH_PATH}",
+            "PGDATA=/var/lib/postgresql/data",
+        ],
+        "Volumes": {"/var/lib/postgresql/data": {}},
+        "ExposedPorts": {"5432/tcp": {}},
+        "StopSignal": "SIGINT",
+    },
+    r"""
+rm -rf /var/lib/postgresql/15 /usr/lib/postgresql/15/lib/bitcode
+cat >/usr/local/bin/entrypoint <<'END'
+#!/bin/bash -e
+if [ "$1" = postgres ] && [ $UID = 0 ]; then
+    export POSTGRES_PASSWORD=${POSTGRES_PASSWORD:-$(<"$POSTGRES_PASSWORD_FILE")}
+    install -d -o postgres -m 700 "$PGDATA" /run/postgresql
+    exec setpriv --reuid postgres --regid postgres --init-groups "$0" "$@"
+fi
+if [ "$1" = postgres ] && [ ! -s "$PGDATA/PG_VERSION" ]; then
+    initdb --pwfile=<(echo "$POSTGRES_PASSWORD") --locale=C --data-checksums --no-sync
+    echo 'host all all all scram-sha-256' >>"$PGDATA/pg_hba.conf"
+    printf "listen_addresses='*'\njit=off\n" >>"$PGDATA/postgresql.conf"
+    sync --file-system "$PGDATA"
+fi
+exec "$@"
+END
+chmod 755 /usr/local/bin/entrypoint
+""",
+)
+"""Needs `POSTGRES_PASSWORD` or `POSTGRES_PASSWORD_FILE`."""
+
+NGINX = Image(
+    "nginx",
+    ("nginx",),
+    {
+        "Cmd": ["nginx", "-g", "daemon off;"],
+        "ExposedPorts": {"80/tcp": {}},
+        "StopSignal": "SIGQUIT",
+    },
+    """
+ln -sf /dev/stdout /var/log/nginx/access.log
+ln -sf /dev/stderr /var/log/nginx/error.log
+rm /etc/nginx/sites-enabled/default
+echo 'server { listen 80; return 200 $hostname; }' >/etc/nginx/conf.d/default.conf
+""",
+)
+"""Answers with its hostname, unless `/etc/nginx/conf.d/default.conf` is replaced."""
+
+HAPROXY = Image(
+    "haproxy",
+    ("haproxy",),
+    {
+        "Cmd": ["haproxy", "-W", "-db", "-f", "/etc/haproxy/haproxy.cfg"],
+        "User": "haproxy",
+        "StopSignal": "SIGUSR1",
+    },
+)

@@ -1,0 +1,305 @@
+"""A cluster whose nodes behave like separate machines and use the default timers.
+
+Each node has its own network, mount and PID namespaces, and an ext4 disk with its own image store.
+A power cut discards the writes that were not synchronized.
+
+While a lab runs, the calling thread is in the network namespace of the lab's LAN, and so are the
+threads and processes that it starts. Tests connect to `Node.address` directly. No route leaves
+the LAN.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import shlex
+import shutil
+import signal
+import struct
+import subprocess
+import sys
+from collections.abc import Generator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from cluster import syscalls
+from cluster.local.client import Api
+from cluster.runtime.cgroups import Cgroups
+from tests.applications.images import Image
+from tests.e2e.lab import short_directory, wait_until
+from tests.registry.server import Registry, running_registry, write_registries_conf
+
+SUBNET = "192.168.77"
+GATEWAY = f"{SUBNET}.1"
+"""Address of the registry and of the test's own clients."""
+COMMAND_TIMEOUT_S = 240.0
+CONVERGENCE_TIMEOUT_S = 120.0
+DISK_BYTES = 16 << 30
+HIVEWIRE = f"{sys.prefix}/bin/hivewire"
+_EXT4_IOC_SHUTDOWN = 0x8004587D
+_EXT4_GOING_FLAGS_NOLOGFLUSH = 2
+
+
+def run(*command: str | Path, stdin: str = "", status: int = 0) -> str:
+    """Run a command, check its exit status, and return its stdout followed by its stderr."""
+    done = subprocess.run(
+        command, input=stdin, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False
+    )
+    output = (done.stdout + done.stderr).strip()
+    assert done.returncode == status, f"{shlex.join(map(str, command))}\n{output}"
+    return output
+
+
+@dataclass(frozen=True, slots=True)
+class TaskRow:
+    """A task as the API reports it. States are in lowercase; `node` is a hostname or empty."""
+
+    id: str
+    node: str
+    state: str
+    desired_state: str
+    error: str
+
+
+class Node:
+    """One machine of a lab.
+
+    Attributes:
+        data_root: The daemon's data root as the node sees it; see `path`.
+        log: The daemon's output, across restarts.
+    """
+
+    def __init__(self, directory: Path, name: str, host_number: int, disk_bytes: int) -> None:
+        self.name = name
+        self.address = f"{SUBNET}.{host_number}"
+        self.log = directory / f"{name}.log"
+        self.socket = directory / f"{name}.sock"
+        self.api = Api(self.socket)
+        self._mac = f"02:00:00:00:77:{host_number:02x}"
+        self._disk = directory / f"{name}.disk"
+        self.data_root = Path(f"{self._disk}.mount/hivewire")
+        self._machine: subprocess.Popen[bytes] | None = None
+        self._daemon: subprocess.Popen[bytes] | None = None
+        run("truncate", "--size", str(disk_bytes), self._disk)
+        run("mkfs.ext4", "-q", "-m0", "-E", "lazy_journal_init", self._disk)
+
+    @property
+    def pid(self) -> int:
+        """The host's PID of the node's process 1."""
+        assert self._machine, f"{self.name} is powered off"
+        return _child_of(self._machine)
+
+    def path(self, inside: str | Path) -> Path:
+        """Return the host's path to an absolute path of the running node."""
+        return Path(f"/proc/{self.pid}/root{inside}")
+
+    def run(self, script: str, *, status: int = 0) -> str:
+        """Run a shell script on the node and return its output."""
+        return run(*self._nsenter(), "sh", "-ec", script, status=status)
+
+    def docker(self, arguments: str, *, stdin: str = "", status: int = 0) -> str:
+        """Run the Docker client against this node. `arguments` are split as by a shell."""
+        words = shlex.split(arguments)
+        return run("docker", "-H", f"unix://{self.socket}", *words, stdin=stdin, status=status)
+
+    def hivewire(self, arguments: str, *, stdin: str = "", status: int = 0) -> str:
+        """Run hivewire's client against this node, like `docker`."""
+        words = shlex.split(arguments)
+        return run(HIVEWIRE, "-H", f"unix://{self.socket}", *words, stdin=stdin, status=status)
+
+    def tasks(self, service: str) -> list[TaskRow]:
+        """Return a service's tasks, including its history, oldest first. Managers only."""
+        service_id = json.loads(self.api.call("GET", f"/services/{service}"))["ID"]
+        tasks = json.loads(self.api.call("GET", "/tasks"))
+        nodes = json.loads(self.api.call("GET", "/nodes"))
+        names = {node["ID"]: node["Description"]["Hostname"] for node in nodes}
+        return [
+            TaskRow(
+                task["ID"],
+                names.get(task.get("NodeID"), ""),
+                task["Status"]["State"],
+                task["DesiredState"],
+                task["Status"].get("Err", ""),
+            )
+            for task in sorted(tasks, key=lambda task: task["CreatedAt"])
+            if task["ServiceID"] == service_id
+        ]
+
+    def wait_running(self, service: str, count: int) -> list[TaskRow]:
+        """Wait until exactly `count` tasks run and are meant to, and return them."""
+
+        def running() -> list[TaskRow]:
+            rows = [it for it in self.tasks(service) if it.state == it.desired_state == "running"]
+            return rows if len(rows) == count else []
+
+        return wait_until(f"{service} has {count} tasks", running, seconds=CONVERGENCE_TIMEOUT_S)
+
+    def power_on(self) -> None:
+        """Boot the node and start its daemon."""
+        command = [
+            "setpriv", "--pdeathsig", "KILL",
+            "unshare", "--net", "--mount-proc", "--pid", "--uts", "--ipc", "--kill-child",
+            "sh", str(Path(__file__).with_name("boot.sh")), self.name, str(self._disk),
+        ]  # fmt: skip
+        with self.log.open("ab") as log:
+            machine = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log)
+        assert machine.stdout
+        with machine.stdout:
+            assert machine.stdout.readline() == b"booted\n", self.log.read_text()
+        self._machine = machine
+        self.socket.symlink_to(self.path("/run/hivewire/hivewire.sock"))
+        _ip(f"link add {self.name} up type veth peer eth0 address {self._mac} netns {self.pid}")
+        self.reconnect()
+        self.run(f"ip address add {self.address}/24 dev eth0; ip link set eth0 up")
+        self.run(f"ip route add default via {GATEWAY}")
+        self.start_daemon()
+
+    def power_off(self) -> None:
+        """Cut the power: peers get no resets, and unsynchronized writes are lost. Idempotent."""
+        if self._machine is None:
+            return
+        self.disconnect()
+        tasks = [path.name for path in self.path(self.data_root).glob("tasks/*")]
+        disk = os.open(self.path(self.data_root.parent), os.O_RDONLY)
+        os.kill(self.pid, signal.SIGKILL)
+        fcntl.ioctl(disk, _EXT4_IOC_SHUTDOWN, struct.pack("I", _EXT4_GOING_FLAGS_NOLOGFLUSH))
+        os.close(disk)
+        for process in filter(None, (self._daemon, self._machine)):
+            process.wait()
+        self._machine = self._daemon = None
+        self.socket.unlink()
+        with suppress(AssertionError):  # the link may have vanished with the node's namespace
+            _ip(f"link delete {self.name}")
+        cgroups = Cgroups.detect()
+        for task in tasks:
+            cgroups.remove(task)
+        wait_until("the disk is detached", lambda: not run("losetup", "--associated", self._disk))
+
+    def start_daemon(self, *options: str) -> None:
+        """Start the daemon and wait for its API."""
+        command = [HIVEWIRE, "daemon", "--data-root", str(self.data_root), *options]
+        env = {
+            "PATH": os.environ["PATH"],
+            "CONTAINERS_REGISTRIES_CONF": str(self.log.with_name("registries.conf")),
+        }
+        with self.log.open("ab") as log:
+            self._daemon = subprocess.Popen(
+                [*self._nsenter(), *command], env=env, stdout=log, stderr=log
+            )
+        wait_until(f"{self.name} answers", lambda: self.api.call("GET", "/_ping"), seconds=60)
+
+    def stop_daemon(self, signal_number: int = signal.SIGTERM) -> None:
+        """Signal the daemon and wait for its exit. Its tasks keep running."""
+        assert self._daemon
+        os.kill(_child_of(self._daemon), signal_number)
+        self._daemon.wait(COMMAND_TIMEOUT_S)
+        self._daemon = None
+
+    def disconnect(self) -> None:
+        """Partition the node from the LAN. Its link stays up, and its API remains usable."""
+        _ip(f"link set {self.name} nomaster")
+
+    def reconnect(self) -> None:
+        """End a partition."""
+        _ip(f"link set {self.name} master lan")
+
+    def _nsenter(self) -> list[str]:
+        return ["nsenter", f"--target={self.pid}", "--net", "--mount", "--pid", "--uts", "--ipc"]
+
+
+@dataclass(frozen=True)
+class Lab:
+    """A running cluster. `lab["m1"]` is its first manager, and `lab["w1"]` its first worker."""
+
+    nodes: Sequence[Node]
+    registry: Registry
+
+    def __getitem__(self, name: str) -> Node:
+        return next(node for node in self.nodes if node.name == name)
+
+    @contextmanager
+    def scheduling_only_on(self, *names: str) -> Generator[None]:
+        """Pause the other nodes during the block, to place tasks without a constraint."""
+        others = [node.name for node in self.nodes if node.name not in names]
+        for other in others:
+            self["m1"].docker(f"node update --availability pause {other}")
+        yield
+        for other in others:
+            self["m1"].docker(f"node update --availability active {other}")
+
+    @contextmanager
+    def registry_down(self, verdict: str = "reject") -> Generator[None]:
+        """Apply an nftables verdict, `reject` or `drop`, to the registry during the block."""
+        rule = f"type filter hook input priority 0; tcp dport {self.registry.server_port} {verdict}"
+        run("nft", f"table ip outage {{ chain input {{ {rule}; }}; }}")
+        try:
+            yield
+        finally:
+            run("nft", "delete table ip outage")
+
+
+@contextmanager
+def running_lab(
+    *images: Image, managers: int = 1, workers: int = 2, disk_bytes: int = DISK_BYTES
+) -> Generator[Lab]:
+    """Run a cluster during the block. At its end, print the daemons' logs.
+
+    Args:
+        images: Real images to serve. Other names get the small images of `tests.registry`.
+        managers: Number of nodes named m1, m2, ...
+        workers: Number of nodes named w1, w2, ...
+        disk_bytes: Size of each node's sparse disk.
+    """
+    packed = {f"library/{image.name}:latest": image.build() for image in images}
+    names = [f"m{n + 1}" for n in range(managers)] + [f"w{n + 1}" for n in range(workers)]
+    with ExitStack() as stack:
+        directory = short_directory()
+        directory.mkdir()
+        stack.callback(shutil.rmtree, directory)
+        stack.enter_context(_private_lan())
+        registry = stack.enter_context(running_registry(images=packed, host=GATEWAY))
+        write_registries_conf(directory / "registries.conf", registry.address)
+        nodes = [Node(directory, name, 11 + n, disk_bytes) for n, name in enumerate(names)]
+        for node in nodes:
+            stack.callback(_print_log, node)
+            stack.callback(node.power_off)
+            node.power_on()
+        first, *others = nodes
+        first.docker(f"swarm init --advertise-addr {first.address}")
+        for node in others:
+            role = "manager" if node.name.startswith("m") else "worker"
+            token = first.docker(f"swarm join-token --quiet {role}")
+            node.docker(f"swarm join --token {token} {first.address}:2377")
+        wait_until("nodes are ready", lambda: first.docker("node ls").count("Ready") == len(nodes))
+        yield Lab(nodes, registry)
+
+
+@contextmanager
+def _private_lan() -> Generator[None]:
+    with Path("/proc/thread-self/ns/net").open("rb") as original:
+        syscalls.unshare(syscalls.CLONE_NEWNET)
+        try:
+            _ip("link set lo up")
+            # A disconnected port must not reach the gateway's address directly.
+            rule = 'type filter hook prerouting priority 0; iifname != { "lan", "lo" } drop'
+            run("nft", f"table inet lan {{ chain ports {{ {rule}; }}; }}")
+            Path("/proc/sys/net/ipv4/conf/all/arp_ignore").write_text("1")
+            _ip("link add lan address 02:00:00:00:77:01 up type bridge")
+            _ip(f"address add {GATEWAY}/24 dev lan")
+            yield
+        finally:
+            syscalls.setns(original.fileno(), syscalls.CLONE_NEWNET)
+
+
+def _print_log(node: Node) -> None:
+    sys.stdout.write(f"--- log of {node.name}\n{node.log.read_text(errors='replace')}")
+
+
+def _ip(arguments: str) -> None:
+    run("ip", *arguments.split())
+
+
+def _child_of(process: subprocess.Popen[bytes]) -> int:
+    return int(Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text())
