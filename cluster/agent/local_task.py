@@ -41,6 +41,8 @@ class LocalTask:
     """As its checks tell."""
     exit: Exit | None = None
     failure: str = ""
+    interruption: str = ""
+    """See `TaskView.interruption`."""
 
     @property
     def has_process(self) -> bool:

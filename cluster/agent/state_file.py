@@ -42,6 +42,14 @@ class WorkerState:
     info: ClusterInfo | None = field(default=None, repr=False)
     statuses: dict[TaskId, TaskStatus] = field(default_factory=dict[TaskId, TaskStatus])
     gossip_view: GossipView = GossipView()
+    boot_id: str = ""
+    """The boot during which this was saved; empty if an earlier release saved it."""
+    interruptions: dict[TaskId, str] = field(default_factory=dict[TaskId, str])
+    """See `TaskView.interruption`. Saved in case the daemon stops before it reports them."""
+
+    def predates(self, boot_id: str) -> bool:
+        """Return whether this state is known to be from an earlier boot than the given one."""
+        return self.boot_id not in ("", boot_id)
 
 
 _encode = msgspec.msgpack.Encoder().encode

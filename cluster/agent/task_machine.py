@@ -48,6 +48,8 @@ class TaskView:
     """Its registry login is here, or it has none. Like a secret, a login is kept in memory only."""
     may_overlap: bool = False
     """It is an at-most-one task, and another task of its slot may be running."""
+    interruption: str = ""
+    """NODE_RESTARTED or NODE_SHUT_DOWN if its process ends with the machine; otherwise empty."""
     is_drained: bool = False
     """No node gives it new connections any more, or it was waited for long enough."""
 
@@ -119,6 +121,8 @@ def next_step(view: TaskView) -> Step:
         return _after_end(view)
     if view.is_deleted or is_ended(view.desired):
         return _towards_shutdown(view)
+    if view.interruption:
+        return _towards_shutdown(view) if view.is_started else Rest()
     return _towards_running(view)
 
 
@@ -136,7 +140,7 @@ def _after_end(view: TaskView) -> Step:
 def _towards_shutdown(view: TaskView) -> Step:
     if not _is_alive(view):
         code = 0 if view.exit is None else view.exit.code
-        return Report(TaskState.SHUTDOWN, "shutdown", exit_code=code)
+        return Report(TaskState.SHUTDOWN, view.interruption or "shutdown", exit_code=code)
     return Stop() if view.is_drained else Drain()
 
 

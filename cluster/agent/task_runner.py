@@ -139,6 +139,7 @@ class TaskRunner:
             local.exit = Exit(_LOST, f"the task's process is gone: {reason}")
         else:
             local.is_started = False  # it was only prepared
+            local.interruption = ""
 
     def _view(self) -> machine.TaskView:
         local = self.local
@@ -151,6 +152,7 @@ class TaskRunner:
             exit=local.exit,
             health=local.health.health,
             failure=local.failure,
+            interruption=local.interruption,
             has_sandbox=local.is_on_host or self._host.network.sandbox(local.task.id) is not None,
             has_names=local.is_on_host or self._host.network.has_names(local.task),
             is_drained=local.is_drained,
@@ -257,7 +259,7 @@ class TaskRunner:
         local = self.local
         async with self._host.starts:
             sandbox = self._host.network.sandbox(local.task.id)
-            if sandbox is None and not local.is_on_host:
+            if local.interruption or (sandbox is None and not local.is_on_host):
                 return
             try:
                 files = task_files(local.task, self._host.node(), self._host.contents())

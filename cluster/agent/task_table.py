@@ -74,6 +74,12 @@ class TaskTable:
         """Return the status of every task."""
         return {task: runner.local.status for task, runner in sorted(self.runners.items())}
 
+    def interruptions(self) -> dict[TaskId, str]:
+        """Return the cause for each task whose process ends, or has ended, with the machine."""
+        tasks = (runner.local for runner in self.runners.values())
+        started = (it for it in tasks if it.is_started or it.is_adopting)
+        return {it.task.id: it.interruption for it in started if it.interruption}
+
     def sandboxes(self) -> frozenset[TaskId]:
         """Return the tasks that need a sandbox."""
         return frozenset(t for t, runner in self.runners.items() if runner.local.needs_sandbox)

@@ -36,7 +36,15 @@ from cluster.agent.task_table import TaskTable
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.health import HealthReport
 from cluster.model.ids import ClusterId, NodeId, TaskId
-from cluster.model.task import Task, TaskState, TaskStatus, is_standalone, slot_name
+from cluster.model.task import (
+    NODE_RESTARTED,
+    NODE_SHUT_DOWN,
+    Task,
+    TaskState,
+    TaskStatus,
+    is_standalone,
+    slot_name,
+)
 from cluster.model.templates import with_hostname
 from cluster.model.volume import is_at_most_one
 from cluster.runtime.base import Exec, ExecSpec, Runtime, RuntimeFailure
@@ -98,6 +106,7 @@ class Worker:
         apply_edges: Callable[[Edges, Contents], Awaitable[None]],
         report: Callable[[TaskId, TaskStatus], None],
         state_directory: Path,
+        boot_id: str,
         host_answers: HostProbe,
         now: Callable[[], float],
         edge_ports: AbstractSet[Port] = frozenset(),
@@ -115,6 +124,7 @@ class Worker:
             apply_edges: makes the edge do this, with secrets that are here.
             report: takes a task's new status, for the managers; must not block.
             state_directory: what the agent remembers; made if missing.
+            boot_id: identifies the current boot of this machine.
             host_answers: whether the host of a dead member lives (see `hosts`).
             now: Unix time, seconds.
             edge_ports: those that the edge of an earlier daemon listens on.
@@ -127,6 +137,9 @@ class Worker:
         self._report = report
         self._file = StateFile(state_directory)
         self._saved = self._file.load()
+        self._boot_id = boot_id
+        self._has_rebooted = self._saved.predates(boot_id)
+        self._is_shutting_down = False
         self._tasks = TaskTable()
         self._info = self._saved.info
         self._told: Assignment | None = None
@@ -224,6 +237,20 @@ class Worker:
         self._update()
         await self._emptied.wait()
 
+    def shut_down(self) -> None:
+        """Begin to drain and stop all tasks, and start no more. This needs no manager."""
+        self._is_shutting_down = True
+        for runner in self._tasks.runners.values():
+            runner.local.interruption = runner.local.interruption or NODE_SHUT_DOWN
+        self._awaited.set()
+        self._wake()
+
+    @property
+    def has_processes(self) -> bool:
+        """Whether any task may still be running."""
+        tasks = (runner.local for runner in self._tasks.runners.values())
+        return any(it.has_process or it.is_adopting for it in tasks)
+
     def statuses(self) -> dict[TaskId, TaskStatus]:
         """Return the status of every task here: what a new session with a manager begins with."""
         return self._tasks.statuses()
@@ -304,10 +331,19 @@ class Worker:
         status = max(saved, task.status, key=lambda s: s.state)
         local = LocalTask(task, status)
         local.is_adopting = task.id in self._unknown or status.state is TaskState.RUNNING
+        local.interruption = self._interruption(local)
         self._unknown.discard(task.id)
         runner = TaskRunner(self._host, local)
         self._tasks.runners[task.id] = runner
         self._spawn(self._run(runner))
+
+    def _interruption(self, local: LocalTask) -> str:
+        if local.is_adopting:
+            if saved := self._saved.interruptions.get(local.task.id):
+                return saved
+            if self._has_rebooted and not self._runtime.pid(local.task.id):
+                return NODE_RESTARTED
+        return NODE_SHUT_DOWN if self._is_shutting_down else ""
 
     async def _run(self, runner: TaskRunner) -> None:
         local = runner.local
@@ -441,5 +477,7 @@ class Worker:
             self._info,
             self._tasks.statuses(),
             self._plans.gossip_view,
+            boot_id=self._boot_id,
+            interruptions=self._tasks.interruptions(),
         )
         return None if state == self._saved else state

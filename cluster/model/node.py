@@ -114,6 +114,10 @@ class NodeDescription:
     """SHA-256 of the roots that it trusts, as one PEM text, 32 bytes."""
     issuer: bytes = b""
     """SHA-256 of the root (PEM) that has signed its certificate, 32 bytes."""
+    is_shutting_down: bool = False
+    """The machine is shutting down, or has not registered since. It receives no new tasks."""
+    has_just_rebooted: bool = False
+    """The node recently returned from a reboot, so other nodes may be about to return too."""
 
 
 def sanitized_description(description: NodeDescription) -> NodeDescription:

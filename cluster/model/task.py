@@ -16,6 +16,10 @@ STATUS_TEXT_LENGTH_MAX = 1024
 """Longest message or error of a status."""
 TIMESTAMP_S_MAX = 2**63 / 1e9
 """Linux keeps the time in 64-bit nanoseconds, so no clock shows more (the year 2262)."""
+NODE_RESTARTED = "node restarted"
+"""Status message of a task whose process was gone after a reboot."""
+NODE_SHUT_DOWN = "node shut down"
+"""Status message of a task that its node stopped in preparation for a shutdown."""
 _INT32_MAX = 2**31 - 1
 
 
@@ -110,6 +114,11 @@ def sanitized_status(status: TaskStatus) -> TaskStatus:
         pid=min(max(0, status.pid), _INT32_MAX),
     )
     return status if safe == status else safe
+
+
+def is_interruption(status: TaskStatus) -> bool:
+    """Return whether the status reports that a shutdown or power cut ended the task."""
+    return status.state is TaskState.SHUTDOWN and status.message in (NODE_RESTARTED, NODE_SHUT_DOWN)
 
 
 def is_standalone(task: Task) -> bool:

@@ -5,6 +5,7 @@ Modules:
     agent: session, gossip, tasks and data plane of any node
     backup: all that a manager is, in one sealed file
     backup_schedule: writes backups at regular times
+    boot: identifies the current boot of the machine
     bootstrap: the first objects and files of a cluster
     cleanup: stops what a daemon has left running
     config: its settings

@@ -54,6 +54,7 @@ class Bench:
         self.driver = FlakyDriver()
         self.named: list[NodePlan] = []
         self.edges = Edges()
+        self.boot_id = "first"
         self.started_at = 1000.0
         """Unix time when the loop's clock is 0."""
         self.hosts_answer = False
@@ -98,6 +99,7 @@ class Bench:
             apply_edges=apply_edges,
             report=lambda task, status: self.reports.append((task, status)),
             state_directory=self.directory / "worker",
+            boot_id=self.boot_id,
             host_answers=self._host_answers,
             now=lambda: self.started_at + asyncio.get_running_loop().time(),
         )

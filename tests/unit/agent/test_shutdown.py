@@ -1,0 +1,97 @@
+"""Tasks that end with their machine are not reported as complete or failed."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from cluster.agent.worker import Worker
+from cluster.model.task import Task, TaskState
+from tests.unit.agent.bench import Bench, wait_until
+from tests.unit.agent.objects import assignment, info, task
+from tests.unit.virtual_time import virtual
+
+ONE, TWO = task(1), task(2)
+STUBBORN = replace(
+    ONE, spec=replace(ONE.spec, command=("sh", "-c", "trap '' TERM; sleep 999"), stop_grace_s=20)
+)
+
+
+async def start(bench: Bench, worker: Worker, assigned: Task = ONE) -> None:
+    worker.set_cluster_info(info())
+    worker.set_assignment(assignment(assigned))
+    await wait_until(lambda: assigned.desired_state in bench.states(assigned.id))
+
+
+async def restart_daemon(bench: Bench, assigned: Task = ONE) -> TaskState:
+    async with bench.worker() as worker:
+        worker.set_assignment(assignment(assigned))
+        await asyncio.sleep(30)
+        return worker.statuses()[assigned.id].state
+
+
+@pytest.mark.parametrize("exit_code", [0, 137])
+@virtual
+async def test_task_ends_as_shutdown_after_reboot(tmp_path: Path, exit_code: int) -> None:
+    bench = Bench(tmp_path)
+    async with bench.worker() as worker:
+        await start(bench, worker)
+    bench.runtime.finish(ONE.id, exit_code)
+    bench.boot_id = "second"
+    assert await restart_daemon(bench) is TaskState.SHUTDOWN
+    assert bench.status(ONE.id).message == "node restarted"
+
+
+@virtual
+async def test_exit_counts_when_only_the_daemon_restarted(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    async with bench.worker() as worker:
+        await start(bench, worker)
+    bench.runtime.finish(ONE.id, 0)
+    assert await restart_daemon(bench) is TaskState.COMPLETE
+
+
+@virtual
+async def test_running_task_is_kept_when_the_boot_marker_was_deleted(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    async with bench.worker() as worker:
+        await start(bench, worker)
+    bench.boot_id = "second"
+    assert await restart_daemon(bench) is TaskState.RUNNING
+
+
+@virtual
+async def test_prepared_task_starts_after_reboot(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    async with bench.worker() as worker:
+        await start(bench, worker, replace(ONE, desired_state=TaskState.READY))
+    bench.boot_id = "second"
+    assert await restart_daemon(bench) is TaskState.RUNNING
+
+
+@virtual
+async def test_shutdown_honors_the_grace_period_and_starts_nothing(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    async with bench.worker() as worker:
+        await start(bench, worker, STUBBORN)
+        worker.shut_down()
+        worker.set_assignment(assignment(STUBBORN, TWO))
+        assert await wait_until(lambda: not worker.has_processes) >= 20
+        await asyncio.sleep(1)
+        assert bench.status(ONE.id).message == "node shut down"
+        assert TaskState.RUNNING not in bench.states(TWO.id)
+        assert worker.stats().drains == 1
+
+
+@virtual
+async def test_exit_is_no_completion_when_the_daemon_restarts_in_a_shutdown(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    async with bench.worker() as worker:
+        await start(bench, worker, STUBBORN)
+        worker.shut_down()
+        await asyncio.sleep(5)
+    bench.runtime.finish(ONE.id, 0)
+    assert await restart_daemon(bench, STUBBORN) is TaskState.SHUTDOWN
