@@ -26,5 +26,6 @@ Modules:
     task_machine: (p) the next step of one task
     task_runner: shell of the task machine
     task_table: the tasks of this node and what they belong to
+    traffic: (p) which peers receive new connections, and which keep their open ones
     worker: the agent of one node
 """

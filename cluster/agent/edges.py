@@ -8,10 +8,11 @@ from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv4Network
 
 from cluster.agent.gossip_view import Endpoint
-from cluster.allocation.records import BY_NAME, Phase
+from cluster.agent.traffic import TrafficStatus
+from cluster.allocation.records import BY_NAME
 from cluster.model.assignment import ClusterInfo, FileContent, HttpsInfo, NodeInfo
 from cluster.model.https import PORT, REDIRECT_PORT
-from cluster.model.ids import FileId, ServiceId
+from cluster.model.ids import FileId, NodeId, ServiceId
 from cluster.model.node import NodeState
 from dataplane.addressing import ingress_address
 from dataplane.ingress.routes import (
@@ -41,14 +42,19 @@ def edges(
     endpoints: Iterable[Endpoint],
     taken: Collection[int],
     plain: tuple[EdgePort, ...] = (),
+    *,
+    statuses: Mapping[NodeId, TrafficStatus] | None = None,
 ) -> Edges:
-    """Return what the edge is to do; see `edge_ports`. plain: further ports."""
+    """Return what the edge is to do; see `edge_ports`.
+
+    plain: further ports. statuses: of every node; None if all are active.
+    """
     if not (info.https or info.web_proofs or plain):
         return Edges()
     nodes = frozenset(IPv4Address(a) for a in info.node_addresses if ":" not in a)
     shown = Transparency(nodes, IPv4Network(info.gateway_pool))
     balancers = tuple(map(IPv4Network, info.web_balancers))
-    forward = None if own.terminates_tls else _forwarding_route(info, own, balancers)
+    forward = None if own.terminates_tls else _forwarding_route(info, own, balancers, statuses)
     ports = edge_ports(info.https, endpoints, taken, balancers, info.web_proofs, forward=forward)
     return Edges((*ports, *plain), shown)
 
@@ -63,7 +69,10 @@ def proxy_ports(info: ClusterInfo) -> frozenset[tuple[Protocol, int]]:
 
 
 def _forwarding_route(
-    info: ClusterInfo, own: NodeInfo, balancers: tuple[IPv4Network, ...]
+    info: ClusterInfo,
+    own: NodeInfo,
+    balancers: tuple[IPv4Network, ...],
+    statuses: Mapping[NodeId, TrafficStatus] | None,
 ) -> EdgeRoute:
     """Return an unnamed route to the nodes that terminate TLS.
 
@@ -71,6 +80,9 @@ def _forwarding_route(
     advertised addresses, so they are used only if there are no others.
     """
     nodes = [it for it in info.nodes if it.terminates_tls and it.state is not NodeState.DOWN]
+    if statuses and nodes:
+        best = min(statuses[it.id] for it in nodes)
+        nodes = [it for it in nodes if statuses[it.id] is best]
     pool = IPv4Network(info.gateway_pool)
     addresses = [ingress_address(it.index, pool) for it in nodes if not it.is_rootless]
     is_balancer = False
@@ -122,7 +134,7 @@ def edge_ports(
     for endpoint in endpoints:
         record = endpoint.record
         address = record.gateway_address
-        if record.phase is Phase.SERVING and isinstance(address, IPv4Address):
+        if endpoint.is_backend and isinstance(address, IPv4Address):
             for port in record.ports:
                 if port.published == BY_NAME:
                     backends[record.service].add(EdgeBackend(address, port.target))

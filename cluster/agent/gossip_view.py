@@ -21,6 +21,7 @@ from cluster.agent.applied import APPLIED_KEY, decode_applied_untrusted
 from cluster.allocation.records import (
     EndpointRecord,
     MalformedRecord,
+    Phase,
     decode_body_untrusted,
     decode_untrusted,
 )
@@ -59,6 +60,13 @@ class Endpoint:
 
     owner: NodeId
     record: EndpointRecord
+    is_avoided: bool = False
+    """Its node is suspected and another replica serves; see `traffic.mark_avoided`."""
+
+    @property
+    def is_backend(self) -> bool:
+        """Whether load balancers send new connections to it."""
+        return self.record.phase is Phase.SERVING and not self.is_avoided
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +94,10 @@ class Reading:
     malformed: int = 0
     unsigned: Mapping[NodeId, int] = field(default_factory=dict[NodeId, int])
     """Owner -> its records that the managers have not allocated to it."""
+    unresponsive: frozenset[NodeId] = frozenset()
+    """Live nodes that are suspected and do not answer this node's own probes."""
+    restarting: frozenset[NodeId] = frozenset()
+    """Nodes within the grace period of a planned daemon restart."""
 
 
 def recall(

@@ -41,6 +41,7 @@ def plan_network(
     subnet, gateway = IPv4Network(network.subnet), IPv4Address(network.gateway)
     endpoints = {a: e for a, e in settled.at.items() if a in subnet and a != gateway}
     serving = {a: e.record for a, e in endpoints.items() if e.record.phase is Phase.SERVING}
+    backends = {a: e.record for a, e in endpoints.items() if e.is_backend}
     name = network.spec.name
     stranded_endpoints = {
         address: endpoint
@@ -59,7 +60,7 @@ def plan_network(
             for a, e in sorted({**stranded_endpoints, **endpoints}.items())
             if e.owner in tunnels
         ),
-        services=_services(settled, (e.record for e in endpoints.values()), serving, subnet),
+        services=_services(settled, (e.record for e in endpoints.values()), backends, subnet),
         names=tuple(names[n] for n in sorted(names)),
         pointers=_pointers(settled, serving, names, name),
         mtu=_mtu(network),
@@ -91,13 +92,16 @@ def _names(settled: Settled, endpoints: Mapping[Address, Endpoint]) -> dict[str,
     services and their tasks replace those of standalone containers, which any worker can choose.
     """
     names: dict[str, Name] = {}
+    avoided = {address for address, endpoint in endpoints.items() if endpoint.is_avoided}
     for is_standalone in (True, False):
         records = {
             a: e.record for a, e in endpoints.items() if e.record.is_standalone == is_standalone
         }
         serving = {a: record for a, record in records.items() if record.phase is Phase.SERVING}
         for name, found in (_named(settled, records) | _named(settled, serving)).items():
-            names[name] = Name(name, tuple(sorted(found, key=int)), is_standalone)
+            # Clustered applications read their membership from `tasks.NAME`: it must not flap.
+            usable = found if name.startswith("tasks.") else (found - avoided or found)
+            names[name] = Name(name, tuple(sorted(usable, key=int)), is_standalone)
     return names
 
 

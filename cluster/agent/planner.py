@@ -2,7 +2,7 @@
 
 Invariants: the same inputs, in any order, give an equal plan; an endpoint of another node is in the
 plan exactly as long as its owner is of the cluster and its host lives, and its record stands;
-connections are given only to endpoints that serve, of nodes that live; of one slot only to the
+connections are given only to endpoints that serve, as `traffic` decides; of one slot only to the
 latest.
 """
 
@@ -20,6 +20,7 @@ from cluster.agent.endpoints import endpoint_records
 from cluster.agent.gossip_view import Endpoint, Reading
 from cluster.agent.memo import Memo
 from cluster.agent.network_plan import plan_network
+from cluster.agent.traffic import TrafficStatus, mark_avoided, traffic_status
 from cluster.allocation.compose import gateway_address, ingress_ports, published_ports
 from cluster.allocation.records import (
     BY_NAME,
@@ -116,7 +117,13 @@ def plan(view: View, memo: Memo | None = None) -> Planned | None:
         return None
     memo = memo or Memo()
     memo.next_round()
-    scopes = {key: memo.call(key, _scope, found) for key, found in _endpoints(view, nodes).items()}
+    statuses = {peer: traffic_status(peer, view.reading) for peer in nodes}
+    statuses[view.node] = TrafficStatus.ACTIVE
+    avoided = {peer for peer, status in statuses.items() if status is TrafficStatus.AVOIDED}
+    scopes = {
+        key: memo.call(key, _scope, found, avoided)
+        for key, found in _endpoints(view, statuses).items()
+    }
     live, lost = dict(view.reading.live), dict(view.reading.lost)
     tunnels = memo.call("", _tunnels, view.node, live, lost, nodes)
     pool = IPv4Network(view.info.gateway_pool)
@@ -147,6 +154,7 @@ def plan(view: View, memo: Memo | None = None) -> Planned | None:
         scopes.get(INGRESS_SCOPE, _Scope()).endpoints,
         {port.port for port in ports if port.protocol is Protocol.TCP},
         () if view.has_reachable_ports else plain_ports(made.ports),
+        statuses=statuses,
     )
     conflicts = sum(scope.settled.conflicts for scope in scopes.values())
     draining = frozenset((key, task) for key, scope in scopes.items() for task in scope.draining)
@@ -165,29 +173,31 @@ def _seal(node: _Node) -> Seal | None:
     return Seal(port, tuple(peers))
 
 
-def _scope(received: Collection[Endpoint]) -> _Scope:
-    endpoints = supersede(received)
+def _scope(received: Collection[Endpoint], avoided: Collection[NodeId]) -> _Scope:
+    endpoints = mark_avoided(supersede(received), avoided)
     draining = [e.record.task for e in received if e.record.phase is Phase.DRAINING]
     return _Scope(endpoints, resolve_conflicts(endpoints), draining)
 
 
-def _endpoints(view: View, nodes: Mapping[NodeId, NodeInfo]) -> dict[str, list[Endpoint]]:
+def _endpoints(view: View, statuses: Mapping[NodeId, TrafficStatus]) -> dict[str, list[Endpoint]]:
     found: defaultdict[str, list[Endpoint]] = defaultdict(list)
     for place, record in endpoint_records(view.assignment, view.phases).items():
         found[place.scope].append(Endpoint(view.node, record))
     # A node that the managers removed may go on speaking: its allocations are worth nothing then.
-    heard = {owner for owner in view.reading.live if owner in nodes}
+    heard = {owner for owner in view.reading.live if owner in statuses}
+    active = {owner for owner, status in statuses.items() if status is TrafficStatus.ACTIVE}
     for scope, endpoints in view.reading.endpoints.items():
         found[scope].extend(e for e in endpoints if e.owner in heard)
     # Where nobody serves, those that did before their node was lost may still do so.
     for scope, endpoints in view.reading.stranded_endpoints.items():
         if not endpoints:
             continue
-        served = {e.record.service for e in found[scope] if e.record.phase is Phase.SERVING}
+        found[scope].extend(e for e in endpoints if e.owner in active)
+        served = {e.record.service for e in found[scope] if e.is_backend and e.owner in active}
         found[scope].extend(
             e
             for e in endpoints
-            if e.owner in nodes
+            if statuses.get(e.owner) is TrafficStatus.AVOIDED
             and e.record.phase is Phase.SERVING
             and e.record.service not in served
         )
@@ -316,7 +326,7 @@ def _ingress_offers(
         if record.gateway_address not in subnets[owner.id]:
             continue  # a node speaks for its own subnet only
         offers += (
-            (port, owner.index, record.gateway_address, record.phase is Phase.SERVING)
+            (port, owner.index, record.gateway_address, endpoint.is_backend)
             for port in record.ports
             if port.published != BY_NAME and ingress.settled.has_port(record, port)
         )
