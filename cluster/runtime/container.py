@@ -138,6 +138,8 @@ def image_of(directory: Path, record: str = IMAGE) -> Image | None:
         return msgspec.json.decode((directory / record).read_bytes(), type=Image)
     except (FileNotFoundError, NotADirectoryError):
         return None
+    except msgspec.DecodeError:
+        return None  # truncated by a power loss, which also ended the task
 
 
 def _runtime() -> tuple[str, ...]:

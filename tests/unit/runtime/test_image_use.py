@@ -23,3 +23,14 @@ async def test_a_task_keeps_its_image_until_it_has_ended(
     assert container_runtime.image("t1"), "people see what it was"
     assert directory.is_dir(), "its logs can be read yet"
     assert await container_runtime.start(execution, None) == 0
+
+
+async def test_task_is_removed_when_a_power_loss_truncated_its_files(
+    container_runtime: SupervisedRuntime, tmp_path: Path
+) -> None:
+    await container_runtime.prepare(Execution("t1", "web.1", "tools", ("true",)))
+    for path in filter(Path.is_file, (tmp_path / "tasks/t1").iterdir()):
+        path.write_bytes(b"")
+    assert container_runtime.image("t1") is None
+    await container_runtime.remove("t1")
+    assert await container_runtime.adopt() == []
