@@ -83,6 +83,15 @@ def setns(descriptor: int, kind: int) -> None:
     _check(_libc.setns(ctypes.c_int(descriptor), ctypes.c_int(kind)), "setns")
 
 
+def sync_file_system(directory: str) -> None:
+    """Write all pending data of the file system that contains `directory` (syncfs(2))."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        _check(_libc.syncfs(descriptor), "syncfs")
+    finally:
+        os.close(descriptor)
+
+
 def pidfd_open(pid: int) -> int:
     """Return a close-on-exec descriptor that refers to a process (pidfd_open(2))."""
     return _call("pidfd_open", _PIDFD_OPEN, pid, 0)

@@ -55,6 +55,8 @@ def main(target: str, destination: str, *layers: str) -> None:
                 os.mkdir(path, 0o700)
         elif entry.is_leaving or _copy_file(entry, path, copies):
             _copy_metadata(f"{source}/{path}", entry.status, path)
+    if os.listdir():  # the copy is never repeated, so a power loss must not leave its files empty
+        syscalls.sync_file_system(".")
 
 
 def _skip_mounts(error: OSError) -> None:
