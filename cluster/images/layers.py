@@ -13,11 +13,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from cluster import syscalls
 from cluster.confinement import helper_command
 from cluster.file_tree import remove_tree
 from cluster.images.image import ImageFailure
@@ -108,7 +108,7 @@ class Layers:
                     size = int(await _run_unpacker("unpack", source, fresh, below, lock))
                     (self._directory / f"{chain}.size").write_text(str(size))
                     # Else a machine that loses its power has a layer with holes.
-                    await asyncio.to_thread(os.sync)
+                    await asyncio.to_thread(syscalls.sync_file_system, str(fresh))
                     (fresh / "diff").rename(self._directory / chain)
                 (self._directory / f"{chain}.blob").write_text(source.blob)
             finally:

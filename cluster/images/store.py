@@ -27,6 +27,7 @@ from pathlib import Path
 
 import msgspec
 
+from cluster import syscalls
 from cluster.file_tree import measure_tree, remove_tree
 from cluster.free_space import check_space
 from cluster.images.catalog import Catalog, Entry
@@ -253,6 +254,8 @@ class ImageStore:
                     index = msgspec.json.decode((layout / "index.json").read_bytes())
                     manifest = index["manifests"][0]["digest"]
                     config = await self._unpack(manifest, layout, on_progress)
+                    # skopeo does not synchronize manifests, and the name must not outlast them.
+                    await asyncio.to_thread(syscalls.sync_file_system, str(self.directory))
                     entry = Entry(str(pinned), pinned.digest, manifest, config)
                     await self._remember(entry)
                     return entry
