@@ -39,9 +39,7 @@ SPREAD = 5
 """Replicas while a worker is killed: one per node."""
 REQUESTS = 300
 RESCHEDULE_S_MAX = 8.0
-"""A real Swarm took 17-20 s on this kind of machine."""
 FAILOVER_S_MAX = 3.0
-"""A real Swarm took 9-19 s."""
 STEP_TIMEOUT_S = 30.0
 STACK = Path(__file__).with_name("demo.yml")
 STACK_PORT = 8088
@@ -186,7 +184,7 @@ class Demo:
         self._wait_until("the lost replicas run elsewhere", is_healed)
         took = time.monotonic() - started
         say(f"kill -9 of {victim.name} and its {len(lost)} tasks: "
-            f"{SPREAD} replicas again after {took:.2f} s (Swarm: 17-20 s)")  # fmt: skip
+            f"{SPREAD} replicas again after {took:.2f} s (fast `local` timers)")  # fmt: skip
         check(took <= RESCHEDULE_S_MAX, f"that is more than {RESCHEDULE_S_MAX} s")
 
     def kill_leader(self) -> None:
@@ -207,7 +205,7 @@ class Demo:
         took = time.monotonic() - started
         now = next(n for n, v in self._api.nodes().items() if v.manager and v.manager.leader)
         say(f"kill -9 of the leading manager {leader}: {now} leads and took a write "
-            f"after {took:.2f} s (Swarm: 9-19 s)")  # fmt: skip
+            f"after {took:.2f} s (fast `local` timers)")  # fmt: skip
         check(took <= FAILOVER_S_MAX, f"that is more than {FAILOVER_S_MAX} s")
 
     def _create(
