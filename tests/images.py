@@ -16,7 +16,14 @@ class DirectoryImages:
     def __init__(self, **images: Image) -> None:
         self._images = images
 
-    async def ensure(self, reference: str, auth: str, on_progress: OnProgress) -> Image:  # noqa: ARG002
+    async def ensure(
+        self,
+        reference: str,
+        auth: str,  # noqa: ARG002
+        on_progress: OnProgress,  # noqa: ARG002
+        *,
+        is_restart: bool = False,  # noqa: ARG002
+    ) -> Image:
         if reference not in self._images:
             raise ImageFailure(f"No such image: {reference}")
         return self._images[reference]

@@ -23,6 +23,7 @@ Modules:
     restart: when an ended task is replaced
     rollout: how a rolling update goes on
     scheduler: a node for each pending task
+    slot_history: which nodes a restart prefers and avoids
     slot_updates: what becomes of a slot: restarts, lost tasks, old specs
     slots: a service's tasks by slot
     standalone: tasks without a service, which nodes ask for

@@ -2,7 +2,8 @@
 
 A node must pass every filter; among those that do, the task goes where it spreads its service best.
 A task that fits nowhere says why, in swarmkit's words, and waits. `stateful` narrows the choice
-for tasks with local volumes, and holds back at-most-one tasks.
+for tasks with local volumes, and holds back at-most-one tasks. `slot_history` names the nodes
+that a restart prefers and avoids.
 
 Invariants: only nodes READY and ACTIVE get tasks; the tasks of a node that have not ended have
 different gateway hosts and host-mode ports, and together reserve no more than it has. Tasks that
@@ -19,6 +20,12 @@ from functools import partial
 from heapq import heapify, heappop, heapreplace
 
 from cluster.control.constraints import label_of, meets, required_features
+from cluster.control.slot_history import (
+    FAILURES_MAX,
+    FAILURES_WINDOW_S,
+    avoided_nodes,
+    preferred_nodes,
+)
 from cluster.control.stateful import Restriction, StatefulPlacement
 from cluster.model.barrier import Barrier, no_barrier
 from cluster.model.ids import NodeId, ServiceId
@@ -32,9 +39,6 @@ from dataplane.addressing import GATEWAY_HOSTS
 
 TASKS_PER_NODE_MAX = 250
 """Each needs a host of the node's /24 gateway subnet (see `dataplane.addressing`)."""
-FAILURES_MAX = 5
-"""A node with as many recent failures of a service is used last for it."""
-FAILURES_WINDOW_S = 300.0
 ASSIGNMENTS_MAX = 1000
 """Most assignments of one look; the rest waits for the next."""
 
@@ -60,8 +64,12 @@ def decide(snapshot: Snapshot, now: float, barrier: Barrier = no_barrier) -> lis
     for task, equals in pending:
         with barrier(task.service):
             restriction = stateful.restriction(task)
-            first_choice = restriction or stateful.preference(task)
-            seat = choose(task, equals, first_choice) or choose(task, equals, restriction)
+            first_choice = None if restriction else stateful.preference(task)
+            seat = choose(task, equals, first_choice) if first_choice else None
+            for nodes in preferred_nodes(snapshot, task):
+                allowed = nodes if restriction is None else nodes & restriction.nodes
+                seat = seat or choose(task, equals, Restriction(allowed, ""))
+            seat = seat or choose(task, equals, restriction)
             if seat is None:
                 left.append((task, equals))
             else:
@@ -73,14 +81,14 @@ def decide(snapshot: Snapshot, now: float, barrier: Barrier = no_barrier) -> lis
     return changes + _explain(left, seats, filters, now, barrier, stateful=stateful)
 
 
-_Equals = tuple[ServiceId, int, tuple[PortSpec, ...] | None, NodeId | None]
+_Equals = tuple[ServiceId, int, tuple[PortSpec, ...] | None, NodeId | None, tuple[NodeId, ...]]
 """What tasks have in common that differ in nothing the scheduler looks at."""
 
 
 def _pending(waiting: Group) -> list[tuple[Task, _Equals]]:
     """Return the tasks that are to get a node."""
     return [
-        (task, (task.service, task.spec_version, task.host_ports, task.node))
+        (task, (task.service, task.spec_version, task.host_ports, task.node, avoided_nodes(task)))
         for task in waiting.values()
         if task.status.state is TaskState.PENDING and task.desired_state <= TaskState.RUNNING
     ]
@@ -262,7 +270,7 @@ def _has_gateway_host(_: Task, seat: _Seat) -> bool:
     return len(seat.load.gateway_hosts) < TASKS_PER_NODE_MAX
 
 
-_Rank = tuple[int, tuple[int, ...], int, int, NodeId]
+_Rank = tuple[int, int, tuple[int, ...], int, int, NodeId]
 
 
 def _candidates(task: Task, seats: _Seats, restriction: Restriction | None) -> list[_Rank]:
@@ -271,7 +279,7 @@ def _candidates(task: Task, seats: _Seats, restriction: Restriction | None) -> l
     Each has a lower bound of its rank, which is cheap; `_choose` corrects those that come first.
     """
     nodes = _eligible(task, seats, restriction)
-    ranked: list[_Rank] = [(0, (), 0, seats.load(node).active_total, node) for node in nodes]
+    ranked: list[_Rank] = [(0, 0, (), 0, seats.load(node).active_total, node) for node in nodes]
     heapify(ranked)
     return ranked
 
@@ -326,7 +334,9 @@ def _rank(task: Task, seat: _Seat, groups: Counter[tuple[str, ...]]) -> _Rank:
     """Return how bad this seat is for `task`; the node's id breaks ties."""
     failures = seat.failures.get(task.service, 0)
     path = _path(task, seat) if groups else ()
+    avoided = avoided_nodes(task)
     return (
+        avoided.index(seat.node.id) + 1 if seat.node.id in avoided else 0,
         failures if failures >= FAILURES_MAX else 0,
         tuple(groups[path[:depth]] for depth in range(1, len(path) + 1)) if path else (),
         seat.load.active.get(task.service, 0),

@@ -27,6 +27,7 @@ from cluster.control.clock import Clock
 from cluster.control.constraints import meets
 from cluster.control.restart import ENDED_BY_ITSELF, restart_at
 from cluster.control.rollout import Rollout, config_of, is_paused
+from cluster.control.slot_history import history_after
 from cluster.control.slots import (
     Slot,
     SlotKey,
@@ -177,6 +178,7 @@ class SlotUpdates:
             is_update=is_update,
             status=TaskStatus(TaskState.NEW, now, "created"),
             service_labels=service.spec.labels,
+            history=history_after(before, spec, now),
             meta=Meta(created_at=max(now, begun_at, made_at), updated_at=now),
         )
         return PutTask(task)

@@ -173,12 +173,18 @@ class ImageStore:
         return read_description_untrusted(self._read(entry.config))
 
     async def ensure(
-        self, reference: str, auth: str = "", on_progress: OnProgress = _ignore
+        self,
+        reference: str,
+        auth: str = "",
+        on_progress: OnProgress = _ignore,
+        *,
+        is_restart: bool = False,
     ) -> Image:
         """Return the image, pulled and unpacked unless it is here.
 
         The registry is asked each time where a tag leads now, but an image that is here serves
         while it does not answer. auth: X-Registry-Auth, as Docker's clients send it.
+        is_restart: use a stored image without asking the registry, which may be unresponsive.
 
         Raises:
             ImageFailure: it cannot be had.
@@ -188,7 +194,7 @@ class ImageStore:
         except Invalid as error:
             raise ImageFailure(f"{reference!r}: {error}") from None
         found = await self.restore(reference, on_progress)
-        if found is None or not wanted.digest:
+        if found is None or not (wanted.digest or is_restart):
             try:
                 found = await self.pull(wanted, auth, on_progress)
             except ImageFailure as error:

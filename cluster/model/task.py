@@ -68,6 +68,20 @@ class Attachment:
 
 
 @dataclass(frozen=True, slots=True)
+class SlotHistory:
+    """A summary of the earlier tasks of a slot; see `cluster.control.slot_history`."""
+
+    last_good_node: NodeId | None = None
+    """The node that last ran the slot with the same image."""
+    is_restart: bool = False
+    """The previous task had the same spec, and ended although no manager stopped it."""
+    avoided_nodes: tuple[NodeId, ...] = ()
+    """Nodes that rejected the slot or on which it failed repeatedly, the most recent last."""
+    failures: tuple[float, ...] = ()
+    """Unix times of the recent failures on `last_good_node`."""
+
+
+@dataclass(frozen=True, slots=True)
 class Task:
     """One attempt at one replica; never restarted: a new task replaces it in its slot."""
 
@@ -101,6 +115,7 @@ class Task:
     is_removed_at_end: bool = False
     """It is forgotten once it has ended; only where it has no service."""
     meta: Meta = Meta()
+    history: SlotHistory | None = None
 
 
 def sanitized_status(status: TaskStatus) -> TaskStatus:

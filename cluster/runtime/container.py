@@ -41,8 +41,12 @@ ENDED_IMAGE = "ended-image"
 class Images(Protocol):
     """Where images come from (`cluster.images`)."""
 
-    async def ensure(self, reference: str, auth: str, on_progress: OnProgress) -> Image:
+    async def ensure(
+        self, reference: str, auth: str, on_progress: OnProgress, *, is_restart: bool = False
+    ) -> Image:
         """Return an image, pulled if it is not here; `auth`: X-Registry-Auth of Docker's clients.
+
+        With `is_restart`, the tag of a stored image is not resolved again.
 
         Raises:
             ImageFailure: it cannot be had.
@@ -76,6 +80,7 @@ class Containers:
                 execution.image,
                 execution.registry_auth,
                 lambda progress: tell(f"pulling {execution.image}: {progress}"),
+                is_restart=execution.is_restart,
             )
             if not oci.arguments(execution, image.config):
                 raise RuntimeFailure("No command specified")

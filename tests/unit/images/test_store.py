@@ -161,3 +161,11 @@ async def test_login_is_sent_only_to_its_registry(
     assert await store.registry.inspect(private, login(f"https://{registry.address}/v1/"))
     with pytest.raises(ImageNotFound, match="pull access denied"):
         await store.registry.inspect(private, login("127.0.0.1:1"))
+
+
+async def test_restart_does_not_contact_the_registry(
+    store: ImageStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    image = await store.ensure("nginx:1.27", is_restart=True)
+    monkeypatch.delattr(store, "registry")
+    assert await store.ensure("nginx:1.27", is_restart=True) == image

@@ -1,0 +1,81 @@
+"""Passes a summary of a slot's earlier tasks to the next one, for the scheduler (pure).
+
+The summary travels with the task because the reaper prunes ended tasks. A restart prefers the
+slot's last good node, which has the image even if the registry is down. These are preferences only:
+the scheduler's filters and the rules of `stateful` take precedence.
+"""
+
+from __future__ import annotations
+
+from cluster.control.restart import ENDED_BY_ITSELF
+from cluster.control.slots import is_wanted, made_at
+from cluster.model.ids import NodeId
+from cluster.model.service import TaskSpec
+from cluster.model.task import SlotHistory, Task, TaskState, is_ended
+from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import Group
+
+FAILURES_MAX = 5
+"""A node is used last after this many failures within `FAILURES_WINDOW_S`, as in SwarmKit."""
+FAILURES_WINDOW_S = 300.0
+AVOIDED_NODES_MAX = 100
+AVOIDED_NODES_BEFORE_COLOCATION = 2
+"""One bad node is no reason to stop spreading. Two suggest that the image cannot be pulled."""
+
+
+def history_after(before: Task | None, spec: TaskSpec, now: float) -> SlotHistory | None:
+    """Return the history for a slot's next task, or None if nothing is relevant to it.
+
+    Args:
+        before: The task that it replaces, if any.
+        spec: The spec of the next task.
+        now: Unix time in seconds.
+    """
+    if before is None or before.node is None or before.spec.image != spec.image:
+        return None
+    old, node, state = before.history or SlotHistory(), before.node, before.status.state
+    is_rejected = state is TaskState.REJECTED
+    has_run = not is_rejected and (before.serving_since > 0 or state in ENDED_BY_ITSELF)
+    good = node if has_run else old.last_good_node
+    if before.spec != spec or not is_wanted(before) or not is_ended(state):
+        return SlotHistory(good)
+    since = now - FAILURES_WINDOW_S
+    failures = [at for at in old.failures if at > since and node == old.last_good_node]
+    if state is TaskState.FAILED:
+        failures.append(now)
+    was_stable = has_run and made_at(before) < since
+    avoided = [] if was_stable else [it for it in old.avoided_nodes if it != node]
+    if is_rejected or len(failures) >= FAILURES_MAX:
+        avoided.append(node)
+        failures.clear()
+    return SlotHistory(
+        last_good_node=good,
+        is_restart=True,
+        avoided_nodes=tuple(avoided[-AVOIDED_NODES_MAX:]),
+        failures=tuple(failures),
+    )
+
+
+def avoided_nodes(task: Task) -> tuple[NodeId, ...]:
+    """Return the nodes to try last for a pending task, in the order in which to try them."""
+    return () if task.history is None else task.history.avoided_nodes
+
+
+def preferred_nodes(snapshot: Snapshot, task: Task) -> list[frozenset[NodeId]]:
+    """Return the sets of nodes to try first for a pending task, best first."""
+    history = task.history
+    if history is None or not history.is_restart or task.node is not None:
+        return []
+    choices = [{history.last_good_node}] if history.last_good_node else []
+    if len(history.avoided_nodes) >= AVOIDED_NODES_BEFORE_COLOCATION:
+        running = snapshot.tasks.by_service[task.service].derive(_running_images)
+        choices.append({node for node, image in running if image == task.spec.image})
+    return [frozenset(nodes).difference(history.avoided_nodes) for nodes in choices]
+
+
+def _running_images(tasks: Group) -> set[tuple[NodeId, str]]:
+    return {
+        (task.node, task.spec.image)
+        for task in tasks.values()
+        if task.node and task.status.state is TaskState.RUNNING
+    }

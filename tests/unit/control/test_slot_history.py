@@ -1,0 +1,65 @@
+"""Restarts find a node that has the image, however little task history is kept."""
+
+from __future__ import annotations
+
+import pytest
+
+from cluster.control.slots import is_live
+from cluster.model.task import Task, TaskState, TaskStatus
+from cluster.state.changes import ReportStatus
+from tests.unit.control.world import World
+
+WEB = "service web delay=0"
+
+
+@pytest.fixture(params=[0, 5])
+def world(request: pytest.FixtureRequest) -> World:
+    """Return five nodes. `web.1` runs on `a`, which is the busiest."""
+    made = World()
+    made.handle(f"cluster history={request.param}\nnode a\n{WEB}\nservice other replicas=3\nrun")
+    made.handle("node b\nnode c\nnode d\nnode e")
+    return made
+
+
+def newest(world: World) -> Task:
+    return [task for task in world.tasks() if task.service == "web" and is_live(task)][-1]
+
+
+def end(world: World, state: TaskState) -> str:
+    """End the task of the last slot, and return the node of its replacement."""
+    task = newest(world)
+    world.now += 1
+    world.apply([ReportStatus(task.id, task.node, TaskStatus(state, world.now))])
+    world.handle("decide")
+    return str(newest(world).node)
+
+
+@pytest.mark.parametrize("state", [TaskState.FAILED, TaskState.COMPLETE, TaskState.SHUTDOWN])
+def test_restart_stays_on_its_node(world: World, state: TaskState) -> None:
+    assert end(world, state) == "a"
+
+
+def test_restart_moves_when_its_node_is_paused_and_returns_when_rejected(world: World) -> None:
+    world.handle("node a availability=pause")
+    assert end(world, TaskState.FAILED) == "b"
+    world.handle("node a")
+    assert end(world, TaskState.REJECTED) == "a"
+
+
+def test_rejected_slot_tries_every_node_in_turn(world: World) -> None:
+    assert "".join(end(world, TaskState.REJECTED) for _ in range(10)) == "bcdeabcdea"
+
+
+def test_slot_moves_after_five_failures(world: World) -> None:
+    assert "".join(end(world, TaskState.FAILED) for _ in range(10)) == "aaaabbbbbc"
+
+
+def test_slot_stays_when_failures_are_rare(world: World) -> None:
+    for _ in range(10):
+        world.now += 100
+        assert end(world, TaskState.FAILED) == "a"
+
+
+def test_replica_joins_a_running_one_after_two_rejections(world: World) -> None:
+    world.handle(f"{WEB} replicas=2\ndecide")
+    assert [end(world, TaskState.REJECTED) for _ in range(2)] == ["c", "a"]
