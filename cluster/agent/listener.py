@@ -14,6 +14,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable
+from dataclasses import replace
 
 from cluster.agent.gossip_view import (
     GossipView,
@@ -31,6 +32,7 @@ from cluster.agent.publisher import Gossip
 from cluster.allocation.tokens import Verifier
 from cluster.model.assignment import ClusterInfo
 from cluster.model.ids import ClusterId, NodeId
+from cluster.model.node import RESTART_GRACE_S
 from cluster.task_group import TaskGroup
 from gossip.wire import State
 
@@ -90,6 +92,8 @@ class Listener:
         self._restarts = Restarts(RECALL_SILENT_S)
         self._hosts = Hosts(host_answers, self._look_again)
         self._started_at = 0.0
+        self._restart_deadlines: dict[NodeId, float] = {}
+        """When each planned restart expires, even if no manager is left to say so."""
         self._warned_at: dict[NodeId, float] = {}
         self.gossip_view = remembered
         """What gossip said last, with what is remembered."""
@@ -112,7 +116,8 @@ class Listener:
         return not self.gossip_view.live.keys() - {self._node}
 
     def trust(self, info: ClusterInfo) -> None:
-        """Believe the managers of this cluster."""
+        """Believe the managers of this cluster, including their list of planned restarts."""
+        self._note_restarts(info.restarting_nodes)
         verifier = Verifier(info.cluster, info.allocation_keys)
         if verifier != self._reader.verifier:
             self._reader = Reader(self._node, verifier)
@@ -156,6 +161,14 @@ class Listener:
                     await self._due.wait()
                     await asyncio.sleep(COALESCE_S)
 
+    def _note_restarts(self, nodes: frozenset[NodeId]) -> None:
+        known = self._restart_deadlines
+        if nodes != set(known):
+            deadline = asyncio.get_running_loop().time() + RESTART_GRACE_S
+            self._restart_deadlines = {node: known.get(node, deadline) for node in nodes}
+            asyncio.get_running_loop().call_at(deadline, self._look_again)
+            self._look_again()
+
     def _look_again(self) -> None:
         self._due.set()
 
@@ -196,6 +209,8 @@ class Listener:
         if len(unread) > READ_PER_LOOK_MAX:
             self._due.set()
         reading = reader.reading(self.gossip_view, scopes)
+        restarting = frozenset(node for node, at in self._restart_deadlines.items() if now < at)
+        reading = replace(reading, restarting=restarting)
         self._heard = with_lost(reading, {n: m.data_address for n, m in dead.items()}, self._heard)
         self.reading = only_lost(self._heard, self._hosts.living)
         self._read_scopes = scopes

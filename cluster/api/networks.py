@@ -38,10 +38,11 @@ from cluster.model.errors import (
 from cluster.model.ids import NetworkId, is_same_name, new_id
 from cluster.model.meta import Meta
 from cluster.model.network import ENCRYPTED_OPTION, Network, NetworkSpec
-from cluster.model.node import ENCRYPTION_NEEDS, Feature
-from cluster.model.task import TaskState, is_standalone
+from cluster.model.node import ENCRYPTION_NEEDS, Feature, NodeState
+from cluster.model.task import Task, TaskState, is_standalone
 from cluster.state.changes import ABSENT, DeleteNetwork, PutNetwork
 from cluster.state.snapshot import Snapshot
+from cluster.state.volumes import is_legacy_manager
 
 ENDING_TASKS_TIMEOUT_S = 20.0
 """Twice the default grace period of a task that is told to stop."""
@@ -135,7 +136,7 @@ class Networks:
         snapshot = await fresh_snapshot(self._backend)
         network = find_network(snapshot, request.match_info["id"])
         await self._wait_for_ending_tasks([network.id])
-        await self._backend.propose([DeleteNetwork(network.id)])
+        await self._backend.propose([_deletion(self._backend.snapshot(), network.id)])
         return web.Response(status=204)
 
     async def _wait_for_ending_tasks(self, networks: Sequence[NetworkId]) -> None:
@@ -165,7 +166,7 @@ class Networks:
 
     async def _delete_if_unused(self, network_id: NetworkId) -> bool:
         try:
-            await self._backend.propose([DeleteNetwork(network_id)])
+            await self._backend.propose([_deletion(self._backend.snapshot(), network_id)])
         except (FailedPrecondition, NotFound):
             return False
         return True
@@ -211,23 +212,41 @@ def _check_network(spec: NetworkSpec, snapshot: Snapshot) -> None:
     _check_encryption(spec, snapshot)
 
 
+def _deletion(snapshot: Snapshot, network_id: NetworkId) -> DeleteNetwork:
+    """Return the change that deletes a network in spite of stopping tasks on absent nodes."""
+    if any(map(is_legacy_manager, snapshot.nodes.values())):
+        return DeleteNetwork(network_id)  # it would refuse a change that the others apply
+    tasks = (it for it in _attached_tasks(snapshot, network_id) if _is_unreachable(snapshot, it))
+    return DeleteNetwork(network_id, tuple(it.id for it in tasks if _is_ending(snapshot, it)))
+
+
 def _is_kept_by_ending_tasks(snapshot: Snapshot, network_id: NetworkId) -> bool:
-    """Return whether nothing keeps a network but tasks that are to stop."""
-    tasks = [
+    """Return whether only stopping tasks use a network, and a node can confirm one's stop."""
+    tasks = _attached_tasks(snapshot, network_id)
+    return (
+        not all(_is_unreachable(snapshot, task) for task in tasks)
+        and not _is_used(network_id, snapshot)
+        and all(_is_ending(snapshot, task) for task in tasks)
+    )
+
+
+def _attached_tasks(snapshot: Snapshot, network_id: NetworkId) -> list[Task]:
+    return [
         task
         for task in snapshot.tasks.values()
         if task.status.state <= TaskState.RUNNING
         and any(a.network == network_id for a in task.attachments)
     ]
-    return (
-        bool(tasks)
-        and not _is_used(network_id, snapshot)
-        and all(
-            task.desired_state > TaskState.RUNNING
-            or (task.service not in snapshot.services and not is_standalone(task))
-            for task in tasks
-        )
-    )
+
+
+def _is_ending(snapshot: Snapshot, task: Task) -> bool:
+    is_orphan = task.service not in snapshot.services and not is_standalone(task)
+    return is_orphan or task.desired_state > TaskState.RUNNING
+
+
+def _is_unreachable(snapshot: Snapshot, task: Task) -> bool:
+    node = snapshot.nodes.get(task.node) if task.node else None
+    return node is not None and node.state in (NodeState.DOWN, NodeState.DISCONNECTED)
 
 
 def _is_used(network_id: NetworkId, snapshot: Snapshot) -> bool:

@@ -111,7 +111,10 @@ class Swarm:
         check_version(cluster.meta, version)
         spec = read_cluster_spec(body, cluster.spec)
         check_acme(spec, snapshot)
-        if spec.renewal_grace_s != cluster.spec.renewal_grace_s:
+        if (
+            spec.renewal_grace_s != cluster.spec.renewal_grace_s
+            or spec.replacement_delay_s != cluster.spec.replacement_delay_s
+        ):
             require_same_release(snapshot)
         if spec.tls_constraints != cluster.spec.tls_constraints:
             require_same_release(snapshot)

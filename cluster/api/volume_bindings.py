@@ -7,15 +7,16 @@ from aiohttp import web
 from cluster.api.backend import Backend
 from cluster.api.docker_json.fields import Json
 from cluster.api.exchange import Route, answer, fresh_snapshot, require_same_release
+from cluster.control.replacement import down_node
 from cluster.control.slots import is_live
 from cluster.model.errors import FailedPrecondition, NotFound
 from cluster.model.ids import NodeId
 from cluster.model.labels import AT_MOST_ONE_LABEL
 from cluster.model.node import Node, node_name
 from cluster.model.service import ServiceSpec, UpdateOrder
-from cluster.model.task import slot_name
+from cluster.model.task import TaskState, slot_name
 from cluster.model.volume import VolumeBinding, is_at_most_one, local_mounts, written_volumes
-from cluster.state.changes import ReleaseVolume
+from cluster.state.changes import Change, ReleaseVolume, SetDesiredState
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 from cluster.state.volumes import (
@@ -52,14 +53,28 @@ class VolumeBindings:
         require_same_release(snapshot)
         if all(binding.node != node for binding in bindings_of(snapshot, volume)):
             raise NotFound(f"volume {volume!r} is not bound to node {node!r}")
-        for task in filter(may_be_running, snapshot.tasks.by_node.get(node, NO_TASKS).values()):
-            if is_live(task) and volume in written_volumes(task, service_labels(snapshot, task)):
+        await self._backend.propose(release_changes(snapshot, volume, node))
+        return web.Response(status=204)
+
+
+def release_changes(snapshot: Snapshot, volume: str, node: NodeId) -> list[Change]:
+    """Return the transaction that releases a volume, and stops its writers if the node is down.
+
+    A writer that is kept until its node returns would bind the volume again.
+
+    Raises:
+        FailedPrecondition: If the node is up and a task writes to the volume.
+    """
+    stops: list[Change] = []
+    for task in filter(may_be_running, snapshot.tasks.by_node.get(node, NO_TASKS).values()):
+        if is_live(task) and volume in written_volumes(task, service_labels(snapshot, task)):
+            if down_node(snapshot, task) is None:
                 raise FailedPrecondition(
                     f"failed to release volume {volume}: {slot_name(task)} is using it. "
                     "Scale that service to 0 or remove it first"
                 )
-        await self._backend.propose([ReleaseVolume(volume, node)])
-        return web.Response(status=204)
+            stops.append(SetDesiredState(task.id, TaskState.SHUTDOWN))
+    return [*stops, ReleaseVolume(volume, node)]
 
 
 def update_order_warnings(spec: ServiceSpec) -> list[str]:

@@ -248,6 +248,12 @@ def join_token(role: str, *, quiet: bool, rotate: bool) -> None:
     help="Period of the nodes' heartbeats.",
 )
 @click.option(
+    "--replacement-delay",
+    type=duration_ns,
+    metavar="DURATION",
+    help="How long to wait before replacing the tasks of a failed node (default 30s).",
+)
+@click.option(
     "--cert-expiry", type=duration_ns, metavar="DURATION", help="Validity of node certificates."
 )
 @click.option(
@@ -268,6 +274,7 @@ def update(
     *,
     task_history_limit: int | None,
     dispatcher_heartbeat: int | None,
+    replacement_delay: int | None,
     cert_expiry: int | None,
     cert_renewal_grace: int | None,
     autolock: bool | None,
@@ -280,6 +287,7 @@ def update(
     """Change the cluster's settings."""
     changes = (
         ("Orchestration", "TaskHistoryRetentionLimit", task_history_limit),
+        ("Orchestration", "ReplacementDelay", replacement_delay),
         ("Dispatcher", "HeartbeatPeriod", dispatcher_heartbeat),
         ("CAConfig", "NodeCertExpiry", cert_expiry),
         ("CAConfig", "RenewalGrace", cert_renewal_grace),

@@ -9,11 +9,8 @@ from typing import TypeVar
 
 import click
 
-_DURATION_PART = re.compile(r"(\d+(?:\.\d+)?)(ns|us|µs|ms|s|m|h)")
-_DURATION_NS = {
-    "ns": 1, "us": 10**3, "µs": 10**3, "ms": 10**6, "s": 10**9, "m": 60 * 10**9,
-    "h": 3600 * 10**9,
-}  # fmt: skip
+from cluster.model.duration import parse_duration_ns
+
 _SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([kmgt]?)i?b?", re.IGNORECASE)
 _CPUS = re.compile(r"\d{1,6}(?:\.\d{1,9})?")
 _SIZE_POWER = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4}
@@ -23,12 +20,10 @@ _F = TypeVar("_F", bound=Callable[..., object])
 
 def duration_ns(text: str) -> int:
     """Return a Go duration (`1m30s`) as nanoseconds. Raises click.BadParameter."""
-    parts = _DURATION_PART.findall(text)
-    if text == "0":
-        return 0
-    if not parts or "".join(number + unit for number, unit in parts) != text:
-        raise click.BadParameter(f"{text!r} is no duration like 10s, 500ms or 1h30m")
-    return sum(int(Decimal(number) * _DURATION_NS[unit]) for number, unit in parts)
+    try:
+        return parse_duration_ns(text)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
 
 
 def size_bytes(text: str) -> int:

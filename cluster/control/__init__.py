@@ -17,9 +17,10 @@ Modules:
     clock: the time of one look, and when to look again
     constraints: placement constraints
     incremental: all loops, for the services that may need something
-    liveness: which nodes are ready, which are down
+    liveness: which nodes are ready, restarting or down, and for how long
     orchestrator: one live task in each slot of every service
     reaper: forgets tasks that nobody needs any more
+    replacement: when a down node's tasks are replaced, and which are kept when it returns
     restart: when an ended task is replaced
     rollout: how a rolling update goes on
     scheduler: a node for each pending task

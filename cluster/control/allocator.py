@@ -31,7 +31,7 @@ from cluster.model.service import (
     ServiceSpec,
     VirtualAddress,
 )
-from cluster.model.task import Attachment, Task, TaskState
+from cluster.model.task import Attachment, Task, TaskState, is_ended
 from cluster.state.changes import (
     AllocateNetwork,
     AllocateService,
@@ -179,6 +179,7 @@ def _allocate_networks(snapshot: Snapshot, cluster: Cluster) -> list[Network]:
     if not waiting:
         return []
     vnis = {n.vni for n in snapshot.networks.values()}
+    vnis.update(*(tasks.derive(_reserved_vnis) for tasks in snapshot.tasks.by_node.values()))
     allocated = [s for n in snapshot.networks.values() if n.vni and (s := parse_subnet(n.subnet))]
     chosen = [s for n in waiting if (s := _chosen_subnet(n))]
     reserved = IPv4Network(cluster.gateway_pool)
@@ -203,6 +204,11 @@ def _allocate_networks(snapshot: Snapshot, cluster: Cluster) -> list[Network]:
         gateway = _chosen_gateway(network) or str(first_host(subnet))
         made.append(replace(network, vni=vni, subnet=str(subnet), gateway=gateway))
     return made
+
+
+def _reserved_vnis(tasks: Group) -> set[int]:
+    """Return the VNIs of deleted networks on which these tasks may still send."""
+    return {vni for t in tasks.values() for vni in t.reserved_vnis if not is_ended(t.status.state)}
 
 
 def _chosen_subnet(network: Network) -> IPv4Network | None:

@@ -1,9 +1,12 @@
-"""Decides which nodes are ready, and which are down (pure).
+"""Decides which nodes are ready, restarting or down, and times their absence (no I/O).
 
-Two witnesses: the managers, who hear a node's heartbeats over its session, and the other nodes, who
-probe it by gossip. Either may be wrong alone (a worker may lose the managers and go on serving; a
-node may be slow to answer a probe), so a node is DOWN at once only when both miss it; otherwise
-after three missed heartbeat periods. A new leader knows nothing yet: it gives every node as long.
+A node is DOWN after three missed heartbeats. It is DOWN sooner if it has no session and gossip has
+declared it dead, unless the operator has raised the heartbeat period. A node that announces a
+daemon restart is DISCONNECTED instead, for at most `RESTART_GRACE_S`.
+
+All timers run on the leader's monotonic clock, and only their expiry is replicated
+(`Node.absence`), so a wall-clock jump has no effect. A new leader restarts the running timers: it
+may wait longer than its predecessor, but never less.
 
 A worker that joined and never had a session is forgotten after `UNCONNECTED_S`: whoever has a
 join token could fill the cluster with such nodes. It may join again.
@@ -13,15 +16,19 @@ Source: swarmkit manager/dispatcher (heartbeat failure, grace period multiplier 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from cluster.control.clock import wait_start
+from cluster.control.replacement import delay_s
+from cluster.control.slots import is_live
 from cluster.model.cluster import HEARTBEAT_PERIOD_S
-from cluster.model.ids import NodeId
-from cluster.model.node import Node, NodeState, Role
+from cluster.model.ids import NodeId, ServiceId
+from cluster.model.node import RESTART_GRACE_S, Absence, Node, NodeState, Role
 from cluster.state.changes import Change, DeleteNode, SetNodeState
 from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS, Group
 
 GRACE_PERIODS = 3
 """Heartbeat periods without a heartbeat until a node is DOWN."""
@@ -33,6 +40,16 @@ NEVER_CONNECTED = "never connected to a manager since it joined"
 """The message of a node that is DOWN and has never been anything else."""
 UNCONNECTED_S = 300.0
 """Since its join, until such a node is forgotten."""
+HOLD_S = 180.0
+"""How long task replacement is on hold after a cold start or the loss of most nodes."""
+HELD = f"{HEARTBEAT_FAILURE}; task replacement is on hold after a cluster-wide outage"
+RESTARTING = "the daemon is restarting"
+TOGETHER_S = 20.0
+"""Nodes that fall silent within this time plus one heartbeat period do so together."""
+OVERDUE_PERIODS = 1.5
+"""Heartbeat periods until a node counts as silent; leaves room for jitter and reporting."""
+PERIOD_DELIVERY_S = 2.0
+"""Time for a new heartbeat period to reach the nodes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +61,8 @@ class Sighting:
     """Unix seconds, by the leader's clock, of the latest heartbeat."""
     has_session: bool
     """Whether any manager has a session with it now."""
+    is_restarting: bool = False
+    """Whether its latest session announced a daemon restart."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,37 +74,173 @@ class Evidence:
     sightings: Mapping[NodeId, Sighting]
     dead: Collection[NodeId]
     """Nodes that gossip has declared dead."""
+    unseen: Collection[NodeId] = ()
+    """Nodes that gossip has not heard since the leader's daemon started."""
 
 
-def decide(snapshot: Snapshot, evidence: Evidence, now: float) -> list[Change]:
-    """Return the nodes whose state is another than believed so far, and those to forget."""
-    changes: list[Change] = []
-    for node in snapshot.nodes.values():
-        state = _state(snapshot, node, evidence, now)
-        if state is not node.state:
-            changes.append(SetNodeState(node.id, state, _message(node, state), now))
-        elif _is_forgotten(node, now):
-            # Without a timestamp it is not remembered as removed: it never had a gossip key.
-            changes.append(DeleteNode(node.id))
-    return changes
+@dataclass(slots=True)
+class _Timers:
+    """One node's timers. All times are seconds since the start of this leader's term."""
+
+    heard_at: float
+    period_s: float
+    """The heartbeat period that the node may have been using at `heard_at`."""
+    restarting_since: float | None = None
+    silent_since: float | None = None
+    """When it missed its first heartbeat. None unless it is DOWN."""
+    held_until: float = -math.inf
+    is_inherited: bool = False
+    """An earlier leader marked it DOWN."""
 
 
-def next_wakeup(snapshot: Snapshot, evidence: Evidence, now: float) -> float | None:
-    """Return the seconds (> 0) until silence alone brings the next node down; None: none is up."""
-    due = [
-        _down_at(snapshot, node, evidence, now) - now
-        for node in snapshot.nodes.values()
-        if node.state is not NodeState.DOWN
-    ]
-    if any(_is_missed_by_both(node.id, evidence) for node in snapshot.nodes.values()):
-        due.append(evidence.started_at + REPORTS_AFTER_S - now)
-    return min((delay for delay in due if delay > 0), default=None)
+class LivenessMonitor:
+    """Decides node states during one leader's term."""
+
+    def __init__(self) -> None:
+        self._timers: dict[NodeId, _Timers] = {}
+        self._period_s = 0.0
+        self._period_changed_at = 0.0
+
+    def decide(self, snapshot: Snapshot, evidence: Evidence, now: float) -> list[Change]:
+        """Return the changes of node states and absences, and the nodes to forget.
+
+        Args:
+            snapshot: The replicated state.
+            evidence: Its times must move with `now` when the wall clock is set.
+            now: Unix time, in seconds.
+        """
+        term_s = now - evidence.started_at
+        self._observe(snapshot, evidence, now)
+        states = {it.id: self._state(it, evidence, term_s) for it in snapshot.nodes.values()}
+        for node in snapshot.nodes.values():
+            self._enter(node, states[node.id], evidence, term_s)
+        held = self._held(evidence, term_s)
+        changes: list[Change] = []
+        for node in snapshot.nodes.values():
+            state, since = states[node.id], self._timers[node.id].silent_since
+            absence = None
+            if since is not None:
+                absence = Absence(_expired_delay_s(snapshot, node, term_s - since), node.id in held)
+            if (state, absence) != (node.state, node.absence):
+                message = _message(node, state, absence)
+                changes.append(SetNodeState(node.id, state, message, now, absence))
+            elif _is_forgotten(node, now):
+                # Without a timestamp it is not remembered as removed: it never had a gossip key.
+                changes.append(DeleteNode(node.id))
+        return changes
+
+    def _observe(self, snapshot: Snapshot, evidence: Evidence, now: float) -> None:
+        """Record the latest heartbeats, each with the period that applies to it."""
+        cluster, origin = snapshot.cluster, evidence.started_at
+        period_s = cluster.spec.heartbeat_period_s if cluster else HEARTBEAT_PERIOD_S
+        if period_s != self._period_s:
+            self._period_s, self._period_changed_at = period_s, now - origin
+        self._timers = {
+            node.id: self._timers.get(node.id)
+            or _Timers(max(0.0, wait_start(node.meta.created_at, now) - origin), period_s)
+            for node in snapshot.nodes.values()
+        }
+        for node_id, timers in self._timers.items():
+            if sighting := evidence.sightings.get(node_id):
+                timers.heard_at = max(timers.heard_at, min(sighting.last_heard_at, now) - origin)
+            knows_period = timers.heard_at > self._period_changed_at + PERIOD_DELIVERY_S
+            timers.period_s = period_s if knows_period else max(period_s, timers.period_s)
+
+    def _state(self, node: Node, evidence: Evidence, term_s: float) -> NodeState:
+        timers, sighting = self._timers[node.id], evidence.sightings.get(node.id)
+        grace_s = GRACE_PERIODS * timers.period_s
+        is_announced = sighting is not None and sighting.is_restarting
+        has_session = sighting is not None and sighting.has_session
+        is_recent = (
+            sighting is not None and term_s < sighting.last_heard_at - evidence.started_at + grace_s
+        )
+        if has_session and is_recent and not is_announced:
+            return NodeState.READY
+        # Only a READY node can begin a restart, so repeated announcements do not extend it.
+        if node.state is NodeState.DISCONNECTED or (is_announced and node.state is NodeState.READY):
+            since = term_s if timers.restarting_since is None else timers.restarting_since
+            has_expired = term_s >= since + max(RESTART_GRACE_S, grace_s)
+            return NodeState.DOWN if has_expired else NodeState.DISCONNECTED
+        is_confirmed_dead = (
+            node.id in evidence.dead
+            and not has_session
+            and term_s >= REPORTS_AFTER_S
+            and timers.period_s <= HEARTBEAT_PERIOD_S
+        )
+        is_down = is_confirmed_dead or term_s >= timers.heard_at + grace_s
+        return NodeState.DOWN if is_down else node.state
+
+    def _enter(self, node: Node, state: NodeState, evidence: Evidence, term_s: float) -> None:
+        """Start or reset the timers that belong to a state."""
+        timers = self._timers[node.id]
+        if state is NodeState.READY:
+            timers.restarting_since = timers.silent_since = None
+        elif state is NodeState.DISCONNECTED and timers.restarting_since is None:
+            timers.restarting_since, timers.silent_since = term_s, None
+        elif state is NodeState.DOWN and timers.silent_since is None:
+            timers.is_inherited = node.state is NodeState.DOWN
+            if timers.is_inherited:
+                absence = node.absence or Absence()
+                timers.silent_since, is_held = term_s - absence.elapsed_s, absence.is_held
+            else:
+                timers.silent_since = self._missed_at(timers, term_s)
+                is_held = node.id in evidence.unseen and node.id not in evidence.sightings
+            timers.held_until = term_s + HOLD_S if is_held else -math.inf
+
+    def _missed_at(self, timers: _Timers, term_s: float) -> float:
+        """Return when a silent node's absence began."""
+        for since in (timers.silent_since, timers.restarting_since):
+            if since is not None:
+                return since
+        return min(term_s, timers.heard_at + timers.period_s)
+
+    def _held(self, evidence: Evidence, term_s: float) -> set[NodeId]:
+        """Return the DOWN nodes whose tasks must not be replaced yet.
+
+        Nodes that fail together are marked DOWN some seconds apart, so the first ones are held
+        while the others are merely silent. Once most are DOWN, the hold lasts `HOLD_S` even if some
+        return. Nodes that failed earlier count neither as silent nor as members.
+        """
+        down = {node: it for node, it in self._timers.items() if it.silent_since is not None}
+        latest = max((self._missed_at(it, term_s) for it in down.values()), default=-math.inf)
+        window_s = TOGETHER_S + self._period_s
+        together = {
+            node
+            for node, it in down.items()
+            if not it.is_inherited and self._missed_at(it, term_s) >= latest - window_s
+        }
+        overdue = sum(
+            (node in evidence.dead or term_s >= it.heard_at + OVERDUE_PERIODS * it.period_s)
+            and self._missed_at(it, term_s) <= latest + window_s
+            for node, it in self._timers.items()
+            if node not in down and it.restarting_since is None
+        )
+        half = (len(self._timers) - len(down) + len(together)) / 2
+        if len(together) > half:
+            for node in together:
+                down[node].held_until = max(down[node].held_until, latest + HOLD_S)
+        held = {node for node, it in down.items() if term_s < it.held_until}
+        return held | together if len(together) <= half < len(together) + overdue else held
 
 
-def _message(node: Node, state: NodeState) -> str:
+def _expired_delay_s(snapshot: Snapshot, node: Node, silent_s: float) -> float:
+    """Return the longest expired replacement delay of a node's tasks: one write per delay."""
+    services = snapshot.tasks.by_node.get(node.id, NO_TASKS).derive(_live_services)
+    delays = (delay_s(snapshot, it) for it in map(snapshot.services.get, services) if it)
+    recorded_s = node.absence.elapsed_s if node.absence else 0.0
+    return max([recorded_s, *(it for it in delays if it <= silent_s)])
+
+
+def _live_services(tasks: Group) -> set[ServiceId]:
+    return {task.service for task in tasks.values() if is_live(task)}
+
+
+def _message(node: Node, state: NodeState, absence: Absence | None) -> str:
     if state is not NodeState.DOWN:
-        return ""
-    return NEVER_CONNECTED if node.state is NodeState.UNKNOWN else HEARTBEAT_FAILURE
+        return RESTARTING if state is NodeState.DISCONNECTED else ""
+    if node.state is NodeState.UNKNOWN or node.message == NEVER_CONNECTED:
+        return NEVER_CONNECTED
+    return HELD if absence and absence.is_held else HEARTBEAT_FAILURE
 
 
 def _is_forgotten(node: Node, now: float) -> bool:
@@ -95,34 +250,3 @@ def _is_forgotten(node: Node, now: float) -> bool:
         and node.spec.role is Role.WORKER  # a manager may have a vote already
         and now >= node.meta.created_at + UNCONNECTED_S
     )
-
-
-def _state(snapshot: Snapshot, node: Node, evidence: Evidence, now: float) -> NodeState:
-    if now >= _down_at(snapshot, node, evidence, now):
-        return NodeState.DOWN
-    if _is_missed_by_both(node.id, evidence):
-        has_reports = now >= evidence.started_at + REPORTS_AFTER_S
-        return NodeState.DOWN if has_reports else node.state
-    sighting = evidence.sightings.get(node.id)
-    if sighting and sighting.has_session and now < sighting.last_heard_at + _grace_s(snapshot):
-        return NodeState.READY
-    return node.state
-
-
-def _is_missed_by_both(node: NodeId, evidence: Evidence) -> bool:
-    sighting = evidence.sightings.get(node)
-    return node in evidence.dead and not (sighting and sighting.has_session)
-
-
-def _down_at(snapshot: Snapshot, node: Node, evidence: Evidence, now: float) -> float:
-    """Return when `node` is DOWN unless it is heard of before."""
-    sighting = evidence.sightings.get(node.id)
-    heard_at = sighting.last_heard_at if sighting else 0.0
-    known_since = max(heard_at, evidence.started_at, wait_start(node.meta.created_at, now))
-    return known_since + _grace_s(snapshot)
-
-
-def _grace_s(snapshot: Snapshot) -> float:
-    cluster = snapshot.cluster
-    period_s = cluster.spec.heartbeat_period_s if cluster else HEARTBEAT_PERIOD_S
-    return GRACE_PERIODS * period_s

@@ -20,6 +20,7 @@ from itertools import count, islice
 from random import Random
 
 from cluster.control.clock import Clock
+from cluster.control.replacement import Replacements
 from cluster.control.restart import ENDED_BY_ITSELF
 from cluster.control.rollout import Rollout, is_updating
 from cluster.control.slot_updates import EligibleNodes, Outlook, SlotUpdates
@@ -112,26 +113,30 @@ class _Layout:
     """Those that have no task yet."""
     changes: Sequence[Change]
     """What does away with the others."""
+    deferred: Sequence[Slot] = ()
+    """Global slots on restarting nodes. An update is not complete without them."""
 
 
-def _decide_service(look: _Look, service: Service, tasks: Sequence[Task]) -> list[Change]:
+def _decide_service(look: _Look, service: Service, stored: Sequence[Task]) -> list[Change]:
+    replacements = Replacements(look.snapshot, service, stored, look.clock.now)
+    tasks = replacements.tasks
     updates = SlotUpdates(service, look.places, look.clock, look.rng)
     if service.spec.mode.is_job:
-        return _decide_job(look, service, tasks, updates)
+        return replacements.combine(_decide_job(look, service, tasks, updates))
     if service.spec.mode.is_global:
         layout = _global_layout(look, service, tasks, updates)
     else:
         layout = _replicated_layout(look, service, tasks, updates)
-    rollout = Rollout(service, layout.tended, look.clock)
+    rollout = Rollout(service, [*layout.tended, *layout.deferred], look.clock)
     step = rollout.next_step(lambda: _rollback_problem(look.snapshot, service))
     if step is not None:  # a rollback may ask for other slots
         after = apply(look.snapshot, [step], look.snapshot.index + 1)
         return [
             step,
-            *_decide_service(replace(look, snapshot=after), after.services[service.id], tasks),
+            *_decide_service(replace(look, snapshot=after), after.services[service.id], stored),
         ]
     changes = [*layout.changes, *updates.update(layout.tended, rollout)]
-    return changes + [updates.new_task(key) for key in layout.vacant]
+    return replacements.combine(changes + [updates.new_task(key) for key in layout.vacant])
 
 
 def _rollback_problem(snapshot: Snapshot, service: Service) -> str | None:
@@ -208,7 +213,7 @@ def _best_first(slots: Iterable[Slot], places: EligibleNodes) -> list[Slot]:
     running = {
         slot.key
         for slot in by_key
-        if any(is_live(t) and is_serving(t) and not places.is_lost(t) for t in slot.tasks)
+        if any(is_live(t) and is_serving(t) and places.is_reachable(t) for t in slot.tasks)
     }
     kept = sorted(by_key, key=lambda slot: slot.key not in running)
     seen: Counter[NodeId | None] = Counter()
@@ -227,6 +232,7 @@ def _global_layout(
     usable = look.places.usable(service.spec.task.placement)
     changes: list[Change] = []
     tended: list[Slot] = []
+    deferred: list[Slot] = []
     taken: set[NodeId] = set()
     for key, slot in slots_of(tasks).items():
         node = nodes.get(NodeId(str(key)))
@@ -238,8 +244,10 @@ def _global_layout(
             changes += updates.stop_older(slot) + updates.stop_unless_ended(slot.newest)
         elif _takes_new_tasks(node):
             tended.append(slot)
+        elif node.state is NodeState.DISCONNECTED:
+            deferred.append(slot)
     vacant = [n for n in sorted(usable - taken) if _takes_new_tasks(nodes[n])]
-    return _Layout(tended, vacant[:CHANGES_MAX], changes)
+    return _Layout(tended, vacant[:CHANGES_MAX], changes, deferred)
 
 
 def _takes_new_tasks(node: Node) -> bool:

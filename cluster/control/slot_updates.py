@@ -25,12 +25,14 @@ from random import Random
 
 from cluster.control.clock import Clock
 from cluster.control.constraints import meets
+from cluster.control.replacement import down_node
 from cluster.control.restart import ENDED_BY_ITSELF, restart_at
 from cluster.control.rollout import Rollout, config_of, is_paused
 from cluster.control.slot_history import history_after
 from cluster.control.slots import (
     Slot,
     SlotKey,
+    is_live,
     is_outdated,
     is_over,
     is_serving,
@@ -82,9 +84,15 @@ class EligibleNodes:
         node = self._nodes.get(task.node)
         if node is None or is_misplaced_reader(self._snapshot, task):
             return True
+        if node.state is NodeState.DOWN:
+            return not is_live(task)  # `replacement` decides when to give it up
         if task.slot and is_node_bound(task.spec, service_labels(self._snapshot, task)):
-            return node.state is NodeState.DOWN or not meets(node, task.spec.placement.constraints)
+            return not meets(node, task.spec.placement.constraints)
         return not _is_usable(node, task.spec.placement)
+
+    def is_reachable(self, task: Task) -> bool:
+        """Return whether `task` is neither lost nor waiting for its node to return."""
+        return not self.is_lost(task) and down_node(self._snapshot, task) is None
 
     def usable(self, placement: Placement) -> frozenset[NodeId]:
         """Return the nodes that tasks with this placement may stay on."""

@@ -123,6 +123,8 @@ class SessionClient:
         self._tickets: asyncio.Queue[str] = asyncio.Queue(NODE_DIAL_BACKS_MAX)
         self._info: ClusterInfo | None = None
         self._news = asyncio.Event()
+        self._info_changed = asyncio.Event()
+        self._restarting = asyncio.Event()
         self._assigned_at: float | None = None
         """When the session brought its first assignment; None: it has not."""
         self.removed = asyncio.Event()
@@ -142,6 +144,13 @@ class SessionClient:
     def report(self, statuses: Mapping[TaskId, TaskStatus]) -> None:
         """Tell the managers the latest statuses of some tasks, as soon as there is a manager."""
         self._outbox.put(statuses)
+
+    async def announce_restart(self, node: NodeId) -> None:
+        """Announce that this node's daemon is restarting, and wait until that is committed."""
+        self._restarting.set()
+        while self._info is None or node not in self._info.restarting_nodes:
+            self._info_changed.clear()
+            await self._info_changed.wait()
 
     async def hang_up(self) -> None:
         """End the session, if there is one; `connect` decides when there is another."""
@@ -213,7 +222,12 @@ class SessionClient:
             self._inbox.forget_sequence()
         timing = self._timing
         longest = min(timing.backoff_s_max, timing.backoff_s_min * 2.0 ** min(last.number, 30))
-        await asyncio.sleep(longest * self._rng.uniform(0.5, 1.0))
+        pause_s = longest * self._rng.uniform(0.5, 1.0)
+        if self._restarting.is_set():  # the announcement cannot wait for a long backoff
+            await asyncio.sleep(timing.backoff_s_min)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(pause_s):
+                await self._restarting.wait()
         return _Round(number=last.number + 1)
 
     async def _session(self, manager: ManagerAddress) -> SessionLost:
@@ -246,6 +260,7 @@ class SessionClient:
             informed=self._take_info,
             assigned=self._take_assignment,
             dial_back=self._take_ticket,
+            restarting=self._restarting,
         )
         return await Conversation(channel, user, self._timing.session, self._rng).hold()
 
@@ -255,6 +270,7 @@ class SessionClient:
 
     def _take_info(self, info: ClusterInfo) -> None:
         self._info = info
+        self._info_changed.set()
         self._managers = managers_in(info) or self._managers
         self._news.set()
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from random import Random
 from typing import assert_never
@@ -77,6 +78,8 @@ class SessionUser:
     assigned: Callable[[], None]
     """`inbox` has a new assignment."""
     dial_back: Callable[[DialBack], None]
+    restarting: asyncio.Event
+    """Set when the daemon is about to stop."""
 
 
 class Conversation:
@@ -94,6 +97,7 @@ class Conversation:
         self._info: ClusterInfo | None = None
         """As this session has told it."""
         self._period_s = 5.0
+        self._beat_now = asyncio.Event()
         self._acks: asyncio.Queue[int] = asyncio.Queue()
 
     async def hold(self) -> SessionLost:
@@ -104,6 +108,7 @@ class Conversation:
             async with TaskGroup() as group:
                 group.create_task(self._listen(group))
                 group.create_task(self._beat())
+                group.create_task(self._announce_restart())
                 group.create_task(self._tell_statuses())
         except* ChannelClosed as errors:
             lost = _lost(errors)
@@ -159,6 +164,8 @@ class Conversation:
         return patch(self._info, difference)
 
     def _inform(self, info: ClusterInfo) -> None:
+        if info.heartbeat_period_s != self._period_s:
+            self._beat_now.set()
         self._info, self._period_s = info, info.heartbeat_period_s
         self._user.informed(info)
 
@@ -172,17 +179,24 @@ class Conversation:
                 asked_at = None
             if asked_at is not None and now >= asked_at + self._timing.ack_s:
                 raise SessionLost(f"no answer to a heartbeat in {self._timing.ack_s:g} seconds")
-            if now >= next_beat_at:
+            if now >= next_beat_at or self._beat_now.is_set():
+                self._beat_now.clear()
                 number += 1
                 asked_at = asked_at or now
                 async with asyncio.timeout(self._timing.ack_s):
-                    await self._send(Heartbeat(number))
+                    await self._send(Heartbeat(number, self._user.restarting.is_set()))
                 jitter = self._rng.uniform(1 - HEARTBEAT_JITTER, 1 + HEARTBEAT_JITTER)
                 next_beat_at = now + self._period_s * jitter
             due = next_beat_at
             if asked_at is not None:
                 due = min(due, asked_at + self._timing.ack_s)
-            await asyncio.sleep(due - self._loop.time())
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(due):
+                    await self._beat_now.wait()
+
+    async def _announce_restart(self) -> None:
+        await self._user.restarting.wait()
+        self._beat_now.set()
 
     async def _tell_statuses(self) -> None:
         number = 0

@@ -97,6 +97,8 @@ class Heartbeat:
     """The node lives."""
 
     number: int
+    is_restarting: bool = False
+    """The daemon is about to stop, and leaves its tasks running. Holds for the whole session."""
 
 
 @dataclass(frozen=True, slots=True)

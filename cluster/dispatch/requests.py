@@ -117,6 +117,7 @@ class ReportedSighting:
     age_s: float
     """Seconds since it was last seen: managers' clocks need not agree."""
     is_connected: bool
+    is_restarting: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -130,6 +130,7 @@ class _Session:
     sources: Sources = ()
     """What the assignment that it was told follows from."""
     status_batch: asyncio.Task[None] | None = None
+    is_restarting: bool = False
 
     @property
     def node(self) -> NodeId:
@@ -218,7 +219,9 @@ class SessionServer:
         """Return what all managers that reported see of each node: for the leader."""
         behind = self._clock() - self._loop.time()
         seen = self._sightings.joined(self._loop.time(), self._replica.snapshot().nodes)
-        return {n: Sighting(n, s.at + behind, s.is_connected) for n, s in seen.items()}
+        return {
+            n: Sighting(n, s.at + behind, s.is_connected, s.is_restarting) for n, s in seen.items()
+        }
 
     def has_session(self, node: NodeId) -> bool:
         """Return whether the node has its session here."""
@@ -451,11 +454,17 @@ class SessionServer:
         if self._clock() > session.identity.not_after:
             raise SessionEnded(CloseCode.REFUSED, "the node's certificate has expired")
         if self._sessions.get(session.node) is session:
-            self._sightings.saw(session.node, self._loop.time())
+            self._sightings.saw(
+                session.node, self._loop.time(), is_restarting=session.is_restarting
+            )
 
     async def _receive(self, session: _Session, message: NodeMessage, group: TaskGroup) -> None:
         match message:
             case Heartbeat(number=number):
+                if message.is_restarting and not session.is_restarting:
+                    session.is_restarting = True
+                    self._check_still_welcome(session)
+                    self._sighted.set()
                 await session.send(HeartbeatAck(number))
             case StatusBatch():
                 if session.status_batch is not None and not session.status_batch.done():

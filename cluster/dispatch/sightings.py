@@ -29,6 +29,7 @@ class Seen:
 
     at: float
     is_connected: bool
+    is_restarting: bool = False
 
 
 class Sightings:
@@ -38,9 +39,9 @@ class Sightings:
         self._own: dict[NodeId, Seen] = {}
         self._reports: dict[NodeId, tuple[float, dict[NodeId, Seen]]] = {}
 
-    def saw(self, node: NodeId, now: float) -> None:
+    def saw(self, node: NodeId, now: float, *, is_restarting: bool = False) -> None:
         """Note a message of the node."""
-        self._own[node] = Seen(now, is_connected=True)
+        self._own[node] = Seen(now, is_connected=True, is_restarting=is_restarting)
 
     def lost(self, node: NodeId, now: float) -> None:
         """Note that the node's session here is over; the node was last heard of before that."""
@@ -57,7 +58,7 @@ class Sightings:
             if seen.is_connected or now - seen.at < GONE_KEPT_S
         }
         return tuple(
-            ReportedSighting(node, max(0.0, now - seen.at), seen.is_connected)
+            ReportedSighting(node, max(0.0, now - seen.at), seen.is_connected, seen.is_restarting)
             for node, seen in sorted(self._own.items())
         )
 
@@ -65,7 +66,7 @@ class Sightings:
         """Note the list of another manager in place of its last one."""
         self._reports[manager] = (
             now,
-            {s.node: Seen(now - s.age_s, s.is_connected) for s in sightings},
+            {s.node: Seen(now - s.age_s, s.is_connected, s.is_restarting) for s in sightings},
         )
 
     def reporters(self, since: float) -> set[NodeId]:
@@ -91,4 +92,5 @@ class Sightings:
 
 
 def _join(one: Seen, other: Seen) -> Seen:
-    return Seen(max(one.at, other.at), one.is_connected or other.is_connected)
+    latest = one if one.at >= other.at else other
+    return replace(latest, is_connected=one.is_connected or other.is_connected)

@@ -56,6 +56,7 @@ class _Manager(msgspec.Struct):
 class _Node(msgspec.Struct):
     id: str = msgspec.field(name="ID")
     description: _Description = msgspec.field(name="Description")
+    status: _Status = msgspec.field(name="Status")
     manager: _Manager | None = msgspec.field(name="ManagerStatus", default=None)
 
 
@@ -104,10 +105,12 @@ class Api:
         return answer
 
     def running(self, service: str) -> list[_Task]:
-        """Return the running tasks of a service."""
+        """Return the running tasks of a service, except those on nodes that are down."""
         filters = urllib.parse.quote(json.dumps({"service": [service]}))
         tasks = msgspec.json.decode(self.call("GET", f"/tasks?filters={filters}"), type=list[_Task])
-        return [t for t in tasks if t.status.state == t.desired == "running"]
+        nodes = msgspec.json.decode(self.call("GET", "/nodes"), type=list[_Node])
+        down = {node.id for node in nodes if node.status.state == "down"}
+        return [t for t in tasks if t.status.state == t.desired == "running" and t.node not in down]
 
     def nodes(self) -> dict[str, _Node]:
         """Return all nodes by host name."""

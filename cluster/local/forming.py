@@ -16,6 +16,9 @@ from cluster.model import https
 from cluster.model.errors import ClusterError
 
 START_TIMEOUT_S = 60.0
+REPLACEMENT_DELAY_S = 2
+"""Far below the default, so that experiments with failures show their result quickly."""
+CLUSTER_SPEC = {"Orchestration": {"ReplacementDelay": REPLACEMENT_DELAY_S * 10**9}}
 JOINS_AT_ONCE = 8
 """All of them at once, on few cores, would make each wait longer than it has patience."""
 PORTS_TIMEOUT_S = 2.0
@@ -47,7 +50,7 @@ async def _form(cluster: LocalCluster) -> None:
         first,
         "POST",
         "/swarm/init",
-        {"ListenAddr": "0.0.0.0:2377", "AdvertiseAddr": first.address, "Spec": {}},
+        {"ListenAddr": "0.0.0.0:2377", "AdvertiseAddr": first.address, "Spec": CLUSTER_SPEC},
     )
     cluster.say(f"{first.name} made the cluster")
     tokens = (await get(cluster, first, "/swarm", _Swarm)).tokens

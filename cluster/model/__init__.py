@@ -8,13 +8,14 @@ Modules:
     barrier: lets pure code isolate failures per object
     cluster: the cluster's settings, trust and keys
     container: mounts, secrets, health checks and limits of a task
+    duration: parses Go durations
     errors: what can be wrong with a request
     file: secrets and configs
     finding: what `hivewire doctor` finds out
     health: what health checks tell of a task
     https: a service's names on the web
     ids: identifiers
-    labels: names of the boolean service labels
+    labels: the service labels that hivewire interprets
     link_local: the service label that opens link-local addresses
     logs: output of tasks
     meta: version and times of an object

@@ -144,6 +144,11 @@ class ClusterInfo:
     issuer: bytes = b""
     """SHA-256 of the root (PEM) that signs certificates now: who has one of another renews it."""
 
+    @property
+    def restarting_nodes(self) -> frozenset[NodeId]:
+        """The nodes that have announced a daemon restart."""
+        return frozenset(it.id for it in self.nodes if it.state is NodeState.DISCONNECTED)
+
     def https_served_by(self, node: NodeId) -> tuple[HttpsInfo, ...]:
         """Return the entries of `https` that a node serves itself, and whose secrets it gets."""
         if not self.https or any(it.id == node and it.terminates_tls for it in self.nodes):

@@ -12,6 +12,7 @@ from dataplane.addressing import GATEWAY_POOL
 
 HEARTBEAT_PERIOD_S = 5.0
 """Swarm's default (swarmkit manager/dispatcher)."""
+REPLACEMENT_DELAY_S = 30.0
 TASK_HISTORY_LIMIT = 5
 """Ended tasks kept per slot (Swarm's default)."""
 NODE_CERTIFICATE_VALIDITY_S = 90 * 24 * 3600.0
@@ -77,6 +78,8 @@ class ClusterSpec:
     """How long after its end the certificate of a member can still be renewed."""
     tls_constraints: tuple[str, ...] = ()
     """Placement constraints that a node must meet to receive the sites' private keys."""
+    replacement_delay_s: float = REPLACEMENT_DELAY_S
+    """Time from a DOWN node's first missed heartbeat until its tasks are replaced."""
 
 
 @dataclass(frozen=True, slots=True)

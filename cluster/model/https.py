@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from ipaddress import IPv4Network
 
 from cluster.model.errors import Invalid
-from cluster.model.labels import BOOLEAN_LABELS
+from cluster.model.labels import SERVICE_LABELS
 
 LABEL = "hivewire.https"
 """Names, separated by commas; the other labels begin with this and a dot."""
@@ -113,7 +113,7 @@ def balancers_of(services: Iterable[Https | None]) -> tuple[str, ...]:
 
 
 def _refuse_misspelt(labels: Iterable[str]) -> None:
-    known = (LABEL, *(f"{LABEL}.{option}" for option in _OPTIONS), *BOOLEAN_LABELS)
+    known = (LABEL, *(f"{LABEL}.{option}" for option in _OPTIONS), *SERVICE_LABELS)
     endings = [label.removeprefix(_PREFIX) for label in known]
     for label in sorted(labels):
         if label.lower().startswith(_PREFIX) and label not in known:

@@ -10,6 +10,8 @@ from cluster.model.meta import Meta
 from cluster.model.text import printable
 
 GOSSIP_PORT = 7946
+RESTART_GRACE_S = 120.0
+"""How long a node keeps its tasks and traffic after it announces a daemon restart."""
 REMOVED_NODES_MAX = 1024
 """Removed nodes that are remembered; then the one removed first is forgotten. Without a
 node object nobody opens that one a session, and it is in no list of members.
@@ -38,6 +40,7 @@ class NodeState(StrEnum):
     DOWN = "down"
     READY = "ready"
     DISCONNECTED = "disconnected"
+    """Its daemon announced a restart. Its tasks keep serving, but it receives no new ones."""
 
 
 class Feature(StrEnum):
@@ -139,6 +142,16 @@ def without_zone(address: str) -> str:
 
 
 @dataclass(frozen=True, slots=True)
+class Absence:
+    """How far the leader's timers for a DOWN node have run."""
+
+    elapsed_s: float = 0.0
+    """The longest replacement delay that has expired."""
+    is_held: bool = False
+    """Replacement is on hold after a cold start, or because most nodes fell silent together."""
+
+
+@dataclass(frozen=True, slots=True)
 class Node:
     """A member of the cluster."""
 
@@ -158,6 +171,8 @@ class Node:
     state: NodeState = NodeState.UNKNOWN
     message: str = ""
     meta: Meta = Meta()
+    absence: Absence | None = None
+    """None if it is not DOWN, or if 0.1.0 marked it DOWN, which had no replacement delay."""
 
 
 def node_name(node: Node) -> str:

@@ -116,6 +116,10 @@ class Task:
     """It is forgotten once it has ended; only where it has no service."""
     meta: Meta = Meta()
     history: SlotHistory | None = None
+    replaces: TaskId | None = None
+    """The task on a DOWN node that is kept if it returns before this one serves."""
+    reserved_vnis: tuple[int, ...] = ()
+    """VNIs of its networks that were deleted before it stopped; not reused until it has."""
 
 
 def sanitized_status(status: TaskStatus) -> TaskStatus:

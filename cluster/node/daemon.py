@@ -101,6 +101,7 @@ async def _run(config: NodeConfig, files_max: int) -> None:
         tasks = [group.create_task(it) for it in running]
         systemd.notify_ready()
         await stop.wait()
+        await node.announce_restart()
         for task in tasks:
             task.cancel()
     logger.info("stopped; tasks go on running")

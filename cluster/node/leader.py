@@ -9,9 +9,9 @@ from random import Random
 
 from cluster.allocation.tokens import SECRET_BYTES
 from cluster.ca.authority import new_join_tokens
-from cluster.control import allocation_key, ca_rotation, liveness
+from cluster.control import allocation_key, ca_rotation
 from cluster.control.incremental import IncrementalBatch
-from cluster.control.liveness import Evidence
+from cluster.control.liveness import Evidence, LivenessMonitor
 from cluster.fault_barrier import FaultBarrier
 from cluster.reconcile import reconcile
 from cluster.state.changes import Change
@@ -24,6 +24,8 @@ logger = logging.getLogger(__name__)
 
 LIVENESS_PERIOD_S = 0.5
 """Seconds between two looks at the heartbeats."""
+LIVENESS_REST_S = 0.1
+"""Least time between two writes of node states, which workers can provoke."""
 
 
 class Leader:
@@ -57,6 +59,7 @@ class Leader:
         begun = monotonic()
         logger.info("leading: index=%d", self._replica.snapshot().index)
         tasks = IncrementalBatch(self._rng, FaultBarrier("control"))
+        monitor = LivenessMonitor()
 
         def decide_liveness(snapshot: Snapshot) -> Sequence[Change]:
             now = self._clock()
@@ -65,7 +68,7 @@ class Leader:
                 return ()  # a task has changed
             self._alive = (snapshot.nodes, now)
             started_at = now - (monotonic() - begun)  # the wall clock may have been set since
-            return liveness.decide(snapshot, self._evidence(started_at), now)
+            return monitor.decide(snapshot, self._evidence(started_at), now)
 
         with (
             self._replica.watch() as tasks_changed,
@@ -91,6 +94,7 @@ class Leader:
                         decide_liveness,
                         self._proposer.propose,
                         next_look_s=lambda _: LIVENESS_PERIOD_S,
+                        rest_s=lambda: LIVENESS_REST_S,
                     )
                 )
                 group.create_task(

@@ -81,6 +81,7 @@ class Manager:
         contexts: TlsContexts,
         peers: Peers,
         dead: Callable[[], Collection[NodeId]],
+        unseen: Callable[[], Collection[NodeId]],
         locate: Callable[[str], str],
         clock: Callable[[], float],
         rng: Random,
@@ -88,7 +89,7 @@ class Manager:
     ) -> None:
         """Restore the replicated state from disk.
 
-        dead: nodes that gossip has declared dead. locate: host where a node may be that is not
+        dead, unseen: see `Evidence`. locate: host where a node may be that is not
         where it was. clock: unix time, seconds. backend: answers what workers may ask of the API.
 
         Raises:
@@ -99,6 +100,7 @@ class Manager:
         self._record = record
         self._peers = peers
         self._dead = dead
+        self._unseen = unseen
         self._clock = clock
         self._rng = rng
         self.ready = asyncio.Event()
@@ -377,7 +379,7 @@ class Manager:
             group.create_task(take_votes_back(self.replica, self.raft))
 
     def _evidence(self, started_at: float) -> Evidence:
-        return Evidence(started_at, self.sessions.sightings(), self._dead())
+        return Evidence(started_at, self.sessions.sightings(), self._dead(), self._unseen())
 
 
 def _split(address: str) -> tuple[str, int]:

@@ -46,6 +46,10 @@ SETTLE_S = 5.0
 """After a node is ready, its first tasks and its data plane still come."""
 LEAVE_RAFT_S = 5.0
 """How long a leaving manager tries to take its vote back."""
+ANNOUNCE_RESTART_S = 5.0
+"""How long a stopping daemon waits for the managers to record its restart; covers an election."""
+RELAY_RESTART_S = 0.3
+"""Time for a stopping manager to send its new state to the nodes that are connected to it."""
 SAVE_RETRY_S = 5.0
 """Before the membership is written again where the disk has refused it."""
 
@@ -226,6 +230,21 @@ class Member:
             with contextlib.suppress(ClusterError):
                 await self.manager.raft.remove_member(self.record.node, timeout_s=LEAVE_RAFT_S)
 
+    async def announce_restart(self) -> None:
+        """Ask the cluster to keep this node's tasks and traffic while the daemon is stopped."""
+        agent = self.agent
+        if agent is None or self.error or len(agent.info.nodes) <= 1:
+            return
+        try:
+            async with asyncio.timeout(ANNOUNCE_RESTART_S):
+                await agent.client.announce_restart(self.record.node)
+        except TimeoutError:
+            logger.warning("failed to announce the restart: no manager confirmed it")
+        else:
+            logger.info("restart announced")
+            if self.is_manager:
+                await asyncio.sleep(RELAY_RESTART_S)
+
     async def close(self) -> None:
         """Let go of everything without touching what runs."""
         if self.agent is not None:
@@ -265,6 +284,7 @@ class Member:
             contexts=contexts,
             peers=peers,
             dead=agent.dead_nodes,
+            unseen=agent.unseen_nodes,
             locate=agent.look_for,
             clock=self._clock,
             rng=self._rng,

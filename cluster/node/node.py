@@ -87,6 +87,11 @@ class Node:
         """
         await self._lives.run()
 
+    async def announce_restart(self) -> None:
+        """See `Member.announce_restart`."""
+        if self._member is not None:
+            await self._member.announce_restart()
+
     # What the API asks (see `Backend`).
 
     def membership(self) -> Membership:

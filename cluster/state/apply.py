@@ -20,7 +20,7 @@ from cluster.model.errors import (
     NotFound,
     OutOfSequence,
 )
-from cluster.model.ids import NetworkId, NodeId, is_same_name
+from cluster.model.ids import NetworkId, NodeId, TaskId, is_same_name
 from cluster.model.meta import Meta
 from cluster.model.node import REMOVED_NODES_MAX, Node, NodeDescription, RemovedNode
 from cluster.model.service import PublishMode, Service, host_ports
@@ -116,7 +116,7 @@ class Draft:
             case c.PutNetwork():
                 self._put_network(change)
             case c.DeleteNetwork():
-                self._delete_network(change.id)
+                self._delete_network(change.id, frozenset(change.ignored_tasks))
             case c.PutService():
                 self._put_service(change)
             case c.DeleteService():
@@ -225,7 +225,7 @@ class Draft:
         stamped = replace(network, meta=self._stamp(network.meta))
         self._networks = {**self._networks, network.id: stamped}
 
-    def _delete_network(self, network_id: NetworkId) -> None:
+    def _delete_network(self, network_id: NetworkId, ignored: frozenset[TaskId]) -> None:
         network = self._networks.get(network_id)
         if network is None:
             raise NotFound(f"network {network_id} not found")
@@ -238,8 +238,10 @@ class Draft:
                 )
         for task in self._tasks.tasks().values():
             attached = any(a.network == network_id for a in task.attachments)
-            if attached and task.status.state <= TaskState.RUNNING:
+            if attached and task.status.state <= TaskState.RUNNING and task.id not in ignored:
                 raise FailedPrecondition(f"network {network_id} is in use by task {task.id}")
+        for task in filter(None, map(self._tasks.get, sorted(ignored))):
+            self._tasks.put(replace(task, reserved_vnis=(*task.reserved_vnis, network.vni)))
         self._networks = _without(self._networks, network_id)
 
     def _put_service(self, change: c.PutService) -> None:
@@ -342,6 +344,10 @@ class Draft:
             return
         match change:
             case c.SetNodeState():
+                # The version stays, as it does on a manager of 0.1.0, which ignores this field.
+                if node.absence != change.absence:
+                    node = replace(node, absence=change.absence)
+                    self._nodes = {**self._nodes, change.id: node}
                 merged = replace(node, state=change.state, message=change.message)
                 if merged != node and change.timestamp:
                     merged = replace(merged, meta=replace(node.meta, updated_at=change.timestamp))

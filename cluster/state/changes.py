@@ -15,7 +15,7 @@ from cluster.model.cluster import Cluster
 from cluster.model.file import ClusterFile
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network
-from cluster.model.node import Node, NodeDescription, NodeState
+from cluster.model.node import Absence, Node, NodeDescription, NodeState
 from cluster.model.service import Endpoint, Service, UpdateStatus
 from cluster.model.task import Attachment, Task, TaskState, TaskStatus
 from cluster.model.volume import VolumeBinding
@@ -65,6 +65,8 @@ class DeleteNetwork:
     """Delete a network. Refused while a service or task is attached to it."""
 
     id: NetworkId
+    ignored_tasks: tuple[TaskId, ...] = ()
+    """Stopping tasks on unreachable nodes. They reserve the VNI instead of blocking the change."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,6 +199,7 @@ class SetNodeState:
     message: str
     timestamp: float = 0.0
     """Unix time, seconds; 0: not told."""
+    absence: Absence | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,6 +21,7 @@ import pytest
 from cluster.local.client import Api
 from cluster.local.control import Request, ask, ask_with_socket
 from cluster.local.layout import UNDERLAY_CLIENTS, Layout
+from cluster.model.cluster import REPLACEMENT_DELAY_S
 from tests.e2e import lab
 from tests.prerequisites import LOCAL_CLUSTER, requires
 
@@ -39,7 +40,11 @@ def layout() -> Generator[Layout]:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     with lab.local_cluster(lab.short_directory(), managers=1, workers=1) as made:
-        lab.create_web(Api(made.socket(made.nodes[0])), replicas=2, port=8080)
+        api = Api(made.socket(made.nodes[0]))
+        version = json.loads(api.call("GET", "/swarm"))["Version"]["Index"]
+        default = {"Orchestration": {"ReplacementDelay": int(REPLACEMENT_DELAY_S * 1e9)}}
+        api.call("POST", f"/swarm/update?version={version}", default)
+        lab.create_web(api, replicas=2, port=8080)
         yield made
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
@@ -50,9 +55,7 @@ def victim(layout: Layout) -> Generator[Api]:
     api = Api(layout.socket(layout.nodes[0]))
     lab.wait_until("all nodes are ready", lambda: states(api) == ["ready", "ready"])
     before = memory_mb(layout), facts(api)
-    own = {task.id for task in api.running("web") if task.node == api.nodes()["m1"].id}
     yield api
-    assert own <= {task.id for task in api.running("web")}
     assert facts(api) == before[1]
     assert memory_mb(layout) - before[0] < GROWTH_MB_MAX
     for node in layout.nodes:
@@ -64,13 +67,14 @@ def states(api: Api) -> list[str]:
 
 
 def facts(api: Api) -> list[object]:
-    """Return what may not change: who there is, and what is to run."""
+    """Return what may not change: who there is, and what runs."""
     nodes = json.loads(api.call("GET", "/nodes"))
     services = json.loads(api.call("GET", "/services"))
     return [
         sorted((n["ID"], n["Spec"]["Role"]) for n in nodes),
         [(s["ID"], s["Version"]["Index"]) for s in services],
         json.loads(api.call("GET", "/swarm"))["ID"],
+        sorted(task.id for task in api.running("web")),
     ]
 
 
@@ -107,8 +111,6 @@ def restart_worker(layout: Layout, api: Api) -> None:
     ask(layout.control_socket, Request(do="start", node="w1"))
     lab.wait_until("it has a session", lambda: log.read_text().count("session begun") > begun)
     lab.wait_until("all nodes are ready", lambda: states(api) == ["ready", "ready"])
-    # On a busy machine the start takes longer than `RESTART_S`: its task is replaced then.
-    lab.wait_until("both replicas run", lambda: len(api.running("web")) == 2)
 
 
 @pytest.mark.parametrize("port", STREAM_PORTS)
@@ -122,6 +124,7 @@ def test_thousands_of_half_open_connections(layout: Layout, victim: Api, port: i
             if number == CONNECTIONS // 2:
                 assert len(victim.running("web")) == 2
         restart_worker(layout, victim)
+        assert len(victim.running("web")) == 2
 
 
 def test_slow_strangers_behind_a_handshake(layout: Layout, victim: Api) -> None:
@@ -142,6 +145,7 @@ def test_slow_strangers_behind_a_handshake(layout: Layout, victim: Api) -> None:
             except OSError:
                 continue
         restart_worker(layout, victim)
+        assert len(victim.running("web")) == 2
 
 
 def test_requests_that_are_too_large_or_no_requests(layout: Layout, victim: Api) -> None:
@@ -193,3 +197,4 @@ def test_garbage_in_datagrams(layout: Layout, victim: Api, port: int) -> None:
             size = (0, 1, 12, 64, 1200, 1472, 9216, 60000)[number % 8]
             made.send((vxlan if number % 3 == 0 else b"") + os.urandom(size))
     restart_worker(layout, victim)
+    assert len(victim.running("web")) == 2

@@ -25,6 +25,7 @@ from cluster.model.cluster import (
     JoinTokens,
 )
 from cluster.model.errors import Invalid, Unimplemented
+from cluster.model.labels import REPLACEMENT_DELAY_S_MAX
 from cluster.model.node import Availability
 from dataplane.addressing import GATEWAY_POOL_PREFIX_LENGTH
 
@@ -137,11 +138,15 @@ def read_cluster_spec(body: Json, old: ClusterSpec) -> ClusterSpec:
         spec.texts("TLSConstraints") if spec.has("TLSConstraints") else old.tls_constraints
     )
     validate_tls_constraints(constraints)
+    delay_s = spec.fields("Orchestration").seconds("ReplacementDelay", old.replacement_delay_s)
+    if delay_s > REPLACEMENT_DELAY_S_MAX:
+        raise Invalid(f"invalid replacement delay '{delay_s:g}s': expected at most 24h")
     return replace(
         old,
         tls_constraints=constraints,
         labels=spec.text_map("Labels") if spec.has("Labels") else old.labels,
         task_history_limit=history,
+        replacement_delay_s=delay_s,
         heartbeat_period_s=heartbeat_s or old.heartbeat_period_s,
         node_certificate_validity_s=validity_s or old.node_certificate_validity_s,
         renewal_grace_s=ca.seconds("RenewalGrace", old.renewal_grace_s),
@@ -245,7 +250,10 @@ def cluster_spec_view(spec: ClusterSpec) -> Json:
     known: Json = {
         "Name": "default",
         "Labels": spec.labels,
-        "Orchestration": {"TaskHistoryRetentionLimit": spec.task_history_limit},
+        "Orchestration": {
+            "TaskHistoryRetentionLimit": spec.task_history_limit,
+            "ReplacementDelay": nanoseconds(spec.replacement_delay_s),
+        },
         "Raft": {**_RAFT_DEFAULTS, **_non_zero(as_object(sent.get("Raft")) or {})},
         "Dispatcher": {"HeartbeatPeriod": nanoseconds(spec.heartbeat_period_s)},
         "CAConfig": {

@@ -29,7 +29,7 @@ from cluster.model.service import (
     ServiceSpec,
     TaskSpec,
 )
-from cluster.model.task import TaskState
+from cluster.model.task import TaskState, is_ended
 from cluster.model.web_certificate import certificate_key
 from cluster.state.https import missing_secret, secrets_by_name
 from cluster.state.snapshot import Snapshot
@@ -251,7 +251,9 @@ def service_statuses(snapshot: Snapshot) -> dict[ServiceId, Json]:
         if t.status.state is TaskState.RUNNING and t.node in up
     )
     desired = Counter(
-        t.service for t in snapshot.tasks.values() if t.desired_state is TaskState.RUNNING
+        t.service
+        for t in snapshot.tasks.values()
+        if t.desired_state is TaskState.RUNNING and (t.node in up or is_ended(t.status.state))
     )
     completed = Counter(
         t.service

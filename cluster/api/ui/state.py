@@ -44,6 +44,8 @@ def node_row(node: Node, leader: NodeId | None, belief: str) -> NodeRow:
     level: Level = "ok"
     if node.state is NodeState.DOWN:
         level, problem = "critical", f"is down: {node.message}".removesuffix(": ")
+    elif node.state is NodeState.DISCONNECTED:
+        level, problem = "warning", "is restarting its daemon"
     elif belief in ("dead", "left"):
         state, level, problem = "unreachable", "critical", "does not answer gossip"
     elif belief == "suspect":

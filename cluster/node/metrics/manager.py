@@ -37,7 +37,8 @@ def _degraded(state: Snapshot) -> int:
             or (task.status.state is TaskState.COMPLETE and may_end)
             for task in current
         )
-        wanted = len(current) if service.spec.mode.is_global else service.spec.replicas
+        reachable = sum(task.node in up for task in current)
+        wanted = reachable if service.spec.mode.is_global else service.spec.replicas
         count += healthy < wanted and not service.spec.mode.is_job
     return count
 

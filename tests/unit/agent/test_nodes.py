@@ -16,6 +16,7 @@ import pytest
 from cluster.agent.worker import Worker
 from cluster.model.assignment import Assignment
 from cluster.model.ids import NodeId
+from cluster.model.node import NodeState
 from cluster.model.service import EndpointMode
 from cluster.model.task import Task, TaskState, is_ended
 from dataplane.plan import Protocol
@@ -215,3 +216,24 @@ async def test_address_is_free_for_the_next_task(tmp_path: Path) -> None:
         await wait_until(lambda: S.RUNNING in bench.states(heir.id))
         await wait_until(partial(sees, bench, {"10.0.1.11"}))
         assert [s.id for s in bench.driver.plan.sandboxes] == [heir.id]
+
+
+@virtual
+async def test_restarting_peer_loses_traffic_after_two_minutes_without_managers(
+    tmp_path: Path,
+) -> None:
+    nodes = benches(tmp_path, A, B)
+    nodes[A].hosts_answer = True
+    async with nodes[A].worker() as first, nodes[B].worker() as second:
+        told(first, assignment(on(A, 1)))
+        told(second, assignment(on(B, 2)))
+        await wait_until(lambda: len(backends(nodes[A])) == 2)
+        peers = (
+            replace(it, state=NodeState.DISCONNECTED) if it.id == B else it for it in info().nodes
+        )
+        first.set_cluster_info(replace(info(), nodes=tuple(peers)))
+        nodes[A].ether.set_state(B, State.DEAD)
+        await asyncio.sleep(119)
+        assert len(backends(nodes[A])) == 2
+        await asyncio.sleep(2)
+        assert backends(nodes[A]) == {"10.0.1.11"}

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
 from cluster.api.backend import LocalTunnels
 from cluster.model.ids import NodeId
-from cluster.model.node import Role
+from cluster.model.node import NodeState, Role
 from cluster.model.task import TaskState, TaskStatus
 from cluster.state.changes import DeleteService, PutNode, ReportStatus
 from dataplane.driver import Tunnel
@@ -207,3 +208,19 @@ async def test_delete_waits_for_tasks_that_are_stopping(
         await backend.commit([ReportStatus(task.id, task.node, ended)])
         await deleting
     assert len(backend.snapshot().networks) == 1
+
+
+async def test_delete_ignores_a_removed_task_on_a_down_node(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    network_id = await create(api, "shop")
+    await api.post("/services/create", service_spec(Networks=[{"Target": "shop"}]), 201)
+    (task,) = backend.snapshot().tasks.values()
+    assert task.node
+    node = replace(backend.snapshot().nodes[task.node], state=NodeState.DOWN)
+    old = replace(node, description=replace(node.description, engine_version="0.1.0"))
+    await backend.commit([PutNode(old), DeleteService(task.service)])
+    assert "in use" in await api.refused("DELETE", f"/networks/{network_id}", 400)
+    new = replace(node, description=replace(node.description, engine_version="0.2.0"))
+    await backend.commit([PutNode(new)])
+    await api.delete(f"/networks/{network_id}", 204)

@@ -43,7 +43,10 @@ async def test_init_as_the_docker_cli_sends_it(outside: Caller, backend: MemoryB
     assert (swarm["SubnetSize"], swarm["DataPathPort"]) == (26, 4790)
     assert swarm["Spec"]["Name"] == "default"
     assert swarm["Spec"]["Labels"] == {}
-    assert swarm["Spec"]["Orchestration"] == {"TaskHistoryRetentionLimit": 3}
+    assert swarm["Spec"]["Orchestration"] == {
+        "TaskHistoryRetentionLimit": 3,
+        "ReplacementDelay": 30 * 10**9,
+    }
     assert swarm["Spec"]["Dispatcher"] == {"HeartbeatPeriod": 5_000_000_000}
     assert swarm["Spec"]["Raft"]["ElectionTick"] == 10
     assert "already part of a swarm" in await outside.refused("POST", "/swarm/init", 503, {})
@@ -121,7 +124,10 @@ async def test_update_settings(api: Caller) -> None:
     version = str(swarm["Version"]["Index"])
     await api.post("/swarm/update", spec, version=version)
     changed = await api.get("/swarm")
-    assert changed["Spec"]["Orchestration"] == {"TaskHistoryRetentionLimit": 9}
+    assert changed["Spec"]["Orchestration"] == {
+        "TaskHistoryRetentionLimit": 9,
+        "ReplacementDelay": 30 * 10**9,
+    }
     assert changed["Spec"]["Labels"] == {"a": "b"}
     assert changed["JoinTokens"] == swarm["JoinTokens"]
     for stale in (version, "0"):
@@ -195,3 +201,10 @@ async def test_tls_constraints_survive_an_update_from_the_docker_cli(api: Caller
     for spec in ({"TLSConstraints": constraints}, {"Labels": {"a": "b"}}):
         await api.post("/swarm/update", spec, version=await version(api))
         assert (await api.get("/swarm"))["Spec"]["TLSConstraints"] == constraints
+
+
+async def test_replacement_delay_survives_an_update_without_it(api: Caller) -> None:
+    for orchestration in ({"ReplacementDelay": 0}, {"TaskHistoryRetentionLimit": 9}):
+        version = str((await api.get("/swarm"))["Version"]["Index"])
+        await api.post("/swarm/update", {"Orchestration": orchestration}, version=version)
+        assert (await api.get("/swarm"))["Spec"]["Orchestration"]["ReplacementDelay"] == 0

@@ -47,6 +47,7 @@ async def test_promotion_is_refused_for_a_release_without_bindings(shell: Shell)
     ("options", "code", "message"),
     [
         ("--mount src=data,dst=/d --update-order start-first", 0, "hivewire.at-most-one=false"),
+        ("--label hivewire.replacement-delay=30", 1, "expected a duration"),
         ("--label hivewire.at-most-one=yes", 1, "expected true or false"),
         ("--label hivewire.node-bound=true", 1, "expected a service with a bind mount"),
         ("--container-label hivewire.at-most-one=true", 1, "expected it on a service"),

@@ -11,13 +11,12 @@ from cluster.control.liveness import (
     NEVER_CONNECTED,
     UNCONNECTED_S,
     Evidence,
+    LivenessMonitor,
     Sighting,
-    decide,
-    next_wakeup,
 )
 from cluster.model.ids import NodeId
 from cluster.model.meta import Meta
-from cluster.model.node import Node, NodeDescription, NodeSpec, NodeState, Role
+from cluster.model.node import Absence, Node, NodeDescription, NodeSpec, NodeState, Role
 from cluster.state.apply import apply
 from cluster.state.changes import Change, PutNode, SetNodeState
 from cluster.state.snapshot import Snapshot
@@ -26,6 +25,10 @@ A = NodeId("a")
 LED_SINCE = 1000.0
 NOW = 2000.0
 """Long after the leader began; a heartbeat period is 5 s."""
+
+
+def decide(state: Snapshot, seen: Evidence, now: float) -> list[Change]:
+    return LivenessMonitor().decide(state, seen, now)
 
 
 def snapshot(state: NodeState) -> Snapshot:
@@ -99,7 +102,7 @@ def test_a_node_that_has_just_joined_has_as_long() -> None:
     joined = Node(node.id, node.spec, node.description, index=1, meta=Meta(created_at=NOW - 10))
     young = apply(Snapshot(), [PutNode(joined)], 1)
     assert decide(young, evidence(), NOW) == []
-    assert next_wakeup(young, evidence(), NOW) == 5.0
+    assert decide(young, evidence(), NOW + 5) != []
 
 
 def test_a_worker_that_never_connected_is_forgotten() -> None:
@@ -122,14 +125,7 @@ def test_a_worker_that_never_connected_is_forgotten() -> None:
 
 def test_the_message_is_swarms() -> None:
     [change] = decide(snapshot(NodeState.READY), evidence(), NOW)
-    assert change == SetNodeState(A, NodeState.DOWN, "heartbeat failure", NOW)
-
-
-def test_it_wakes_up_for_the_next_that_silence_may_bring_down() -> None:
-    assert next_wakeup(snapshot(NodeState.READY), evidence(NOW - 5, session=True), NOW) == 10.0
-    assert next_wakeup(snapshot(NodeState.DOWN), evidence(), NOW) is None
-    early = evidence(dead=True, started_at=NOW - 0.25)
-    assert next_wakeup(snapshot(NodeState.READY), early, NOW) == 0.75
+    assert change == SetNodeState(A, NodeState.DOWN, "heartbeat failure", NOW, Absence())
 
 
 def test_heartbeats_sent_after_the_clock_was_set_back_do_not_keep_it_up_for_ever() -> None:

@@ -113,7 +113,12 @@ def check_state(snapshot: Snapshot) -> None:
         if task.gateway_host:
             holders[task.node, task.gateway_host] += 1
     assert all(count == 1 for count in holders.values()), holders.most_common(1)
-    wanted = Counter((t.service, slot_key(t)) for t in snapshot.tasks.values() if is_wanted(t))
+    suspended = {t.replaces for t in snapshot.tasks.values() if is_wanted(t)}
+    wanted = Counter(
+        (t.service, slot_key(t))
+        for t in snapshot.tasks.values()
+        if is_wanted(t) and t.id not in suspended
+    )
     assert all(count == 1 for count in wanted.values()), wanted.most_common(1)
     for node in snapshot.nodes.values():
         reserved = sum(t.spec.reservations.nano_cpus for t in unended if t.node == node.id)

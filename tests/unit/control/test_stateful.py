@@ -9,6 +9,7 @@ from random import Random
 
 import pytest
 
+from cluster.api.volume_bindings import release_changes
 from cluster.control.batch import decide_all
 from cluster.control.incremental import IncrementalBatch
 from cluster.model.container import Mount, MountKind
@@ -89,7 +90,7 @@ def test_slot_waits_for_its_node_until_released(world: World) -> None:
 
 def test_release_is_not_undone_by_history_and_confirms_no_stop(world: World) -> None:
     run(world, DB, "node a state=down")
-    world.apply([c.ReleaseVolume("data", NodeId("a"))])
+    world.apply(release_changes(world.snapshot, "data", NodeId("a")))
     assert "waiting for node a" in str(run(world, "run"))
     assert run(world, "node a availability=drain") == {"db.1": "b"}
 

@@ -103,7 +103,7 @@ SPEC = read_run({
 })  # fmt: skip
 SAMPLES: list[Any] = [
     m.Hello(REGISTRATION),
-    m.Heartbeat(1),
+    m.Heartbeat(1, is_restarting=True),
     m.StatusBatch(1, (m.StatusReport(TASK, RUNNING),)),
     m.LogData(1, (m.LogRecord(TASK, LogStream.STDOUT, 1, b"line"),)),
     m.LogEnd(1),

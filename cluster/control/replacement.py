@@ -1,0 +1,174 @@
+"""Decides when the tasks of a DOWN node are replaced, and which ones stay if it returns (pure).
+
+A desired state never goes back, so a task that might be kept must not be told to stop. Once its
+replacement is due, it is *suspended*: the rest of the orchestrator sees a copy that is shut down,
+and fills the slot as usual, while the stored task is unchanged. The stop is committed when the
+replacement serves. If the node returns first, the replacement is removed instead.
+
+This module reads no timers: `liveness` records the elapsed time in `Node.absence`. The scheduler
+holds back the replacement of a bound or at-most-one task (`stateful`), so such a task is kept.
+
+Source: `docs/decisions/0026-task-replacement-is-delayed.md`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from functools import cached_property
+
+from cluster.control.rollout import is_paused, is_updating
+from cluster.control.slots import (
+    Slot,
+    SlotKey,
+    is_live,
+    is_outdated,
+    is_serving,
+    is_wanted,
+    slot_key,
+    slots_of,
+    stop,
+)
+from cluster.model.cluster import REPLACEMENT_DELAY_S
+from cluster.model.container import MountKind, is_engine_socket
+from cluster.model.errors import Invalid
+from cluster.model.ids import TaskId
+from cluster.model.labels import replacement_delay_s
+from cluster.model.node import Availability, Node, NodeState
+from cluster.model.service import Service
+from cluster.model.task import Task, TaskState
+from cluster.model.volume import is_at_most_one, is_node_bound
+from cluster.state.changes import Change, PutTask
+from cluster.state.snapshot import Snapshot
+
+
+def delay_s(snapshot: Snapshot, service: Service) -> float:
+    """Return a service's replacement delay: its label, or else the cluster's setting."""
+    cluster = snapshot.cluster
+    default_s = cluster.spec.replacement_delay_s if cluster else REPLACEMENT_DELAY_S
+    try:
+        return replacement_delay_s(service.spec.labels, default_s)
+    except Invalid:  # stored by a release that did not validate the label
+        return default_s
+
+
+def down_node(snapshot: Snapshot, task: Task) -> Node | None:
+    """Return the task's node if it is DOWN."""
+    node = snapshot.nodes.get(task.node) if task.node else None
+    return node if node is not None and node.state is NodeState.DOWN else None
+
+
+class Replacements:
+    """The decisions for one service in one pass of the orchestrator.
+
+    Attributes:
+        tasks: The service's tasks as the rest of the orchestrator must see them.
+    """
+
+    def __init__(
+        self, snapshot: Snapshot, service: Service, tasks: Sequence[Task], now: float
+    ) -> None:
+        self._snapshot = snapshot
+        self._service = service
+        self._now = now
+        self._changes: list[Change] = []
+        self._desired: dict[TaskId, TaskState] = {}
+        self._suspended: dict[SlotKey, TaskId] = {}
+        self.tasks = tasks
+        affected = {slot_key(it) for it in tasks if it.replaces or down_node(snapshot, it)}
+        if not affected:
+            return
+        for slot in slots_of(it for it in tasks if slot_key(it) in affected).values():
+            self._decide(slot)
+        shown = (
+            replace(it, desired_state=self._desired[it.id]) if it.id in self._desired else it
+            for it in tasks
+        )
+        # A canceled replacement is newer than the kept task, but must not represent the slot.
+        self.tasks = [it for it in shown if not it.replaces or it.desired_state < TaskState.REMOVE]
+
+    def combine(self, changes: Iterable[Change]) -> list[Change]:
+        """Return these decisions, then `changes` with new tasks linked to the suspended ones."""
+        return self._changes + [
+            PutTask(replace(it.task, replaces=self._suspended[slot_key(it.task)]))
+            if isinstance(it, PutTask) and slot_key(it.task) in self._suspended
+            else it
+            for it in changes
+        ]
+
+    def _decide(self, slot: Slot) -> None:
+        original = next(filter(is_wanted, slot.tasks), None)
+        if original is None:
+            return
+        attempts = [
+            it
+            for it in slot.tasks
+            if it.replaces == original.id and it.desired_state < TaskState.REMOVE
+        ]
+        node = down_node(self._snapshot, original)
+        if any(is_wanted(it) and self._has_taken_over(it) for it in attempts):
+            self._stop(original, TaskState.SHUTDOWN)
+            self._decide(Slot(slot.key, tuple(it for it in slot.tasks if it is not original)))
+            return
+        if self._has_completed(original) or (node is None and is_live(original)):
+            for task in attempts:
+                self._stop(task, TaskState.REMOVE)
+        elif node is not None and is_live(original):
+            if not self._can_keep(original, slot):
+                self._stop(original, TaskState.SHUTDOWN)
+            elif attempts or self._is_due(original, node):
+                self._suspended[slot.key] = original.id
+                self._desired[original.id] = TaskState.SHUTDOWN
+        for task in slot.tasks:  # only one task of a slot can be kept
+            if task is not original and is_live(task) and down_node(self._snapshot, task):
+                self._stop(task, TaskState.SHUTDOWN)
+
+    def _stop(self, task: Task, desired: TaskState) -> None:
+        if task.id not in self._desired:
+            self._changes += stop(task, desired, self._now)
+            self._desired[task.id] = desired
+
+    def _has_taken_over(self, task: Task) -> bool:
+        return is_serving(task) or self._has_completed(task)
+
+    def _has_completed(self, task: Task) -> bool:
+        return self._service.spec.mode.is_job and task.status.state is TaskState.COMPLETE
+
+    def _can_keep(self, task: Task, slot: Slot) -> bool:
+        """Return False for a task that never reached its node, or that an update replaces."""
+        return (
+            task.status.state >= TaskState.ASSIGNED
+            and (is_paused(self._service) or not is_outdated(self._service, task))
+            and all(it is task or it.replaces == task.id for it in filter(is_live, slot.tasks))
+        )
+
+    def _is_due(self, task: Task, node: Node) -> bool:
+        """Return whether to create the replacement of a task on a DOWN node now."""
+        spec, absence = self._service.spec, node.absence
+        if absence is None or node.spec.availability is Availability.DRAIN or spec.mode.is_global:
+            return True
+        if is_node_bound(task.spec, spec.labels) or is_at_most_one(task.spec, spec.labels):
+            return True  # the replacement stays pending, and its status names the node
+        is_disposable = not spec.mode.is_job and not _has_writable_mounts(task)
+        if is_disposable and task.status.state is TaskState.ASSIGNED:
+            return True  # the node failed before it accepted the task
+        if absence.is_held:
+            return False
+        # An update would count the unreachable task as serving, and stop further replicas.
+        if is_disposable and (is_updating(self._service) or not self._has_serving_replica):
+            return True
+        return absence.elapsed_s >= delay_s(self._snapshot, self._service)
+
+    @cached_property
+    def _has_serving_replica(self) -> bool:
+        return any(
+            is_wanted(it) and is_serving(it) and not down_node(self._snapshot, it)
+            for it in self.tasks
+        )
+
+
+def _has_writable_mounts(task: Task) -> bool:
+    return any(
+        not it.is_read_only and it.kind is not MountKind.TMPFS and not is_engine_socket(it)
+        for it in task.spec.mounts
+    )

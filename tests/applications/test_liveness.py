@@ -1,0 +1,148 @@
+"""Healthy tasks outlive daemon restarts, partitions and cold starts, with the default timers."""
+
+from __future__ import annotations
+
+import json
+import signal
+import time
+from collections.abc import Generator
+from urllib.request import ProxyHandler, build_opener
+
+import pytest
+
+from tests.applications.lab import Lab, Node, TaskRow, running_lab
+from tests.e2e.lab import wait_until
+
+pytestmark = pytest.mark.timeout(300)
+STACK = """
+version: "3.8"
+services:
+  db: {image: nginx, volumes: ["data:/data"]}
+volumes: {data: }
+"""
+GOSSIP_VERDICT_S = 12
+"""Longer than gossip needs to declare a stopped daemon dead."""
+
+
+@pytest.fixture(scope="module")
+def lab() -> Generator[Lab]:
+    with running_lab() as made:
+        m1 = made["m1"]
+        m1.docker("service create -d --name web --replicas 3 -p 8080:80 nginx")
+        m1.docker("service create -d --name agent --mode global nginx")
+        m1.wait_running("web", 3)
+        m1.wait_running("agent", 3)
+        with made.scheduling_only_on("w1"):
+            m1.docker("stack deploy -c - shop", stdin=STACK)
+            m1.wait_running("shop_db", 1)
+        wait_until("all replicas answer", lambda: replicas_reached(m1) == 3)
+        yield made
+
+
+def replicas_reached(entry: Node) -> int:
+    answers = set[bytes]()
+    for _ in range(6):
+        with build_opener(ProxyHandler({})).open(f"http://{entry.address}:8080", timeout=5) as it:
+            answers.add(it.read())
+    return len(answers)
+
+
+def state(manager: Node, name: str) -> str:
+    return manager.api.nodes()[name].status.state
+
+
+def wait_for_state(manager: Node, wanted: str, *names: str) -> None:
+    wait_until(wanted, lambda: all(state(manager, it) == wanted for it in names), seconds=60)
+
+
+def all_tasks(lab: Lab) -> set[TaskRow]:
+    return {task for service in ("web", "agent", "shop_db") for task in lab["m1"].tasks(service)}
+
+
+def check_planned_restart(lab: Lab, node: Node, entry: Node) -> None:
+    before = all_tasks(lab)
+    node.stop_daemon()
+    for _ in range(GOSSIP_VERDICT_S):
+        assert replicas_reached(entry) == replicas_reached(node) == 3
+        time.sleep(1)
+    node.start_daemon()
+    wait_for_state(lab["m1"], "ready", *(it.name for it in lab.nodes))
+    wait_until("all replicas answer", lambda: replicas_reached(entry) == 3)
+    assert all_tasks(lab) == before
+
+
+@pytest.mark.parametrize("name", ["w1", "m1"])
+def test_planned_restart_keeps_tasks_and_traffic(lab: Lab, name: str) -> None:
+    check_planned_restart(lab, lab[name], lab["w2"])
+
+
+def test_changed_heartbeat_period_marks_no_healthy_node_down(lab: Lab) -> None:
+    m1, before = lab["m1"], all_tasks(lab)
+    m1.hivewire("swarm update --replacement-delay 31s")
+    m1.docker("swarm update --dispatcher-heartbeat 60s")
+    spec = json.loads(m1.api.call("GET", "/swarm"))["Spec"]
+    assert spec["Orchestration"]["ReplacementDelay"] == 31 * 10**9
+    nodes = m1.docker("node inspect -f {{.UpdatedAt}} m1 w1 w2")
+    lab["w1"].stop_daemon(signal.SIGKILL)
+    time.sleep(17)
+    lab["w1"].start_daemon()
+    m1.docker("swarm update --dispatcher-heartbeat 5s")
+    time.sleep(8)
+    assert m1.docker("node inspect -f {{.UpdatedAt}} m1 w1 w2") == nodes
+    assert all_tasks(lab) == before
+
+
+def test_tasks_are_kept_when_all_nodes_are_partitioned(lab: Lab) -> None:
+    m1, before = lab["m1"], all_tasks(lab)
+    for node in lab.nodes:
+        node.disconnect()
+    time.sleep(40)
+    assert "volume shop_data is on node w1, which is down" in m1.tasks("shop_db")[-1].error
+    assert m1.docker("service ls --format {{.Replicas}}").split() == ["1/1", "0/1", "1/3"]
+    for node in lab.nodes:
+        node.reconnect()
+    wait_until("the same tasks run", lambda: all_tasks(lab) == before, seconds=60)
+    wait_for_state(m1, "ready", "w1", "w2")
+
+
+def test_replicas_stay_spread_when_workers_boot_late(lab: Lab) -> None:
+    m1 = lab["m1"]
+    for node in lab.nodes:
+        node.power_off()
+    m1.power_on()
+    lab["w2"].power_on()
+    wait_for_state(m1, "down", "w1")
+    assert "on hold" in m1.docker("node inspect -f {{.Status.Message}} w1")
+    old = {task.id for task in m1.tasks("web") if task.node == "w1"}
+    lab["w1"].power_on()
+    wait_until("w1 reports", lambda: old.isdisjoint(it.id for it in m1.wait_running("web", 3)))
+    assert {task.node for task in m1.wait_running("web", 3)} == {"m1", "w1", "w2"}
+
+
+def test_stack_is_removed_and_replica_replaced_while_a_node_is_down(lab: Lab) -> None:
+    m1, w1 = lab["m1"], lab["w1"]
+    wait_until("the database runs", lambda: w1.docker("ps -q -f name=shop_db"))
+    before = m1.tasks("web")
+    w1.disconnect()
+    wait_for_state(m1, "down", "w1")
+    assert m1.tasks("web") == before
+    m1.docker("stack rm shop")
+    assert "shop" not in m1.docker("network ls")
+    m1.docker("stack deploy -c - shop", stdin=STACK)
+    wait_until("it waits", lambda: any("to confirm" in it.error for it in m1.tasks("shop_db")))
+    wait_until("the replica is replaced", lambda: len(m1.api.running("web")) == 3, seconds=60)
+    w1.reconnect()
+    assert m1.wait_running("shop_db", 1)[0].node == "w1"
+    assert len(w1.docker("ps -q -f name=shop_db").split()) == 1
+    wait_until("the old replica stops", lambda: not w1.docker("ps -q -f name=web"))
+    assert "Traceback" not in w1.log.read_text()
+
+
+def test_planned_restart_of_the_leader_keeps_tasks_and_traffic(lab: Lab) -> None:
+    m1 = lab["m1"]
+    m1.docker("node promote w1 w2")
+    wait_until("three managers", lambda: m1.docker("node ls").count("Reachable") == 2, seconds=60)
+    wait_until(
+        "all replicas answer", lambda: replicas_reached(m1) == replicas_reached(lab["w2"]) == 3
+    )
+    check_planned_restart(lab, m1, lab["w2"])
