@@ -5,6 +5,7 @@ numbers are not is said in each module. Peers come from Debian and are installed
 
 Modules:
     certificates: certificates of a made-up cluster
+    churn: memory of a manager and a worker while objects are created and removed
     commit_node: one manager of the commits benchmark
     commits: control plane: committed writes beside etcd
     containers: what a container costs beside a plain process

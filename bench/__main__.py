@@ -30,13 +30,15 @@ NAMES = (
     "https",
     "ui",
 )
+LONG_NAMES = ("churn",)
+"""Benchmarks that run only when named."""
 
 
 def main() -> int:
     """Run what was asked for and return the exit code."""
     names = sys.argv[1:] or list(NAMES)
-    if unknown := set(names) - set(NAMES):
-        say(f"unknown: {', '.join(sorted(unknown))}; known: {', '.join(NAMES)}")
+    if unknown := set(names) - {*NAMES, *LONG_NAMES}:
+        say(f"unknown: {', '.join(sorted(unknown))}; known: {', '.join(NAMES + LONG_NAMES)}")
         return 2
     say(f"machine: {machine()}")
     failed = 0

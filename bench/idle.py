@@ -87,18 +87,20 @@ def daemon_pid(data_root: Path) -> int:
         ClusterError: there is not exactly one.
     """
     mark = f"\0--data-root\0{data_root}\0".encode()
-    found = {pid for pid in _pids() if mark in _read(pid, "cmdline")}
-    own = [pid for pid in found if _parent(pid) not in found]
+    found = {pid for pid in all_pids() if mark in _read(pid, "cmdline")}
+    own = [pid for pid in found if parent_pid(pid) not in found]
     if len(own) != 1:
         raise ClusterError(f"{len(own)} daemons with --data-root {data_root}")
     return own[0]
 
 
-def _pids() -> list[int]:
+def all_pids() -> list[int]:
+    """Return the IDs of all visible processes."""
     return [int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdigit()]
 
 
-def _parent(pid: int) -> int:
+def parent_pid(pid: int) -> int:
+    """Return the parent of a process, or 0 if the process has exited."""
     fields = _read(pid, "stat").rpartition(b")")[2].split()
     return int(fields[1]) if fields else 0
 
