@@ -94,6 +94,8 @@ class Name:
     addresses: tuple[Address, ...]
     is_standalone: bool = False
     """Whether it names standalone containers; any matching name of a service takes precedence."""
+    starting: tuple[Address, ...] = ()
+    """Further tasks with this name that do not serve yet. Only these tasks get them as answers."""
 
 
 @dataclass(frozen=True, slots=True)

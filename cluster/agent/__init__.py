@@ -20,6 +20,7 @@ Modules:
     plan_loop: shell of planner and publisher
     planner: (p) assignment x records x live members -> NodePlan
     publisher: what gossip is to say of this node
+    stack_start: (p) delays the first tasks of a stack until all its services exist
     state_file: what the agent remembers over a restart
     taken_ports: ports of this node that programs of its machine listen on
     task_files: (p) the files that a task reads: its secrets and configs

@@ -12,15 +12,27 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field, replace
+from ipaddress import IPv4Address
 
 from cluster.agent.gossip_view import Endpoint
 from cluster.allocation.records import BY_NAME, EndpointRecord, Phase, RecordPort
+from cluster.model.assignment import DirectoryEntry
 from cluster.model.ids import ServiceId
 from dataplane.addressing import Address
 from dataplane.plan import Protocol
 
 Claim = str | Address | tuple[Protocol, int]
 """What one service of a scope has alone: its name (lower case), a virtual IP, a published port."""
+
+
+@dataclass(frozen=True, slots=True)
+class Reserved:
+    """The part of a service's directory entry that no later allocation has taken."""
+
+    name: str | None
+    vip: Address | None
+    aliases: tuple[str, ...]
+    hostnames: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +44,7 @@ class Settled:
     lost: AbstractSet[tuple[ServiceId, Claim]] = frozenset()
     conflicts: int = 0
     """Addresses and claims that were contested."""
+    reserved: tuple[Reserved, ...] = ()
 
     def vip_of(self, record: EndpointRecord) -> Address | None:
         """Return the record's virtual IP; None: it has none, or lost it."""
@@ -66,11 +79,24 @@ def supersede(endpoints: Collection[Endpoint]) -> list[Endpoint]:
     ]
 
 
-def resolve_conflicts(endpoints: Iterable[Endpoint]) -> Settled:
-    """Return what each endpoint of one scope may have."""
+def resolve_conflicts(
+    endpoints: Iterable[Endpoint], directory: Mapping[ServiceId, DirectoryEntry] | None = None
+) -> Settled:
+    """Return what each endpoint and service of one scope may have.
+
+    Directory entries compete like records, because a node without a manager has outdated ones.
+    """
     at: dict[Address, Endpoint] = {}
     claimed: defaultdict[Claim, dict[ServiceId, int]] = defaultdict(dict)
     contested = set[Address]()
+    entries = [
+        (service, entry, IPv4Address(entry.vip) if entry.vip else None)
+        for service, entry in sorted((directory or {}).items())
+    ]
+    for service, entry, vip in entries:
+        claimed[entry.name.lower()][service] = entry.allocation
+        if vip is not None:
+            claimed[vip][service] = entry.allocation
     for endpoint in sorted(endpoints, key=_seniority):
         record = endpoint.record
         if record.address is not None:
@@ -81,10 +107,24 @@ def resolve_conflicts(endpoints: Iterable[Endpoint]) -> Settled:
             ranks = claimed[claim]
             ranks[record.service] = max(record.service_allocation, ranks.get(record.service, 0))
     disputes = {claim: ranks for claim, ranks in claimed.items() if len(ranks) > 1}
+    lost = {lost for claim, ranks in disputes.items() for lost in _losers(claim, ranks)}
+    for service, entry, vip in entries:
+        if vip is not None and vip in at and at[vip].record.allocation > entry.allocation:
+            lost.add((service, vip))
+    reserved = (
+        Reserved(
+            None if (service, entry.name.lower()) in lost else entry.name,
+            None if (service, vip) in lost else vip,
+            entry.aliases,
+            entry.hostnames,
+        )
+        for service, entry, vip in entries
+    )
     return Settled(
         at={address: at[address] for address in sorted(at, key=int)},
-        lost={lost for claim, ranks in disputes.items() for lost in _losers(claim, ranks)},
+        lost=lost,
         conflicts=len(contested) + len(disputes),
+        reserved=tuple(reserved),
     )
 
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network
 
 from cluster.agent.claims import Settled
@@ -40,7 +41,6 @@ def plan_network(
     """
     subnet, gateway = IPv4Network(network.subnet), IPv4Address(network.gateway)
     endpoints = {a: e for a, e in settled.at.items() if a in subnet and a != gateway}
-    serving = {a: e.record for a, e in endpoints.items() if e.record.phase is Phase.SERVING}
     backends = {a: e.record for a, e in endpoints.items() if e.is_backend}
     name = network.spec.name
     stranded_endpoints = {
@@ -62,7 +62,7 @@ def plan_network(
         ),
         services=_services(settled, (e.record for e in endpoints.values()), backends, subnet),
         names=tuple(names[n] for n in sorted(names)),
-        pointers=_pointers(settled, serving, names, name),
+        pointers=_pointers(settled, {a: e.record for a, e in endpoints.items()}, names, name),
         mtu=_mtu(network),
         internal=network.spec.internal,
         is_encrypted=network.spec.is_encrypted,
@@ -77,6 +77,7 @@ def _services(
 ) -> tuple[VirtualService, ...]:
     # A service whose last endpoint drains is kept: its clients are refused, not left waiting.
     vips = {vip for r in records if (vip := settled.vip_of(r)) is not None and vip in subnet}
+    vips |= {it.vip for it in settled.reserved if it.vip is not None and it.vip in subnet}
     backends: dict[Address, list[Address]] = {vip: [] for vip in sorted(vips)}
     for address, record in serving.items():
         vip = settled.vip_of(record)
@@ -102,7 +103,36 @@ def _names(settled: Settled, endpoints: Mapping[Address, Endpoint]) -> dict[str,
             # Clustered applications read their membership from `tasks.NAME`: it must not flap.
             usable = found if name.startswith("tasks.") else (found - avoided or found)
             names[name] = Name(name, tuple(sorted(usable, key=int)), is_standalone)
+    for name, vips in _reserved_names(settled).items():
+        if name not in names or names[name].is_standalone:
+            names[name] = Name(name, tuple(sorted(vips, key=int)))
+    return names | {name.name: name for name in _with_starting_peers(settled, endpoints, names)}
+
+
+def _reserved_names(settled: Settled) -> dict[str, set[Address]]:
+    """Return the names that exist without tasks, each with its VIPs, if any."""
+    names: defaultdict[str, set[Address]] = defaultdict(set)
+    for service in settled.reserved:
+        for name in filter(None, (service.name, *service.aliases)):
+            names[name.lower()].update(() if service.vip is None else (service.vip,))
+            names.setdefault(f"tasks.{name.lower()}", set())
+        for hostname in service.hostnames:
+            names.setdefault(hostname.lower(), set())
     return names
+
+
+def _with_starting_peers(
+    settled: Settled, endpoints: Mapping[Address, Endpoint], names: Mapping[str, Name]
+) -> Iterator[Name]:
+    """Yield the names whose answers omit starting tasks, with the addresses of those tasks."""
+    starting = {
+        address: endpoint.record
+        for address, endpoint in endpoints.items()
+        if endpoint.record.phase is Phase.STARTING and not endpoint.record.is_standalone
+    }
+    for name, found in _named(settled, starting).items():
+        if omitted := (starting.keys() & found).difference(names[name].addresses):
+            yield replace(names[name], starting=tuple(sorted(omitted, key=int)))
 
 
 def _named(settled: Settled, records: Mapping[Address, EndpointRecord]) -> dict[str, set[Address]]:
@@ -120,20 +150,23 @@ def _named(settled: Settled, records: Mapping[Address, EndpointRecord]) -> dict[
 
 def _pointers(
     settled: Settled,
-    serving: Mapping[Address, EndpointRecord],
+    records: Mapping[Address, EndpointRecord],
     names: Mapping[str, Name],
     network: str,
 ) -> tuple[Pointer, ...]:
     reserved = {name.name for name in names.values() if not name.is_standalone}
     called = {
         address: record.task_name
-        for address, record in serving.items()
+        for address, record in records.items()
         if not (record.is_standalone and record.task_name.lower() in reserved)
     }
-    for record in serving.values():
+    for record in records.values():
         vip = settled.vip_of(record) if record.mode is EndpointMode.VIP else None
         if vip is not None and settled.has_name(record):
             called.setdefault(vip, record.service_name)
+    for service in settled.reserved:
+        if service.vip is not None and service.name is not None:
+            called.setdefault(service.vip, service.name)
     return tuple(Pointer(a, f"{called[a]}.{network}") for a in sorted(called, key=int))
 
 

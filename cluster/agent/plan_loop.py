@@ -31,6 +31,7 @@ from cluster.agent.hosts import HostProbe
 from cluster.agent.listener import Listener
 from cluster.agent.memo import Memo
 from cluster.agent.publisher import Gossip, Publication, Publisher
+from cluster.agent.stack_start import StackStart
 from cluster.agent.taken_ports import Port, TakenPorts
 from cluster.allocation.records import INGRESS_SCOPE, Phase, Place
 from cluster.model.assignment import Assignment, ClusterInfo
@@ -54,6 +55,8 @@ REST_S_MAX = 0.2
 """The next plan waits as long as the last one took to apply, this at most: where many tasks start,
 plans hold more of them, and the kernel makes as many networks with half of the work."""
 _DOUBLINGS_MAX = 10
+_TIMER_SLACK_S = 0.01
+"""Timers can fire early by the resolution of the clock."""
 _WAITING = "waiting for the network"
 
 
@@ -189,6 +192,7 @@ class PlanLoop:
         self._last_apply_ms = 0.0
         self._plans = 0
         self._memo = Memo()
+        self._stack_start = StackStart()
         self._conflicts = 0
         self._failures = 0
         self._error = ""
@@ -223,6 +227,8 @@ class PlanLoop:
 
     def has_names(self, task: Task) -> bool:
         """Return whether what the others say in a task's networks is in the last plan."""
+        if self._stack_start.is_delayed(task.id, asyncio.get_running_loop().time()):
+            return False
         return all(
             self._listener.has_heard(attachment.network, before=self._planned_at)
             for attachment in task.attachments
@@ -263,6 +269,9 @@ class PlanLoop:
     def update(self, local: Local) -> None:
         """Take what this node is told and runs: publish it at once, and plan soon."""
         self._local = local
+        loop = asyncio.get_running_loop()
+        for ends_at in self._stack_start.update(local.assignment, loop.time()):
+            loop.call_at(ends_at + _TIMER_SLACK_S, self._on_change)
         self._listener.trust(local.info)
         self._publish()
         self._changed.set()

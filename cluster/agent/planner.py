@@ -28,8 +28,8 @@ from cluster.allocation.records import (
     Phase,
     RecordPort,
 )
-from cluster.model.assignment import Assignment, ClusterInfo, NodeInfo
-from cluster.model.ids import NetworkId, NodeId, TaskId
+from cluster.model.assignment import Assignment, ClusterInfo, DirectoryEntry, NodeInfo
+from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.service import PublishMode
 from cluster.model.task import Attachment
 from dataplane.addressing import Address, endpoint_mac, gateway_subnet, sealed_address
@@ -121,7 +121,7 @@ def plan(view: View, memo: Memo | None = None) -> Planned | None:
     statuses[view.node] = TrafficStatus.ACTIVE
     avoided = {peer for peer, status in statuses.items() if status is TrafficStatus.AVOIDED}
     scopes = {
-        key: memo.call(key, _scope, found, avoided)
+        key: memo.call(key, _scope, found, avoided, view.assignment.directory.get(NetworkId(key)))
         for key, found in _endpoints(view, statuses).items()
     }
     live, lost = dict(view.reading.live), dict(view.reading.lost)
@@ -173,15 +173,22 @@ def _seal(node: _Node) -> Seal | None:
     return Seal(port, tuple(peers))
 
 
-def _scope(received: Collection[Endpoint], avoided: Collection[NodeId]) -> _Scope:
+def _scope(
+    received: Collection[Endpoint],
+    avoided: Collection[NodeId],
+    directory: Mapping[ServiceId, DirectoryEntry] | None,
+) -> _Scope:
     endpoints = mark_avoided(supersede(received), avoided)
     draining = [e.record.task for e in received if e.record.phase is Phase.DRAINING]
-    return _Scope(endpoints, resolve_conflicts(endpoints), draining)
+    return _Scope(endpoints, resolve_conflicts(endpoints, directory), draining)
 
 
 def _endpoints(view: View, statuses: Mapping[NodeId, TrafficStatus]) -> dict[str, list[Endpoint]]:
     found: defaultdict[str, list[Endpoint]] = defaultdict(list)
-    for place, record in endpoint_records(view.assignment, view.phases).items():
+    found.update((network, []) for network in view.assignment.directory)
+    # A task's names are in the same plan as its sandbox, so that it resolves itself from the start.
+    phases = {**dict.fromkeys(view.sandboxes, Phase.STARTING), **view.phases}
+    for place, record in endpoint_records(view.assignment, phases).items():
         found[place.scope].append(Endpoint(view.node, record))
     # A node that the managers removed may go on speaking: its allocations are worth nothing then.
     heard = {owner for owner in view.reading.live if owner in statuses}

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from cluster.agent.task_runner import TaskRunner
 from cluster.allocation.records import Phase
-from cluster.model.assignment import Allocation, Assignment, ServiceInfo
+from cluster.model.assignment import Allocation, Assignment, Directory, ServiceInfo
 from cluster.model.ids import NetworkId, ServiceId, TaskId
 from cluster.model.network import Network
 from cluster.model.task import Task, TaskStatus
@@ -23,6 +23,7 @@ class TaskTable:
         self._networks: dict[NetworkId, Network] = {}
         self._services: dict[ServiceId, ServiceInfo] = {}
         self._allocations: dict[TaskId, tuple[Allocation, ...]] = {}
+        self._directory: Directory = {}
         self._reported: dict[TaskId, TaskStatus] = {}
 
     @property
@@ -31,7 +32,9 @@ class TaskTable:
         if self._told is None:
             return None
         tasks = {task: runner.local.task for task, runner in sorted(self.runners.items())}
-        return Assignment(self._networks, self._services, tasks, self._allocations)
+        return Assignment(
+            self._networks, self._services, tasks, self._allocations, directory=self._directory
+        )
 
     @property
     def is_adopting(self) -> bool:
@@ -51,6 +54,8 @@ class TaskTable:
         services = {task.service for task in kept}
         self._networks = {n: v for n, v in self._networks.items() if n in networks} | told.networks
         self._services = {s: v for s, v in self._services.items() if s in services} | told.services
+        left = networks - told.networks.keys()
+        self._directory = {n: v for n, v in self._directory.items() if n in left} | told.directory
         deleted = {task.id for task in kept}
         self._allocations = {
             t: v for t, v in self._allocations.items() if t in deleted

@@ -13,6 +13,7 @@ Modules:
     connections: the connections to the port, each counted as somebody's
     conversation: one session, from the node's side
     dial_back: a manager's connections to the API of any node
+    directory: the names and VIPs of the services on each network
     endpoints: the HTTP endpoints of port 2377
     facts: differences of the cluster's facts
     inbox: what the node has been told of its assignment, page by page

@@ -180,6 +180,7 @@ class Removed:
     networks: tuple[NetworkId, ...] = ()
     services: tuple[ServiceId, ...] = ()
     files: tuple[FileId, ...] = ()
+    directory: tuple[tuple[NetworkId, ServiceId], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ Invariant: `patch(old, difference(old, new))` is `new`, but for statuses and suc
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from hashlib import sha256
 from itertools import islice
 from operator import is_
@@ -23,11 +23,13 @@ from typing import TypeVar
 
 from cluster.allocation.issue import Issuer
 from cluster.control.tls_nodes import terminates_tls
+from cluster.dispatch import directory
 from cluster.dispatch.messages import AssignmentDiff, FullAssignment, ManagerAddress, Removed
 from cluster.model.assignment import (
     Allocation,
     Assignment,
     ClusterInfo,
+    Directory,
     FileContent,
     HttpsInfo,
     NodeInfo,
@@ -50,12 +52,12 @@ from cluster.state.tasks import NO_TASKS, Group
 
 PAGE_OBJECTS = 100
 """Most objects in one message (swarmkit manager/dispatcher, modificationBatchLimit); a secret or
-config, which may be large, has one of its own."""
+config, which may be large, has one of its own. As many directory entries may accompany them."""
 HEARTBEATS_MISSED_MAX = 3
 """Heartbeat periods without a word after which a session is over (swarmkit's grace)."""
 _NO_STATUS = TaskStatus()
 _NO_META = Meta()
-_TABLES = tuple(table.name for table in fields(Assignment))
+_TABLES = tuple(table.name for table in fields(Assignment) if table.name != "directory")
 _K = TypeVar("_K")
 _V = TypeVar("_V")
 
@@ -70,16 +72,20 @@ class View:
 
     snapshot: Snapshot
     info: ClusterInfo
+    directory: Directory = field(default_factory=Directory)
 
 
 def view_of(snapshot: Snapshot, before: View | None = None) -> View:
     """Return the view of `snapshot`, with all that it can share with `before`."""
     if before is None:
-        return View(snapshot, cluster_info(snapshot))
+        entries = directory.updated({}, {}, snapshot.services, snapshot.services)
+        return View(snapshot, cluster_info(snapshot), entries)
     old = before.snapshot
+    changed = differing(old.services, snapshot.services)
+    entries = directory.updated(before.directory, old.services, snapshot.services, changed)
     services = (
         table[service]
-        for service in differing(old.services, snapshot.services)
+        for service in changed
         for table in (old.services, snapshot.services)
         if service in table
     )
@@ -88,11 +94,11 @@ def view_of(snapshot: Snapshot, before: View | None = None) -> View:
         and snapshot.nodes is old.nodes
         and all(service.spec.https is None for service in services)
     ):
-        return View(snapshot, before.info)
+        return View(snapshot, before.info, entries)
     info = cluster_info(snapshot)
     if info.https == before.info.https:
         info = replace(info, https=before.info.https)
-    return View(snapshot, before.info if info == before.info else info)
+    return View(snapshot, before.info if info == before.info else info, entries)
 
 
 def concerned(view: View, before: View) -> Iterable[NodeId]:
@@ -107,6 +113,9 @@ def concerned(view: View, before: View) -> Iterable[NodeId]:
         if infos[0] != infos[1]:
             tasks = new.tasks.by_service.get(service_id, NO_TASKS)
             nodes |= {task.node for task in tasks.values()}
+    if networks := differing(before.directory, view.directory).keys():
+        groups = new.tasks.by_node.items()
+        nodes |= {node for node, it in groups if not networks.isdisjoint(it.derive(_needs)[1])}
     return [node for node in nodes if node is not None]
 
 
@@ -132,6 +141,7 @@ def sources_of(view: View, node: NodeId) -> Sources:
         snapshot.certificates,
         *map(snapshot.services.get, services),
         *map(snapshot.networks.get, networks),
+        *map(view.directory.get, networks),
     )
 
 
@@ -159,6 +169,7 @@ def assignment_of(
     assignment = Assignment(
         tasks=tasks,
         networks={i: networks[i] for i in wanted_networks if i in networks},
+        directory={i: view.directory[i] for i in wanted_networks if i in view.directory},
         files=_files(tasks.values(), view, node),
         services={
             **{i: _service_info(services[i]) for i in wanted_services if i in services},
@@ -180,14 +191,19 @@ class Difference:
 
 def difference(old: Assignment, new: Assignment) -> Difference | None:
     """Return what makes `new` of `old`; None: nothing does."""
-    changed = Assignment(**{t: _changed(getattr(old, t), getattr(new, t)) for t in _TABLES})
+    entries, removed_entries = directory.difference(old.directory, new.directory)
+    changed = Assignment(
+        directory=entries, **{t: _changed(getattr(old, t), getattr(new, t)) for t in _TABLES}
+    )
     removed = Removed(
+        directory=removed_entries,
         **{
             table.name: tuple(
                 i for i in getattr(old, table.name) if i not in getattr(new, table.name)
             )
             for table in fields(Removed)
-        }
+            if table.name in _TABLES
+        },
     )
     if changed == Assignment() and removed == Removed():
         return None
@@ -200,7 +216,8 @@ def patch(old: Assignment, difference: Difference) -> Assignment:
     # Allocations go with their tasks.
     gone = {table: getattr(removed, table, removed.tasks) for table in _TABLES}
     return Assignment(
-        **{t: _patched(getattr(old, t), getattr(changed, t), gone[t]) for t in _TABLES}
+        directory=directory.patch(old.directory, changed.directory, removed.directory),
+        **{t: _patched(getattr(old, t), getattr(changed, t), gone[t]) for t in _TABLES},
     )
 
 
@@ -444,7 +461,10 @@ def _pages(assignment: Assignment) -> Iterator[Assignment]:
     """Yield the assignment in pieces of `PAGE_OBJECTS`, in the order of its tables."""
     small = (table for table in _TABLES if table != "files")
     objects = ((t, i, value) for t in small for i, value in getattr(assignment, t).items())
+    entries = directory.pages(assignment.directory, PAGE_OBJECTS)
     while page := list(islice(objects, PAGE_OBJECTS)):
-        yield Assignment(**{t: {i: v for table, i, v in page if table == t} for t in _TABLES})
+        tables = {t: {i: v for table, i, v in page if table == t} for t in _TABLES}
+        yield Assignment(directory=next(entries, {}), **tables)
+    yield from (Assignment(directory=rest) for rest in entries)
     for file, content in assignment.files.items():
         yield Assignment(files={file: content})

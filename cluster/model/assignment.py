@@ -32,6 +32,25 @@ class ServiceInfo:
 
 
 @dataclass(frozen=True, slots=True)
+class DirectoryEntry:
+    """The names and the VIP that a service has on one network, with or without tasks."""
+
+    name: str
+    vip: str = ""
+    """Empty in dnsrr mode, and until the address is allocated."""
+    aliases: tuple[str, ...] = ()
+    hostnames: tuple[str, ...] = ()
+    """The hostnames of its slots, if they do not depend on the task or its node."""
+    allocation: int = 0
+    """See `Endpoint.allocation`."""
+    created_at: float = 0.0
+    """Creation time of the service, in Unix seconds."""
+
+
+Directory = dict[NetworkId, dict[ServiceId, DirectoryEntry]]
+
+
+@dataclass(frozen=True, slots=True)
 class Allocation:
     """What one node may publish of one task in one scope, proven by the managers."""
 
@@ -69,6 +88,8 @@ class Assignment:
     files: dict[FileId, FileContent] = field(default_factory=dict[FileId, FileContent])
     """Secrets and configs of the tasks that have not ended, and secrets of names on the web.
     Nodes have them in memory only."""
+    directory: Directory = field(default_factory=Directory)
+    """All services on `networks`. Managers of 0.1.0 send none."""
 
 
 @dataclass(frozen=True, slots=True)

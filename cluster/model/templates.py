@@ -16,6 +16,7 @@ from typing import cast
 
 from cluster.model.errors import Invalid, Unimplemented
 from cluster.model.node import go_architecture
+from cluster.model.service import Service, ServiceMode
 from cluster.model.task import Task, task_name
 
 Value = str | Mapping[str, str]
@@ -24,6 +25,7 @@ Functions = Mapping[str, Callable[[str], str]]
 
 HOSTNAME_TEMPLATE_LENGTH_MAX = 1024
 """Managers expand a hostname template for every task that they assign."""
+SLOT_HOSTNAMES_MAX = 64
 _FIELD = re.compile(r"\.([A-Za-z]+\.[A-Za-z]+)(?:\.([A-Za-z0-9_]+))?")
 _CALL = re.compile(r'([a-z]+)\s+(?:\.([A-Za-z]+\.[A-Za-z]+)\s+)?"((?:[^"\\]|\\.)*)"')
 _EXAMPLE_FIELDS = (
@@ -70,6 +72,28 @@ def with_hostname(task: Task, hostname: str, architecture: str) -> Task:
     except (Invalid, Unimplemented):
         return task
     return replace(task, spec=replace(spec, hostname=name))
+
+
+def slot_hostnames(service: Service) -> tuple[str, ...]:
+    """Return the distinct hostnames of a service's first `SLOT_HOSTNAMES_MAX` slots.
+
+    The result is empty if the hostname depends on the task or its node, or is invalid.
+    """
+    spec, template = service.spec, service.spec.task.hostname
+    if not template or len(template) > HOSTNAME_TEMPLATE_LENGTH_MAX:
+        return ()
+    values: dict[str, Value] = {
+        "Service.ID": service.id,
+        "Service.Name": spec.name,
+        "Service.Labels": spec.labels,
+    }
+    replicas = spec.replicas if spec.mode is ServiceMode.REPLICATED else 0
+    slots = range(1, min(replicas, SLOT_HOSTNAMES_MAX) + 1)
+    variants = [values | {"Task.Slot": str(slot)} for slot in slots] or [values]
+    try:
+        return tuple(dict.fromkeys(expand(template, variant) for variant in variants))
+    except (Invalid, Unimplemented):
+        return ()
 
 
 def check(path: str, text: str, functions: tuple[str, ...] = ()) -> None:

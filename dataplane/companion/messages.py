@@ -13,7 +13,7 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 from typing import Any
 
 from dataplane import replies
@@ -94,7 +94,8 @@ def encode_names(names: Names, known: Mapping[str, NetworkNames]) -> bytes:
         for id_, network in names.networks.items()
     }
     views = {
-        id_: [view.networks, view.has_upstream, view.upstreams] for id_, view in names.views.items()
+        id_: [view.networks, view.has_upstream, view.upstreams, sorted(map(int, view.addresses))]
+        for id_, view in names.views.items()
     }
     return json.dumps({"networks": networks, "views": views}).encode()
 
@@ -107,8 +108,13 @@ def decode_names(content: bytes, known: Mapping[str, NetworkNames]) -> Names:
         for id_, network in read["networks"].items()
     }
     views = {
-        id_: View(tuple(seen), has_upstream, tuple((host, port) for host, port in upstreams))
-        for id_, (seen, has_upstream, upstreams) in read["views"].items()
+        id_: View(
+            tuple(seen),
+            has_upstream,
+            tuple((host, port) for host, port in upstreams),
+            frozenset(map(ip_address, own)),
+        )
+        for id_, (seen, has_upstream, upstreams, own) in read["views"].items()
     }
     return Names(networks, views)
 
@@ -120,6 +126,8 @@ def _plain(names: NetworkNames) -> dict[str, object]:
         "pointers": [(int(address), name) for address, name in names.pointers.items()],
         "vips": [int(address) for address in names.vips],
         "standalone": sorted(names.standalone),
+        "starting": {name: [int(a) for a in found] for name, found in names.starting.items()},
+        "subnet": None if names.subnet is None else str(names.subnet),
     }
 
 
@@ -130,4 +138,6 @@ def _network(plain: Any) -> NetworkNames:  # noqa: ANN401  (of json; written by 
         pointers={ip_address(address): name for address, name in plain["pointers"]},
         vips=frozenset(map(ip_address, plain["vips"])),
         standalone=frozenset(plain["standalone"]),
+        starting={name: tuple(map(ip_address, a)) for name, a in plain["starting"].items()},
+        subnet=None if plain["subnet"] is None else ip_network(plain["subnet"]),
     )

@@ -27,6 +27,7 @@ def names_of(plan: NodePlan, previous: Mapping[str, NetworkNames]) -> Names:
             # Where no way leads out, DNS would be one.
             has_upstream=sandbox.gateway_address is not None,
             upstreams=tuple((str(address), _PORT) for address in sandbox.resolvers),
+            addresses=frozenset(interface.address for interface in sandbox.interfaces),
         )
         for sandbox in plan.sandboxes
     }
@@ -41,4 +42,6 @@ def names_in(network: Network) -> NetworkNames:
         pointers={pointer.address: pointer.name for pointer in network.pointers},
         vips=frozenset(service.vip for service in network.services),
         standalone=frozenset(name.name for name in network.names if name.is_standalone),
+        starting={name.name: name.starting for name in network.names if name.starting},
+        subnet=network.subnet,
     )

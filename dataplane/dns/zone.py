@@ -14,6 +14,10 @@ Differences from Swarm, on purpose:
       (`tasks.X`, dnsrr) get `TASK_TTL_S`: clients that cache would go on asking dead tasks.
     - Swarm knows no name of a virtual IP and asks the machine's resolvers, which cannot know it
       either. We call it `service.network`.
+    - A service's names exist without tasks. If one has no address, the answer is empty. Negative
+      answers carry no SOA record, so resolvers do not cache them (RFC 2308, section 5).
+    - A task that does not serve yet finds itself and its starting peers under their shared names.
+    - Reverse lookups within the sandbox's own subnets are never forwarded.
     - A sandbox that is on internal networks only asks nobody upstream: DNS would be its way out.
 
 As in Swarm, an unknown name of one label goes upstream too: the machine's resolvers may know it
@@ -26,7 +30,8 @@ Invariant: a sandbox gets no answer about a network that it is not in.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from ipaddress import IPv4Network, IPv6Network
 from random import Random
 
 from dataplane.addressing import Address
@@ -62,6 +67,11 @@ class NetworkNames:
     vips: frozenset[Address]
     standalone: frozenset[str] = frozenset()
     """The keys of `addresses` that name standalone containers."""
+    starting: Mapping[str, tuple[Address, ...]] = field(
+        default_factory=dict[str, tuple[Address, ...]]
+    )
+    """Addresses that are added to an answer if the client has one of them."""
+    subnet: IPv4Network | IPv6Network | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +84,8 @@ class View:
     """Whether others may be asked about what is unknown here."""
     upstreams: tuple[tuple[str, int], ...] = ()
     """Whom to ask, by address and port; empty: the machine's resolvers."""
+    addresses: frozenset[Address] = frozenset()
+    """The sandbox's own addresses."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +102,8 @@ class Names:
         view = self.views.get(sandbox_id)
         if view is None:
             return Zone(has_upstream=False)
-        return Zone(tuple(self.networks[id_] for id_ in view.networks), view.has_upstream)
+        networks = tuple(self.networks[id_] for id_ in view.networks)
+        return Zone(networks, view.has_upstream, view.addresses)
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,19 +114,20 @@ class Zone:
     """In the order of the sandbox's interfaces."""
     has_upstream: bool = True
     """Whether others may be asked about what is unknown here."""
+    own_addresses: frozenset[Address] = frozenset()
 
     def answer(self, query: Query, rng: Random) -> Reply | Forward:
         """Return what to do about `query`; addresses come in random order."""
         refusal = _refusal(query)
         if refusal is not None:
             return Reply(refusal)
-        if query.type == Type.PTR:
-            return self._answer_pointer(query)
+        if query.type == Type.PTR and (address := reverse_address(query.name)) is not None:
+            return self._answer_pointer(query, address)
         found = self._find(query.name)
         if found is None:
             return self._unknown(query)
         names, addresses = found
-        if query.type != Type.A:
+        if query.type != Type.A or not addresses:
             # The name exists, without records of this type: nobody upstream may say NXDOMAIN.
             return Reply(Rcode.NOERROR)
         ttl_s = VIP_TTL_S if names.vips.issuperset(addresses) else TASK_TTL_S
@@ -121,12 +135,18 @@ class Zone:
         return Reply(Rcode.NOERROR, Answer(shuffled, ttl_s))
 
     def _find(self, name: str) -> tuple[NetworkNames, tuple[Address, ...]] | None:
-        container = None
+        container = reserved = None
         for names, key in self._matches(name):
-            if key not in names.standalone:
-                return names, names.addresses[key]
-            container = container or (names, names.addresses[key])
-        return container
+            addresses, starting = names.addresses[key], names.starting.get(key, ())
+            if not self.own_addresses.isdisjoint(starting):
+                addresses += starting
+            if key in names.standalone:
+                container = container or (names, addresses)
+            elif addresses:
+                return names, addresses
+            else:
+                reserved = (names, addresses)
+        return reserved or container
 
     def _matches(self, name: str) -> Iterator[tuple[NetworkNames, str]]:
         for names in self.networks:
@@ -137,12 +157,13 @@ class Zone:
                 if tail == names.network and head in names.addresses:
                     yield names, head
 
-    def _answer_pointer(self, query: Query) -> Reply | Forward:
-        address = reverse_address(query.name)
+    def _answer_pointer(self, query: Query, address: Address) -> Reply | Forward:
         for names in self.networks:
-            if address is not None and address in names.pointers:
+            if address in names.pointers:
                 ttl_s = VIP_TTL_S if address in names.vips else TASK_TTL_S
                 return Reply(Rcode.NOERROR, Answer((names.pointers[address],), ttl_s))
+            if names.subnet is not None and address in names.subnet:
+                return Reply(Rcode.NXDOMAIN)
         return self._unknown(query)
 
     def _unknown(self, query: Query) -> Reply | Forward:

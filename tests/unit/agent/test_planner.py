@@ -138,6 +138,7 @@ def test_golden() -> None:
                     Pointer(vip, "web.my-net1"),
                     Pointer(OWN_ADDRESS, f"{one}.my-net1"),
                     Pointer(ip("10.0.1.12"), f"{two}.my-net1"),
+                    Pointer(ip("10.0.1.13"), f"web.3.{task(3).id}.my-net1"),
                 ),
             ),
         ),
@@ -201,7 +202,7 @@ def test_service_without_backends_refuses_and_has_its_names(phase: Phase) -> Non
     assert overlay(seen).services == (VirtualService(ip(VIP), ()),)
     assert names(seen)["web"] == [VIP]
     assert names(seen)["tasks.web"] == [str(OWN_ADDRESS)]
-    assert overlay(seen).pointers == ()
+    assert [pointer.address for pointer in overlay(seen).pointers] == [ip(VIP), OWN_ADDRESS]
 
 
 def test_a_service_is_named_by_tasks_that_serve_if_there_are_any() -> None:

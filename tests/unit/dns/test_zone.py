@@ -107,7 +107,7 @@ def test_other_networks_stay_unknown() -> None:
     assert ask("in-red", "db") == Forward()
     assert ask("in-red", "db.bluenet") == Forward()
     assert ask("alone", "web") == Forward()
-    assert ask("in-red", "103.0.0.10.in-addr.arpa", PTR) == Forward()
+    assert ask("in-red", "103.0.0.10.in-addr.arpa", PTR) == Reply(Rcode.NXDOMAIN)
 
 
 @pytest.mark.parametrize("type_", [AAAA, MX])
@@ -125,8 +125,9 @@ def test_pointers() -> None:
     assert ask("in-red", "3.0.0.10.in-addr.arpa", PTR) == Reply(Rcode.NOERROR, answer)
     virtual = Answer(("web.redNet",), VIP_TTL_S)
     assert ask("in-red", "2.0.0.10.in-addr.arpa", PTR) == Reply(Rcode.NOERROR, virtual)
-    assert ask("in-red", "9.0.0.10.in-addr.arpa", PTR) == Forward()
-    assert ask("in-red", "web", PTR) == Forward()
+    assert ask("in-red", "9.0.0.10.in-addr.arpa", PTR) == Reply(Rcode.NXDOMAIN)
+    assert ask("in-red", "9.2.0.192.in-addr.arpa", PTR) == Forward()
+    assert ask("in-red", "web", PTR) == Reply(Rcode.NOERROR)
 
 
 def test_without_upstream_only_single_labels_do_not_exist() -> None:

@@ -1,0 +1,98 @@
+"""Maintains the directory of each network's services, and splits it into messages (pure).
+
+All sessions share one table per network. A table is replaced only when one of its entries changes,
+so a session recognizes an unchanged network by identity, whatever its number of services.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice
+
+from cluster.allocation.records import ALIASES_MAX, is_name
+from cluster.model.assignment import Directory, DirectoryEntry
+from cluster.model.ids import NetworkId, ServiceId
+from cluster.model.service import Endpoint, EndpointMode, Service
+from cluster.model.templates import slot_hostnames
+
+EntryKey = tuple[NetworkId, ServiceId]
+
+
+def updated(
+    directory: Directory,
+    old: Mapping[ServiceId, Service],
+    new: Mapping[ServiceId, Service],
+    service_ids: Iterable[ServiceId],
+) -> Directory:
+    """Return the directory after a change of services; the same object if no entry changed.
+
+    Args:
+        directory: The directory of `old`.
+        old: All services before the change.
+        new: All services after the change.
+        service_ids: The services that were created, updated or removed.
+    """
+    changed: Directory = {}
+    removed: list[EntryKey] = []
+    for service in service_ids:
+        entries = _entries(new[service]) if service in new else {}
+        for network, entry in entries.items():
+            if directory.get(network, {}).get(service) != entry:
+                changed.setdefault(network, {})[service] = entry
+        attached = old[service].spec.task.networks if service in old else ()
+        removed += ((it.target, service) for it in attached if it.target not in entries)
+    return patch(directory, changed, tuple(removed))
+
+
+def difference(old: Directory, new: Directory) -> tuple[Directory, tuple[EntryKey, ...]]:
+    """Return the entries that were added or changed, and the keys of the removed ones."""
+    changed: Directory = {}
+    removed: list[EntryKey] = []
+    if old == new:
+        return changed, ()
+    for network in old | new:
+        before, after = old.get(network, {}), new.get(network, {})
+        if before is not after:
+            if entries := {key: it for key, it in after.items() if before.get(key) is not it}:
+                changed[network] = entries
+            removed += ((network, key) for key in before if key not in after)
+    return changed, tuple(removed)
+
+
+def patch(old: Directory, changed: Directory, removed: tuple[EntryKey, ...]) -> Directory:
+    """Apply a difference. Unchanged tables are shared with `old`, and empty ones are dropped."""
+    touched = {*changed, *(network for network, _ in removed)}
+    if not touched:
+        return old
+    tables = {network: old.get(network, {}) | changed.get(network, {}) for network in touched}
+    for network, service in removed:
+        tables[network].pop(service, None)
+    return {network: table for network, table in (old | tables).items() if table}
+
+
+def pages(directory: Directory, entries_max: int) -> Iterator[Directory]:
+    """Yield the directory in parts of at most `entries_max` entries."""
+    keys = ((network, service) for network, table in directory.items() for service in table)
+    while part := list(islice(keys, entries_max)):
+        page: Directory = {}
+        for network, service in part:
+            page.setdefault(network, {})[service] = directory[network][service]
+        yield page
+
+
+def _entries(service: Service) -> dict[NetworkId, DirectoryEntry]:
+    spec, endpoint = service.spec, service.endpoint or Endpoint()
+    addresses = endpoint.virtual_addresses if spec.endpoint_mode is EndpointMode.VIP else ()
+    vips = {it.network: it.address for it in addresses}
+    hostnames = tuple(filter(is_name, slot_hostnames(service)))
+    return {
+        attachment.target: DirectoryEntry(
+            name=spec.name,
+            vip=vips.get(attachment.target, ""),
+            aliases=attachment.aliases[:ALIASES_MAX],
+            hostnames=hostnames,
+            allocation=endpoint.allocation,
+            created_at=service.meta.created_at,
+        )
+        for attachment in spec.task.networks
+    }

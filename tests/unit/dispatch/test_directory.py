@@ -1,0 +1,116 @@
+"""Nodes receive the services of their own networks, and afterwards only the changes."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cluster.allocation.issue import Issuer
+from cluster.dispatch import session
+from cluster.dispatch.inbox import AssignmentInbox
+from cluster.dispatch.messages import AssignmentDiff, decode_from_manager_untrusted, encode
+from cluster.model.assignment import Assignment, DirectoryEntry
+from cluster.model.ids import NetworkId, ServiceId
+from cluster.model.service import (
+    Endpoint,
+    NetworkAttachmentSpec,
+    Service,
+    ServiceSpec,
+    TaskSpec,
+    VirtualAddress,
+)
+from cluster.model.templates import slot_hostnames
+from tests.unit.dispatch.test_session import N1, N2, snapshot_of, task
+
+W1, W2 = NetworkId("w1"), NetworkId("w2")
+EMPTY = session.view_of(snapshot_of([task(1), task(2, N2)]))
+"""N1 has a task on W1, and N2 one on W2."""
+
+
+def service(name: str, network: NetworkId = W1, hostname: str = "", replicas: int = 0) -> Service:
+    template = TaskSpec(
+        "host", networks=(NetworkAttachmentSpec(network, ("alias",)),), hostname=hostname
+    )
+    endpoint = Endpoint(virtual_addresses=(VirtualAddress(network, "10.0.0.99"),))
+    return Service(
+        ServiceId(name), ServiceSpec(name, template, replicas=replicas), endpoint=endpoint
+    )
+
+
+def with_services(before: session.View, *services: Service) -> session.View:
+    return session.view_of(
+        replace(before.snapshot, services={it.id: it for it in services}), before
+    )
+
+
+def assigned(view: session.View) -> Assignment:
+    return session.assignment_of(view, N1, Issuer())
+
+
+def test_node_learns_only_of_services_on_its_own_networks() -> None:
+    view = with_services(EMPTY, service("db"), service("secret", W2))
+    entry = DirectoryEntry("db", "10.0.0.99", ("alias",))
+    assert assigned(view).directory == {W1: {ServiceId("db"): entry}}
+
+
+def test_new_service_sends_one_entry_to_the_nodes_of_its_network() -> None:
+    before = with_services(EMPTY, service("db"))
+    view = with_services(before, service("db"), service("cache"))
+    assert list(session.concerned(view, before)) == [N1]
+    assert not session.is_same(session.sources_of(view, N1), session.sources_of(before, N1))
+    change = session.difference(assigned(before), assigned(view))
+    assert change
+    assert list(change.changed.directory[W1]) == ["cache"]
+
+
+def test_scaling_leaves_the_directory_unchanged() -> None:
+    before = with_services(EMPTY, service("db"))
+    assert with_services(before, service("db", replicas=3)).directory is before.directory
+
+
+def test_large_directory_is_sent_in_pages() -> None:
+    whole = assigned(with_services(EMPTY, *(service(f"db{n}") for n in range(250))))
+    inbox = AssignmentInbox()
+    inbox.begin_session()
+    for message in session.full_pages(1, whole):
+        assert len(message.page.directory[W1]) <= session.PAGE_OBJECTS
+        inbox.receive(message)
+    assert inbox.assignment == whole
+
+
+SERVICES = st.builds(
+    service, st.sampled_from("abc"), st.sampled_from([W1, W2]), st.sampled_from("xy")
+)
+
+
+@given(st.lists(st.lists(SERVICES, max_size=3), max_size=5))
+def test_differences_lead_to_the_same_directory_as_a_new_session(
+    history: list[list[Service]],
+) -> None:
+    view, received = EMPTY, assigned(EMPTY)
+    for services in history:
+        before, view = view, with_services(view, *services)
+        change = session.difference(assigned(before), assigned(view))
+        for page in session.diff_pages(1, 2, change) if change else ():
+            message = decode_from_manager_untrusted(encode(page))
+            assert isinstance(message, AssignmentDiff)
+            received = session.patch(received, session.Difference(message.changed, message.removed))
+        assert received == assigned(session.view_of(view.snapshot))
+
+
+@pytest.mark.parametrize(
+    ("template", "expected"),
+    [
+        ("{{.Service.Name}}-{{.Task.Slot}}", ("db-1", "db-2")),
+        ("primary", ("primary",)),
+        ("{{.Node.Hostname}}", ()),
+        ("{{", ()),
+    ],
+)
+def test_hostnames_are_reserved_if_known_in_advance(
+    template: str, expected: tuple[str, ...]
+) -> None:
+    assert slot_hostnames(service("db", hostname=template, replicas=2)) == expected
