@@ -5,7 +5,7 @@ Invariant: the same replicated state gives the same allocations, byte for byte, 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Network
 
@@ -24,6 +24,7 @@ from dataplane.addressing import gateway_subnet
 
 ISSUED_MAX = 50_000
 """Tasks whose allocations are remembered; beyond that, the oldest are signed again."""
+_PRUNE_AT_GROWTH = 1.5
 _NO_STATUS = TaskStatus()
 _NO_META = Meta()
 
@@ -58,6 +59,16 @@ class Issuer:
     def __init__(self) -> None:
         self._signer: tuple[ClusterId, AllocationKey, Signer] | None = None
         self._issued: dict[TaskId, _Issued] = {}
+        self._size_after_pruning = 0
+
+    def prune(self, tasks: Container[TaskId]) -> None:
+        """Drop the cached allocations of tasks that are not in `tasks`.
+
+        The cache is scanned only after it has grown by half, so the cost per task is constant.
+        """
+        if len(self._issued) > self._size_after_pruning * _PRUNE_AT_GROWTH:
+            self._issued = {task: it for task, it in self._issued.items() if task in tasks}
+            self._size_after_pruning = len(self._issued)
 
     def issue(
         self,

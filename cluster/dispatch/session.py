@@ -369,6 +369,7 @@ def _allocations(
     cluster, assigned = snapshot.cluster, snapshot.nodes.get(node)
     if cluster is None or assigned is None:
         return
+    issuer.prune(snapshot.tasks)
     for task in assignment.tasks.values():
         service = assignment.services.get(task.service)
         if service is None or is_ended(task.status.state):

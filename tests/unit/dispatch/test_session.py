@@ -422,3 +422,17 @@ def test_only_the_service_label_allows_link_local(value: str | None) -> None:
         "s1": value == "true",
         "t2": False,
     }
+
+
+def test_manager_does_not_keep_the_allocations_of_deleted_tasks() -> None:
+    issuer, permanent, deleted = Issuer(), task(1), task(2)
+
+    def allocations(other: Task) -> dict[TaskId, tuple[Allocation, ...]]:
+        return assignment_of(view_of(allocating([permanent, other])), N1, issuer).allocations
+
+    before = allocations(deleted)
+    for number in range(3, 20):
+        allocations(task(number))
+    after = allocations(deleted)
+    assert after[permanent.id] is before[permanent.id]
+    assert after[deleted.id] is not before[deleted.id]
