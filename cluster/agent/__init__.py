@@ -5,6 +5,7 @@
 Modules:
     applied: (p) what a node says of the draining tasks that its plan avoids
     claims: (p) who is right when two endpoints claim one thing
+    downtime: how long the agent was down
     drain: (p) whether every node has stopped using a task
     edges: (p) what the node serves by names on the web
     endpoints: (p) what this node's own tasks offer, as the managers allocated it
@@ -14,6 +15,7 @@ Modules:
     health_monitor: runs the checks of a node's tasks: the shell of health
     hosts: which dead members' hosts live
     listener: shell of the gossip_view: looks at gossip, a few proofs at a time
+    local_restart: (p) whether and when a task restarts without a manager
     local_task: what is known of one task, and what all of a node share
     memo: results of pure functions, kept from one plan to the next
     network_plan: the plan of one overlay network

@@ -143,6 +143,15 @@ class Host:
     """Returns the ports that the task listens on; None: nobody can tell."""
     may_overlap: Callable[[Task], bool]
     """Returns whether an at-most-one task must wait before it starts."""
+    may_restart: Callable[[Task], bool]
+    """Returns whether a task may restart without a manager."""
+    is_superseded: Callable[[Task], bool]
+    """Returns whether gossip shows a newer task with a task's slot or address."""
+    is_shutting_down: Callable[[], bool]
+    was_down_briefly: bool
+    """Whether tasks that ended before this agent started may restart; see `downtime`."""
+    wait_until_committed: Callable[[TaskId], Awaitable[None]]
+    """Returns once the managers have committed a task's last report."""
     starts: asyncio.Semaphore
     """Bounds how many tasks are started at one time."""
     health: HealthChecks

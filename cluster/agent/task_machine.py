@@ -50,6 +50,9 @@ class TaskView:
     """It is an at-most-one task, and another task of its slot may be running."""
     interruption: str = ""
     """NODE_RESTARTED or NODE_SHUT_DOWN if its process ends with the machine; otherwise empty."""
+    may_restart: bool = False
+    """Its process has ended, and restarts in place unless the managers respond first."""
+    is_restart_due: bool = False
     is_drained: bool = False
     """No node gives it new connections any more, or it was waited for long enough."""
 
@@ -90,6 +93,16 @@ class Start:
 
 
 @dataclass(frozen=True, slots=True)
+class AwaitManagers:
+    """Wait until the managers respond to its exit, its restart is due, or anything else changes."""
+
+
+@dataclass(frozen=True, slots=True)
+class Restart:
+    """Start its process again, with the same addresses; see `local_restart`."""
+
+
+@dataclass(frozen=True, slots=True)
 class Drain:
     """Tell every node to give it no new connections, and wait until they have obeyed."""
 
@@ -111,7 +124,7 @@ class Rest:
 
 Step = (
     Report | Prepare | AwaitSandbox | AwaitRecord | AwaitFiles | Start | Drain | Stop | Remove
-    | Rest
+    | Rest | AwaitManagers | Restart
 )  # fmt: skip
 
 
@@ -121,6 +134,9 @@ def next_step(view: TaskView) -> Step:
         return _after_end(view)
     if view.is_deleted or is_ended(view.desired):
         return _towards_shutdown(view)
+    if view.may_restart and view.has_files:
+        is_ready = view.is_restart_due and view.has_sandbox and view.has_names
+        return Restart() if is_ready else AwaitManagers()
     if view.interruption:
         return _towards_shutdown(view) if view.is_started else Rest()
     return _towards_running(view)

@@ -20,6 +20,7 @@ from cluster.agent import task_machine as machine
 from cluster.agent.drain import Row
 from cluster.agent.execution import execution
 from cluster.agent.health import Probe, probe_of, trouble
+from cluster.agent.local_restart import Cause, restart_delay_s, restarted
 from cluster.agent.local_task import Host, LocalTask
 from cluster.agent.state_file import WITHHELD_LOGIN
 from cluster.agent.task_files import has_contents, task_files
@@ -67,6 +68,10 @@ class TaskRunner:
         self._wake = asyncio.Event()
         self._probed = asyncio.Event()
         self._checks: asyncio.Task[None] | None = None
+        self._manager_wait: asyncio.Task[None] | None = None
+        self._is_restart_due = False
+        self._is_exit_final = False
+        """The task will not restart in place."""
 
     def wake(self) -> None:
         """Say that something may have changed."""
@@ -77,7 +82,8 @@ class TaskRunner:
         local = self.local
         local.is_started = True
         probe = self._probe()
-        is_well = local.status.state is TaskState.RUNNING
+        is_restarting = local.status.restarts > 0 and local.status.is_opening
+        is_well = local.status.state is TaskState.RUNNING and not is_restarting
         if probe is not None:
             local.health = HealthReport(Health.HEALTHY if is_well else Health.STARTING)
         self._host.spawn(self._watch())
@@ -86,6 +92,7 @@ class TaskRunner:
                 await self._probed.wait()
         local.is_adopting = False
         if not local.has_process:
+            self._is_exit_final = local.is_started and not self._host.was_down_briefly
             return
         self._begin_checks(probe)
         self._host.spawn(self._renew_socket())
@@ -155,6 +162,8 @@ class TaskRunner:
             interruption=local.interruption,
             has_sandbox=local.is_on_host or self._host.network.sandbox(local.task.id) is not None,
             has_names=local.is_on_host or self._host.network.has_names(local.task),
+            may_restart=self._restart_delay_s() is not None and self._host.may_restart(local.task),
+            is_restart_due=self._is_restart_due and not self._host.is_shutting_down(),
             is_drained=local.is_drained,
             is_remembered=self._host.memory.holds(local.task.id),
             may_overlap=not local.is_started and self._host.may_overlap(local.task),
@@ -162,10 +171,10 @@ class TaskRunner:
             has_files=has_contents(local.task.spec, self._host.contents()),
         )
 
-    async def _perform(self, step: machine.Step) -> None:
+    async def _perform(self, step: machine.Step) -> None:  # noqa: C901  (one case per step)
         match step:
             case machine.Report():
-                self._report(step)
+                await self._report(step)
             case machine.Prepare():
                 await self._prepare()
             case machine.AwaitSandbox():
@@ -175,6 +184,11 @@ class TaskRunner:
                 await self._wake.wait()
             case machine.Start():
                 await self._start()
+            case machine.AwaitManagers():
+                self._manager_wait = self._manager_wait or self._host.spawn(self._await_managers())
+                await self._wake.wait()
+            case machine.Restart():
+                await self._restart()
             case machine.Drain():
                 await self._drain()
             case machine.Stop():
@@ -201,8 +215,10 @@ class TaskRunner:
             self._note(network.last_error(local.task.id))
             await self._wake.wait()
 
-    def _report(self, step: machine.Report) -> None:
+    async def _report(self, step: machine.Report) -> None:
         local = self.local
+        if is_ended(step.state):
+            await self._host.runtime.retire(local.task.id)
         is_running = step.state is TaskState.RUNNING
         local.status = TaskStatus(
             state=step.state,
@@ -212,6 +228,8 @@ class TaskRunner:
             exit_code=step.exit_code,
             pid=local.status.pid if is_running else 0,
             is_opening=is_running and self._may_listen(),
+            restarts=local.status.restarts,
+            attempts=local.status.attempts,
         )
         if local.status.is_opening:
             self._host.spawn(self._await_open_ports())
@@ -259,7 +277,7 @@ class TaskRunner:
         local = self.local
         async with self._host.starts:
             sandbox = self._host.network.sandbox(local.task.id)
-            if local.interruption or (sandbox is None and not local.is_on_host):
+            if self._host.is_shutting_down() or (sandbox is None and not local.is_on_host):
                 return
             try:
                 files = task_files(local.task, self._host.node(), self._host.contents())
@@ -271,10 +289,70 @@ class TaskRunner:
                 return
         probe = self._probe()
         local.health = HealthReport(Health.NONE if probe is None else Health.STARTING)
-        local.is_started = True
+        local.is_started, local.exit = True, None
         local.status = replace(local.status, pid=pid)
         self._begin_checks(probe)
         self._host.spawn(self._watch())
+
+    def _exit_cause(self) -> Cause:
+        local = self.local
+        if local.interruption:
+            return Cause.REBOOT
+        return Cause.FAILURE if local.failure or (local.exit and local.exit.code) else Cause.SUCCESS
+
+    def _restart_delay_s(self) -> float | None:
+        local = self.local
+        if local.exit is None or self._is_exit_final or is_ended(local.status.state):
+            return None
+        return restart_delay_s(local.task, local.status, self._exit_cause(), self._host.now())
+
+    async def _await_managers(self) -> None:
+        """Report that the task is not serving. If the managers commit that, leave it to them."""
+        local, host = self.local, self._host
+        if (delay_s := self._restart_delay_s()) is None:
+            return
+        is_running = local.status.state is TaskState.RUNNING
+        local.status = replace(
+            local.status, timestamp=host.now(), message="exited", pid=0, is_opening=is_running
+        )
+        host.changed(local.task.id)
+        try:
+            async with asyncio.timeout(delay_s):
+                await host.wait_until_committed(local.task.id)
+        except TimeoutError:
+            self._is_restart_due = True
+            self._wake.set()
+            await host.wait_until_committed(local.task.id)
+        self._is_exit_final = True
+        self._wake.set()
+
+    async def _restart(self) -> None:
+        local, host, cause = self.local, self._host, self._exit_cause()
+        if host.is_superseded(local.task):
+            self._is_exit_final = True
+            return
+        try:
+            await host.runtime.reset(self._execution())
+        except RuntimeFailure as error:
+            logger.warning("task not restarted: task=%s error=%s", local.task.id, error)
+            self._is_exit_final = True
+        if machine.next_step(self._view()) != machine.Restart():
+            return
+        if self._manager_wait is not None:
+            self._manager_wait.cancel()
+        self._manager_wait, self._is_restart_due = None, False
+        await self._start()
+        if not local.has_process:
+            self._is_exit_final = True
+            return
+        logger.info("task restarted without a manager: task=%s cause=%s", local.task.id, cause.name)
+        local.failure, local.is_draining, local.is_drained = "", False, False
+        if not host.is_shutting_down():
+            local.interruption = ""
+        local.status = restarted(local.task, local.status, cause, host.now())
+        if local.status.is_opening:
+            host.spawn(self._await_open_ports())
+        host.changed(local.task.id)
 
     def _probe(self) -> Probe | None:
         task = self.local.task
@@ -318,6 +396,9 @@ class TaskRunner:
         local, clock = self.local, asyncio.get_running_loop().time
         missing = declared = self._host.declared_ports(local.task.id)
         pause_s, pause_s_max = OPENING_POLL_S
+        # A task that restarted in place is RUNNING before its first health check.
+        while local.has_process and local.health.health not in (Health.NONE, Health.HEALTHY):  # noqa: ASYNC110
+            await asyncio.sleep(pause_s_max)
         deadline = clock() + (OPENING_TIMEOUT_S if declared else UNDECLARED_S)
         while local.has_process and clock() < deadline:
             found = await self._host.open_ports(local.task.id)

@@ -62,6 +62,10 @@ class TaskTable:
         } | told.allocations
         return [task for task_id, task in told.tasks.items() if task_id not in self.runners]
 
+    def service_of(self, task: Task) -> ServiceInfo | None:
+        """Return a task's service, or None if it was removed."""
+        return None if self._told is None else self._told.services.get(task.service)
+
     def declared_ports(self, task: TaskId) -> set[tuple[str, int]]:
         """Return the ports (protocol, number in its sandbox) that a task's service declares."""
         runner = self.runners.get(task)

@@ -20,6 +20,7 @@ from dataclasses import dataclass, replace
 from ipaddress import IPv4Network
 from pathlib import Path
 
+from cluster.agent import downtime, local_restart
 from cluster.agent.edges import Edges
 from cluster.agent.execution import NodeFacts
 from cluster.agent.gossip_view import Reading
@@ -105,6 +106,7 @@ class Worker:
         apply_names: ApplyNames,
         apply_edges: Callable[[Edges, Contents], Awaitable[None]],
         report: Callable[[TaskId, TaskStatus], None],
+        wait_until_committed: Callable[[TaskId], Awaitable[None]],
         state_directory: Path,
         boot_id: str,
         host_answers: HostProbe,
@@ -123,6 +125,7 @@ class Worker:
             apply_names: makes the DNS server answer from a plan.
             apply_edges: makes the edge do this, with secrets that are here.
             report: takes a task's new status, for the managers; must not block.
+            wait_until_committed: returns once the managers have committed a task's last report.
             state_directory: what the agent remembers; made if missing.
             boot_id: identifies the current boot of this machine.
             host_answers: whether the host of a dead member lives (see `hosts`).
@@ -135,6 +138,7 @@ class Worker:
         self._resolv_conf = ResolvConf()
         self._runtime = runtime
         self._report = report
+        self._directory = state_directory
         self._file = StateFile(state_directory)
         self._saved = self._file.load()
         self._boot_id = boot_id
@@ -182,6 +186,11 @@ class Worker:
             declared_ports=self._tasks.declared_ports,
             open_ports=self._plans.open_ports,
             may_overlap=self._may_overlap,
+            may_restart=lambda task: local_restart.is_allowed(task, self._tasks.service_of(task)),
+            is_superseded=lambda task: local_restart.is_superseded(task, self.reading().endpoints),
+            is_shutting_down=lambda: self._is_shutting_down,
+            was_down_briefly=downtime.was_brief(state_directory, now()),
+            wait_until_committed=wait_until_committed,
             starts=asyncio.Semaphore(STARTS_MAX),
             health=HealthChecks(asyncio.Semaphore(CHECKS_MAX), now),
             node=self._node_facts,
@@ -204,6 +213,7 @@ class Worker:
                     self._take(self._told)
                 group.create_task(self._plans.run())
                 group.create_task(self._save_changes())
+                group.create_task(downtime.record_uptime(self._directory, self._host.now))
         finally:
             self._group = None
             if (state := self._unsaved_state()) is not None:
@@ -328,7 +338,7 @@ class Worker:
 
     def _begin(self, task: Task) -> None:
         saved = self._saved.statuses.get(task.id, task.status)
-        status = max(saved, task.status, key=lambda s: s.state)
+        status = max(saved, task.status, key=lambda s: (s.state, s.restarts))
         local = LocalTask(task, status)
         local.is_adopting = task.id in self._unknown or status.state is TaskState.RUNNING
         local.interruption = self._interruption(local)

@@ -40,7 +40,8 @@ def _attempts(policy: RestartPolicy, slot: Slot, ended_at: float) -> int:
     spec = slot.newest.spec
     tasks = [t for t in slot.tasks if t.spec == spec and t.desired_state < TaskState.REMOVE]
     since = ended_at - policy.window_s if policy.window_s else float("-inf")
-    return sum(
+    in_place = sum(at >= since for task in tasks for at in task.status.attempts)
+    return in_place + sum(
         previous.status.state in ENDED_BY_ITSELF and made_at(task) >= since
         for previous, task in pairwise(tasks)
     )

@@ -11,7 +11,7 @@ from cluster.control.restart import ENDED_BY_ITSELF
 from cluster.control.slots import is_wanted, made_at
 from cluster.model.ids import NodeId
 from cluster.model.service import TaskSpec
-from cluster.model.task import SlotHistory, Task, TaskState, is_ended
+from cluster.model.task import ATTEMPTS_RECORDED_MAX, SlotHistory, Task, TaskState, is_ended
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import Group
 
@@ -37,8 +37,10 @@ def history_after(before: Task | None, spec: TaskSpec, now: float) -> SlotHistor
     is_rejected = state is TaskState.REJECTED
     has_run = not is_rejected and (before.serving_since > 0 or state in ENDED_BY_ITSELF)
     good = node if has_run else old.last_good_node
-    if before.spec != spec or not is_wanted(before) or not is_ended(state):
+    if before.spec != spec:
         return SlotHistory(good)
+    if not is_wanted(before) or not is_ended(state):
+        return SlotHistory(good, attempts=_attempts_after(before, now))
     since = now - FAILURES_WINDOW_S
     failures = [at for at in old.failures if at > since and node == old.last_good_node]
     if state is TaskState.FAILED:
@@ -53,6 +55,7 @@ def history_after(before: Task | None, spec: TaskSpec, now: float) -> SlotHistor
         is_restart=True,
         avoided_nodes=tuple(avoided[-AVOIDED_NODES_MAX:]),
         failures=tuple(failures),
+        attempts=_attempts_after(before, now),
     )
 
 
@@ -71,6 +74,14 @@ def preferred_nodes(snapshot: Snapshot, task: Task) -> list[frozenset[NodeId]]:
         running = snapshot.tasks.by_service[task.service].derive(_running_images)
         choices.append({node for node, image in running if image == task.spec.image})
     return [frozenset(nodes).difference(history.avoided_nodes) for nodes in choices]
+
+
+def _attempts_after(before: Task, now: float) -> tuple[float, ...]:
+    attempts = [*(before.history.attempts if before.history else ()), *before.status.attempts]
+    if before.status.state in ENDED_BY_ITSELF:
+        attempts.append(now)
+    limit = min(before.spec.restart.attempts_max, ATTEMPTS_RECORDED_MAX)
+    return tuple(attempts[-limit:]) if limit else ()
 
 
 def _running_images(tasks: Group) -> set[tuple[NodeId, str]]:

@@ -152,6 +152,10 @@ class SessionClient:
             self._info_changed.clear()
             await self._info_changed.wait()
 
+    async def wait_until_committed(self, task: TaskId) -> None:
+        """Return once the managers have committed the latest reported status of a task."""
+        await self._outbox.wait_until_committed(task)
+
     async def hang_up(self) -> None:
         """End the session, if there is one; `connect` decides when there is another."""
         if self._channel is not None:

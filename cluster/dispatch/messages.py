@@ -375,5 +375,5 @@ def _validated_report(report: StatusReport) -> StatusReport:
     safe = sanitized_status(status)
     # Only the texts may differ: honest nodes of earlier releases send control characters.
     if replace(safe, message=status.message, error=status.error) != status:
-        raise MalformedMessage("invalid status: timestamp, PID or exit code out of range")
+        raise MalformedMessage("invalid status: timestamp, PID, restarts or exit code out of range")
     return StatusReport(report.task, safe)

@@ -21,6 +21,7 @@ class StatusOutbox:
     def __init__(self) -> None:
         self._waiting: dict[TaskId, TaskStatus] = {}
         self._has_some = asyncio.Event()
+        self._acknowledged = asyncio.Event()
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -45,10 +46,17 @@ class StatusOutbox:
             for task, status in islice(self._waiting.items(), STATUSES_MAX)
         )
 
+    async def wait_until_committed(self, task: TaskId) -> None:
+        """Return once the managers have committed the latest status of a task."""
+        while task in self._waiting:
+            self._acknowledged.clear()
+            await self._acknowledged.wait()
+
     def acknowledge(self, batch: tuple[StatusReport, ...]) -> None:
         """Forget what is committed, unless a task has a newer status by now."""
         for report in batch:
             if self._waiting.get(report.task) is report.status:
                 del self._waiting[report.task]
+        self._acknowledged.set()
         if not self._waiting:
             self._has_some.clear()

@@ -38,12 +38,14 @@ from cluster.model.assignment import (
 from cluster.model.barrier import Barrier, no_barrier
 from cluster.model.https import ACME_PROTOCOL, Https, balancers_of
 from cluster.model.ids import ClusterId, FileId, NetworkId, NodeId, ServiceId, TaskId
+from cluster.model.labels import AT_MOST_ONE_LABEL, NODE_BOUND_LABEL
 from cluster.model.link_local import allows_link_local
 from cluster.model.meta import Meta
 from cluster.model.node import Feature, Node, Role, without_zone
 from cluster.model.service import Endpoint, EndpointMode, Service
 from cluster.model.task import Task, TaskStatus, is_ended, is_standalone
 from cluster.model.text import printable
+from cluster.model.volume import is_at_most_one
 from cluster.model.web_certificate import Challenge, ChallengeType, certificate_key
 from cluster.state.files import references
 from cluster.state.https import covers, covers_other_service, missing_secret, secrets_by_name
@@ -436,7 +438,15 @@ def _service_info(service: Service) -> ServiceInfo:
         endpoint=service.endpoint or Endpoint(),
         https_port=0 if service.spec.https is None else service.spec.https.port,
         allows_link_local=allows_link_local(service.spec.labels),
+        restart_labels=_restart_labels(service),
     )
+
+
+def _restart_labels(service: Service) -> tuple[tuple[str, str], ...] | None:
+    labels = service.spec.labels
+    if service.spec.mode.is_job or is_at_most_one(service.spec.task, labels):
+        return None
+    return tuple((it, labels[it]) for it in (AT_MOST_ONE_LABEL, NODE_BOUND_LABEL) if it in labels)
 
 
 def _changed(old: Mapping[_K, _V], new: Mapping[_K, _V]) -> dict[_K, _V]:

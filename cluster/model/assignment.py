@@ -29,6 +29,9 @@ class ServiceInfo:
     """That its tasks answer on for its names on the web; 0: it has none."""
     allows_link_local: bool = False
     """See `cluster.model.link_local`."""
+    restart_labels: tuple[tuple[str, str], ...] | None = None
+    """The current labels that decide whether a task is at-most-one; a task's own copy may be
+    outdated. None: no task may restart without a manager."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,6 +20,8 @@ NODE_RESTARTED = "node restarted"
 """Status message of a task whose process was gone after a reboot."""
 NODE_SHUT_DOWN = "node shut down"
 """Status message of a task that its node stopped in preparation for a shutdown."""
+ATTEMPTS_RECORDED_MAX = 100
+"""Most restart attempts that a status or a slot's history lists."""
 _INT32_MAX = 2**31 - 1
 
 
@@ -55,6 +57,10 @@ class TaskStatus:
     pid: int = 0
     is_opening: bool = False
     """It runs, but has not opened the ports of its service yet: it gets no traffic."""
+    restarts: int = 0
+    """How often its node restarted it in place. Orders statuses that have the same state."""
+    attempts: tuple[float, ...] = ()
+    """Unix times of those restarts that count against `RestartPolicy.attempts_max`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,11 +85,13 @@ class SlotHistory:
     """Nodes that rejected the slot or on which it failed repeatedly, the most recent last."""
     failures: tuple[float, ...] = ()
     """Unix times of the recent failures on `last_good_node`."""
+    attempts: tuple[float, ...] = ()
+    """Unix times of the restart attempts used so far, for a node that has lost its managers."""
 
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """One attempt at one replica; never restarted: a new task replaces it in its slot."""
+    """One attempt at one replica. Once it has ended, a new task replaces it in its slot."""
 
     id: TaskId
     service: ServiceId
@@ -131,6 +139,10 @@ def sanitized_status(status: TaskStatus) -> TaskStatus:
         error=printable(status.error[:STATUS_TEXT_LENGTH_MAX]),
         exit_code=min(max(-_INT32_MAX, status.exit_code), _INT32_MAX),
         pid=min(max(0, status.pid), _INT32_MAX),
+        restarts=min(max(0, status.restarts), _INT32_MAX),
+        attempts=tuple(
+            min(max(0.0, at), TIMESTAMP_S_MAX) for at in status.attempts[-ATTEMPTS_RECORDED_MAX:]
+        ),
     )
     return status if safe == status else safe
 

@@ -36,6 +36,7 @@ Modules:
     process: tasks as processes of this machine
     processes: the processes of a task, and what they use
     remount: the API's socket in tasks that are older than their daemon
+    restart: resets an ended task, so that it can start again
     rootfs: paths and programs inside a task's root file system (lean)
     seccomp: the system calls that a task may make
     supervised: the runtime of every node: tasks below supervisors

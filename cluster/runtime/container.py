@@ -10,6 +10,8 @@ neither a new image of that name nor a daemon that starts again changes what the
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import os
 import shutil
 from collections.abc import Callable
@@ -19,6 +21,7 @@ from typing import Protocol
 import msgspec
 
 from cluster.images.image import Image, ImageFailure, OnProgress
+from cluster.private_file import write_private
 from cluster.runtime import oci, prepare
 from cluster.runtime.base import ExecSpec, Execution, RuntimeFailure
 from cluster.runtime.id_map import why_not
@@ -85,8 +88,24 @@ class Containers:
             if not oci.arguments(execution, image.config):
                 raise RuntimeFailure("No command specified")
             prepare.check_groups(image.layers, execution.options.groups)
-            (directory / IMAGE).write_bytes(msgspec.json.encode(image))
+            await asyncio.to_thread(write_private, directory / IMAGE, msgspec.json.encode(image))
             await self._images.hold(execution.task_id, image, directory / IMAGE)
+        except ImageFailure as error:
+            raise RuntimeFailure(str(error)) from error
+
+    async def hold_again(self, task_id: str, directory: Path) -> None:
+        """Protect the image of an ended task from removal, for a restart.
+
+        Raises:
+            RuntimeFailure: If the image is no longer stored.
+        """
+        with contextlib.suppress(FileNotFoundError):
+            (directory / ENDED_IMAGE).rename(directory / IMAGE)
+        image = image_of(directory)
+        if image is None or self._images is None:
+            raise RuntimeFailure(f"task {task_id} was not prepared")
+        try:
+            await self._images.hold(task_id, image, directory / IMAGE)
         except ImageFailure as error:
             raise RuntimeFailure(str(error)) from error
 

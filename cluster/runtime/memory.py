@@ -156,6 +156,19 @@ class MemoryRuntime:
         if task is not None and task.is_started:
             task.receive_signal(number)
 
+    async def reset(self, execution: Execution) -> None:
+        """See `Runtime.reset`."""
+        old = self._tasks.get(execution.task_id)
+        if old is None or old.is_retired or self.pid(execution.task_id):
+            raise RuntimeFailure(f"task {execution.task_id} cannot be restarted")
+        new = self._tasks[execution.task_id] = _Task(execution.arguments, self._clock_ns)
+        new.lines, new.lines_written = old.lines, old.lines_written
+
+    async def retire(self, task_id: str) -> None:
+        """See `Runtime.retire`."""
+        if task_id in self._tasks:
+            self._tasks[task_id].is_retired = True
+
     async def remove(self, task_id: str) -> None:
         """See `Runtime.remove`."""
         task = self._tasks.pop(task_id, None)
@@ -201,6 +214,7 @@ class _Task:
         self._timer: asyncio.TimerHandle | None = None
         self._changed = asyncio.Event()
         self.is_started = False
+        self.is_retired = False
         self.ended = asyncio.Event()
         self.exit = Exit(0)
         self.lines: deque[LogLine] = deque(maxlen=LINES_MAX)

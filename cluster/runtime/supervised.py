@@ -24,6 +24,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import fcntl
+import logging
 import os
 import signal
 import struct
@@ -38,7 +39,7 @@ from cluster.file_tree import remove_tree
 from cluster.images.image import Image
 from cluster.model.container import is_container_image, is_engine_socket
 from cluster.model.errors import ClusterError
-from cluster.runtime import console, eviction, prepare, supervisor
+from cluster.runtime import console, eviction, prepare, restart, supervisor
 from cluster.runtime.attachment import attach
 from cluster.runtime.base import (
     Exec,
@@ -61,6 +62,8 @@ from cluster.runtime.process import Processes
 from cluster.runtime.processes import processes_of
 from cluster.runtime.remount import remount
 from cluster.volumes.mounts import ImageFiles, TaskMounts
+
+logger = logging.getLogger(__name__)
 
 KILL_TIMEOUT_S = 5.0
 """For a supervisor that was asked to end its task; then it is killed itself."""
@@ -168,17 +171,9 @@ class SupervisedRuntime:
         self._check_device_access(execution)
         try:
             directory.mkdir(mode=0o700, exist_ok=True)
-            for name, text in prepare.etc_files(execution).items():
-                path = directory / name
-                path.write_text(text)
-                path.chmod(0o644)  # every user of the task reads it; the directory keeps it ours
-            kind = self._kind_of(execution)
-            await kind.prepare(execution, directory, tell)
-            if self._mounts is not None:
-                files = kind.files(execution, directory)
-                mounts = await self._mounts.prepare(execution.task_id, execution.mounts, files)
-                if mounts:
-                    prepare.keep_mounts(directory, mounts)
+            restart.permit(directory)
+            await self._kind_of(execution).prepare(execution, directory, tell)
+            await self._prepare_mounts(execution, directory)
         except (ClusterError, OSError, RuntimeFailure) as error:
             await self._release_mounts(execution.task_id)
             remove_tree(directory, ignore_errors=True)
@@ -276,6 +271,28 @@ class SupervisedRuntime:
             raise RuntimeFailure(f"container {task_id} is not running")
         return await attach(directory, is_watching=is_watching)
 
+    async def reset(self, execution: Execution) -> None:
+        """See `Runtime.reset`."""
+        task_id, directory = execution.task_id, self._task_directory(execution.task_id)
+        if not restart.is_permitted(directory) or self.pid(task_id) or task_id in self._evictions:
+            raise RuntimeFailure(f"task {task_id} cannot be restarted")
+        self._check_device_access(execution)
+        try:
+            if is_container_image(execution.image):
+                await self._containers.hold_again(task_id, directory)
+            await self._remove_groups(task_id)
+            await asyncio.to_thread(restart.clear, directory)
+            await self._prepare_mounts(execution, directory)
+        except (ClusterError, OSError) as error:
+            raise RuntimeFailure(f"failed to reset the task: {error}") from error
+
+    async def retire(self, task_id: str) -> None:
+        """See `Runtime.retire`. A failed disk is only logged, so that the task can be replaced."""
+        try:
+            await asyncio.to_thread(restart.forbid, self._task_directory(task_id))
+        except OSError:
+            logger.exception("failed to record the end of a task: task=%s", task_id)
+
     async def remove(self, task_id: str) -> None:
         """See `Runtime.remove`."""
         await self.stop(task_id, signal="SIGKILL", grace_s=KILL_TIMEOUT_S)
@@ -328,6 +345,17 @@ class SupervisedRuntime:
 
     async def _remove_groups(self, task_id: str) -> None:
         await self._in_thread(partial(self._cgroups.remove, task_id))
+
+    async def _prepare_mounts(self, execution: Execution, directory: Path) -> None:
+        for name, text in prepare.etc_files(execution).items():
+            path = directory / name
+            path.write_text(text)
+            path.chmod(0o644)  # every user of the task reads it; the directory keeps it ours
+        if self._mounts is not None:
+            files = self._kind_of(execution).files(execution, directory)
+            mounts = await self._mounts.prepare(execution.task_id, execution.mounts, files)
+            if mounts:
+                prepare.keep_mounts(directory, mounts)
 
     async def _release_mounts(self, task_id: str) -> None:
         if self._mounts is not None:

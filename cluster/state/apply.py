@@ -389,7 +389,8 @@ def _merged_task(
     state = task.status.state
     match change:
         case c.ReportStatus():
-            is_news = change.status.state >= state and change.status != task.status
+            new, old = change.status, task.status
+            is_news = (new.state, new.restarts) >= (state, old.restarts) and new != old
             if change.node == task.node and is_news:
                 since = task.serving_since or _serving_since(change.status)
                 return replace(task, status=change.status, serving_since=since, meta=meta)

@@ -54,6 +54,7 @@ class Bench:
         self.driver = FlakyDriver()
         self.named: list[NodePlan] = []
         self.edges = Edges()
+        self.managers_respond = asyncio.Event()
         self.boot_id = "first"
         self.started_at = 1000.0
         """Unix time when the loop's clock is 0."""
@@ -73,6 +74,9 @@ class Bench:
     def status(self, task: TaskId) -> TaskStatus:
         """Return what was last reported of a task."""
         return [status for reported, status in self.reports if reported == task][-1]
+
+    async def _wait_until_committed(self, _: TaskId) -> None:
+        await self.managers_respond.wait()
 
     async def _host_answers(self, address: str, port: int) -> bool:  # noqa: ARG002
         await asyncio.sleep(0.01)
@@ -98,6 +102,7 @@ class Bench:
             apply_names=apply_names,
             apply_edges=apply_edges,
             report=lambda task, status: self.reports.append((task, status)),
+            wait_until_committed=self._wait_until_committed,
             state_directory=self.directory / "worker",
             boot_id=self.boot_id,
             host_answers=self._host_answers,

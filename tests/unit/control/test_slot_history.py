@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
+from cluster.agent.local_restart import Cause, is_allowed, restart_delay_s, restarted
+from cluster.allocation.issue import Issuer
 from cluster.control.slots import is_live
+from cluster.dispatch.session import assignment_of, view_of
+from cluster.model.ids import NodeId
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.state.changes import ReportStatus
 from tests.unit.control.world import World
@@ -63,3 +69,36 @@ def test_slot_stays_when_failures_are_rare(world: World) -> None:
 def test_replica_joins_a_running_one_after_two_rejections(world: World) -> None:
     world.handle(f"{WEB} replicas=2\ndecide")
     assert [end(world, TaskState.REJECTED) for _ in range(2)] == ["c", "a"]
+
+
+def test_managers_and_nodes_share_one_count_of_attempts(world: World) -> None:
+    world.handle(f"{WEB} attempts=2\nrun")
+    end(world, TaskState.FAILED)
+    task = newest(world)
+    assert restart_delay_s(task, task.status, Cause.FAILURE, world.now)
+    status = restarted(task, task.status, Cause.FAILURE, world.now)
+    assert restart_delay_s(task, status, Cause.FAILURE, world.now) is None
+    world.apply([ReportStatus(task.id, task.node, replace(status, state=TaskState.FAILED))])
+    assert "create" not in world.handle("decide")
+
+
+def test_status_from_before_a_restart_is_ignored(world: World) -> None:
+    task = newest(world)
+    late, current = replace(task.status, is_opening=True), replace(task.status, restarts=1)
+    world.apply([ReportStatus(task.id, task.node, status) for status in (current, late)])
+    assert newest(world).status == current
+
+
+@pytest.mark.parametrize(
+    "option", ["label.hivewire.at-most-one=true", "volumes=data", "mode=replicated-job"]
+)
+def test_node_learns_that_a_running_task_needs_a_manager(world: World, option: str) -> None:
+    task = newest(world)
+
+    def may_restart() -> bool:
+        assignment = assignment_of(view_of(world.snapshot), NodeId("a"), Issuer())
+        return is_allowed(task, assignment.services[task.service])
+
+    assert may_restart()
+    world.handle(f"{WEB} {option}")
+    assert not may_restart()

@@ -106,7 +106,9 @@ def test_a_node_gets_its_tasks_with_their_networks_and_services() -> None:
     assert list(assignment.tasks) == ["t1", "t4"]
     assert list(assignment.networks) == ["w1"]
     assert assignment.services == {
-        ServiceId("s1"): ServiceInfo(ServiceId("s1"), "web", EndpointMode.VIP, Endpoint())
+        ServiceId("s1"): ServiceInfo(
+            ServiceId("s1"), "web", EndpointMode.VIP, Endpoint(), restart_labels=()
+        )
     }
     assert assignment_of(view, NodeId("stranger"), Issuer()) == Assignment()
 

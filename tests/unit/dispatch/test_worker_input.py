@@ -104,7 +104,7 @@ SPEC = read_run({
 SAMPLES: list[Any] = [
     m.Hello(REGISTRATION),
     m.Heartbeat(1, is_restarting=True),
-    m.StatusBatch(1, (m.StatusReport(TASK, RUNNING),)),
+    m.StatusBatch(1, (m.StatusReport(TASK, replace(RUNNING, restarts=1, attempts=(START,))),)),
     m.LogData(1, (m.LogRecord(TASK, LogStream.STDOUT, 1, b"line"),)),
     m.LogEnd(1),
     r.JoinRequest(WORLD.cluster.join_tokens.worker, CSR, REGISTRATION),

@@ -26,6 +26,9 @@ class _ContainerRuntime(SupervisedRuntime):
     async def prepare(self, execution: Execution, tell: Callable[[str], None] = ignore) -> None:
         await super().prepare(_contained(execution), tell)
 
+    async def reset(self, execution: Execution) -> None:
+        await super().reset(_contained(execution))
+
     async def start(self, execution: Execution, sandbox: Path | None) -> int:
         return await super().start(_contained(execution), sandbox)
 

@@ -167,3 +167,16 @@ async def test_adopt_lists_tasks_until_they_are_removed(runtime: Runtime) -> Non
     await runtime.remove(running)
     await runtime.remove(ended)
     assert list(await runtime.adopt()) == []
+
+
+async def test_reset_task_runs_again_until_it_is_retired(runtime: Runtime) -> None:
+    task = execution("sh", "-c", "echo ready; exit 3")
+    await runtime.prepare(task)
+    for runs in (1, 2):
+        await runtime.start(task, None)
+        assert await runtime.wait(task.task_id) == Exit(3)
+        assert len(await output(runtime, task.task_id)) == runs
+        await runtime.reset(task)
+    await runtime.retire(task.task_id)
+    with pytest.raises(RuntimeFailure, match="cannot be restarted"):
+        await runtime.reset(task)

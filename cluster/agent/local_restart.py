@@ -1,0 +1,96 @@
+"""Decides whether and when a node restarts a task in place, without a manager (pure).
+
+When a process exits, the agent first reports only that the task is not serving. If the managers
+commit that report, they are available: the agent reports the end, and they replace the task.
+Otherwise the agent restarts it. See `docs/decisions/0029-restart-in-place.md`.
+
+Invariants: a task whose end may have been reported is never restarted (`Runtime.retire`), so a
+confirmed stop is final. A task that is known to be at-most-one is never restarted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from enum import Enum, auto
+
+from cluster.agent.gossip_view import Endpoint
+from cluster.model.assignment import ServiceInfo
+from cluster.model.service import RestartCondition
+from cluster.model.task import ATTEMPTS_RECORDED_MAX, Task, TaskStatus, slot_name
+from cluster.model.volume import is_at_most_one
+
+MANAGER_TIMEOUT_S = 5.0
+"""Time for the managers to commit a report. It also limits the rate of a crash loop."""
+MANAGER_TIMEOUT_AFTER_BOOT_S = 10.0
+"""The same after a reboot, when the node must first connect to managers and peers."""
+
+
+class Cause(Enum):
+    """The reason for the end of a task's process."""
+
+    SUCCESS = auto()
+    FAILURE = auto()
+    """A nonzero exit code or a failed health check."""
+    REBOOT = auto()
+
+
+def is_allowed(task: Task, service: ServiceInfo | None) -> bool:
+    """Return whether the managers allow this task to restart without them."""
+    labels = None if service is None else service.restart_labels
+    return labels is not None and not is_at_most_one(task.spec, dict(labels))
+
+
+def is_superseded(task: Task, endpoints: Mapping[str, Iterable[Endpoint]]) -> bool:
+    """Return whether a newer task has this task's slot or one of its addresses.
+
+    Args:
+        task: A task of this node.
+        endpoints: The verified records of other nodes, by gossip scope.
+    """
+    addresses: set[tuple[str, str]] = {(it.network, it.address) for it in task.attachments}
+    return any(
+        record.task_name == f"{slot_name(task)}.{record.task}"
+        or (scope, str(record.address)) in addresses
+        for scope, in_scope in endpoints.items()
+        for record in (endpoint.record for endpoint in in_scope)
+        if record.allocation > task.allocation
+    )
+
+
+def restart_delay_s(task: Task, status: TaskStatus, cause: Cause, now: float) -> float | None:
+    """Return the time until the restart, or None if the restart policy allows none.
+
+    Args:
+        task: The task whose process has ended.
+        status: Its status on this node, which may be newer than `task.status`.
+        cause: The reason for the end.
+        now: Unix time of the end, in seconds.
+    """
+    policy = task.spec.restart
+    if policy.condition is RestartCondition.NONE:
+        return None
+    if cause is Cause.REBOOT:
+        return MANAGER_TIMEOUT_AFTER_BOOT_S
+    if cause is Cause.SUCCESS and policy.condition is RestartCondition.ON_FAILURE:
+        return None
+    attempts = (*(task.history.attempts if task.history else ()), *status.attempts)
+    used = sum(not policy.window_s or at >= now - policy.window_s for at in attempts)
+    if policy.attempts_max and used >= min(policy.attempts_max, ATTEMPTS_RECORDED_MAX):
+        return None
+    return max(policy.delay_s, MANAGER_TIMEOUT_S)
+
+
+def restarted(task: Task, status: TaskStatus, cause: Cause, now: float) -> TaskStatus:
+    """Return the status after a restart at Unix time `now`. A reboot uses no attempt."""
+    attempts = status.attempts
+    if task.spec.restart.attempts_max and cause is not Cause.REBOOT:
+        attempts = (*attempts, now)[-ATTEMPTS_RECORDED_MAX:]
+    return replace(
+        status,
+        timestamp=now,
+        message="restarted",
+        error="",
+        restarts=status.restarts + 1,
+        attempts=attempts,
+    )

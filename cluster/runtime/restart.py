@@ -1,0 +1,43 @@
+"""Resets the directory of an ended task, so that the task can start again.
+
+A marker file permits this. Permission is withdrawn by deleting the marker, because that also works
+on a full disk. All functions block, and raise OSError.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+
+from cluster.private_file import sync_directory
+from cluster.runtime import console, eviction, framing, supervisor
+
+_MARKER = "restartable"
+
+
+def permit(directory: Path) -> None:
+    """Permit restarts of a new task."""
+    (directory / _MARKER).touch(0o600)
+
+
+def is_permitted(directory: Path) -> bool:
+    """Return whether the task may start again."""
+    return (directory / _MARKER).exists()
+
+
+def forbid(directory: Path) -> None:
+    """Forbid restarts of the task. The change is on disk when this function returns."""
+    with contextlib.suppress(FileNotFoundError):
+        (directory / _MARKER).unlink()
+        sync_directory(directory)
+
+
+def clear(directory: Path) -> None:
+    """Delete the state of the last run, except for its log."""
+    eviction.remove_layer(directory)  # a volatile overlay cannot be mounted twice
+    if not (directory / supervisor.EXIT).exists():
+        # After a power cut, the log may end in a partial record that would hide all later ones.
+        with contextlib.suppress(FileNotFoundError):
+            (directory / framing.CURRENT).rename(directory / framing.PREVIOUS)
+    for name in (console.SOCKET, supervisor.ALIVE, supervisor.EXIT):
+        (directory / name).unlink(missing_ok=True)

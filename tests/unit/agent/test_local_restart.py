@@ -1,0 +1,176 @@
+"""A node restarts tasks in place while no manager responds, but only where that is safe."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from cluster.agent.downtime import DOWNTIME_S_MAX
+from cluster.agent.worker import Worker
+from cluster.allocation.records import EndpointRecord, Phase
+from cluster.model.assignment import FileContent
+from cluster.model.container import FileReference, HealthCheck, Mount, MountKind
+from cluster.model.ids import FileId
+from cluster.model.service import RestartCondition, RestartPolicy, TaskSpec
+from cluster.model.task import TaskState, is_ended
+from cluster.runtime.base import Exec, ExecSpec, Execution
+from tests.unit.agent.bench import Bench, wait_until
+from tests.unit.agent.ether import EtherPeer
+from tests.unit.agent.objects import NET, A, B, assignment, info, record, service, signed
+from tests.unit.agent.test_worker import ONE, ONE_ADDRESS, backends, phase_of
+from tests.unit.virtual_time import virtual
+
+SECRET = FileReference(FileId("secret"), "secret", "secret")
+
+
+async def start(bench: Bench, worker: Worker, spec: TaskSpec = ONE.spec) -> None:
+    told = assignment(replace(ONE, spec=spec), services=(replace(service(), restart_labels=()),))
+    worker.set_cluster_info(info(A, B))
+    worker.set_assignment(replace(told, files={SECRET.id: FileContent(b"x")}))
+    await wait_until(lambda: phase_of(bench) is Phase.SERVING)
+
+
+async def is_restarted(bench: Bench) -> bool:
+    """Wait until the task either runs again or is reported as ended."""
+    await asyncio.sleep(15)
+    is_running = bool(bench.runtime.pid(ONE.id))
+    assert is_running != any(map(is_ended, bench.states(ONE.id)))
+    return is_running
+
+
+@virtual
+async def test_crashed_task_serves_again_after_its_delay(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    async with bench.worker() as worker:
+        await start(bench, worker, replace(ONE.spec, restart=RestartPolicy(delay_s=20)))
+        bench.runtime.finish(ONE.id, 1)
+        await asyncio.sleep(19.9)
+        assert (backends(bench), bench.runtime.pid(ONE.id)) == ([], 0)
+        await wait_until(lambda: backends(bench) == [ONE_ADDRESS])
+        bench.managers_respond.set()
+        assert await is_restarted(bench)
+        bench.runtime.finish(ONE.id, 1)
+        assert not await is_restarted(bench), "the managers are back"
+        assert bench.status(ONE.id).restarts == 1
+
+
+@pytest.mark.parametrize(
+    ("policy", "code", "restarts"),
+    [
+        (RestartPolicy(), 0, 3),
+        (RestartPolicy(RestartCondition.NONE), 1, 0),
+        (RestartPolicy(RestartCondition.ON_FAILURE), 0, 0),
+        (RestartPolicy(RestartCondition.ON_FAILURE, attempts_max=2), 1, 2),
+        (RestartPolicy(attempts_max=1, window_s=10), 1, 3),
+    ],
+)
+@virtual
+async def test_policy_applies_across_daemon_restarts(
+    tmp_path: Path, policy: RestartPolicy, code: int, restarts: int
+) -> None:
+    bench = Bench(tmp_path)
+    async with bench.worker() as worker:
+        await start(bench, worker, replace(ONE.spec, restart=policy))
+    for _ in range(3):
+        async with bench.worker():
+            bench.runtime.finish(ONE.id, code)
+            await asyncio.sleep(20)
+    assert bench.status(ONE.id).restarts == restarts
+
+
+@virtual
+async def test_unhealthy_task_restarts_and_serves_only_when_healthy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bench = Bench(tmp_path)
+    execute = bench.runtime.execute
+
+    async def fail(execution: Execution, _: ExecSpec) -> Exec:
+        return await execute(execution, ExecSpec(("false",)))
+
+    async with bench.worker() as worker:
+        health = HealthCheck(("CMD", "sleep", "2"), interval_s=1, retries=1)
+        await start(bench, worker, replace(ONE.spec, health=health))
+        monkeypatch.setattr(bench.runtime, "execute", fail)
+        await wait_until(lambda: bench.status(ONE.id).restarts)
+        monkeypatch.undo()
+        assert await wait_until(lambda: backends(bench)) > 2
+
+
+@virtual
+async def test_at_most_one_task_is_not_restarted(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    async with bench.worker() as worker:
+        await start(bench, worker, replace(ONE.spec, mounts=(Mount(MountKind.VOLUME, "/d", "d"),)))
+        bench.runtime.finish(ONE.id, 1)
+        assert not await is_restarted(bench)
+
+
+@pytest.mark.parametrize(
+    ("other", "expected"),
+    [
+        (record(2), True),
+        (replace(record(2), address=ONE_ADDRESS), False),
+        (replace(record(2), task_name=f"web.1.{record(2).task}"), False),
+    ],
+)
+@virtual
+async def test_task_restarts_unless_its_slot_or_address_was_taken(
+    tmp_path: Path, other: EndpointRecord, expected: bool
+) -> None:
+    bench = Bench(tmp_path, B)
+    async with bench.worker() as worker:
+        await start(bench, worker)
+        bench.runtime.finish(ONE.id, 1)
+        peer = EtherPeer(bench.ether, B)
+        peer.attach(NET)
+        peer.publish(NET, other.task, signed(B, other))
+        assert await is_restarted(bench) is expected
+
+
+@pytest.mark.parametrize(
+    ("downtime_s", "secrets", "expected"),
+    [(60, (), True), (60, (SECRET,), False), (DOWNTIME_S_MAX + 1, (), False), (-900, (), False)],
+)
+@pytest.mark.parametrize("is_orderly", [False, True])
+@virtual
+async def test_task_without_secrets_starts_after_a_brief_reboot(
+    tmp_path: Path,
+    downtime_s: float,
+    secrets: tuple[FileReference, ...],
+    expected: bool,
+    is_orderly: bool,
+) -> None:
+    bench = Bench(tmp_path)
+    policy = RestartPolicy(RestartCondition.ON_FAILURE, attempts_max=1)
+    async with bench.worker() as worker:
+        await start(bench, worker, replace(ONE.spec, secrets=secrets, restart=policy))
+        if is_orderly:
+            worker.shut_down()
+            await asyncio.sleep(20)
+            assert not bench.runtime.pid(ONE.id)
+    bench.runtime.finish(ONE.id, 0)
+    bench.boot_id = "second"
+    bench.started_at += downtime_s
+    async with bench.worker():
+        assert await is_restarted(bench) is expected
+        assert bench.status(ONE.id).attempts == ()
+
+
+@virtual
+async def test_reported_end_is_final_when_the_state_file_missed_it(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    async with bench.worker() as worker:
+        await start(bench, worker)
+        await asyncio.sleep(2)
+        outdated = (tmp_path / "worker/state").read_bytes()
+        worker.set_assignment(assignment(replace(ONE, desired_state=TaskState.SHUTDOWN)))
+        await wait_until(lambda: bench.status(ONE.id).state is TaskState.SHUTDOWN)
+    (tmp_path / "worker/state").write_bytes(outdated)
+    bench.boot_id = "second"
+    async with bench.worker():
+        await asyncio.sleep(30)
+        assert not bench.runtime.pid(ONE.id)
