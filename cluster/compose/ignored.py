@@ -20,7 +20,6 @@ _NOTES: Mapping[str, str] = {
     "pid": "is not used: every container has its own",
     "userns_mode": "is not used",
     "cgroup_parent": "is not used",
-    "shm_size": "is not used: mount a tmpfs at /dev/shm",
     "mac_address": "is not used: addresses are the cluster's to give",
     "pull_policy": "is not used: a node pulls an image that it does not have",
     "platform": "is not used: use the constraint node.platform.arch == …",

@@ -1,4 +1,4 @@
-"""`volumes` and `tmpfs` of a service -> its mounts (pure)."""
+"""`volumes`, `tmpfs` and `shm_size` of a service -> its mounts (pure)."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from cluster.compose.fields import STACK_LABEL, Json, given, labels, scoped, tex
 from cluster.compose.tree import Node
 from cluster.compose.values import size_bytes
 
+_SHM = "/dev/shm"  # noqa: S108
 _PROPAGATIONS = ("private", "rprivate", "shared", "rshared", "slave", "rslave")
 _IGNORED_OPTIONS = ("rw", "z", "Z", "cached", "delegated", "consistent")
 """Writable is the default; the others are for SELinux and for macOS."""
@@ -18,7 +19,11 @@ _IGNORED_OPTIONS = ("rw", "z", "Z", "cached", "delegated", "consistent")
 def read_mounts(service: Node, volumes: Mapping[str, Node], stack: str, home: str) -> list[Json]:
     """Return the mounts of a service. volumes: the stack's own; home: what `~` stands for."""
     mounts = [_mount(item, volumes, stack, home) for item in service.at("volumes").items()]
-    return mounts + [_tmpfs(item) for item in texts(service.at("tmpfs"))]
+    mounts += [_tmpfs(item) for item in texts(service.at("tmpfs"))]
+    shm_bytes = service.at("shm_size").read(size_bytes) if service.has("shm_size") else 0
+    if shm_bytes and all(posixpath.normpath(str(it["Target"])) != _SHM for it in mounts):
+        mounts.append({"Type": "tmpfs", "Target": _SHM, "TmpfsOptions": {"SizeBytes": shm_bytes}})
+    return mounts
 
 
 def _mount(node: Node, volumes: Mapping[str, Node], stack: str, home: str) -> Json:

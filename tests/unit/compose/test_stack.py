@@ -194,3 +194,11 @@ def test_a_duration_of_zero_is_not_the_default() -> None:
 def test_a_written_text_is_read_as_the_same_text(text: str) -> None:
     written = write_yaml({"services": {"a": {"image": "x", "environment": {"A": text}}}})
     assert container(deploy(written))["Env"] == [f"A={text}"]
+
+
+def test_shm_size_becomes_a_tmpfs_unless_the_service_mounts_its_own() -> None:
+    text = "services: {db: {image: x, shm_size: 1gb, %s}}"
+    tmpfs = {"Type": "tmpfs", "Target": "/dev/shm"}  # noqa: S108
+    sized = {**tmpfs, "TmpfsOptions": {"SizeBytes": 2**30}}
+    assert container(deploy(text % ""))["Mounts"] == [sized]
+    assert container(deploy(text % "tmpfs: /dev/shm"))["Mounts"] == [tmpfs]
