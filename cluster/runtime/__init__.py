@@ -17,6 +17,7 @@ Modules:
     container: tasks from images, as containers
     devices: the device allowlist, for cgroup v1 and v2
     entry: enters a running task for a further command (lean)
+    environment: the cgroup view, /.dockerenv and /etc/mtab of a container
     eviction: stops the task whose writable layer fills the disk
     features: what the runtime can do on this machine
     files: secrets and configs in memory (lean)

@@ -8,7 +8,7 @@ its own below.
 Invariant: the container's configuration, which has its environment, never lies on a disk; nor do
 its secrets and configs.
 """
-# ruff: noqa: PTH103, PTH108, PTH110, PTH116, PTH119, PTH123
+# ruff: noqa: PTH103, PTH108, PTH116, PTH119, PTH123
 
 from __future__ import annotations
 
@@ -21,6 +21,13 @@ from collections.abc import Callable
 
 from cluster import syscalls
 from cluster.runtime import binds, files, terminal
+from cluster.runtime.environment import (
+    CGROUP_ROOT,
+    MTAB,
+    create_docker_files,
+    has_unified_cgroups,
+    stage_cgroups,
+)
 from cluster.runtime.launch import Launch
 from cluster.runtime.layers import QUIET, mount_image
 from cluster.runtime.rootfs import KERNEL_DIRECTORIES, Unrunnable, resolve_mount_target
@@ -40,7 +47,8 @@ FILES = "files"
 """In there: the task's secrets and configs, as `files` keeps them."""
 _TERMINALS = "terminals"
 """In there: the socket that crun sends a new terminal to."""
-_CGROUPS = "/sys/fs/cgroup"
+CGROUPS = "cgroups"
+"""In there, unless the machine has only cgroup v2: the container's /sys/fs/cgroup."""
 _REASON_BYTES_MAX = 4096
 
 
@@ -180,13 +188,14 @@ def _mount(launch: Launch, bundle: str) -> None:
     syscalls.unshare(CLONE_NEWNS | CLONE_NEWCGROUP)
     syscalls.mount("none", "/", "", MS_REC | MS_SLAVE)  # what the machine unmounts goes here, too
     syscalls.mount("proc", "/proc", "proc", QUIET)  # crun looks pids up
-    if not os.path.exists(f"{_CGROUPS}/cgroup.controllers"):
-        # crun refuses machines that have both versions; it is told to leave groups alone anyway.
-        with contextlib.suppress(OSError):  # in a user namespace it stays, below the new one
-            syscalls.unmount(_CGROUPS, MNT_DETACH)
-        syscalls.mount("cgroup2", _CGROUPS, "cgroup2", QUIET)
     os.makedirs(bundle, exist_ok=True)
     syscalls.mount("tmpfs", bundle, "tmpfs", QUIET, "mode=0700")
+    if not has_unified_cgroups():
+        stage_cgroups(launch.cgroups, f"{bundle}/{CGROUPS}")
+        # crun refuses machines that have both versions; it is told to leave groups alone anyway.
+        with contextlib.suppress(OSError):  # in a user namespace it stays, below the new one
+            syscalls.unmount(CGROUP_ROOT, MNT_DETACH)
+        syscalls.mount("cgroup2", CGROUP_ROOT, "cgroup2", QUIET)
     with open(f"{bundle}/config.json", "wb") as file:
         file.write(launch.container)
     binds.stage(launch.mounts, f"{bundle}/{MOUNTS}")
@@ -197,6 +206,8 @@ def _mount(launch: Launch, bundle: str) -> None:
     if not mount_image(launch.layers, root, launch.layer):
         raise OSError(0, "its file system cannot hold a container's changes", launch.layer)
     _replace_kernel_directories(root)
+    with_mtab = all(target != MTAB for target, *_ in (*launch.mounts, *launch.files))
+    _in_child(lambda: create_docker_files(root, with_mtab=with_mtab))
     for target, *_ in launch.mounts:
         resolve_mount_target(root, target)
 

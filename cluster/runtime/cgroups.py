@@ -34,8 +34,10 @@ OWN_GROUPS = Path("/proc/self/cgroup")
 PARENT = "hivewire"
 """Group of all tasks of this machine."""
 CONTROLLERS = ("memory", "cpu", "pids")
-PIDS_MAX = 2048
-"""Podman's default: enough for any service, and no fork bomb takes the node."""
+UNLIMITED_CONTROLLERS = ("cpuacct", "cpuset")
+"""Cgroup v1 only. They set no limit, but Java ignores all limits unless it finds these too."""
+DEFAULT_PIDS_MIN, DEFAULT_PIDS_MAX = 2048, 32_768
+KERNEL_SETTINGS = Path("/proc/sys/kernel")
 REMOVE_ATTEMPTS = 50
 REMOVE_PAUSE_S = 0.01
 _PERIOD_US = 100_000
@@ -52,6 +54,8 @@ class Cgroups:
     """Directories that get one group per task: one per controller (1), or one (2)."""
     device_parent: Path | None = None
     """Parent of the tasks' device cgroups; may be one of `parents`. None if unavailable."""
+    unlimited_parents: tuple[Path, ...] = ()
+    """Parents in the available hierarchies of `UNLIMITED_CONTROLLERS`."""
 
     def members_files(self, name: str) -> tuple[str, ...]:
         """Return the files by which a process with one thread joins the groups of task `name`.
@@ -61,10 +65,11 @@ class Cgroups:
         """
         file = "tasks" if self.version == 1 else "cgroup.procs"
         files = {parent: parent / name / file for parent in self.parents}
-        # Tasks that an earlier release started have no device cgroup.
-        if self.device_parent and (group := self.device_parent / name).exists():
-            is_v1 = (group / "tasks").exists()
-            files[self.device_parent] = group / ("tasks" if is_v1 else "cgroup.procs")
+        # Tasks that an earlier release started lack these cgroups.
+        for parent in (self.device_parent, *self.unlimited_parents):
+            if parent and (group := parent / name).exists():
+                is_v1 = (group / "tasks").exists()
+                files[parent] = group / ("tasks" if is_v1 else "cgroup.procs")
         return tuple(map(str, files.values()))
 
     @classmethod
@@ -84,15 +89,15 @@ class Cgroups:
     ) -> None:
         """Make the groups of task `name` with these limits.
 
-        0: no limit; for `pids_max`, PIDS_MAX.
+        0: no limit; for `pids_max`, `default_pids_max`.
 
         Raises:
             OSError: the kernel refuses a limit or the device policy; groups may be left behind.
         """
         for group in self._groups(name):
-            group.mkdir(exist_ok=True)
+            _make_group(group)
             limits = self._limits(memory_bytes_max, nano_cpus_max)
-            for file, value in {**limits, "pids.max": str(pids_max or PIDS_MAX)}.items():
+            for file, value in {**limits, "pids.max": str(pids_max or default_pids_max())}.items():
                 path = group / file
                 if path.exists():
                     path.write_text(value)
@@ -126,7 +131,7 @@ class Cgroups:
                     break
 
     def _groups(self, name: str) -> list[Path]:
-        parents = dict.fromkeys((*self.parents, self.device_parent))
+        parents = dict.fromkeys((*self.parents, self.device_parent, *self.unlimited_parents))
         return [parent / name for parent in parents if parent]
 
     def _limits(self, memory_bytes_max: int, nano_cpus_max: int) -> dict[str, str]:
@@ -154,6 +159,12 @@ class Cgroups:
         return limits
 
 
+def default_pids_max(settings: Path = KERNEL_SETTINGS) -> int:
+    """Return a task's default process limit: a quarter of the machine's, within fixed bounds."""
+    machine = min(int((settings / name).read_text()) for name in ("pid_max", "threads-max"))
+    return min(max(DEFAULT_PIDS_MIN, machine // 4), DEFAULT_PIDS_MAX)
+
+
 def _detect_unified(mount_point: Path, own_groups: Path) -> Cgroups | None:  # noqa: ARG001
     for root in (mount_point, mount_point / "unified"):
         controllers = root / "cgroup.controllers"
@@ -171,7 +182,20 @@ def _detect_by_controller(mount_point: Path, own_groups: Path) -> Cgroups | None
     parents = sorted(base / PARENT for base in _own_v1_groups(mount_point, own_groups, CONTROLLERS))
     for parent in parents:
         parent.mkdir(exist_ok=True)
-    return Cgroups(1, tuple(parents)) if parents else None
+    unlimited: list[Path] = []
+    for base in sorted(_own_v1_groups(mount_point, own_groups, UNLIMITED_CONTROLLERS)):
+        with contextlib.suppress(OSError):
+            _make_group(base / PARENT)
+            if os.access(base / PARENT, os.W_OK):
+                unlimited.append(base / PARENT)
+    return Cgroups(1, tuple(parents), unlimited_parents=tuple(unlimited)) if parents else None
+
+
+def _make_group(group: Path) -> None:
+    group.mkdir(exist_ok=True)
+    if (group / "cpuset.effective_cpus").exists():  # a v1 cpuset admits no process while empty
+        for file in ("cpuset.cpus", "cpuset.mems"):
+            (group / file).write_text((group.parent / file).read_text())
 
 
 def _own_v1_groups(mount_point: Path, own_groups: Path, wanted: Sequence[str]) -> Iterator[Path]:

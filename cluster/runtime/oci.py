@@ -18,8 +18,9 @@ from cluster.images.image import ImageConfig
 from cluster.runtime import prepare, terminal, ulimits
 from cluster.runtime.base import ExecSpec, Execution
 from cluster.runtime.binds import FOLLOWS, HARMLESS_DEVICES
-from cluster.runtime.bundle import BUNDLE, FILES, MOUNTS
+from cluster.runtime.bundle import BUNDLE, CGROUPS, FILES, MOUNTS
 from cluster.runtime.capabilities import held_by, mask_of
+from cluster.runtime.environment import CGROUP_ROOT, has_unified_cgroups
 from cluster.runtime.files import SECRETS, SECRETS_PLACE, place
 from cluster.runtime.id_map import last_user
 from cluster.runtime.launch import Launch
@@ -219,9 +220,16 @@ def _mounts(directory: Path) -> list[Json]:
         _mount("/dev/shm", "tmpfs", "shm", *_QUIET, "mode=1777", "size=67108864"),  # noqa: S108
         _mount("/dev/mqueue", "mqueue", "mqueue", *_QUIET),
         _mount("/sys", "sysfs", "sysfs", *_QUIET, "ro"),
-        _mount("/sys/fs/cgroup", "cgroup", "cgroup", *_QUIET, "ro"),
+        _cgroup_mount(directory),
         *etc,
     ]  # fmt: skip
+
+
+def _cgroup_mount(directory: Path) -> Json:
+    if has_unified_cgroups():
+        return _mount(CGROUP_ROOT, "cgroup", "cgroup", *_QUIET, "ro")
+    staged = f"{directory}/{BUNDLE}/{CGROUPS}"
+    return _mount(CGROUP_ROOT, "bind", staged, "rbind", "rprivate", *_QUIET, "ro")
 
 
 def _without(mounts: Sequence[MountPoint], defaults: list[Json]) -> list[Json]:

@@ -24,9 +24,9 @@ from cluster.confinement import disable_code_loading
 from cluster.runtime import entry, supervisor
 from cluster.runtime.launch import HEADER, LAUNCH_BYTES_MAX, Launch, decode
 
-FILES_OPEN = 1024
-"""What a task may open unless it asks for more, up to the daemon's own limit: the kernel's default.
-Programs that use select(2) break above it."""
+FILES_OPEN = 65_536
+"""Default soft RLIMIT_NOFILE of tasks, capped by the daemon's hard limit. Databases ask for about
+this many; far higher limits slow down programs that close every possible descriptor."""
 _LAZY_IMPORTS = ("array", "encodings.ascii", "encodings.utf_8")
 """Modules that `socket.send_fds` and `open` would import on first use."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
@@ -84,3 +85,12 @@ def test_rebooted_worker_starts_its_tasks_without_a_manager(lab: Lab) -> None:
         "each service has one container",
         lambda: sum(len(node.docker("ps --quiet").split()) for node in lab.nodes) == len(PORTS),
     )
+
+
+def test_stack_sets_shm_size(lab: Lab, tmp_path: Path) -> None:
+    (tmp_path / "s.yml").write_text("services: {db: {image: nginx, shm_size: 256m}}")
+    lab["m1"].hivewire(f"stack deploy -c {tmp_path}/s.yml s")
+    node = lab[lab["m1"].wait_running("s_db", 1)[0].node]
+    container = node.docker("ps --quiet --filter name=s_db")
+    mounts = node.docker(f"exec {container} cat /.dockerenv /etc/mtab").splitlines()
+    assert ["size=262144k" in line for line in mounts if " /dev/shm " in line] == [True]

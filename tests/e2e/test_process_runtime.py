@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import os
+import resource
 import shutil
 import signal
 import socket
@@ -276,7 +277,8 @@ async def test_a_task_is_confined(runtime: SupervisedRuntime) -> None:
     assert (int(status["CapInh"], 16), status["NoNewPrivs"], status["Seccomp"]) == (0, "1", "2")
     assert {"0", "1", "2", "3"} >= {line for line in lines if line.isdecimal()}
     assert any(word in line for line in lines for word in ("Read-only", "Permission denied"))
-    assert any(line.split()[:4] == ["Max", "open", "files", "1024"] for line in lines)
+    limit = min(65_536, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
+    assert any(line.split()[:4] == ["Max", "open", "files", str(limit)] for line in lines)
     assert all(line.endswith(":/") for line in lines if line.startswith(("0::", "1:")))
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.runtime.cgroups import Cgroups
+from cluster.runtime.cgroups import Cgroups, default_pids_max
 
 
 @pytest.fixture
@@ -39,7 +39,7 @@ def test_version_two(tmp_path: Path, own: Path) -> None:
     assert cgroups.members_files("task") == (str(group / "cgroup.procs"),)
     assert (group / "memory.max").read_text() == "4096"
     assert (group / "cpu.max").read_text() == "50000 100000"
-    assert (group / "pids.max").read_text() == "2048"
+    assert (group / "pids.max").read_text() == str(default_pids_max())
     assert not cgroups.is_out_of_memory("task")
     (group / "memory.events").write_text("oom 1\noom_kill 1\n")
     assert cgroups.is_out_of_memory("task")
@@ -81,3 +81,10 @@ def test_without_controllers_there_are_no_limits(
     assert cgroups.members_files("task") == ()
     assert not cgroups.is_out_of_memory("task")
     cgroups.remove("task")
+
+
+@pytest.mark.parametrize(("threads", "limit"), [(7000, 2048), (60_000, 15_000), (10**6, 32_768)])
+def test_default_pids_limit_follows_the_machine(tmp_path: Path, threads: int, limit: int) -> None:
+    (tmp_path / "pid_max").write_text("4194304")
+    (tmp_path / "threads-max").write_text(str(threads))
+    assert default_pids_max(tmp_path) == limit

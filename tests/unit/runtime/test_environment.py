@@ -1,0 +1,61 @@
+"""A container finds the files and limits that programs expect from Docker."""
+
+from __future__ import annotations
+
+import resource
+from pathlib import Path
+
+import pytest
+
+from cluster.model.container import ContainerOptions, Mount, MountKind
+from cluster.runtime.cgroups import Cgroups
+from tests.prerequisites import CGROUPS, requires
+from tests.unit.runtime.harness import Harness
+
+
+@requires(CGROUPS)
+async def test_container_sees_only_its_own_cgroups_read_only(harness: Harness) -> None:
+    task = await harness.start("container", memory_bytes_max=2**28, pids_max=77)
+
+    async def run(script: str) -> str:
+        return await harness.execute(task, f"cd /sys/fs/cgroup; {script}")
+
+    if Cgroups.detect().version == 1:
+        memory, pids, children = "memory/memory.limit_in_bytes", "pids/pids.max", "*/*/"
+        assert {"cpu", "cpuacct", "cpuset"} <= set((await run("ls")).split()), "Java needs them"
+    else:
+        memory, pids, children = "memory.max", "pids.max", "*/"
+    assert await run(f"cat {memory} {pids}; echo {children}") == f"{2**28}\n77\n{children}\n"
+    assert "Read-only" in await run(f"echo 99 > {pids}")
+    assert await run("grep ' /sys/fs/cgroup' /proc/mounts | grep -v ' ro,'") == ""
+
+
+async def test_container_has_dockerenv_and_mtab(harness: Harness) -> None:
+    script = "cat /.dockerenv; grep -c '^proc /proc ' /etc/mtab"
+    options = ContainerOptions(is_read_only=True)
+    assert await harness.run("container", script, options=options) == "1\n"
+
+
+async def test_mtab_can_be_mounted_over(harness: Harness, tmp_path: Path) -> None:
+    (tmp_path / "mtab").write_text("own")
+    mounts = (Mount(MountKind.BIND, "/etc/mtab", str(tmp_path / "mtab")),)
+    assert await harness.run("container", "cat /etc/mtab", mounts=mounts) == "own"
+
+
+@pytest.mark.parametrize(("link", "target"), [("etc", ""), (".dockerenv", "new")])
+async def test_image_cannot_redirect_these_files_to_the_host(
+    harness: Harness, tmp_path: Path, link: str, target: str
+) -> None:
+    outside = tmp_path / "outside"
+    outside.mkdir()
+    (outside / "mtab").write_text("canary")
+    (harness.root / outside.relative_to("/")).mkdir(parents=True)
+    (harness.root / "etc").rmdir()
+    (harness.root / link).symlink_to(outside / target)
+    await harness.run("container", "true")
+    assert [path.read_text() for path in outside.iterdir()] == ["canary"]
+
+
+async def test_default_open_file_limit_suits_a_database(harness: Harness) -> None:
+    expected = min(65_536, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
+    assert await harness.run("container", "ulimit -n") == f"{expected}\n"
