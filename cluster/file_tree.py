@@ -72,6 +72,8 @@ class _Level:
 def walk(path: StrPath, on_error: Callable[[OSError], object]) -> Generator[Entry]:
     """Yield `path` and everything below it, directories both before and after their contents.
 
+    The order depends only on the names.
+
     Args:
         path: Top of the tree. Its parent directories are trusted. Append `/.` to trust the last
             component too, which may then be a mount point or a link.
@@ -157,7 +159,7 @@ def _visit_next(levels: list[_Level]) -> Generator[Entry]:
         if len(levels) > OPEN_LEVELS_MAX:
             level.close()
         levels.append(child)
-        child.pending = os.listdir(child.descriptor)  # noqa: PTH208
+        child.pending = sorted(os.listdir(child.descriptor))  # noqa: PTH208
 
 
 def _ascend(levels: list[_Level]) -> Entry:

@@ -60,6 +60,9 @@ Modules:
     unsupported: what a Docker engine has and hivewire has not
     users: `/hivewire/users`, who may use that
     volume_bindings: `/hivewire/volume-bindings`, and checks that protect stateful services
+    volume_moves: `/hivewire/volume-moves`, a manager relays volumes between nodes
+    volume_peer: its client for the source and the target
+    volume_transfers: exports and imports the volumes of this node
     volumes: `/volumes` of this node
     web_names: a service's names on the web, checked against the others
 """

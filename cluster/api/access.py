@@ -33,7 +33,7 @@ READ_ONLY = READABLE | {
     "/containers/{id}/top",
     "/images/json", "/images/{name:.+}/json", "/volumes", "/volumes/{id}", "/system/df",
     "/hivewire/doctor", "/hivewire/gossip/members", "/hivewire/gossip/tables",
-    "/hivewire/gossip/tables/{scope}", "/hivewire/volume-bindings",
+    "/hivewire/gossip/tables/{scope}", "/hivewire/volume-bindings", "/hivewire/stale-volumes",
     "/hivewire/ui/", "/hivewire/ui/app.js", "/hivewire/ui/app.css", "/hivewire/ui/icon.svg",
     "/hivewire/ui/live", "/hivewire/ui/live/{id}",
     NODE_PATH,

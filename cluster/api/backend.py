@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Protocol
 from cluster.api.agent_view import AgentView
 from cluster.api.exposition import Family
 from cluster.control.standalone import ContainerRequest
+from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
 from cluster.images.store import ImageStore
 from cluster.model.assignment import Assignment
 from cluster.model.cluster import ENCRYPTED_PATH_PORT, Cluster, ClusterSpec
@@ -339,6 +340,14 @@ class Backend(Protocol):
 
         Raises:
             ClusterError: a manager refuses; or Unavailable.
+        """
+        ...
+
+    async def request_removal(self, removal: VolumeRemoval) -> RemovalPermit:
+        """Ask a manager whether this node may delete a volume.
+
+        Raises:
+            ClusterError: Conflict if it may not; any other if no manager can decide.
         """
         ...
 

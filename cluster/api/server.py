@@ -65,6 +65,8 @@ from cluster.api.ui.routes import Ui
 from cluster.api.unsupported import Unsupported
 from cluster.api.users import Users
 from cluster.api.volume_bindings import VolumeBindings
+from cluster.api.volume_moves import VolumeMoves
+from cluster.api.volume_transfers import VolumeTransfers
 from cluster.api.volumes import Volumes
 from cluster.connection import Connection
 from cluster.model.errors import ClusterError
@@ -121,7 +123,7 @@ def _routes(backend: Backend, events: Events, requests: Requests) -> list[Route]
         System(backend), Swarm(backend), Nodes(backend), Networks(backend), Ui(backend, events),
         Services(backend), Tasks(backend), Logs(backend), events, Metrics(backend, requests),
         Gossip(backend), Doctor(backend), Volumes(backend), Registries(backend), Images(backend),
-        VolumeBindings(backend),
+        VolumeBindings(backend), VolumeMoves(backend), VolumeTransfers(backend),
         Pulls(backend), DiskUsage(backend), Files(backend, FileKind.SECRET),
         Files(backend, FileKind.CONFIG), Containers(backend), Processes(backend),
         Execs(backend), Attachments(backend), Runs(backend), Backups(backend), Users(backend),
@@ -155,7 +157,7 @@ async def serve(
     with _listening_socket(socket_path, group) as listener:
         async with AsyncExitStack() as stack:
             app = make_app(backend, events, requests)
-            runner, loops = await _run(app, stack), [events.run]
+            runner, loops = await _run(app, stack), [events.run, backend.volumes.delete_leftovers]
             api = _limited(runner, connections_max, _peer_process)
             if api_listen is not None and runner.server is not None:
                 port = TcpPort(backend, runner.server, api_listen, api_names)

@@ -16,9 +16,10 @@ from cluster.model.node import Node, node_name
 from cluster.model.service import ServiceSpec, UpdateOrder
 from cluster.model.task import TaskState, slot_name
 from cluster.model.volume import VolumeBinding, is_at_most_one, local_mounts, written_volumes
-from cluster.state.changes import Change, ReleaseVolume, SetDesiredState
+from cluster.state.changes import Change, ForgetStaleCopy, ReleaseVolume, SetDesiredState
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
+from cluster.state.volume_moves import locked_nodes
 from cluster.state.volumes import (
     all_bindings,
     bindings_of,
@@ -39,6 +40,7 @@ class VolumeBindings:
         return [
             Route("GET", "/hivewire/volume-bindings", self.list),
             Route("DELETE", "/hivewire/volume-bindings", self.release),
+            Route("GET", "/hivewire/stale-volumes", self.list_stale),
         ]
 
     async def list(self, _: web.Request) -> web.Response:
@@ -46,12 +48,26 @@ class VolumeBindings:
         snapshot = await fresh_snapshot(self._backend)
         return answer([_view(snapshot, binding) for binding in all_bindings(snapshot)])
 
+    async def list_stale(self, _: web.Request) -> web.Response:
+        """Return the copies that moves have left behind."""
+        snapshot = await fresh_snapshot(self._backend)
+        copies = [
+            {"Name": volume, "NodeID": node, "Node": node_name(snapshot.nodes[node])}
+            for volume, nodes in snapshot.stale_copies.items()
+            for node in nodes
+            if node in snapshot.nodes
+        ]
+        return answer(copies)
+
     async def release(self, request: web.Request) -> web.Response:
         """Release the bindings that match the query parameters `volume` and `node` (an ID)."""
         volume, node = request.query.get("volume", ""), NodeId(request.query.get("node", ""))
         snapshot = await fresh_snapshot(self._backend)
         require_same_release(snapshot)
-        if all(binding.node != node for binding in bindings_of(snapshot, volume)):
+        if node in locked_nodes(snapshot, volume):
+            raise FailedPrecondition(f"failed to release volume {volume}: it is being moved")
+        is_stale = node in snapshot.stale_copies.get(volume, {})
+        if not is_stale and all(it.node != node for it in bindings_of(snapshot, volume)):
             raise NotFound(f"volume {volume!r} is not bound to node {node!r}")
         await self._backend.propose(release_changes(snapshot, volume, node))
         return web.Response(status=204)
@@ -74,7 +90,7 @@ def release_changes(snapshot: Snapshot, volume: str, node: NodeId) -> list[Chang
                     "Scale that service to 0 or remove it first"
                 )
             stops.append(SetDesiredState(task.id, TaskState.SHUTDOWN))
-    return [*stops, ReleaseVolume(volume, node)]
+    return [*stops, ReleaseVolume(volume, node), ForgetStaleCopy(volume, node)]
 
 
 def update_order_warnings(spec: ServiceSpec) -> list[str]:
@@ -154,5 +170,6 @@ def _view(snapshot: Snapshot, binding: VolumeBinding) -> Json:
         "Slot": binding.slot,
         "NodeID": binding.node,
         "Node": binding.node_name if node is None else node_name(node),
+        "Moving": binding.node in locked_nodes(snapshot, binding.volume),
         "NodeState": "removed" if node is None else node.state.value,
     }

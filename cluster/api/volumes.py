@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 from aiohttp import web
 
-from cluster.api.backend import Backend
+from cluster.api.backend import Backend, LocalState
 from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.text import timestamp
 from cluster.api.exchange import Route, answer, client_version, query_flag, read_body_untrusted
 from cluster.api.filters import read_filters_untrusted
-from cluster.model.errors import Conflict, NotFound, Unimplemented
+from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
+from cluster.model.errors import ClusterError, Conflict, NotFound, Unavailable, Unimplemented
+from cluster.model.task import Task, is_ended, is_standalone
 from cluster.volumes.catalogue import ANONYMOUS, Volume
 from cluster.volumes.driver import DRIVER, check_driver
 from cluster.volumes.store import VolumeStore
@@ -70,9 +73,9 @@ class Volumes:
         return answer(volume_view(self._backend.volumes, volume), 201)
 
     async def delete(self, request: web.Request) -> web.Response:
-        """Delete a volume that no task has."""
+        """Delete a volume that no task or service needs; `offline` skips asking the managers."""
         try:
-            await self._backend.volumes.remove(request.match_info["id"])
+            await self._remove(request.match_info["id"], is_offline=query_flag(request, "offline"))
         except NotFound:
             if not query_flag(request, "force"):
                 raise
@@ -95,15 +98,45 @@ class Volumes:
         for volume in wanted:
             size = await self._backend.volumes.size_bytes(volume.name)
             try:
-                await self._backend.volumes.remove(volume.name)
+                await self._remove(volume.name)
             except (Conflict, NotFound):
                 continue
             deleted.append(volume.name)
             reclaimed += size
         return {"VolumesDeleted": deleted or None, "SpaceReclaimed": reclaimed}
 
+    async def _remove(self, name: str, *, is_offline: bool = False) -> None:
+        backend = self._backend
+        is_alone = is_offline or backend.membership().state is LocalState.INACTIVE
+        if is_alone or not (await self._permit(name)).is_stale:
+            await backend.volumes.remove(name)
+            return
+        # The tasks that the move stopped remain in the service's history.
+        history = {task.id for task in ended_tasks(backend) if not is_standalone(task)}
+        with suppress(NotFound):
+            await backend.volumes.remove(name, history)
+        await backend.request_removal(VolumeRemoval(name, is_done=True))
+
+    async def _permit(self, name: str) -> RemovalPermit:
+        try:
+            return await self._backend.request_removal(VolumeRemoval(name))
+        except Conflict:
+            raise
+        except ClusterError as error:
+            raise Unavailable(
+                f"failed to ask the managers whether a service needs volume {name}: {error}. "
+                f"To delete it regardless, run `hivewire volume rm --offline {name}`"
+            ) from error
+
     async def _is_used(self, volume: Volume) -> bool:
         return bool(await self._backend.volumes.users(volume.name))
+
+
+def ended_tasks(backend: Backend) -> list[Task]:
+    """Return this node's tasks and containers that are known to have ended."""
+    local = backend.local_tasks()
+    tasks = () if local is None else local.assignment.tasks.values()
+    return [task for task in tasks if is_ended(task.status.state)]
 
 
 def volume_view(store: VolumeStore, volume: Volume) -> Json:

@@ -328,8 +328,8 @@ def _check_no_bound_volumes(daemon: Client, remote: Remote, node: str) -> None:
     )
     if volumes:
         raise remote.failure(
-            f"holds the volumes {', '.join(volumes)}. Copy their data to another node and run "
-            "`hivewire volume release` (docs/volumes.md). --force removes the machine and leaves "
+            f"holds the volumes {', '.join(volumes)}. Move them to another node with "
+            "`hivewire volume move` (docs/volumes.md). --force removes the machine and leaves "
             "their tasks pending; the data is deleted only with --volumes"
         )
 

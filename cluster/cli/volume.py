@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Iterable
+
 import click
 
 from cluster.cli.client import Client, segment
-from cluster.cli.document import Document
+from cluster.cli.document import Document, decode
 from cluster.cli.failure import Failure, for_each
+from cluster.cli.image import size
 from cluster.cli.options import client, format_option, list_options
 from cluster.cli.output import Table, show, show_objects
 from cluster.cli.values import filters as parse_filters
@@ -16,11 +20,14 @@ from cluster.model.text import printable
 _HEADERS = {"Driver": "DRIVER", "Name": "VOLUME NAME"}
 _CLUSTER_HEADERS = {**_HEADERS, "Node": "NODE", "Owner": "OWNER", "Status": "STATUS"}
 BINDINGS_PATH = "/hivewire/volume-bindings"
+_STALE_PATH = "/hivewire/stale-volumes"
+_STALE = "stale copy"
+_BAR_WIDTH = 20
 
 
 @click.group()
 def volume() -> None:
-    """Manage volumes. Except for ls and release, commands act on this node."""
+    """Manage volumes. Except for ls, move and release, commands act on this node."""
 
 
 @volume.command("ls")
@@ -52,6 +59,11 @@ def _cluster_rows(
         for item in own_volumes if node_id == own_id else _remote_volumes(daemon, node, filters):
             details = {"Node": name, "Owner": "", "Status": "not bound"}
             rows[item.text("Name"), node_id] = _row(item) | details
+    for copy in daemon.get(_STALE_PATH).items():
+        key = (copy.text("Name"), copy.text("NodeID"))
+        if key in rows or not filters:
+            details = {"Driver": "local", "Node": copy.text("Node"), "Owner": ""}
+            rows.setdefault(key, _row(copy) | details)["Status"] = _STALE
     for binding in daemon.get(BINDINGS_PATH).items():
         key, state = (binding.text("Name"), binding.text("NodeID")), binding.text("NodeState")
         if filters and key not in rows:  # only a volume's node can evaluate filters
@@ -60,6 +72,10 @@ def _cluster_rows(
         row = rows.setdefault(key, _row(binding) | details)
         row["Owner"] = ",".join(filter(None, (row["Owner"], binding.text("Owner"))))
         row["Status"] = "bound" if state == "ready" else f"bound, node {state}"
+        if binding.flag("Moving"):
+            row["Status"] += ", moving"
+    for (_, node_id), row in rows.items():
+        row["NodeID"] = node_id
     return sorted(rows.values(), key=lambda row: (row["Name"], row["Node"]))
 
 
@@ -80,13 +96,74 @@ def _remote_volumes(daemon: Client, node: Document, filters: tuple[str, ...]) ->
 
 @volume.command()
 @click.argument("name", metavar="VOLUME")
+@click.argument("node")
+@click.option(
+    "--from", "source", default="", metavar="NODE", help="Required if several nodes have VOLUME."
+)
+def move(*, name: str, node: str, source: str) -> None:
+    """Move a volume, and the tasks that use it, to another node.
+
+    The tasks are stopped during the copy, and their other volumes move too. The source is kept.
+    If the copy is interrupted, the tasks start again on the source.
+    """
+    daemon = client()
+    query = {"volume": name, "to": node, "from": source or _only_holder(daemon, name)}
+    with daemon.stream("/hivewire/volume-moves", query, method="POST") as response:
+        show_move(map(decode, response), is_terminal=sys.stdout.isatty())
+
+
+def _only_holder(daemon: Client, name: str) -> str:
+    """Return the ID of the node that has the volume, ignoring stale copies."""
+    own_id, volumes = daemon.get("/info").text("Swarm.NodeID"), daemon.get("/volumes")
+    rows = _cluster_rows(daemon, own_id, volumes.items("Volumes"), ())
+    holders = [row for row in rows if row["Name"] == name and row["Status"] != _STALE]
+    if not holders:
+        raise Failure(f"no such volume: {name}. See `hivewire volume ls`")
+    if len(holders) > 1:
+        choices = ", ".join(f"{row['Node']} ({row['Owner'] or row['Status']})" for row in holders)
+        raise Failure(f"several nodes have a volume {name}: {choices}. Choose one with --from")
+    return holders[0]["NodeID"]
+
+
+def show_move(events: Iterable[Document], *, is_terminal: bool) -> None:
+    """Print a move's progress: a bar on a terminal, otherwise a line for every 10 percent.
+
+    Raises:
+        Failure: If the events do not end with success.
+    """
+    previous = ("", 0)
+    for event in events:
+        if error := event.text("Error"):
+            raise Failure(error)
+        status = printable(event.text("Status"))
+        current, total = event.number("CurrentBytes"), event.number("TotalBytes")
+        percent = 100 * current // (total or 1)
+        amount = f" {percent:3}% {size(current)}/{size(total)}" if total else ""
+        if is_terminal and total:
+            bar = ("=" * (_BAR_WIDTH * current // total)).ljust(_BAR_WIDTH)
+            start = "\x1b[A\x1b[2K" if status == previous[0] else f"{status}\n"
+            click.echo(f"{start}[{bar}]{amount}")
+        elif (status, percent // 10) != previous:
+            click.echo(status + amount)
+        previous = (status, percent // 10)
+        if event.flag("Done"):
+            return
+    raise Failure("lost the connection to the manager: `hivewire volume ls` shows the result")
+
+
+@volume.command()
+@click.argument("name", metavar="VOLUME")
 @click.option("--node", default="", help="Name or ID of the node; required if several have VOLUME.")
 @click.option("-f", "--force", is_flag=True, help="Do not ask for confirmation.")
 def release(*, name: str, node: str, force: bool) -> None:
-    """Let a volume's owners start on another node, without their data. Deletes no files."""
+    """Let a volume's owners start on another node, without their data. Deletes no files.
+
+    If --node has a stale copy, allow tasks to use that copy again.
+    """
     daemon = client()
     bindings = [it for it in daemon.get(BINDINGS_PATH).items() if it.text("Name") == name]
     if node:
+        bindings += [it for it in daemon.get(_STALE_PATH).items() if it.text("Name") == name]
         by_id = [it for it in bindings if it.text("NodeID") == node]
         bindings = by_id or [it for it in bindings if it.text("Node") == node]
     nodes = {it.text("NodeID"): it.text("Node") for it in bindings}
@@ -98,9 +175,9 @@ def release(*, name: str, node: str, force: bool) -> None:
     [(node_id, hostname)] = nodes.items()
     if not force:
         owners = ", ".join(it.text("Owner") for it in bindings)
+        risk = f"{owners} may then start on another node" if owners else "Tasks may then start"
         click.confirm(
-            f"{owners} may then start on another node with an empty or outdated volume. "
-            f"Release volume {name} on node {hostname}?",
+            f"{risk} with an empty or outdated volume. Release volume {name} on node {hostname}?",
             abort=True,
         )
     daemon.delete(BINDINGS_PATH, {"volume": name, "node": node_id})
@@ -150,12 +227,16 @@ def inspect(*, names: tuple[str, ...], style: str) -> None:
 @volume.command("rm")
 @click.argument("names", nargs=-1, required=True, metavar="VOLUME...")
 @click.option("-f", "--force", is_flag=True, help="No error for a volume that does not exist.")
-def remove(*, names: tuple[str, ...], force: bool) -> None:
-    """Delete volumes that no task has, with all their files."""
+@click.option("--node", default="", help="Delete from this node instead; needs a manager.")
+@click.option("--offline", is_flag=True, help="Do not ask the managers whether a service needs it.")
+def remove(*, names: tuple[str, ...], force: bool, node: str, offline: bool) -> None:
+    """Delete volumes that no task or service needs, with all their files."""
     daemon = client()
+    prefix = f"/hivewire/nodes/{segment(node)}" if node else ""
+    query = {"force": str(force), "offline": str(offline)}
 
     def delete(name: str) -> None:
-        daemon.delete(f"/volumes/{segment(name)}", {"force": "true"} if force else None)
+        daemon.delete(f"{prefix}/volumes/{segment(name)}", query)
         click.echo(name)
 
     for_each(names, delete)

@@ -30,5 +30,7 @@ Modules:
     standalone: tasks without a service, which nodes ask for
     stateful: keeps tasks on the nodes of their volumes, and at-most-one tasks apart
     tls_nodes: selects the nodes that terminate TLS
+    volume_moves: plans volume moves, stops their users, and aborts abandoned moves
+    volume_removal: decides whether a node may delete a volume
     web_certificates: which certificates are ordered, renewed, retried and forgotten
 """

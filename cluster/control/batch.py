@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from random import Random
 
-from cluster.control import allocator, orchestrator, reaper, scheduler, stateful
+from cluster.control import allocator, orchestrator, reaper, scheduler, stateful, volume_moves
 from cluster.control.address_usage import UsageIndex
 from cluster.model.barrier import Barrier, no_barrier
 from cluster.model.ids import ServiceId
@@ -45,6 +45,7 @@ def decide_all(
     loops: tuple[Callable[[Snapshot], list[Change]], ...] = (
         lambda view: reaper.give_up(view, now),
         lambda view: stateful.adopt(view, services),
+        lambda view: volume_moves.stop_users(view, now, rng),
         lambda view: orchestrator.decide(view, now, rng, services),
         lambda view: allocator.decide(view, now, services, index, barrier),
         lambda view: scheduler.decide(view, now, barrier),

@@ -29,7 +29,7 @@ from cluster.control.slot_history import (
 from cluster.control.stateful import Restriction, StatefulPlacement
 from cluster.model.barrier import Barrier, no_barrier
 from cluster.model.ids import NodeId, ServiceId
-from cluster.model.node import Availability, Feature, Node, NodeState, go_architecture
+from cluster.model.node import Availability, Feature, Node, NodeState, go_architecture, node_name
 from cluster.model.service import PortSpec
 from cluster.model.task import Task, TaskState, is_ended
 from cluster.state.changes import AssignTask, Change, ReportStatus
@@ -64,7 +64,7 @@ def decide(snapshot: Snapshot, now: float, barrier: Barrier = no_barrier) -> lis
     for task, equals in pending:
         with barrier(task.service):
             restriction = stateful.restriction(task)
-            first_choice = None if restriction else stateful.preference(task)
+            first_choice = stateful.preference(task, restriction)
             seat = choose(task, equals, first_choice) if first_choice else None
             for nodes in preferred_nodes(snapshot, task):
                 allowed = nodes if restriction is None else nodes & restriction.nodes
@@ -79,6 +79,19 @@ def decide(snapshot: Snapshot, now: float, barrier: Barrier = no_barrier) -> lis
                 if len(changes) >= ASSIGNMENTS_MAX:
                     return changes
     return changes + _explain(left, seats, filters, now, barrier, stateful=stateful)
+
+
+def first_misfit(
+    snapshot: Snapshot, tasks: Iterable[Task], node: NodeId, now: float
+) -> tuple[Task, str] | None:
+    """Return the first task that would not fit if all were added to the node, and the reason."""
+    filters, seat = _Filters(snapshot), _Seats(snapshot, now).of(node)
+    for task in tasks:
+        for is_fit, text in filters.all:
+            if not is_fit(task, seat):
+                return task, text.format(nodes=f"node {node_name(seat.node)}")
+        seat.add(task)
+    return None
 
 
 _Equals = tuple[ServiceId, int, tuple[PortSpec, ...] | None, NodeId | None, tuple[NodeId, ...]]

@@ -23,6 +23,7 @@ from cluster.model.service import NetworkAttachmentSpec, TaskSpec
 from cluster.model.task import Task, TaskState, TaskStatus, container_id, is_standalone
 from cluster.state.changes import Change, PutTask, SetDesiredState
 from cluster.state.snapshot import Snapshot
+from cluster.state.volume_moves import locked_nodes
 
 CONTAINERS_MAX = 100
 """Of a node, those that have ended included: each is kept in the managers' memory."""
@@ -102,6 +103,9 @@ def _made(snapshot: Snapshot, node: NodeId, request: MakeContainer, now: float) 
                 f'"{container_id(task.id)}". You have to remove (or rename) that container to be '
                 "able to reuse that name."
             )
+    for mount in request.spec.mounts:
+        if node in locked_nodes(snapshot, mount.source):
+            raise Conflict(f"volume {mount.source} is being moved")
     default = TaskSpec(request.spec.image)
     for field in fields(TaskSpec):
         if field.name in _REFUSED and getattr(request.spec, field.name) != getattr(

@@ -19,6 +19,7 @@ from itertools import chain
 from cluster.control.slots import is_live, slots_of
 from cluster.model.container import Mount
 from cluster.model.ids import NodeId, ServiceId
+from cluster.model.labels import AT_MOST_ONE_LABEL
 from cluster.model.node import Availability, Node, NodeState, node_name
 from cluster.model.service import Service
 from cluster.model.task import Task, TaskState, is_standalone, slot_name
@@ -26,12 +27,14 @@ from cluster.model.volume import (
     VolumeBinding,
     is_at_most_one,
     local_mounts,
+    mounted_volumes,
     volume_name,
     written_volumes,
 )
 from cluster.state.changes import Change, PutVolumeBinding
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS, Group
+from cluster.state.volume_moves import locked_nodes
 from cluster.state.volumes import bindings_of, can_store_bindings, may_be_running, service_labels
 
 LOCATIONS_SHOWN_MAX = 4
@@ -102,6 +105,52 @@ class StatefulPlacement:
 
     def restriction(self, task: Task) -> Restriction | None:
         """Return the restriction on a pending task, or None if it may run anywhere now."""
+        bound = self._binding_restriction(task)
+        if not task.spec.mounts:
+            return bound
+        for volume in sorted(mounted_volumes(task)) if self._snapshot.moves else ():
+            nodes = {task.node} if task.node else bound.nodes if bound else None
+            locked = locked_nodes(self._snapshot, volume)
+            if locked and (nodes is None or not locked.isdisjoint(nodes)):
+                return Restriction(frozenset(), f"volume {volume} is being moved")
+        if bound is not None or task.node is not None:
+            return bound
+        excluded = self._excluded(task)
+        reason = "; ".join(sorted(set(excluded.values()))[:LOCATIONS_SHOWN_MAX])
+        return Restriction(self._nodes.difference(excluded), reason) if excluded else None
+
+    def _excluded(self, task: Task) -> dict[NodeId, str]:
+        """Return the nodes on which an unbound task must not start, each with the reason."""
+        excluded = {
+            node: f"node {node_name(self._snapshot.nodes[node])} has a stale copy of volume "
+            f"{volume}: see `hivewire volume rm --node`"
+            for volume in sorted(mounted_volumes(task))
+            for node in self._nodes.intersection(self._snapshot.stale_copies.get(volume, ()))
+        }
+        if (
+            excluded  # a stale copy must not push the task onto another replica's files
+            or task.spec.placement.replicas_max_per_node == 1  # also while that one is stopped
+            or service_labels(self._snapshot, task).get(AT_MOST_ONE_LABEL) == "true"
+        ):
+            reason = "replicas of this service do not share a volume"
+            excluded |= dict.fromkeys(self._sibling_nodes(task), reason)
+        return excluded
+
+    def _sibling_nodes(self, task: Task) -> set[NodeId]:
+        """Return the nodes on which an at-most-one task would write to another replica's volume."""
+        labels = service_labels(self._snapshot, task)
+        return {
+            it.node
+            for volume in (
+                written_volumes(task, labels) if is_at_most_one(task.spec, labels) else ()
+            )
+            for it in (self._snapshot.volumes.get(volume, {}) | self._added[volume]).values()
+            if it.service == task.service_name
+            and it.slot not in (0, task.slot)
+            and not it.is_released
+        }
+
+    def _binding_restriction(self, task: Task) -> Restriction | None:
         labels = service_labels(self._snapshot, task)
         is_exclusive = is_at_most_one(task.spec, labels)
         if is_standalone(task) or not (task.spec.mounts or is_exclusive):
@@ -122,22 +171,32 @@ class StatefulPlacement:
             nodes = frozenset[NodeId]()
         return Restriction(nodes, "; ".join(reasons)) if reasons and nodes is not None else None
 
-    def preference(self, task: Task) -> Restriction | None:
-        """Return the nodes to try first for an unrestricted task: those that read its new volumes.
+    def preference(self, task: Task, restriction: Restriction | None) -> Restriction | None:
+        """Return the nodes to try first, among those that `restriction` allows."""
+        if task.node is not None or not task.spec.mounts:
+            return None
+        allowed = self._nodes if restriction is None else restriction.nodes
+        if len(allowed) <= 1:
+            return None
+        unshared = allowed - self._sibling_nodes(task)
+        stale = self._snapshot.stale_copies
+        moved_to = {node for it in mounted_volumes(task) for node in stale.get(it, {}).values()}
+        nodes = unshared & (moved_to or self._reader_nodes(task)) or unshared
+        return Restriction(nodes, "") if nodes and nodes != allowed else None
+
+    def _reader_nodes(self, task: Task) -> frozenset[NodeId]:
+        """Return the nodes on which other tasks read the task's new volumes.
 
         A backup service that was scheduled first may be bound there by a volume of its own.
         """
-        if task.node is not None or not task.spec.mounts:
-            return None
         written = written_volumes(task, service_labels(self._snapshot, task))
         new = {it for it in written if not self._added[it] and not bindings_of(self._snapshot, it)}
-        nodes = frozenset(
+        return frozenset(
             node
             for reader, node in (chain(self._readers, self._assigned.values()) if new else ())
             for mount in reader.spec.mounts
             if mount.is_read_only and volume_name(reader, mount) in new
         )
-        return Restriction(nodes, "") if nodes else None
 
     def assign(self, task: Task, node: Node) -> list[Change]:
         """Record an assignment, and return the bindings to commit before it."""
@@ -207,6 +266,10 @@ class StatefulPlacement:
             if node in nodes and volumes.intersection(written_volumes(other, other.service_labels)):
                 return other, node
         return None
+
+    @cached_property
+    def _nodes(self) -> frozenset[NodeId]:
+        return frozenset(self._snapshot.nodes)
 
     @cached_property
     def _replicas(self) -> dict[str, int]:

@@ -28,6 +28,7 @@ from cluster.ca.certificates import PeerIdentity
 from cluster.ca.errors import CertificateError
 from cluster.ca.tls import identity_of
 from cluster.control.standalone import MakeContainer, decide
+from cluster.control.volume_removal import VolumeRemoval, decide_removal
 from cluster.dispatch.admission import Admission
 from cluster.dispatch.channel import CLOSE_S, ChannelClosed, CloseCode, WebSocketChannel
 from cluster.dispatch.dial_back import DialBacks
@@ -52,6 +53,7 @@ from cluster.dispatch.requests import (
     REQUEST_BYTES_MAX,
     SESSION_PATH,
     SIGHTINGS_PATH,
+    VOLUME_REMOVAL_PATH,
     Body,
     ContainerCall,
     ErrorBody,
@@ -139,6 +141,7 @@ class Endpoints:
                 web.post(SIGHTINGS_PATH, self._sightings),
                 web.get(LOGS_PATH, self._logs),
                 web.post(CONTAINERS_PATH, self._containers),
+                web.post(VOLUME_REMOVAL_PATH, self._volume_removal),
                 web.get(DIAL_BACK_PATH, self._dial_back),
                 web.get(NODE_API_PATH, self._node_api),
             ]
@@ -186,6 +189,18 @@ class Endpoints:
                 self.validate_container(wanted)
             await self.propose(decide(self.replica.snapshot(), identity.node, wanted, self.clock()))
         return web.Response(status=HTTPStatus.NO_CONTENT)
+
+    async def _volume_removal(self, request: web.Request) -> web.Response:
+        """Decide on the removal of a volume of the node that asks."""
+        identity = self._identity(request)
+        body = await _body(request, VolumeRemoval, REQUEST_BYTES_MAX)
+        await self.sessions.write_budget.spend(identity.node, len(encode_body(body)))
+        await self.read_barrier()
+        self.admission.member(identity)
+        permit, changes = decide_removal(self.replica.snapshot(), identity.node, body)
+        if changes:
+            await self.propose(changes)
+        return _response(permit)
 
     async def _session(self, request: web.Request) -> web.StreamResponse:
         identity = self._identity(request)

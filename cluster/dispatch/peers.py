@@ -19,6 +19,7 @@ from cluster.control.standalone import (
     RemoveContainer,
     StartContainer,
 )
+from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
 from cluster.dispatch.calls import HttpSession, Reply, ask_time, call, connect, reading
 from cluster.dispatch.channel import Channel, ChannelClosed, CloseCode
 from cluster.dispatch.logs import LogPages
@@ -38,6 +39,8 @@ from cluster.dispatch.requests import (
     RENEW_PATH,
     SESSION_PATH,
     SIGHTINGS_PATH,
+    VOLUME_REMOVAL_PATH,
+    Body,
     ContainerCall,
     LogPage,
     LogQuery,
@@ -53,7 +56,7 @@ from cluster.dispatch.splice import MESSAGE_BYTES_MAX, splice
 from cluster.model.errors import Unavailable
 from cluster.model.ids import NodeId
 
-_Answer = TypeVar("_Answer", RenewResponse, RaftJoinResponse)
+_Answer = TypeVar("_Answer", bound=Body)
 SIGHTINGS_S = 2.0
 REPORTS_PER_CONNECTION = 100
 """Every second one: a handshake for each would be most of what an idle manager does."""
@@ -77,22 +80,8 @@ class Peers:
             Forbidden: this node is not a member any more.
             ClusterError: none answered, or refused.
         """
-        unanswered: list[str] = []
-        for manager in managers:
-            try:
-                answer = await call(
-                    self._session,
-                    manager.address,
-                    RENEW_PATH,
-                    context=self._contexts.http,
-                    node=manager.node,
-                    body=RenewRequest(csr),
-                )
-            except Unavailable as error:
-                unanswered.append(str(error))
-                continue
-            return _decoded(manager, answer, RenewResponse).certificate
-        raise Unavailable("; ".join(unanswered) or "no manager is known")
+        manager, answer = await self._call_any(managers, RENEW_PATH, RenewRequest(csr))
+        return _decoded(manager, answer, RenewResponse).certificate
 
     async def raft_join(
         self, manager: ManagerAddress, own_address: str
@@ -197,21 +186,36 @@ class Peers:
                 body = ContainerCall(remove=request)
             case _:
                 assert_never(request)
+        await self._call_any(managers, CONTAINERS_PATH, body)
+
+    async def request_removal(
+        self, managers: Sequence[ManagerAddress], removal: VolumeRemoval
+    ) -> RemovalPermit:
+        """Ask whether this node may delete a volume.
+
+        Raises:
+            ClusterError: If no manager can be reached, or it refuses.
+        """
+        manager, answer = await self._call_any(managers, VOLUME_REMOVAL_PATH, removal)
+        return _decoded(manager, answer, RemovalPermit)
+
+    async def _call_any(
+        self, managers: Sequence[ManagerAddress], path: str, body: Body
+    ) -> tuple[ManagerAddress, bytes]:
+        """Return the first manager that responds, and its response."""
         unanswered: list[str] = []
         for manager in managers:
             try:
-                await call(
+                return manager, await call(
                     self._session,
                     manager.address,
-                    CONTAINERS_PATH,
+                    path,
                     context=self._contexts.http,
                     node=manager.node,
                     body=body,
                 )
             except Unavailable as error:
                 unanswered.append(str(error))
-            else:
-                return
         raise Unavailable("; ".join(unanswered) or "no manager is known")
 
     @asynccontextmanager

@@ -11,6 +11,7 @@ from typing import TypeVar, cast
 import msgspec
 
 from cluster.control.standalone import MakeContainer, RemoveContainer, StartContainer
+from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
 from cluster.dispatch.messages import (
     DECODE_ERRORS,
     LogRecord,
@@ -35,6 +36,7 @@ SESSION_PATH = "/v1/session"
 SIGHTINGS_PATH = "/v1/sightings"
 LOGS_PATH = "/v1/logs"
 CONTAINERS_PATH = "/v1/containers"
+VOLUME_REMOVAL_PATH = "/v1/volume-removal"
 DIAL_BACK_PATH = "/v1/dial-back"
 """With the query `ticket`: a node connects a manager to its API."""
 NODE_API_PATH = "/v1/node-api"
@@ -163,6 +165,7 @@ class ErrorBody:
 Body = (
     JoinRequest | JoinResponse | RenewRequest | RenewResponse | RaftJoinRequest | RaftJoinResponse
     | SightingReport | LogQuery | LogPage | ContainerCall | ErrorBody
+    | VolumeRemoval | RemovalPermit
 )  # fmt: skip
 _B = TypeVar("_B", bound=Body)
 

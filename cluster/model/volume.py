@@ -14,7 +14,7 @@ from cluster.model.errors import Invalid
 from cluster.model.ids import NodeId
 from cluster.model.labels import AT_MOST_ONE_LABEL, NODE_BOUND_LABEL
 from cluster.model.service import TaskSpec
-from cluster.model.task import Task
+from cluster.model.task import Task, is_standalone
 from cluster.model.templates import expand, is_template, values_of
 
 _NODE_PLACEHOLDERS = {"Node.ID": "{{.Node.ID}}"}
@@ -40,6 +40,20 @@ class VolumeBinding:
     def owner(self) -> str:
         """The slot's name, as `cluster.model.task.slot_name` returns it."""
         return f"{self.service}.{self.slot or self.node}"
+
+
+@dataclass(frozen=True, slots=True)
+class VolumeMove:
+    """A lease that keeps all tasks away from some volumes on two nodes."""
+
+    id: str
+    volumes: tuple[str, ...]
+    source: NodeId
+    target: NodeId
+    target_name: str
+    renewals: int = 0
+    is_stopped: bool = False
+    """All users have confirmed their stop, so the copy may begin."""
 
 
 def local_mounts(spec: TaskSpec, labels: Mapping[str, str]) -> list[Mount]:
@@ -80,6 +94,12 @@ def volume_name(task: Task, mount: Mount) -> str:
         return mount.source
     values = values_of(task, "{{.Node.Hostname}}", "{{.Node.Platform.Architecture}}")
     return expand(mount.source, {**values, **_NODE_PLACEHOLDERS})
+
+
+def mounted_volumes(task: Task) -> set[str]:
+    """Return the names of all named volumes of a task, regardless of labels and options."""
+    mounts = (it for it in task.spec.mounts if it.kind is MountKind.VOLUME and it.source)
+    return {it.source if is_standalone(task) else volume_name(task, it) for it in mounts}
 
 
 def written_volumes(task: Task, labels: Mapping[str, str]) -> list[str]:

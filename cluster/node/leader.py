@@ -12,6 +12,7 @@ from cluster.ca.authority import new_join_tokens
 from cluster.control import allocation_key, ca_rotation
 from cluster.control.incremental import IncrementalBatch
 from cluster.control.liveness import Evidence, LivenessMonitor
+from cluster.control.volume_moves import Leases
 from cluster.fault_barrier import FaultBarrier
 from cluster.reconcile import reconcile
 from cluster.state.changes import Change
@@ -60,6 +61,7 @@ class Leader:
         logger.info("leading: index=%d", self._replica.snapshot().index)
         tasks = IncrementalBatch(self._rng, FaultBarrier("control"))
         monitor = LivenessMonitor()
+        leases = Leases()
 
         def decide_liveness(snapshot: Snapshot) -> Sequence[Change]:
             now = self._clock()
@@ -74,6 +76,7 @@ class Leader:
             self._replica.watch() as tasks_changed,
             self._replica.watch() as nodes_changed,
             self._replica.watch() as keys_changed,
+            self._replica.watch() as moves_changed,
         ):
             async with TaskGroup() as group:
                 group.create_task(
@@ -104,6 +107,16 @@ class Leader:
                         self._replica.snapshot,
                         self._decide_keys,
                         self._proposer.propose,
+                    )
+                )
+                group.create_task(
+                    reconcile(
+                        "volume moves",
+                        moves_changed,
+                        self._replica.snapshot,
+                        lambda snapshot: leases.expire(snapshot, monotonic()),
+                        self._proposer.propose,
+                        next_look_s=lambda it: LIVENESS_PERIOD_S if it.moves else None,
                     )
                 )
 

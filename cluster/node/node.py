@@ -35,6 +35,7 @@ from cluster.api.backend import (
     TaskLogLine,
 )
 from cluster.api.exposition import Family
+from cluster.control.volume_removal import RemovalPermit, VolumeRemoval, decide_removal
 from cluster.images.registry import Registry
 from cluster.images.relay import Relay
 from cluster.images.store import ImageStore
@@ -181,6 +182,18 @@ class Node:
 
         snapshot = await self.fresh_snapshot()
         await self.propose(decide(snapshot, member.record.node, request, self.now()))
+
+    async def request_removal(self, removal: VolumeRemoval) -> RemovalPermit:
+        """See `Backend`."""
+        member = self._member
+        if member is None or member.agent is None:
+            raise Unavailable("this node is locked or still starting")
+        if member.manager is None:
+            return await member.agent.request_removal(removal)
+        permit, changes = decide_removal(await self.fresh_snapshot(), member.record.node, removal)
+        if changes:
+            await self.propose(changes)
+        return permit
 
     def raft_view(self) -> RaftView:
         """See `Backend`."""

@@ -11,5 +11,6 @@ Modules:
     ports: which service holds a published port
     snapshot: all objects at one Raft index
     tasks: the table of all tasks, by service and by node
+    volume_moves: the transitions of a volume move
     volumes: queries on the table of volume bindings
 """

@@ -30,6 +30,7 @@ from cluster.state.files import changed_files, check_references
 from cluster.state.ports import can_roll_back, clashing_port
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS, TasksDraft
+from cluster.state.volume_moves import apply_move
 
 
 class _Versioned(Protocol):
@@ -75,6 +76,8 @@ class Draft:
         self._removed = base.removed
         self._certificates = base.certificates
         self._volumes = base.volumes
+        self._moves = base.moves
+        self._stale_copies = base.stale_copies
 
     def snapshot(self) -> Snapshot:
         """Return what it has become; it must not be used any more."""
@@ -89,6 +92,8 @@ class Draft:
             removed=self._removed,
             certificates=self._certificates,
             volumes=self._volumes,
+            moves=self._moves,
+            stale_copies=self._stale_copies,
         )
 
     def apply_next(self, change: c.Change, index: int) -> None:
@@ -154,6 +159,14 @@ class Draft:
                 self._volumes = {**self._volumes, binding.volume: owners}
             case c.ReleaseVolume():
                 self._release_volume(change)
+            case c.BeginMove() | c.AdvanceMove():
+                after = apply_move(self.snapshot(), change)
+                self._moves, self._volumes = after.moves, after.volumes
+                self._stale_copies = after.stale_copies
+            case c.ForgetStaleCopy():
+                nodes = _without(self._stale_copies.get(change.volume, {}), change.node)
+                others = _without(self._stale_copies, change.volume)
+                self._stale_copies = {**others, change.volume: nodes} if nodes else others
             case _:
                 assert_never(change)
 

@@ -10,6 +10,7 @@ A transaction is a sequence of changes: all apply, or none.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from enum import StrEnum
 
 from cluster.model.cluster import Cluster
 from cluster.model.file import ClusterFile
@@ -18,7 +19,7 @@ from cluster.model.network import Network
 from cluster.model.node import Absence, Node, NodeDescription, NodeState
 from cluster.model.service import Endpoint, Service, UpdateStatus
 from cluster.model.task import Attachment, Task, TaskState, TaskStatus
-from cluster.model.volume import VolumeBinding
+from cluster.model.volume import VolumeBinding, VolumeMove
 from cluster.model.web_certificate import WebCertificate
 
 ABSENT = 0
@@ -271,12 +272,48 @@ class ReleaseVolume:
     node: NodeId
 
 
+@dataclass(frozen=True, slots=True)
+class BeginMove:
+    """Start a volume move. Refused if it overlaps with another one, or its source is stale."""
+
+    move: VolumeMove
+
+
+class MoveStep(StrEnum):
+    """A transition of a volume move."""
+
+    RENEW = "renew"
+    CONFIRM_STOP = "confirm-stop"
+    INSTALL = "install"
+    """Mark the target's copies as stale before they become visible, in case of an abort."""
+    COMPLETE = "complete"
+    """Rebind the volumes, mark the source's copies as stale instead, and end the move."""
+    ABORT = "abort"
+
+
+@dataclass(frozen=True, slots=True)
+class AdvanceMove:
+    """Apply a step. After the move's end, INSTALL and COMPLETE are refused, and others ignored."""
+
+    id: str
+    step: MoveStep
+
+
+@dataclass(frozen=True, slots=True)
+class ForgetStaleCopy:
+    """Allow tasks to use a volume name on a node again."""
+
+    volume: str
+    node: NodeId
+
+
 Change = (
     PutCluster | PutNode | DeleteNode | PutNetwork | DeleteNetwork | PutService | DeleteService
     | PutTask | DeleteTask | AllocateNetwork | AllocateService | AllocateTask | AssignTask
     | SetDesiredState | ReportStatus | SetNodeState | DescribeNode | SetUpdateStatus
     | RollBackService | PutFile | RelabelFile | DeleteFile | PutCertificate | DeleteCertificate
     | PutVolumeBinding | ReleaseVolume
+    | BeginMove | AdvanceMove | ForgetStaleCopy
 )  # fmt: skip
 
 CHANGES: tuple[type[Change], ...] = (
@@ -285,5 +322,6 @@ CHANGES: tuple[type[Change], ...] = (
     SetDesiredState, ReportStatus, SetNodeState, DescribeNode, SetUpdateStatus, RollBackService,
     PutFile, RelabelFile, DeleteFile, PutCertificate, DeleteCertificate, PutVolumeBinding,
     ReleaseVolume,
+    BeginMove, AdvanceMove, ForgetStaleCopy,
 )  # fmt: skip
 """All kinds, in the order of their tags on the wire: append only."""

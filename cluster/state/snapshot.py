@@ -15,7 +15,7 @@ from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId
 from cluster.model.network import Network
 from cluster.model.node import Node, RemovedNode
 from cluster.model.service import Service
-from cluster.model.volume import VolumeBinding
+from cluster.model.volume import VolumeBinding, VolumeMove
 from cluster.model.web_certificate import WebCertificate
 from cluster.state.tasks import Tasks, tasks_of
 
@@ -43,6 +43,12 @@ class Snapshot:
         default_factory=dict[str, dict[str, VolumeBinding]]
     )
     """Bindings by volume name, then by owner."""
+    moves: dict[str, VolumeMove] = field(default_factory=dict[str, VolumeMove])
+    """Volume moves in progress, by ID."""
+    stale_copies: dict[str, dict[NodeId, NodeId]] = field(
+        default_factory=dict[str, dict[NodeId, NodeId]]
+    )
+    """By volume name: each node on which a move left a copy, and the node with the current data."""
 
 
 def differing(before: Mapping[_K, object], after: Mapping[_K, object]) -> dict[_K, None]:

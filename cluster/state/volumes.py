@@ -54,7 +54,7 @@ def check_manager_release(snapshot: Snapshot, node: Node) -> None:
     Raises:
         FailedPrecondition: If it would become a manager that loses the existing bindings.
     """
-    if snapshot.volumes and is_legacy_manager(node):
+    if (snapshot.volumes or snapshot.moves or snapshot.stale_copies) and is_legacy_manager(node):
         raise FailedPrecondition(
             f"failed to make node {node_name(node)} a manager: its release cannot store volume "
             "bindings. Upgrade it first"

@@ -4,6 +4,7 @@ Driven by the API (`docker volume`) and by the runtimes: `Mounts.prepare` makes 
 that a task mounts, and says in which order it is to be mounted.
 
 Modules:
+    archive: packs, unpacks and hashes a volume for a move (a confined process)
     catalogue: which volumes there are, and which tasks use them
     commands: runs mount(8) and the like
     copier: copies what an image has at a mount point (lean; a process of its own)

@@ -5,6 +5,7 @@ Driven by `store`, one call after the other. Below the node's state:
     volumes.json                   labels, options and uses, replaced as a whole
     docker/volumes/NAME/_data      as Docker has it: programs that look for volumes find ours
     docker/.deleted/               on its way out
+    docker/.staging/MOVE/NAME      an incoming copy of `volume move`
 
 Invariants: a volume exists when its directory does, which is made after its entry in the file and
 moved away before that goes: a crash leaves all of a volume or nothing. A directory without an entry
@@ -15,15 +16,16 @@ a task got for itself alone goes with it, and nothing else ever does.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import msgspec
 
+from cluster.free_space import check_space
 from cluster.model.errors import Conflict, NotFound
-from cluster.private_file import write_private
+from cluster.private_file import sync_directory, write_private
 from cluster.volumes.driver import check_name
 
 ANONYMOUS = "com.docker.volume.anonymous"
@@ -90,6 +92,8 @@ class Catalogue:
         """What a task sees that binds /var/lib/docker."""
         self._directories = self.docker_root / "volumes"
         self._deleted = self.docker_root / ".deleted"
+        self._staging = self.docker_root / ".staging"
+        self._open_moves: set[str] = set()
         self._path = data_root / "volumes.json"
         self._now = now
         self._volumes: dict[str, Volume] = {}
@@ -130,16 +134,18 @@ class Catalogue:
         self.save()
         return volume
 
-    def remove(self, name: str) -> None:
+    def remove(self, name: str, ended: Collection[str] = ()) -> None:
         """Delete a volume; its files lie in `deleted` afterwards.
 
         Raises:
-            NotFound: there is none. Conflict: a task has it.
+            NotFound: there is none. Conflict: a task has it that is not in `ended`.
         """
         self.find(name)
-        if users := self.users(name):
+        if users := [task for task in self.users(name) if task not in ended]:
             raise Conflict(f"remove {name}: volume is in use - [{', '.join(users)}]")
         self._forget([name])
+        for task in self.users(name):
+            self._uses[task] = [use for use in self._uses[task] if use.volume != name]
         with suppress(OSError):  # a full disk must not prevent the deletion that frees it
             self.save()
 
@@ -175,7 +181,49 @@ class Catalogue:
 
     def deleted(self) -> Sequence[Path]:
         """Return the directories of deleted volumes: whoever has time deletes them."""
-        return list(self._deleted.iterdir()) if self._deleted.exists() else []
+        parents = filter(Path.exists, (self._deleted, self._staging))
+        return [
+            it for parent in parents for it in parent.iterdir() if it.name not in self._open_moves
+        ]
+
+    def open_staging(self, move: str, size_bytes: int) -> None:
+        """Allow incoming copies for a move, if the disk has room for `size_bytes`."""
+        check_name(move)
+        self._load()
+        self.save()
+        check_space(self.docker_root, size_bytes)
+        self._open_moves.add(move)
+
+    def close_staging(self, move: str) -> None:
+        """Hand the copies that were not installed over to `deleted`."""
+        self._open_moves.discard(move)
+
+    def staged(self, move: str, name: str) -> Path:
+        """Return the directory for an incoming copy.
+
+        Raises:
+            NotFound: If the move's staging area is not open.
+        """
+        check_name(name)
+        if move not in self._open_moves:
+            raise NotFound("the move was interrupted")
+        return self._staging / move / name / "_data"
+
+    def install(self, move: str, volume: Volume) -> None:
+        """Turn a staged copy into a volume, atomically and durably.
+
+        Raises:
+            Conflict: If the name is taken.
+        """
+        staged, final = self.staged(move, volume.name).parent, self._directories / volume.name
+        if volume.name in self._volumes or final.exists():
+            raise Conflict(f"volume {volume.name} already exists")
+        kept = _File([*self._volumes.values(), volume], self._uses)
+        write_private(self._path, msgspec.json.encode(kept))
+        staged.rename(final)
+        self._volumes[volume.name] = volume
+        sync_directory(final.parent)
+        sync_directory(staged.parent)
 
     def _use(self, wanted: Wanted, held: Use | None) -> Use:
         if held is not None and wanted.name in ("", held.volume) and held.volume in self._volumes:

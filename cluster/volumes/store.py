@@ -12,8 +12,9 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -88,11 +89,34 @@ class VolumeStore:
         backing(options)
         return await self._do(partial(self._catalogue.create, name, labels, options))
 
-    async def remove(self, name: str) -> None:
-        """Delete a volume and its files. Raise NotFound; Conflict: a task has it."""
-        await self._do(partial(self._catalogue.remove, name))
+    async def remove(self, name: str, ended: Collection[str] = ()) -> None:
+        """Delete a volume and its files. Raise NotFound; Conflict: a task not in `ended` has it."""
+        await self._do(partial(self._catalogue.remove, name, ended))
         await self._delete_files()
         await self._do(self._catalogue.save)  # in case the disk was full until now
+
+    @asynccontextmanager
+    async def staging(self, move: str, size_bytes: int) -> AsyncGenerator[None]:
+        """Accept incoming copies for a move; on exit, delete those that were not installed."""
+        try:
+            await self._do(partial(self._catalogue.open_staging, move, size_bytes))
+            yield
+        finally:
+            await self._do(partial(self._catalogue.close_staging, move))
+            await self.delete_leftovers()
+
+    async def staged(self, move: str, name: str) -> Path:
+        """See `Catalogue.staged`."""
+        return await self._do(partial(self._catalogue.staged, move, name))
+
+    async def install(self, move: str, volume: Volume) -> None:
+        """See `Catalogue.install`."""
+        await self._do(partial(self._catalogue.install, move, volume))
+
+    async def delete_leftovers(self) -> None:
+        """Delete the files of interrupted moves and removals, as far as possible."""
+        with suppress(OSError):
+            await self._delete_files()
 
     async def size_bytes(self, name: str) -> int:
         """Return how much a volume's files hold."""

@@ -37,6 +37,7 @@ from cluster.api.backend import (
 )
 from cluster.api.exposition import Family, Kind, Metric, collect
 from cluster.control.standalone import ContainerRequest, decide
+from cluster.control.volume_removal import RemovalPermit, VolumeRemoval, decide_removal
 from cluster.dispatch.calls import Reply
 from cluster.images.store import ImageStore
 from cluster.model.assignment import Assignment, ServiceInfo
@@ -199,6 +200,14 @@ class MemoryBackend:
         if node is None:
             raise Unavailable("this node is in no cluster")
         await self.propose(decide(self.snapshot(), node, request, self.now()))
+
+    async def request_removal(self, removal: VolumeRemoval) -> RemovalPermit:
+        assert self._membership.node is not None
+        permit, changes = decide_removal(
+            await self.fresh_snapshot(), self._membership.node, removal
+        )
+        await self.commit(changes)
+        return permit
 
     def raft_view(self) -> RaftView:
         if self._membership.node is None or not self.has_leader:

@@ -42,6 +42,7 @@ from cluster.cli import top
 from cluster.control import allocation_key, standalone
 from cluster.control.batch import decide_all
 from cluster.control.standalone import MakeContainer, RemoveContainer, StartContainer
+from cluster.control.volume_removal import RemovalPermit, VolumeRemoval, decide_removal
 from cluster.dispatch import messages as m
 from cluster.dispatch import requests as r
 from cluster.dispatch.admission import check_networks, described, new_node
@@ -112,6 +113,7 @@ SAMPLES: list[Any] = [
     r.ContainerCall(make=MakeContainer(NEW, "new", SPEC)),
     r.ContainerCall(start=StartContainer(CONTAINER)),
     r.ContainerCall(remove=RemoveContainer(CONTAINER)),
+    VolumeRemoval("data", is_done=True),
     reports.NodeReport(
         reports.Load(0.5, 0.5, 1.0, 1.0, {NETWORK: 1.0}),
         {SERVICE: reports.Traffic(connections=1.0, calls={SERVICE: 1.0})},
@@ -126,10 +128,11 @@ SAMPLES: list[Any] = [
 ]
 FROM_MANAGERS = {
     r.JoinResponse, r.RenewResponse, r.RaftJoinRequest, r.RaftJoinResponse, r.SightingReport,
-    r.LogQuery, r.LogPage, r.ErrorBody,
+    r.LogQuery, r.LogPage, r.ErrorBody, RemovalPermit,
 }  # fmt: skip
 ROUTES = {
     r.JOIN_PATH, r.RENEW_PATH, r.SESSION_PATH, r.CONTAINERS_PATH,  # see SAMPLES
+    r.VOLUME_REMOVAL_PATH,  # see SAMPLES
     r.DIAL_BACK_PATH,  # reports in SAMPLES; HTTP in api/test_node_client.py
     r.CA_PATH, r.API_PATH,  # read-only; see api/test_forwarding.py
     r.RAFT_JOIN_PATH, r.SIGHTINGS_PATH, r.LOGS_PATH, r.NODE_API_PATH,  # managers only
@@ -242,6 +245,8 @@ def handle(message: object) -> list[c.Change]:
             request = message.make or message.start or message.remove
             assert request
             return standalone.decide(BASE, WORKER, request, START)
+        case VolumeRemoval():
+            return decide_removal(BASE, WORKER, message)[1]
         case r.RenewRequest():
             authority.issue_untrusted(message.csr, node=WORKER, role=Role.WORKER, now=START)
         case _:

@@ -1,0 +1,137 @@
+"""Plans volume moves, stops their users, and aborts abandoned moves (pure).
+
+`cluster.api.volume_moves` copies the data. See `docs/decisions/0024-volume-moves.md`.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Set as AbstractSet
+from dataclasses import replace
+from random import Random
+
+from cluster.control import scheduler
+from cluster.control.clock import Clock
+from cluster.control.slot_updates import EligibleNodes, SlotUpdates
+from cluster.control.slots import is_live, slot_key, slots_of, stop
+from cluster.model.errors import Conflict
+from cluster.model.ids import NodeId, TaskId
+from cluster.model.node import node_name
+from cluster.model.task import Task, TaskState, is_standalone, slot_name
+from cluster.model.volume import VolumeMove, local_mounts, mounted_volumes, volume_name
+from cluster.state.changes import AdvanceMove, Change, MoveStep
+from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS
+from cluster.state.volume_moves import running_users
+from cluster.state.volumes import all_bindings, bindings_of
+
+LEASE_S = 20.0
+"""The leader aborts a move that was not renewed for this long."""
+
+
+def stop_users(snapshot: Snapshot, now: float, rng: Random) -> list[Change]:
+    """Replace the users of moving volumes, regardless of their restart policy.
+
+    The scheduler holds the replacements back. The stop is confirmed here, in the scheduler's own
+    loop, so that no assignment that was decided before the move can be committed afterwards.
+    """
+    changes: list[Change] = []
+    stopping: dict[TaskId, Task] = {}
+    for move in snapshot.moves.values():
+        users = running_users(snapshot, move)
+        stopping |= {it.id: it for it in users if is_live(it) and not is_standalone(it)}
+        if not users and not move.is_stopped:
+            changes.append(AdvanceMove(move.id, MoveStep.CONFIRM_STOP))
+    for task in stopping.values():
+        service = snapshot.services.get(task.service)
+        slot = slots_of(snapshot.tasks.by_service[task.service].values())[slot_key(task)]
+        if service is not None and slot.newest is task:
+            updates = SlotUpdates(service, EligibleNodes(snapshot), Clock(now), rng)
+            changes.append(updates.new_task(slot.key, before=task))
+        changes += stop(task, TaskState.SHUTDOWN, now)
+    return changes
+
+
+class Leases:
+    """Times the renewals of moves on one leader, so that managers' clocks need not agree."""
+
+    def __init__(self) -> None:
+        self._seen_at: dict[VolumeMove, float] = {}
+
+    def expire(self, snapshot: Snapshot, now: float) -> list[Change]:
+        """Abort the moves that have not changed for `LEASE_S`; `now` is in monotonic seconds."""
+        self._seen_at = {it: self._seen_at.get(it, now) for it in snapshot.moves.values()}
+        expired = (move for move, at in self._seen_at.items() if now - at >= LEASE_S)
+        return [AdvanceMove(move.id, MoveStep.ABORT) for move in expired]
+
+
+def volume_group(
+    snapshot: Snapshot, volume: str, source: NodeId, missing: AbstractSet[str]
+) -> tuple[str, ...]:
+    """Return `volume`, followed by the volumes that its users cannot run without.
+
+    Args:
+        snapshot: The cluster's state.
+        volume: The volume to move.
+        source: The node that has it.
+        missing: The volumes that the source has and the target lacks.
+    """
+    by_slot = defaultdict[str, set[str]](set)
+    for binding in all_bindings(snapshot):
+        if binding.node == source:
+            by_slot[binding.owner].add(binding.volume)
+    needed = {volume, *missing}.union(*by_slot.values())
+    for task in _next_tasks(snapshot, source):
+        mounts = local_mounts(task.spec, task.service_labels)
+        by_slot[slot_name(task)] = {volume_name(task, mount) for mount in mounts} & needed
+    group = {volume}
+    while more := {it for names in by_slot.values() if names & group for it in names} - group:
+        group |= more
+    return (volume, *sorted(group - {volume}))
+
+
+def check_move(snapshot: Snapshot, move: VolumeMove, now: float) -> None:
+    """Check that all users can be stopped, and can run on the target.
+
+    Raises:
+        Conflict: With the reason and its remedy.
+    """
+    for task in filter(is_standalone, running_users(snapshot, move)):
+        raise Conflict(f"container {task.service_name} is using it. Remove the container first")
+    for volume in move.volumes:
+        for binding in bindings_of(snapshot, volume):
+            if binding.node == move.target:
+                raise Conflict(
+                    f"{binding.owner} is bound to a volume {volume} on node {move.target_name}. "
+                    "Choose another node, or see `hivewire volume release`"
+                )
+    tasks = _next_tasks(snapshot, move.source)
+    users = [it for it in tasks if not mounted_volumes(it).isdisjoint(move.volumes)]
+    for task in users:
+        if not task.slot:
+            raise Conflict(
+                f"global service {task.service_name} uses it on node "
+                f"{node_name(snapshot.nodes[move.source])}. Remove that service first"
+            )
+    if misfit := scheduler.first_misfit(snapshot, users, move.target, now):
+        task, reason = misfit
+        raise Conflict(
+            f"{slot_name(task)} cannot run there: {reason}. Update the service or the node first"
+        )
+
+
+def _next_tasks(snapshot: Snapshot, node: NodeId) -> list[Task]:
+    """Return a task with the current spec for each slot that runs on, or is bound to, the node."""
+    services = {it.spec.name: it for it in snapshot.services.values()}
+    tasks = [
+        Task(TaskId(""), service.id, it.service, service.spec.task, it.slot, node)
+        for it in all_bindings(snapshot)
+        if it.node == node and (service := services.get(it.service))
+    ]
+    tasks += filter(is_live, snapshot.tasks.by_node.get(node, NO_TASKS).values())
+    by_slot = {
+        slot_name(task): replace(task, spec=service.spec.task, service_labels=service.spec.labels)
+        for task in tasks
+        if (service := snapshot.services.get(task.service))
+    }
+    return list(by_slot.values())

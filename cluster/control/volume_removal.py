@@ -1,0 +1,56 @@
+"""Decides whether a node may delete one of its volumes (pure)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from cluster.model.errors import Conflict
+from cluster.model.ids import NodeId
+from cluster.model.node import node_name
+from cluster.state.changes import Change, ForgetStaleCopy
+from cluster.state.snapshot import Snapshot
+from cluster.state.volume_moves import locked_nodes
+from cluster.state.volumes import bindings_of
+
+
+@dataclass(frozen=True, slots=True)
+class VolumeRemoval:
+    """A node asks whether it may delete its volume, or reports that it has deleted a stale copy."""
+
+    volume: str
+    is_done: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class RemovalPermit:
+    """The volume may be deleted."""
+
+    is_stale: bool = False
+
+
+def decide_removal(
+    snapshot: Snapshot, node: NodeId, removal: VolumeRemoval
+) -> tuple[RemovalPermit, list[Change]]:
+    """Return the response to a node, and the changes to commit first.
+
+    Raises:
+        Conflict: If the volume is being moved, or is bound and an existing service needs it.
+    """
+    name = removal.volume
+    if node in locked_nodes(snapshot, name):
+        raise Conflict(f"remove {name}: volume is in use - it is being moved")
+    owners = {it.service for it in bindings_of(snapshot, name) if it.node == node}
+    users = sorted(
+        service.spec.name
+        for service in (snapshot.services.values() if owners else ())
+        if service.spec.name in owners or any(it.source == name for it in service.spec.task.mounts)
+    )
+    if users:
+        raise Conflict(
+            f"remove {name}: volume is in use - it holds the data of service {', '.join(users)}. "
+            "Remove the service, or scale it to 0 and run "
+            f"`hivewire volume release --node {node_name(snapshot.nodes[node])} {name}`"
+        )
+    is_stale = node in snapshot.stale_copies.get(name, {})
+    changes: list[Change] = [ForgetStaleCopy(name, node)] if is_stale and removal.is_done else []
+    return RemovalPermit(is_stale), changes

@@ -1,0 +1,116 @@
+"""The transitions of a volume move, and the tasks that it affects (pure).
+
+Invariants: a volume on a node belongs to at most one move. Bindings change only in the transaction
+that completes a move, which fails if the move was aborted. Aborting is therefore safe at any time.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import assert_never
+
+from cluster.model.errors import Conflict
+from cluster.model.ids import NodeId
+from cluster.model.task import Task, TaskState, is_ended
+from cluster.model.volume import VolumeMove, mounted_volumes
+from cluster.state import changes as c
+from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS
+
+
+def locked_nodes(snapshot: Snapshot, volume: str) -> set[NodeId]:
+    """Return the nodes on which no task may use the volume, because it is being moved."""
+    moves = (move for move in snapshot.moves.values() if volume in move.volumes)
+    return {node for move in moves for node in (move.source, move.target)}
+
+
+def running_users(snapshot: Snapshot, move: VolumeMove) -> list[Task]:
+    """Return the tasks and containers that must end before the volumes are copied."""
+    return [
+        task
+        for node in (move.source, move.target)
+        for task in snapshot.tasks.by_node.get(node, NO_TASKS).values()
+        if task.status.state >= TaskState.ASSIGNED
+        and not is_ended(task.status.state)
+        and not mounted_volumes(task).isdisjoint(move.volumes)
+    ]
+
+
+def apply_move(snapshot: Snapshot, change: c.BeginMove | c.AdvanceMove) -> Snapshot:
+    """Return the snapshot with new moves, bindings and stale copies.
+
+    Raises:
+        Conflict: If the move cannot begin, or can no longer be completed.
+    """
+    if isinstance(change, c.BeginMove):
+        return _begin(snapshot, change.move)
+    move = snapshot.moves.get(change.id)
+    match change.step:
+        case c.MoveStep.RENEW:
+            return _put(snapshot, replace(move, renewals=move.renewals + 1)) if move else snapshot
+        case c.MoveStep.CONFIRM_STOP:
+            return _put(snapshot, replace(move, is_stopped=True)) if move else snapshot
+        case c.MoveStep.INSTALL:
+            move = _require_exclusive(snapshot, move)
+            return _mark_stale(snapshot, move, stale=move.target, current=move.source)
+        case c.MoveStep.COMPLETE:
+            move = _require_exclusive(snapshot, move)
+            snapshot = _mark_stale(snapshot, move, stale=move.source, current=move.target)
+            return _delete(_rebind(snapshot, move), move.id)
+        case c.MoveStep.ABORT:
+            return _delete(snapshot, change.id)
+        case _:
+            assert_never(change.step)
+
+
+def _begin(snapshot: Snapshot, move: VolumeMove) -> Snapshot:
+    for volume in move.volumes:
+        if locked_nodes(snapshot, volume) & {move.source, move.target}:
+            raise Conflict(f"volume {volume} is already being moved")
+        if move.source in snapshot.stale_copies.get(volume, {}):
+            raise Conflict(f"the source has a stale copy of {volume}: see `hivewire volume ls`")
+    return _put(snapshot, move)
+
+
+def _require_exclusive(snapshot: Snapshot, move: VolumeMove | None) -> VolumeMove:
+    if move is None:
+        raise Conflict("the move's lease has expired")
+    if not move.is_stopped or running_users(snapshot, move):
+        raise Conflict("a task is still using the volume")
+    if move.source not in snapshot.nodes or move.target not in snapshot.nodes:
+        raise Conflict("the source or the target was removed from the cluster")
+    return move
+
+
+def _put(snapshot: Snapshot, move: VolumeMove) -> Snapshot:
+    return replace(snapshot, moves={**snapshot.moves, move.id: move})
+
+
+def _delete(snapshot: Snapshot, move_id: str) -> Snapshot:
+    return replace(snapshot, moves={k: v for k, v in snapshot.moves.items() if k != move_id})
+
+
+def _mark_stale(
+    snapshot: Snapshot, move: VolumeMove, *, stale: NodeId, current: NodeId
+) -> Snapshot:
+    table = dict(snapshot.stale_copies)
+    for volume in move.volumes:
+        table[volume] = {
+            node: current if successor == stale else successor
+            for node, successor in table.get(volume, {}).items()
+            if node != current and node in snapshot.nodes
+        } | {stale: current}
+    return replace(snapshot, stale_copies=table)
+
+
+def _rebind(snapshot: Snapshot, move: VolumeMove) -> Snapshot:
+    table = dict(snapshot.volumes)
+    for volume in filter(table.__contains__, move.volumes):
+        bindings = [
+            replace(it, node=move.target, node_name=move.target_name)
+            if it.node == move.source and not it.is_released
+            else it
+            for it in table[volume].values()
+        ]
+        table[volume] = {it.owner: it for it in bindings}
+    return replace(snapshot, volumes=table)

@@ -1,0 +1,179 @@
+"""Volume moves in the control loops, stale copies, and the removal of bound volumes."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from random import Random
+
+import pytest
+
+from cluster.control.batch import decide_all
+from cluster.control.volume_moves import LEASE_S, Leases, check_move, volume_group
+from cluster.control.volume_removal import VolumeRemoval, decide_removal
+from cluster.model.errors import Conflict
+from cluster.model.ids import NodeId
+from cluster.model.volume import VolumeMove
+from cluster.state.changes import AdvanceMove, BeginMove, MoveStep, ReleaseVolume
+from cluster.state.codec import decode_snapshot, encode_snapshot
+from cluster.state.volumes import may_be_running
+from tests.unit.control.test_stateful import DB, run
+from tests.unit.control.world import World
+
+A, B = NodeId("a"), NodeId("b")
+MOVE = VolumeMove("move", ("data",), A, B, "b")
+HELD = "no suitable node (volume data is being moved)"
+
+
+@pytest.fixture
+def world() -> World:
+    made = World()
+    made.handle("cluster\nnode a\nnode b")
+    return made
+
+
+def begin(world: World) -> dict[str, str | None]:
+    world.apply([BeginMove(MOVE)])
+    return run(world, "run")
+
+
+def advance(world: World, step: MoveStep) -> dict[str, str | None]:
+    world.apply([AdvanceMove(MOVE.id, step)])
+    return run(world, "run")
+
+
+@pytest.mark.parametrize("policy", ["restart=any", "restart=none", "mode=replicated-job"])
+@pytest.mark.parametrize(("step", "node"), [(MoveStep.COMPLETE, B), (MoveStep.ABORT, A)])
+def test_users_stop_and_start_again(world: World, policy: str, step: MoveStep, node: str) -> None:
+    run(world, f"{DB} {policy}", "service backup volumes=data:ro")
+    assert begin(world) == {"db.1": HELD, "backup.1": HELD}
+    assert advance(world, step) == {"db.1": node, "backup.1": node}
+
+
+def test_other_replicas_keep_running(world: World) -> None:
+    run(world, "node c", "node b availability=pause", f"{DB} replicas=2", "node b")
+    assert begin(world) == {"db.1": HELD, "db.2": "c"}
+    assert advance(world, MoveStep.COMPLETE) == {"db.1": "b", "db.2": "c"}
+
+
+def test_update_resumes_after_a_move(world: World) -> None:
+    run(world, DB, f"{DB} image=v2 update=action:rollback")
+    begin(world)
+    advance(world, MoveStep.COMPLETE)
+    run(world, "at 100")
+    assert world.handle("tasks").endswith("RUNNING node=b v2")
+
+
+def test_move_needs_a_confirmed_stop(world: World) -> None:
+    run(world, DB, "node a state=down")
+    begin(world)
+    with pytest.raises(Conflict, match="still using"):
+        advance(world, MoveStep.COMPLETE)
+
+
+def test_abandoned_move_expires_and_cannot_complete(world: World) -> None:
+    run(world, DB)
+    begin(world)
+    leases = Leases()
+    assert leases.expire(world.snapshot, 0) == []
+    advance(world, MoveStep.RENEW)
+    assert leases.expire(world.snapshot, LEASE_S) == []
+    world.apply(leases.expire(world.snapshot, 2 * LEASE_S))
+    with pytest.raises(Conflict, match="expired"):
+        advance(world, MoveStep.COMPLETE)
+    assert run(world, "run") == {"db.1": "a"}
+
+
+def test_stale_copy_gets_no_task_until_it_is_removed(world: World) -> None:
+    run(world, DB)
+    begin(world)
+    advance(world, MoveStep.COMPLETE)
+    assert set(run(world, "service web replicas=2 volumes=data:ro").values()) == {"b"}
+    assert "node a has a stale copy" in str(run(world, f"{DB} replicas=2 max=1")["db.2"])
+    world.apply(decide_removal(world.snapshot, A, VolumeRemoval("data", is_done=True))[1])
+    assert run(world, "run")["db.2"] == "a"
+
+
+def test_stale_copy_does_not_make_replicas_share_a_volume(world: World) -> None:
+    run(world, DB)
+    begin(world)
+    advance(world, MoveStep.COMPLETE)
+    assert "node a has a stale copy" in str(run(world, f"{DB} replicas=2")["db.2"])
+
+
+def test_volumes_of_the_same_tasks_move_together(world: World) -> None:
+    run(world, "node b availability=pause", f"{DB},wal,conf:ro,common:ro")
+    run(world, "service backup volumes=wal:ro,dumps", "service other volumes=other")
+    assert volume_group(world.snapshot, "data", A, {"conf"}) == ("data", "conf", "dumps", "wal")
+
+
+@pytest.mark.parametrize(
+    ("commands", "reason"),
+    [
+        (f"{DB} replicas=0 constraints=node.id==a", "constraints not satisfied on node b"),
+        ("node b availability=drain", "node b not available"),
+        (f"node b cpus=1\n{DB} cpus=2", "insufficient resources"),
+        (f"{DB} replicas=2", "db.2 is bound"),
+        ("service agent mode=global volumes=data:ro", "global service agent"),
+    ],
+)
+def test_move_is_refused_if_a_user_cannot_follow(world: World, commands: str, reason: str) -> None:
+    run(world, DB)
+    check_move(world.snapshot, MOVE, world.now)
+    run(world, commands)
+    with pytest.raises(Conflict, match=reason):
+        check_move(world.snapshot, MOVE, world.now)
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+def test_bound_volume_is_removable_only_without_its_owner(world: World, is_released: bool) -> None:
+    run(world, DB, f"{DB} replicas=0")
+    decide_removal(world.snapshot, B, VolumeRemoval("data"))
+    with pytest.raises(Conflict, match="service db"):
+        decide_removal(world.snapshot, A, VolumeRemoval("data"))
+    if is_released:
+        world.apply([ReleaseVolume("data", A)])
+    else:
+        run(world, "delete service db")
+    decide_removal(world.snapshot, A, VolumeRemoval("data"))
+
+
+def test_replicas_share_a_volume_only_as_a_last_resort(world: World) -> None:
+    assert run(world, f"{DB} replicas=3") == {"db.1": "a", "db.2": "b", "db.3": "a"}
+
+
+def test_new_replica_avoids_the_volume_of_a_stopped_one(world: World) -> None:
+    run(world, DB, "service filler replicas=3 constraints=node.id==b")
+    world.handle(f"{DB} image=v2\ndecide\n{DB} image=v2 replicas=2")
+    assert run(world, "run") == {"db.1": "a", "db.2": "b"}
+
+
+def test_replica_limit_counts_a_bound_slot_between_tasks(world: World) -> None:
+    slots = run(world, "node b availability=pause", DB, f"{DB} replicas=2 max=1")
+    assert slots["db.1"] == "a"
+    assert "do not share a volume" in str(slots["db.2"])
+
+
+def test_replicas_never_share_a_volume_with_the_label(world: World) -> None:
+    slots = run(world, f"{DB} replicas=3 label.hivewire.at-most-one=true")
+    assert "do not share a volume" in str(slots["db.3"])
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_task_runs_only_with_current_data_under_random_steps(world: World, seed: int) -> None:
+    rng, current, other = Random(seed), A, B
+    run(world, DB)
+    for number in range(120):
+        world.handle(rng.choice([f"{DB} image=v{number}", f"{DB} replicas=0", "run", "run"]))
+        decided = decide_all(world.snapshot, world.now, world.rng)  # commits after the next step
+        step = rng.choice([MoveStep.INSTALL, MoveStep.COMPLETE, MoveStep.ABORT, None])
+        move = VolumeMove(str(number), ("data",), current, other, other)
+        with suppress(Conflict):
+            active = next(iter(world.snapshot.moves), "")
+            world.apply([AdvanceMove(active, step) if step else BeginMove(move)])
+            if step is MoveStep.COMPLETE:
+                current, other = other, current
+        world.apply(decided)
+        nodes = [task.node for task in world.tasks() if may_be_running(task)]
+        assert nodes in ([], [current])
+        assert not (nodes and any(it.is_stopped for it in world.snapshot.moves.values()))
+    assert decode_snapshot(encode_snapshot(world.snapshot)) == world.snapshot

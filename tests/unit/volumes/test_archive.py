@@ -1,0 +1,123 @@
+"""The helper that copies volumes, tested in a throwaway root."""
+
+from __future__ import annotations
+
+import os
+import stat
+import struct
+import subprocess
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from cluster.confinement import helper_command
+from cluster.volumes.archive import Record
+from tests.prerequisites import OTHER_USERS, USER_NAMESPACES, requires
+
+pytestmark = pytest.mark.usefixtures("canary")
+ROOTLESS = ("unshare", "--user", "--map-root-user")
+ACL = struct.pack("<I" + "HHi" * 5, 2, 1, 7, -1, 2, 5, 0, 4, 5, -1, 16, 5, -1, 32, 0, -1)
+CAPABILITY = struct.pack("<5I", 0x02000001, 1 << 10, 0, 0, 0)
+
+
+def helper(
+    verb: str, directory: Path, stdin: bytes = b"", prefix: tuple[str, ...] = ()
+) -> subprocess.CompletedProcess[bytes]:
+    directory.mkdir(exist_ok=True)
+    command = (*prefix, *helper_command("cluster.volumes.archive", verb, str(directory)))
+    return subprocess.run(command, input=stdin, capture_output=True, check=False)
+
+
+def describe(root: Path) -> dict[Path, object]:
+    def details(path: Path) -> object:
+        it = path.lstat()
+        metadata = (it.st_mode, it.st_uid, it.st_gid, it.st_mtime_ns, it.st_nlink)
+        if path.is_symlink():
+            return metadata, path.readlink()
+        attributes = {key: os.getxattr(path, key) for key in os.listxattr(path)}
+        return metadata, attributes, path.is_file() and hash(path.read_bytes())
+
+    return {path.relative_to(root): details(path) for path in (root, *root.rglob("*"))}
+
+
+@pytest.fixture
+def source(tmp_path: Path, canary: Path) -> Path:
+    root = tmp_path / "source"
+    (root / "directory").mkdir(parents=True)
+    (root / "directory/file").write_text("data")
+    (root / os.fsdecode(b"\xff\n")).touch(0)
+    (root / "hard").hardlink_to(root / "directory/file")
+    (root / "symlink").symlink_to(canary)
+    os.mkfifo(root / "fifo")
+    os.mknod(root / "socket", stat.S_IFSOCK | 0o777)
+    with (root / "sparse").open("wb") as file:
+        file.seek(5_000_000)
+        file.write(b"middle")
+        file.truncate(10_000_000)
+    os.setxattr(root / "hard", "user.note", b"\0\xff")
+    os.setxattr(root / "hard", "system.posix_acl_access", ACL)
+    os.setxattr(root / "directory", "system.posix_acl_default", ACL)
+    root.chmod(0o1750)
+    return root
+
+
+@pytest.mark.parametrize(
+    "prefix",
+    [
+        pytest.param((), marks=requires(OTHER_USERS), id="root"),
+        pytest.param(ROOTLESS, marks=requires(USER_NAMESPACES), id="rootless"),
+    ],
+)
+def test_copy_preserves_data_and_metadata(source: Path, prefix: tuple[str, ...]) -> None:
+    if not prefix:
+        for name in (".", "hard", "symlink"):
+            os.lchown(source / name, 70, 71)
+        os.setxattr(source / "hard", "security.capability", CAPABILITY)
+    (source / "hard").chmod(0o6750)
+    target = source.with_name("target")
+    assert (
+        helper("unpack", target, helper("pack", source, b"", prefix).stdout, prefix).stderr == b""
+    )
+    assert describe(target) == describe(source)
+    assert (target / "sparse").stat().st_blocks < 1000
+
+
+def test_digest_covers_data_but_not_the_layout_of_holes(source: Path) -> None:
+    file, original = source / "sparse", helper("digest", source).stdout
+    modified_ns, data = file.stat().st_mtime_ns, file.read_bytes()
+    for new in (data, data.replace(b"middle", b"muddle")):
+        file.write_bytes(new)
+        os.utime(file, ns=(0, modified_ns))
+        assert (helper("digest", source).stdout == original) == (new == data)
+
+
+def record(name: str, kind: int, symlink: str = "", hard_link: str = "") -> bytes:
+    line = Record(name, kind | 0o777, 0, 0, 0, 0, {}, 0, symlink, hard_link).encode()
+    return line + bytes(12 if kind == stat.S_IFREG and not hard_link else 0)
+
+
+@pytest.mark.parametrize(
+    "entries",
+    [
+        record("../../../../../../canary/new", stat.S_IFREG),
+        record("a", stat.S_IFLNK, "/canary/file") + record("a", stat.S_IFREG),
+        record("a", stat.S_IFREG, hard_link="/canary/file"),
+        record("a", stat.S_IFBLK),
+        record("never-left", stat.S_IFDIR),
+    ],
+    ids=["parent", "symlink", "hard-link", "device", "truncated"],
+)
+def test_hostile_stream_is_rejected(tmp_path: Path, entries: bytes) -> None:
+    end = Record(".", stat.S_IFDIR, 0, 0, 0, 0, {}, is_leaving=True).encode()
+    assert helper("unpack", tmp_path / "new", record(".", stat.S_IFDIR) + entries + end).returncode
+
+
+def test_randomly_damaged_stream_stays_inside_the_volume(source: Path) -> None:
+    (source / "sparse").unlink()
+    stream, rng = helper("pack", source).stdout, Random(1)
+    for attempt in range(10):
+        damaged = bytearray(stream)
+        damaged[rng.randrange(len(damaged))] = rng.choice(b'0179-/."\xff')
+        done = helper("unpack", source.with_name(str(attempt)), bytes(damaged))
+        assert done.stderr.count(b"\n") == done.returncode <= 1
