@@ -16,7 +16,7 @@ from cluster.agent.task_files import Contents
 from cluster.allocation.records import Phase
 from cluster.model.container import NodeNetwork
 from cluster.model.health import HealthReport
-from cluster.model.ids import TaskId
+from cluster.model.ids import ServiceId, TaskId
 from cluster.model.task import Task, TaskState, TaskStatus, is_ended
 from cluster.runtime.base import Exit, Runtime
 
@@ -139,6 +139,8 @@ class Host:
     """Returns the secrets and configs that managers have sent since the daemon started."""
     declared_ports: Callable[[TaskId], AbstractSet[Port]]
     """Returns the ports that the task's service declares."""
+    stop_delay_s: Callable[[ServiceId], float]
+    """Returns how long a drained task of the service runs on before its stop signal."""
     open_ports: Callable[[TaskId], Awaitable[AbstractSet[Port] | None]]
     """Returns the ports that the task listens on; None: nobody can tell."""
     may_overlap: Callable[[Task], bool]

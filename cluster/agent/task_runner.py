@@ -429,7 +429,22 @@ class TaskRunner:
             if local.has_process:
                 self._host.drained(in_time)
                 await asyncio.sleep(DRAIN_GRACE_S)
+                await self._delay_stop()
         local.is_drained = True
+
+    async def _delay_stop(self) -> None:
+        """Give proxies that poll the API the time to notice that the task is to stop."""
+        local = self.local
+        clock = asyncio.get_running_loop().time
+        begun = clock()
+        while local.has_process and is_ended(local.task.desired_state) and not local.is_deleted:
+            deadline = begun + self._host.stop_delay_s(local.task.service)
+            if clock() >= deadline:
+                return
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(deadline):
+                    await self._wake.wait()
+            self._wake.clear()
 
     async def _wait_until_acknowledged(self) -> bool:
         local, network = self.local, self._host.network

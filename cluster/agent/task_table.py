@@ -74,6 +74,11 @@ class TaskTable:
         found = {(port.protocol, port.target_port) for port in ports}
         return found | ({("tcp", service.https_port)} if service and service.https_port else set())
 
+    def stop_delay_s(self, service_id: ServiceId) -> float:
+        """Return the current stop delay of a service, or 0 if it was removed."""
+        service = self._services.get(service_id)
+        return 0.0 if service is None else service.stop_delay_s
+
     def forget(self, task: TaskId) -> None:
         """Forget a task of which nothing is left."""
         del self.runners[task]

@@ -184,6 +184,7 @@ class Worker:
             memory=self._memory,
             contents=lambda: self._contents,
             declared_ports=self._tasks.declared_ports,
+            stop_delay_s=self._tasks.stop_delay_s,
             open_ports=self._plans.open_ports,
             may_overlap=self._may_overlap,
             may_restart=lambda task: local_restart.is_allowed(task, self._tasks.service_of(task)),

@@ -45,6 +45,7 @@ Modules:
     port_forward: a client's connection to a port of a container
     processes: what runs in a container, and what it uses
     pulls: `/images/create`, images that clients want here before a task does
+    rebalance: spreads a service's replicas evenly
     registries: `/distribution`, `/auth`: what this node asks registries for clients
     runs: `docker run`, containers that no service asked for
     server: routes, versions, headers
@@ -56,6 +57,7 @@ Modules:
     tcp_port: the API over TCP, with mutual TLS
     tls_info: what clients are shown of the CA certificate
     tls_keys: rotates the private keys of HTTPS sites, and checks which nodes hold them
+    traefik: warns about labels with which updates lose requests
     ui: the live page and its read model
     unsupported: what a Docker engine has and hivewire has not
     users: `/hivewire/users`, who may use that

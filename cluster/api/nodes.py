@@ -27,7 +27,8 @@ from cluster.api.volume_bindings import bound_volume_warnings, check_unforced_re
 from cluster.fault_barrier import FaultBarrier
 from cluster.model.errors import FailedPrecondition
 from cluster.model.ids import NodeId
-from cluster.model.node import Availability, Node, NodeState, Role, node_name
+from cluster.model.labels import VOLUMES_MISSING_LABEL
+from cluster.model.node import Availability, Node, NodeSpec, NodeState, Role, node_name
 from cluster.state.changes import Change, DeleteNode, PutCluster, PutNode
 from cluster.state.snapshot import Snapshot
 from cluster.state.volumes import check_manager_release
@@ -82,7 +83,7 @@ class Nodes:
         check_version(node.meta, version)
         changed = replace(
             node,
-            spec=read_node_spec(body, node.spec),
+            spec=_with_restore_guard(read_node_spec(body, node.spec), node.spec),
             meta=replace(node.meta, updated_at=self._backend.now()),
         )
         nodes = {**snapshot.nodes, node.id: changed}
@@ -128,6 +129,16 @@ class Nodes:
         for warning in warnings:  # the Docker CLI ignores the response body
             logger.warning("node removed: node=%s advice=%s", node.id, warning)
         return answer({"Warnings": warnings}) if warnings else web.Response()
+
+
+def _with_restore_guard(new: NodeSpec, old: NodeSpec) -> NodeSpec:
+    """Keep a restored node's label until it is activated, even if a client replaces all labels."""
+    if VOLUMES_MISSING_LABEL not in old.labels:
+        return new
+    labels = {**new.labels, VOLUMES_MISSING_LABEL: "true"}
+    if new.availability is Availability.ACTIVE:
+        del labels[VOLUMES_MISSING_LABEL]
+    return replace(new, labels=labels)
 
 
 def check_demotion(snapshot: Snapshot, raft: RaftView, node: NodeId) -> None:

@@ -33,6 +33,7 @@ Modules:
     packages: finds the deb that fits a machine
     port_forward: `hivewire port-forward`
     progress: waiting until a service is as wished
+    rebalance: `hivewire service rebalance`
     service: `hivewire service`
     service_spec: command line options -> service spec
     sim: `hivewire sim`

@@ -31,10 +31,13 @@ from cluster.cli.options import client
 from cluster.cli.ssh import Remote, connect
 from cluster.cli.values import duration_ns
 from cluster.cli.volume import BINDINGS_PATH
+from cluster.model.labels import drain_timeout_s, stop_delay_s
 
 UNCHECKED = "hivewire.unchecked"
 """Label of a node that `add` has paused; a node that an operator has paused stays so."""
 WAIT_S, POLL_S = 60.0, 0.2
+DRAIN_MARGIN_S = 300.0
+"""Time to replace the tasks that were stopped at their drain timeout."""
 LINK_CHECKS_MAX, LINK_PAUSE_S = 3, 1.0
 """A new node and the others need a moment before their links can be measured."""
 UPDATES_MAX = 5
@@ -137,9 +140,7 @@ def add(
     "--timeout",
     type=duration_ns,
     metavar="DURATION",
-    default="5m",
-    show_default=True,
-    help="How long its tasks may take to run elsewhere.",
+    help="How long its tasks may take to run elsewhere. Default: their drain timeout plus 5m.",
 )
 @click.option(
     "-f",
@@ -152,7 +153,7 @@ def remove(
     *,
     destination: str,
     volumes: bool,
-    timeout: int,
+    timeout: int | None,
     force: bool,
     identity: str | None,
     ssh_option: tuple[str, ...],
@@ -179,7 +180,8 @@ def remove(
             _update(daemon, node, Availability="drain")
             if not force:
                 say(remote, "draining")
-                _wait(remote, lambda: _undrained(daemon, node), timeout / 1e9)
+                timeout_s = _drain_wait_s(daemon, node) if timeout is None else timeout / 1e9
+                _wait(remote, lambda: _undrained(daemon, node), timeout_s)
             remote.run("hivewire swarm leave --force")
             remove_node(daemon, node, force=True)
             say(remote, f"node {node} has left the cluster")
@@ -334,20 +336,33 @@ def _check_no_bound_volumes(daemon: Client, remote: Remote, node: str) -> None:
         )
 
 
+def _drain_wait_s(daemon: Client, node: str) -> float:
+    """Return how long the drain of a node may take, given the labels of its services."""
+    tasks = daemon.get("/tasks", {"filters": {"node": [node]}}).items()
+    used = {task.text("ServiceID") for task in tasks}
+    label_sets = [
+        {key: str(value) for key, value in service.fields("Spec.Labels").items()}
+        for service in daemon.get("/services").items()
+        if service.text("ID") in used
+    ]
+    longest_s = max((drain_timeout_s(it) + stop_delay_s(it) for it in label_sets), default=0.0)
+    return longest_s + DRAIN_MARGIN_S
+
+
 def _undrained(daemon: Client, node: str) -> str:
     """Return which task still runs on a node, or has no running successor; empty: none."""
     own = daemon.get("/tasks", {"filters": {"node": [node]}}).items()
     own = [task for task in own if task.text("ServiceID")]  # a drain stops no other containers
     waiting = [task for task in own if task.text("Status.State") not in _ENDED]
     slots = {(task.text("ServiceID"), task.number("Slot")) for task in own if task.number("Slot")}
-    if not waiting and slots:
+    if slots:  # successors come first, because they explain why an old task still runs
         waiting = [
             task
             for task in daemon.get("/tasks").items()
             if (task.text("ServiceID"), task.number("Slot")) in slots
             and task.text("DesiredState") not in _ENDED
             and task.text("Status.State") not in {"running", *_ENDED}
-        ]
+        ] + waiting
     if not waiting:
         return ""
     task = waiting[0]

@@ -12,6 +12,7 @@ from cluster.cli.logs import Style, print_logs
 from cluster.cli.options import client, detach_options, format_option, list_options
 from cluster.cli.output import Table, image_name, short, show, show_objects
 from cluster.cli.progress import wait_until_converged
+from cluster.cli.rebalance import rebalance
 from cluster.cli.service_spec import MODES, changed_spec, new_spec, single_options, texts
 from cluster.cli.target import find_task
 from cluster.cli.task import show_tasks
@@ -28,6 +29,9 @@ _NOT_FOUND = 404
 @click.group()
 def service() -> None:
     """Manage services."""
+
+
+service.add_command(rebalance)
 
 
 @service.command("ls")

@@ -18,8 +18,10 @@ Modules:
     constraints: placement constraints
     incremental: all loops, for the services that may need something
     liveness: which nodes are ready, restarting or down, and for how long
+    moves: which tasks leave a drained node, and when
     orchestrator: one live task in each slot of every service
     reaper: forgets tasks that nobody needs any more
+    rebalance: plans the moves that spread a service evenly
     replacement: when a down node's tasks are replaced, and which are kept when it returns
     restart: when an ended task is replaced
     rollout: how a rolling update goes on

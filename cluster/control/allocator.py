@@ -21,7 +21,7 @@ from cluster.control.address_usage import UsageIndex
 from cluster.control.addresses import AddressPool, carve, first_host, parse_subnet
 from cluster.model.barrier import Barrier, no_barrier
 from cluster.model.cluster import Cluster
-from cluster.model.ids import NetworkId, ServiceId
+from cluster.model.ids import NetworkId, ServiceId, TaskId
 from cluster.model.network import Network
 from cluster.model.service import (
     Endpoint,
@@ -155,22 +155,30 @@ def _allocate_task(
 
 
 def _attachments(task: Task, addresses: _Addresses) -> tuple[Attachment, ...] | Shortage:
+    """Return a task's addresses.
+
+    A standby that would have to wait for its predecessor's address gets none. It only pulls the
+    image, and is replaced by an ordinary task once the address is free.
+    """
     made: list[Attachment] = []
     shortage: Shortage | None = None
+    is_complete = True
     for wish in task.spec.networks:
         if addresses.is_routed(wish.target):
             continue
         match addresses.take(wish.target):
+            case Shortage() if addresses.is_held_by(wish.target, task.standby_for):
+                is_complete = False
             case Shortage() as found:
                 shortage = found
                 break
             case address:
                 made.append(Attachment(wish.target, address, wish.aliases))
-    if shortage is None:
+    if shortage is None and is_complete:
         return tuple(made)
     for attachment in made:
         addresses.give_back(attachment.network, attachment.address)
-    return shortage
+    return shortage or ()
 
 
 def _allocate_networks(snapshot: Snapshot, cluster: Cluster) -> list[Network]:
@@ -332,6 +340,11 @@ class _Addresses:
         """Return whether tasks have no interface in this network."""
         network = self._networks.get(network_id)
         return network is not None and network.spec.ingress
+
+    def is_held_by(self, network_id: NetworkId, task_id: TaskId | None) -> bool:
+        """Return whether the task has an address in this network."""
+        task = self._snapshot.tasks.get(task_id) if task_id else None
+        return task is not None and any(it.network == network_id for it in task.attachments)
 
     def take(self, network_id: NetworkId) -> str | Shortage:
         """Return an address of the network that is held from now on."""

@@ -4,7 +4,7 @@
 until one of the things that its answer follows from is another object, or a deadline has come:
 
 - the service itself, or one of its tasks;
-- a node that its tasks are on; for a global service, any node;
+- a node that its tasks are on; for a global service, any node, and the tasks of a drained node;
 - for a service that follows other services' volumes, the volume bindings;
 - the cluster's settings, or a manager's support for volume bindings.
 
@@ -24,6 +24,7 @@ from cluster.control.slots import all_services
 from cluster.control.stateful import volume_readers
 from cluster.model.barrier import Barrier, no_barrier
 from cluster.model.ids import ServiceId
+from cluster.model.node import Availability
 from cluster.state.changes import Change
 from cluster.state.snapshot import Snapshot, differing
 from cluster.state.tasks import NO_TASKS
@@ -128,6 +129,11 @@ def changed_services(before: Snapshot, after: Snapshot) -> dict[ServiceId, None]
             changed |= dict.fromkeys(after.services)
         tasks = after.tasks.by_node.get(node, NO_TASKS)
         changed |= dict.fromkeys(task.service for task in tasks.values())
+    for node_id, it in after.nodes.items():
+        if it.spec.availability is Availability.DRAIN:
+            tasks = after.tasks.by_node.get(node_id, NO_TASKS)
+            if tasks is not before.tasks.by_node.get(node_id, NO_TASKS):
+                changed |= dict.fromkeys(task.service for task in tasks.values() if not task.slot)
     if nodes:
         changed |= dict.fromkeys(s.id for s in after.services.values() if s.spec.mode.is_global)
     return changed

@@ -20,6 +20,7 @@ from itertools import count, islice
 from random import Random
 
 from cluster.control.clock import Clock
+from cluster.control.moves import is_displaced
 from cluster.control.replacement import Replacements
 from cluster.control.restart import ENDED_BY_ITSELF
 from cluster.control.rollout import Rollout, is_updating
@@ -34,6 +35,7 @@ from cluster.control.slots import (
     slots_of,
     stop,
 )
+from cluster.control.stateful import takes_bound_tasks
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.node import Availability, Node, NodeState
 from cluster.model.service import Service
@@ -73,10 +75,13 @@ def decide(
 
 
 def due_at(snapshot: Snapshot, now: float, service_id: ServiceId) -> float | None:
-    """Return when a restart or an update of a service is due that waits; None: none does."""
+    """Return when the next restart, update or move of a service is due, or None if none waits."""
     service = snapshot.services.get(service_id)
     tasks = _replicas(snapshot, service_id)
-    if service is None or not (is_updating(service) or any(map(_ended_by_itself, tasks))):
+    if service is None:
+        return None
+    is_moving = service.rebalance or any(is_displaced(snapshot, task) for task in tasks)
+    if not (is_moving or is_updating(service) or any(map(_ended_by_itself, tasks))):
         return None
     rng = Random(0)  # noqa: S311  (what is decided here is thrown away)
     look = _Look(snapshot, EligibleNodes(snapshot), Clock(now), rng)
@@ -241,13 +246,18 @@ def _global_layout(
             continue
         taken.add(node.id)
         if node.id not in usable:
-            changes += updates.stop_older(slot) + updates.stop_unless_ended(slot.newest)
-        elif _takes_new_tasks(node):
+            if not updates.moves.keeps_global_task(slot.predecessor or slot.newest):
+                changes += updates.stop_older(slot) + updates.stop_unless_ended(slot.newest)
+        elif _takes_new_tasks(node) or _is_bound_to_paused_node(service, node):
             tended.append(slot)
         elif node.state is NodeState.DISCONNECTED:
             deferred.append(slot)
     vacant = [n for n in sorted(usable - taken) if _takes_new_tasks(nodes[n])]
     return _Layout(tended, vacant[:CHANGES_MAX], changes, deferred)
+
+
+def _is_bound_to_paused_node(service: Service, node: Node) -> bool:
+    return takes_bound_tasks(node) and is_node_bound(service.spec.task, service.spec.labels)
 
 
 def _takes_new_tasks(node: Node) -> bool:

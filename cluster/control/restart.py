@@ -44,4 +44,5 @@ def _attempts(policy: RestartPolicy, slot: Slot, ended_at: float) -> int:
     return in_place + sum(
         previous.status.state in ENDED_BY_ITSELF and made_at(task) >= since
         for previous, task in pairwise(tasks)
+        if previous.serving_since or previous.moved_from is None  # a failed move is no restart
     )

@@ -20,6 +20,7 @@ from dataclasses import replace
 from cluster.control.clock import Clock, wait_start
 from cluster.control.restart import ENDED_BY_ITSELF, restart_at
 from cluster.control.slots import Slot, is_outdated, is_serving, is_wanted, made_at, serving_since
+from cluster.model.labels import stop_delay_s
 from cluster.model.service import (
     FailureAction,
     RestartCondition,
@@ -87,7 +88,7 @@ class Rollout:
         """
         service, status = self._service, self._service.update_status
         if status is None:
-            if any(is_outdated(service, slot.newest) or slot.predecessor for slot in self._slots):
+            if any(map(self._needs_update, self._slots)):
                 begun = UpdateStatus(UpdateState.UPDATING, self._clock.now, "update in progress")
                 return SetUpdateStatus(service.id, begun, None)
             return None
@@ -113,6 +114,10 @@ class Rollout:
         by_urgency = sorted(waiting, key=lambda slot: is_serving(slot.newest))
         return by_urgency[: max(0, free)]
 
+    def _needs_update(self, slot: Slot) -> bool:
+        task = slot.newest
+        return is_outdated(self._service, task) or bool(slot.predecessor and not task.moved_from)
+
     def _is_proven(self, slots: Sequence[Slot]) -> bool:
         """Return whether a task of the new spec has passed the monitoring time."""
         return self._config.failure_action is FailureAction.CONTINUE or any(
@@ -133,9 +138,9 @@ class Rollout:
         if is_serving(task):
             return self._clock.is_past(serving_since(task, now) + served_s)
         if is_ended(task.status.state):
-            is_over = task.status.state in ENDED_BY_ITSELF
+            is_over = task.status.state in ENDED_BY_ITSELF and slot.predecessor is None
             return is_over and restart_at(self._service.spec.task.restart, slot, now) is None
-        if task.status.state < TaskState.ASSIGNED and not task.is_update:
+        if task.status.state < TaskState.ASSIGNED and not task.is_update and not slot.predecessor:
             # Nobody found a place for it before the update either.
             return self._clock.is_past(wait_start(made_at(task), now) + max(served_s, PLACING_S))
         return False
@@ -145,7 +150,8 @@ class Rollout:
         return next((task for task in slot.tasks if self._has_failed(task)), None)
 
     def _has_failed(self, task: Task) -> bool:
-        if task.meta.created_at < self._begun_at or is_outdated(self._service, task):
+        is_unrelated = task.moved_from is not None or task.meta.created_at < self._begun_at
+        if is_unrelated or is_outdated(self._service, task):
             return False
         state = task.status.state
         if state in ENDED_BY_ITSELF:
@@ -159,6 +165,8 @@ class Rollout:
         limit_s = UNPLACED_MAX_S
         if state >= TaskState.ASSIGNED:
             limit_s = START_MAX_S + (task.spec.health.start_period_s or 0.0)
+            # A standby also waits for the old task to stop.
+            limit_s += task.spec.stop_grace_s + stop_delay_s(self._service.spec.labels)
         return self._clock.is_past(made_at(task) + limit_s)
 
     def _give_up(

@@ -5,32 +5,35 @@ A task that fits nowhere says why, in swarmkit's words, and waits. `stateful` na
 for tasks with local volumes, and holds back at-most-one tasks. `slot_history` names the nodes
 that a restart prefers and avoids.
 
-Invariants: only nodes READY and ACTIVE get tasks; the tasks of a node that have not ended have
-different gateway hosts and host-mode ports, and together reserve no more than it has. Tasks that
-were placed are never moved (nor does Swarm).
+Invariants: only READY nodes get tasks, and only ACTIVE ones unless the slot is bound to the node.
+The tasks of a node that have not ended have different gateway hosts. Those that can run at the same
+time have different host-mode ports, and together reserve no more than the node has.
 Source: swarmkit manager/scheduler (filter.go, nodeinfo.go, scheduler.go).
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from heapq import heapify, heappop, heapreplace
 
 from cluster.control.constraints import label_of, meets, required_features
+from cluster.control.moves import rebalance_target
 from cluster.control.slot_history import (
     FAILURES_MAX,
     FAILURES_WINDOW_S,
     avoided_nodes,
     preferred_nodes,
 )
-from cluster.control.stateful import Restriction, StatefulPlacement
+from cluster.control.slots import is_wanted
+from cluster.control.stateful import Restriction, StatefulPlacement, is_bound_to, takes_bound_tasks
 from cluster.model.barrier import Barrier, no_barrier
-from cluster.model.ids import NodeId, ServiceId
+from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.node import Availability, Feature, Node, NodeState, go_architecture, node_name
-from cluster.model.service import PortSpec
+from cluster.model.service import PortSpec, Resources
 from cluster.model.task import Task, TaskState, is_ended
 from cluster.state.changes import AssignTask, Change, ReportStatus
 from cluster.state.snapshot import Snapshot
@@ -41,6 +44,7 @@ TASKS_PER_NODE_MAX = 250
 """Each needs a host of the node's /24 gateway subnet (see `dataplane.addressing`)."""
 ASSIGNMENTS_MAX = 1000
 """Most assignments of one look; the rest waits for the next."""
+_NOTHING = Resources()
 
 
 def decide(snapshot: Snapshot, now: float, barrier: Barrier = no_barrier) -> list[Change]:
@@ -62,8 +66,8 @@ def decide(snapshot: Snapshot, now: float, barrier: Barrier = no_barrier) -> lis
         return _choose(task, candidates[key], seats, filters) if candidates[key] else None
 
     for task, equals in pending:
-        with barrier(task.service):
-            restriction = stateful.restriction(task)
+        with barrier(task.service), seats.lent_to(task):
+            restriction = _restriction(snapshot, task, stateful)
             first_choice = stateful.preference(task, restriction)
             seat = choose(task, equals, first_choice) if first_choice else None
             for nodes in preferred_nodes(snapshot, task):
@@ -85,23 +89,54 @@ def first_misfit(
     snapshot: Snapshot, tasks: Iterable[Task], node: NodeId, now: float
 ) -> tuple[Task, str] | None:
     """Return the first task that would not fit if all were added to the node, and the reason."""
-    filters, seat = _Filters(snapshot), _Seats(snapshot, now).of(node)
-    for task in tasks:
-        for is_fit, text in filters.all:
+    placement = TrialPlacement(snapshot, now)
+    return next(((it, reason) for it in tasks if (reason := placement.add(it, node))), None)
+
+
+class TrialPlacement:
+    """Applies the scheduler's filters to hypothetical assignments."""
+
+    def __init__(self, snapshot: Snapshot, now: float) -> None:
+        self._filters = _Filters(snapshot)
+        self._seats = _Seats(snapshot, now)
+
+    def add(self, task: Task, node: NodeId) -> str | None:
+        """Reserve room for a copy of `task` on `node`, or return why it does not fit."""
+        seat = self._seats.of(node)
+        for is_fit, text in self._filters.all:
             if not is_fit(task, seat):
-                return task, text.format(nodes=f"node {node_name(seat.node)}")
+                return text.format(nodes=f"node {node_name(seat.node)}")
         seat.add(task)
-    return None
+        return None
 
 
-_Equals = tuple[ServiceId, int, tuple[PortSpec, ...] | None, NodeId | None, tuple[NodeId, ...]]
+def _restriction(snapshot: Snapshot, task: Task, stateful: StatefulPlacement) -> Restriction | None:
+    restriction = stateful.restriction(task)
+    if restriction is None and (target := rebalance_target(snapshot, task)):
+        return Restriction(frozenset({target}), f"a rebalance chose node {target}")
+    return restriction
+
+
+_Equals = tuple[
+    ServiceId, int, TaskId | None, tuple[PortSpec, ...] | None, NodeId | None, tuple[NodeId, ...]
+]
 """What tasks have in common that differ in nothing the scheduler looks at."""
 
 
 def _pending(waiting: Group) -> list[tuple[Task, _Equals]]:
     """Return the tasks that are to get a node."""
     return [
-        (task, (task.service, task.spec_version, task.host_ports, task.node, avoided_nodes(task)))
+        (
+            task,
+            (
+                task.service,
+                task.spec_version,
+                task.standby_for,
+                task.host_ports,
+                task.node,
+                avoided_nodes(task),
+            ),
+        )
         for task in waiting.values()
         if task.status.state is TaskState.PENDING and task.desired_state <= TaskState.RUNNING
     ]
@@ -123,15 +158,28 @@ class _Load:
     recent_host: tuple[float, int] = (0.0, 0)
     """When the latest task was made, and its gateway host."""
 
-    def hold(self, task: Task, gateway_host: int) -> None:
-        """Count a task that has not ended."""
-        self.nano_cpus += task.spec.reservations.nano_cpus
-        self.memory_bytes += task.spec.reservations.memory_bytes
+    def hold(self, task: Task, gateway_host: int, partner: Task | None = None) -> None:
+        """Count a task that has not ended.
+
+        A standby and its predecessor never run together. If one is counted already, pass it as
+        `partner`: the pair then takes the larger reservation, and counts as one replica.
+        """
+        own, shared = task.spec.reservations, partner.spec.reservations if partner else _NOTHING
+        self.nano_cpus += max(0, own.nano_cpus - shared.nano_cpus)
+        self.memory_bytes += max(0, own.memory_bytes - shared.memory_bytes)
         self.host_ports.update(_host_ports(task))
         self.gateway_hosts.add(gateway_host)
-        if task.desired_state <= TaskState.RUNNING:
+        if is_wanted(task) and not (partner and is_wanted(partner)):
             self.active[task.service] += 1
             self.active_total += 1
+
+    def release(self, task: Task) -> None:
+        """Undo `hold` for a task without a partner. Its gateway host stays taken."""
+        self.nano_cpus -= task.spec.reservations.nano_cpus
+        self.memory_bytes -= task.spec.reservations.memory_bytes
+        self.host_ports.difference_update(_host_ports(task))
+        self.active[task.service] -= is_wanted(task)
+        self.active_total -= is_wanted(task)
 
     def copy(self) -> _Load:
         """Return a load that can be changed without this one."""
@@ -147,11 +195,20 @@ def _load(tasks: Group) -> _Load:
     load = _Load()
     for task in tasks.values():
         load.recent_host = max(load.recent_host, (task.meta.created_at, task.gateway_host))
-        if not is_ended(task.status.state):
-            load.hold(task, task.gateway_host)
-        elif task.status.state in (TaskState.FAILED, TaskState.REJECTED):
-            load.failures.append((task.service, task.status.timestamp))
+        if is_ended(task.status.state):
+            if task.status.state in (TaskState.FAILED, TaskState.REJECTED):
+                load.failures.append((task.service, task.status.timestamp))
+        elif task.standby_for and not is_wanted(task):
+            load.gateway_hosts.add(task.gateway_host)  # it will never run
+        else:
+            load.hold(task, task.gateway_host, _predecessor(task, tasks.get))
     return load
+
+
+def _predecessor(task: Task, find: Callable[[TaskId], Task | None]) -> Task | None:
+    """Return the task for whose end a standby waits, if `find` knows it."""
+    old = find(task.standby_for) if task.standby_for else None
+    return None if old is None or is_ended(old.status.state) else old
 
 
 @dataclass(slots=True, eq=False)
@@ -165,15 +222,21 @@ class _Seat:
     """The recent ones, by service."""
     is_own: bool = False
     """Whether `load` is this seat's own."""
+    is_lent: bool = False
+    """Whether the task being placed may use the place of its predecessor here."""
+
+    def own_load(self) -> _Load:
+        """Return the load for modification."""
+        if not self.is_own:
+            self.load, self.is_own = self.load.copy(), True
+        return self.load
 
     def add(self, task: Task) -> int:
         """Give `task` a place, and return its gateway host.
 
         Hosts are given in rising order and around, so that one just freed is not given at once.
         """
-        if not self.is_own:
-            self.load, self.is_own = self.load.copy(), True
-        load = self.load
+        load = self.own_load()
         after = load.recent_host[1]
         order = (*range(after + 1, GATEWAY_HOSTS.stop), *GATEWAY_HOSTS)
         host: int = next(h for h in order if h in GATEWAY_HOSTS and h not in load.gateway_hosts)
@@ -186,6 +249,7 @@ class _Seats:
     """The seats of one look; each is made when it is first needed."""
 
     def __init__(self, snapshot: Snapshot, now: float) -> None:
+        self.snapshot = snapshot
         self.nodes = snapshot.nodes
         self._tasks = snapshot.tasks.by_node
         self._since = now - FAILURES_WINDOW_S
@@ -195,6 +259,23 @@ class _Seats:
         """Return a node's load, with the tasks that this look has placed."""
         seat = self._made.get(node)
         return self._tasks.get(node, NO_TASKS).derive(_load) if seat is None else seat.load
+
+    @contextmanager
+    def lent_to(self, task: Task) -> Generator[None]:
+        """Let a standby use its predecessor's ports and reservations during the block."""
+        old = _predecessor(task, self.snapshot.tasks.get)
+        if old is None or old.node is None or old.node not in self.nodes:
+            yield
+            return
+        seat = self.of(old.node)
+        load = seat.own_load()
+        load.release(old)
+        seat.is_lent, count = True, load.active_total
+        try:
+            yield
+        finally:
+            seat.is_lent = False
+            load.hold(old, old.gateway_host, task if load.active_total > count else None)
 
     def of(self, node: NodeId) -> _Seat:
         """Return a node's seat."""
@@ -213,7 +294,7 @@ class _Filters:
         self._encrypted = {network.id for network in encrypted}
         self._is_ingress_encrypted = any(network.spec.ingress for network in encrypted)
         self.all: tuple[tuple[Callable[[Task, _Seat], bool], str], ...] = (
-            (_is_available, "{nodes} not available for new tasks"),
+            (partial(_is_available, snapshot), "{nodes} not available for new tasks"),
             (_has_resources, "insufficient resources on {nodes}"),
             (_meets_constraints, "scheduling constraints not satisfied on {nodes}"),
             (_has_platform, "unsupported platform on {nodes}"),
@@ -247,9 +328,11 @@ def _has_host_ports(task: Task, seat: _Seat) -> bool:
     return seat.load.host_ports.isdisjoint(_host_ports(task))
 
 
-def _is_available(_: Task, seat: _Seat) -> bool:
+def _is_available(snapshot: Snapshot, task: Task, seat: _Seat) -> bool:
     node = seat.node
-    return node.state is NodeState.READY and node.spec.availability is Availability.ACTIVE
+    if node.spec.availability is Availability.ACTIVE:
+        return node.state is NodeState.READY
+    return takes_bound_tasks(node) and is_bound_to(snapshot, task, node)
 
 
 def _has_resources(task: Task, seat: _Seat) -> bool:
@@ -280,7 +363,7 @@ def _has_replicas_left(task: Task, seat: _Seat) -> bool:
 
 
 def _has_gateway_host(_: Task, seat: _Seat) -> bool:
-    return len(seat.load.gateway_hosts) < TASKS_PER_NODE_MAX
+    return len(seat.load.gateway_hosts) < TASKS_PER_NODE_MAX + seat.is_lent
 
 
 _Rank = tuple[int, int, tuple[int, ...], int, int, NodeId]
@@ -371,8 +454,8 @@ def _explain(
     errors: dict[tuple[_Equals, Restriction | None], str] = {}
     changes: list[Change] = []
     for task, equals in left:
-        with barrier(task.service):
-            restriction = stateful.restriction(task)
+        with barrier(task.service), seats.lent_to(task):
+            restriction = _restriction(seats.snapshot, task, stateful)
             key = (equals, restriction)
             if key not in errors:
                 eligible = map(seats.of, sorted(_eligible(task, seats, restriction)))

@@ -2,18 +2,21 @@
 
 `SlotUpdates.outlook` says in one word what a slot's newest task means for it; `SlotUpdates.update`
 acts on it.
-A task is lost when its node may not, or cannot, run it: the node is down, drained, deleted, or does
-not meet the constraints any more. A lost task is replaced at once, though it may still run where
-nobody sees it; any other task is replaced when it has ended. The scheduler holds back the
-replacement of an at-most-one task (`stateful`). A replica that is bound to its node survives a
-drain, because it cannot run elsewhere.
+A task is lost when its node is deleted, or is down and `replacement` has given the task up. A lost
+task is replaced at once, though it may still run where nobody sees it; any other task is replaced
+when it has ended. The scheduler holds back the replacement of an at-most-one task (`stateful`).
+
+An update or a move (`moves`) creates the new task before it stops the old one. With `start-first`,
+the old task stops when the new one serves. With `stop-first`, the new task is a standby (desired
+state READY): the old task stops when the standby is prepared, and the standby starts after that.
 
 `rollout` says when a slot with an old spec has its turn. Slots where nothing runs do not wait for
 it. While an update is paused, what ends is replaced by a task of its own spec: the new one has
 proven nothing yet.
 
 Invariant: a slot has two tasks that are meant to run only from the start of a new one to the moment
-when it serves (`start-first`); the old one is stopped no earlier.
+when it serves (`start-first`). An at-most-one standby starts only after all other tasks of its slot
+that were told to run have ended.
 """
 
 from __future__ import annotations
@@ -25,30 +28,43 @@ from random import Random
 
 from cluster.control.clock import Clock
 from cluster.control.constraints import meets
+from cluster.control.moves import Moves
 from cluster.control.replacement import down_node
 from cluster.control.restart import ENDED_BY_ITSELF, restart_at
-from cluster.control.rollout import Rollout, config_of, is_paused
+from cluster.control.rollout import Rollout, config_of, is_paused, is_updating
 from cluster.control.slot_history import history_after
 from cluster.control.slots import (
     Slot,
     SlotKey,
+    by_our_clock,
     is_live,
     is_outdated,
     is_over,
     is_serving,
     is_wanted,
     stop,
+    with_changes,
 )
-from cluster.control.stateful import is_misplaced_reader
+from cluster.control.stateful import is_misplaced_reader, is_slot_in_use
 from cluster.model.ids import NodeId, TaskId, new_id
 from cluster.model.meta import Meta
 from cluster.model.node import Availability, Node, NodeState
-from cluster.model.service import Placement, RestartCondition, Service, UpdateOrder
+from cluster.model.service import (
+    Placement,
+    RestartCondition,
+    Service,
+    ServiceMode,
+    TaskSpec,
+    UpdateOrder,
+)
 from cluster.model.task import Task, TaskState, TaskStatus, is_ended
-from cluster.model.volume import is_at_most_one, is_node_bound
-from cluster.state.changes import Change, PutTask
+from cluster.model.volume import is_at_most_one
+from cluster.state.changes import Change, PutTask, SetDesiredState
 from cluster.state.snapshot import Snapshot
-from cluster.state.volumes import service_labels
+from cluster.state.volumes import can_store_bindings, may_be_running
+
+RETRY_S = 5.0
+"""Delay before a task that failed to take over is created again, whatever the restart policy."""
 
 
 class Outlook(Enum):
@@ -60,6 +76,8 @@ class Outlook(Enum):
     """Its task has an old spec, and waits for its turn in the update."""
     STARTING = auto()
     """Its task is on its way."""
+    PROMOTE = auto()
+    """Its task is a standby that may start now."""
     STOPPING = auto()
     """Its task was told to stop; the next one waits for that."""
     REPLACE = auto()
@@ -74,7 +92,7 @@ class EligibleNodes:
     """Where tasks may stay."""
 
     def __init__(self, snapshot: Snapshot) -> None:
-        self._snapshot = snapshot
+        self.snapshot = snapshot
         self._nodes = snapshot.nodes
 
     def is_lost(self, task: Task) -> bool:
@@ -82,17 +100,19 @@ class EligibleNodes:
         if task.node is None:
             return False
         node = self._nodes.get(task.node)
-        if node is None or is_misplaced_reader(self._snapshot, task):
+        if node is None or is_misplaced_reader(self.snapshot, task):
             return True
-        if node.state is NodeState.DOWN:
-            return not is_live(task)  # `replacement` decides when to give it up
-        if task.slot and is_node_bound(task.spec, service_labels(self._snapshot, task)):
-            return not meets(node, task.spec.placement.constraints)
-        return not _is_usable(node, task.spec.placement)
+        # `replacement` decides when to give up a task of a DOWN node.
+        return node.state is NodeState.DOWN and not is_live(task)
 
     def is_reachable(self, task: Task) -> bool:
         """Return whether `task` is neither lost nor waiting for its node to return."""
-        return not self.is_lost(task) and down_node(self._snapshot, task) is None
+        return not self.is_lost(task) and down_node(self.snapshot, task) is None
+
+    def is_connected(self, task: Task) -> bool:
+        """Return whether the task's node can be given instructions now."""
+        node = self._nodes.get(task.node) if task.node else None
+        return node is not None and node.state is NodeState.READY
 
     def usable(self, placement: Placement) -> frozenset[NodeId]:
         """Return the nodes that tasks with this placement may stay on."""
@@ -112,6 +132,8 @@ class SlotUpdates:
     """One look at the slots of one service."""
 
     def __init__(self, service: Service, places: EligibleNodes, clock: Clock, rng: Random) -> None:
+        self.moves = Moves(places.snapshot, service, clock)
+        self._snapshot = places.snapshot
         self._service = service
         self._is_paused = is_paused(service)
         self._places = places
@@ -119,27 +141,64 @@ class SlotUpdates:
         self._rng = rng
 
     def update(self, slots: Sequence[Slot], rollout: Rollout) -> list[Change]:
-        """Return what replaces lost and ended tasks, and those whose turn it is in the update."""
+        """Return what replaces lost and ended tasks, and those whose update or move is due."""
         changes: list[Change] = []
-        waiting: list[Slot] = []
-        others: list[Slot] = []
+        outlooks: list[tuple[Slot, Outlook]] = []
         for before in slots:
             slot, stopped = self._with_one_speaker(before)
-            changes += stopped
             task = slot.newest
             outlook = self.outlook(slot)
+            step: list[Change] = []
             if outlook is Outlook.REPLACE:
-                changes += self._replace(slot)
+                step = self._replace(slot)
+            elif outlook is Outlook.PROMOTE:
+                step = [SetDesiredState(task.id, TaskState.RUNNING)]
             elif not is_wanted(task) or self._places.is_lost(task):
-                changes += self.stop_unless_ended(task)
-            (waiting if outlook is Outlook.OUTDATED else others).append(slot)
-        for slot in rollout.next_slots(waiting, others):
-            changes += self._take(slot)
-        return changes
+                step = self.stop_unless_ended(task)
+            elif self._is_movable(slot) and self.moves.is_overdue(task):
+                step, outlook = self._evict(slot), Outlook.STOPPING
+            changes += stopped + step
+            outlooks.append((with_changes(slot, step), outlook))
+        return changes + self._take_turns(outlooks, rollout)
+
+    def _take_turns(
+        self, outlooks: Sequence[tuple[Slot, Outlook]], rollout: Rollout
+    ) -> list[Change]:
+        """Begin the updates that are due, then as many moves as the parallelism leaves."""
+        # A restarting node can neither stop a task nor take the standby of a bound slot.
+        outdated = [
+            slot
+            for slot, outlook in outlooks
+            if outlook is Outlook.OUTDATED and self._places.is_connected(slot.newest)
+        ]
+        outdated.sort(key=lambda slot: not self.moves.should_move(slot.newest))
+        current = [slot for slot, outlook in outlooks if outlook is not Outlook.OUTDATED]
+        updated = rollout.next_slots(outdated, current)
+        waiting: list[Slot] = []
+        others: list[Slot] = []
+        for slot, outlook in outlooks:
+            awaits_update = outlook is Outlook.OUTDATED and is_updating(self._service)
+            if outlook is not Outlook.OVER and not awaits_update:
+                (waiting if self._is_movable(slot) else others).append(slot)
+        moved = self.moves.next_slots(waiting, others, len(updated))
+        return [change for slot in updated for change in self._take(slot)] + [
+            self._successor(slot, slot.newest, is_move=True) for slot in moved
+        ]
+
+    def _is_movable(self, slot: Slot) -> bool:
+        """Return whether the slot's task should move, and no replacement is under way."""
+        task = slot.newest
+        is_standby = task.desired_state is TaskState.READY
+        is_settled = is_live(task) and not is_standby and slot.predecessor is None
+        return is_settled and self.moves.should_move(task) and self._places.is_reachable(task)
 
     def outlook(self, slot: Slot) -> Outlook:
         """Return what is to become of `slot`."""
         task = slot.newest
+        if slot.predecessor is not None:
+            return self._beside_predecessor(slot)
+        if task.standby_for and task.status.state not in ENDED_BY_ITSELF:
+            return self._after_predecessor(slot)
         is_old = not self._is_paused and is_outdated(self._service, task)
         if not is_over(task) and not self._places.is_lost(task):
             if is_old and is_wanted(task):
@@ -148,9 +207,41 @@ class SlotUpdates:
             return _under_way(task)
         return Outlook.REPLACE if is_old else self._after_end(slot)
 
+    def _beside_predecessor(self, slot: Slot) -> Outlook:
+        """Return what becomes of a new task while the old one is still wanted."""
+        task = slot.newest
+        if task.status.state not in ENDED_BY_ITSELF:
+            return Outlook.STARTING if self._can_take_over(task) else Outlook.REPLACE
+        if task.is_update and not is_updating(self._service):  # the failure was tolerated
+            return self._after_end(slot)
+        retry_at = by_our_clock(task, task.status.timestamp, self._clock.now) + RETRY_S
+        return Outlook.REPLACE if self._clock.is_past(retry_at) else Outlook.DELAYED
+
+    def _after_predecessor(self, slot: Slot) -> Outlook:
+        """Return what becomes of a standby whose predecessor has ended or was told to stop."""
+        task = slot.newest
+        old = next((it for it in slot.tasks if it.id == task.standby_for), None)
+        if old is not None and may_be_running(old) and not self._places.is_lost(old):
+            return Outlook.STOPPING
+        if self._is_at_most_one(task.spec) and is_slot_in_use(self._snapshot, task):
+            return Outlook.REPLACE  # with a task that the scheduler holds back, and that says why
+        lacks_addresses = bool(task.spec.networks) and not task.attachments  # see `allocator`
+        is_old = not self._is_paused and is_outdated(self._service, task)
+        may_stay = is_live(task) and not (self._places.is_lost(task) or self.moves.is_overdue(task))
+        is_usable = may_stay and not lacks_addresses and not is_old
+        return Outlook.PROMOTE if is_usable else Outlook.REPLACE
+
+    def _can_take_over(self, task: Task) -> bool:
+        return is_live(task) and not self._places.is_lost(task) and not self.moves.should_move(task)
+
+    def _is_at_most_one(self, *specs: TaskSpec) -> bool:
+        return any(is_at_most_one(spec, self._service.spec.labels) for spec in specs)
+
     def _after_end(self, slot: Slot) -> Outlook:
         """Return what becomes of a slot whose newest task ended, or is lost."""
         task, policy = slot.newest, self._service.spec.task.restart
+        if self._service.spec.mode is ServiceMode.GLOBAL and not is_wanted(task):
+            return Outlook.REPLACE  # its node is eligible again
         if policy.condition is RestartCondition.NONE:
             return Outlook.OVER
         if not is_wanted(task) or task.status.state not in ENDED_BY_ITSELF:
@@ -162,7 +253,7 @@ class SlotUpdates:
 
     def new_task(
         self, key: SlotKey, *, before: Task | None = None, is_update: bool = False
-    ) -> Change:
+    ) -> PutTask:
         """Return a new task for the slot `key`.
 
         Whatever the clocks of successive leaders say, it is made no earlier than the one `before`
@@ -212,38 +303,86 @@ class SlotUpdates:
 
         Returns the slot as it is then, and what stops the others.
         """
-        old, new = slot.predecessor, slot.newest
+        if len(slot.tasks) == 1:
+            return slot, []
+        kept = {task.id for task in self._kept(slot)}
+        changes = [
+            change for task in slot.tasks if task.id not in kept for change in self.stop(task)
+        ]
+        return with_changes(slot, changes), changes
+
+    def _kept(self, slot: Slot) -> tuple[Task, ...]:
+        """Return the old task, the new task, or both while one replaces the other."""
+        previous, old, new = slot.tasks[-2], slot.predecessor, slot.newest
+        has_exited = is_wanted(previous) and previous.status.state in ENDED_BY_ITSELF
+        if has_exited and new.moved_from == previous.id and new.status.state < TaskState.STARTING:
+            return (previous,)  # nothing is left to move, and the restart policy applies
         if old is None or self._places.is_lost(old):
-            return slot, self.stop_older(slot)
-        others = [c for task in slot.tasks[:-1] if task is not old for c in self.stop(task)]
-        is_new_outdated = is_outdated(self._service, new)
-        if is_serving(new) and (not is_new_outdated or is_outdated(self._service, old)):
-            return slot, others + self.stop(old)
-        if is_new_outdated or (self._is_paused and is_over(new)):
-            stopped = replace(new, desired_state=max(new.desired_state, TaskState.SHUTDOWN))
-            rest = [task for task in slot.tasks if task is not old and task is not new]
-            return Slot(slot.key, (*rest, stopped, old)), others + self.stop(new)
-        if is_at_most_one(new.spec, self._service.spec.labels):  # set during a start-first update
-            return slot, others + self.stop(old)
-        return slot, others
+            return (new,)
+        if is_serving(new):
+            is_reverted = is_outdated(self._service, new) and not is_outdated(self._service, old)
+            return (old,) if is_reverted else (new,)
+        if self._is_canceled(old, new):
+            return (old,)
+        if self.moves.is_overdue(old):
+            return (new,) if self._can_take_over(new) else (old,)
+        # Without a standby, an at-most-one label was set during a start-first update.
+        is_due = self._is_prepared(new) if new.standby_for else self._is_at_most_one(new.spec)
+        return (new,) if is_due else (old, new)
+
+    def _is_canceled(self, old: Task, new: Task) -> bool:
+        """Return whether the update or move that created `new` no longer needs it."""
+        is_old = is_outdated(self._service, new)
+        if new.moved_from:
+            return not self.moves.should_move(old) or (is_old and not self._is_paused)
+        return is_old or (self._is_paused and bool(new.standby_for or not self._can_take_over(new)))
+
+    def _is_prepared(self, standby: Task) -> bool:
+        is_ready = standby.status.state is TaskState.READY
+        return is_ready and self._places.is_connected(standby) and self._can_take_over(standby)
 
     def _replace(self, slot: Slot) -> list[Change]:
         task = slot.newest
+        if (old := slot.predecessor) is not None:
+            return [*self.stop(task), self._successor(slot, old, is_move=bool(task.moved_from))]
         was_taken = task.serving_since > 0 and task.status.state is TaskState.SHUTDOWN
-        is_update = (was_taken and is_outdated(self._service, task)) or (
+        is_old = not self._is_paused and is_outdated(self._service, task)
+        is_update = (is_old and (was_taken or bool(task.standby_for))) or (
             task.is_update and not task.serving_since
         )
-        return [*self.stop(task), self.new_task(slot.key, before=task, is_update=is_update)]
+        new = self.new_task(slot.key, before=task, is_update=is_update).task
+        if task.standby_for and not is_update:
+            new = replace(new, moved_from=task.moved_from)
+        return [*self.stop(task), PutTask(new)]
 
     def _take(self, slot: Slot) -> list[Change]:
         """Return the first step from the old spec to the new one."""
         task = slot.newest
-        spec = self._service.spec
-        may_overlap = not any(is_at_most_one(it, spec.labels) for it in (task.spec, spec.task))
-        is_start_first = config_of(self._service).order is UpdateOrder.START_FIRST
-        if is_start_first and may_overlap and is_serving(task):
-            return [self.new_task(slot.key, before=task, is_update=True)]
-        return self.stop(task)
+        successor = self._successor(slot, task, is_move=False)
+        # A manager of 0.1.0 could become the leader, and would never start a standby.
+        is_supported = not successor.task.standby_for or can_store_bindings(self._snapshot)
+        has_started = task.status.state >= TaskState.STARTING
+        return [successor] if is_supported and has_started else self.stop(task)
+
+    def _evict(self, slot: Slot) -> list[Change]:
+        """Stop a task at its drain timeout. Only a job's restart policy can prevent a new task."""
+        task = slot.newest
+        if self._service.spec.mode.is_job:
+            return self.stop(task)
+        if not can_store_bindings(self._snapshot):  # no standby: see `_take`
+            return self._replace(slot)
+        return [self._successor(slot, task, is_move=True), *self.stop(task)]
+
+    def _successor(self, slot: Slot, old: Task, *, is_move: bool) -> PutTask:
+        """Return a task that takes over from `old`, which keeps running for now."""
+        new = self.new_task(slot.key, before=slot.newest, is_update=not is_move).task
+        if is_move:
+            new = replace(new, moved_from=old.id)
+        config = self._service.spec.update if is_move else config_of(self._service)
+        may_overlap = is_serving(old) and not self._is_at_most_one(old.spec, new.spec)
+        if config.order is UpdateOrder.START_FIRST and may_overlap:
+            return PutTask(new)
+        return PutTask(replace(new, desired_state=TaskState.READY, standby_for=old.id))
 
 
 def _under_way(task: Task) -> Outlook:

@@ -1,8 +1,8 @@
 """Groups a service's tasks by slot (pure).
 
 A slot of a replicated service is a number, a slot of a global service is a node. Its newest task
-speaks for it. The others are being stopped, or are history; but where an update starts new tasks
-first, the one before goes on until the new one serves.
+speaks for it. The others are being stopped, or are history; but during an update or a move, the
+previous task keeps running until the new one can take over.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from cluster.control.clock import wait_start
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.service import PortSpec, Service, TaskSpec, host_ports
 from cluster.model.task import Task, TaskState, TaskStatus, is_ended
-from cluster.state.changes import Change, ReportStatus, SetDesiredState
+from cluster.state.changes import Change, PutTask, ReportStatus, SetDesiredState
 from cluster.state.snapshot import Snapshot
 
 SlotKey = int | NodeId
@@ -56,6 +56,19 @@ def slots_of(tasks: Iterable[Task]) -> dict[SlotKey, Slot]:
         key: Slot(key, tuple(sorted(found[key], key=_age) if len(found[key]) > 1 else found[key]))
         for key in sorted(found, key=lambda key: (str(type(key)), key))
     }
+
+
+def with_changes(slot: Slot, changes: Sequence[Change]) -> Slot:
+    """Return `slot` with the new tasks and desired states in `changes`, which concern only it."""
+    if not changes:
+        return slot
+    tasks = {task.id: task for task in slot.tasks}
+    for change in changes:
+        if isinstance(change, PutTask):
+            tasks[change.task.id] = change.task
+        elif isinstance(change, SetDesiredState):
+            tasks[change.id] = replace(tasks[change.id], desired_state=change.state)
+    return Slot(slot.key, tuple(sorted(tasks.values(), key=_age)))
 
 
 def slot_key(task: Task) -> SlotKey:

@@ -5,7 +5,8 @@ the task. `adopt` binds slots that were scheduled by an earlier release or befor
 
 Invariants: a binding is committed no later than the assignment that causes it, once all managers
 understand bindings. An at-most-one task is assigned only after all other tasks of its slot have
-ended, including those of a removed service with the same name.
+ended, including those of a removed service with the same name. A standby is assigned earlier, and
+`slot_updates` holds back its start.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from itertools import chain
 from cluster.control.slots import is_live, slots_of
 from cluster.model.container import Mount
 from cluster.model.ids import NodeId, ServiceId
-from cluster.model.labels import AT_MOST_ONE_LABEL
+from cluster.model.labels import AT_MOST_ONE_LABEL, VOLUMES_MISSING_LABEL
 from cluster.model.node import Availability, Node, NodeState, node_name
 from cluster.model.service import Service
 from cluster.model.task import Task, TaskState, is_standalone, slot_name
@@ -58,6 +59,22 @@ def adopt(snapshot: Snapshot, services: Iterable[ServiceId] | None = None) -> li
         for binding in _unrecorded_bindings(snapshot, service)
     ]
     return changes if changes and can_store_bindings(snapshot) else []
+
+
+def takes_bound_tasks(node: Node) -> bool:
+    """Return whether a paused or drained node still runs the slots that are bound to it."""
+    return node.state is NodeState.READY and VOLUMES_MISSING_LABEL not in node.spec.labels
+
+
+def is_bound_to(snapshot: Snapshot, task: Task, node: Node) -> bool:
+    """Return whether the task's own slot is already bound to `node`."""
+    recorded = (_recorded(snapshot, it) for it in _bindings_for(snapshot, task, node))
+    return any(it is not None and it.node == node.id and not it.is_released for it in recorded)
+
+
+def is_slot_in_use(snapshot: Snapshot, standby: Task) -> bool:
+    """Return whether another task of a standby's slot was told to run, and has not ended."""
+    return slot_name(standby) in snapshot.tasks.by_service[standby.service].derive(_slots_in_use)
 
 
 def follows_volumes(service: Service | None) -> bool:
@@ -258,7 +275,8 @@ class StatefulPlacement:
         """Return a task that must end before `task` starts on one of `nodes`, and its node."""
         slot = slot_name(task)
         siblings = self._snapshot.tasks.by_service[task.service].derive(_running_by_slot)
-        if found := self._assigned.get(slot) or siblings.get(slot) or self._leftovers.get(slot):
+        sibling = None if task.standby_for else siblings.get(slot)
+        if found := self._assigned.get(slot) or sibling or self._leftovers.get(slot):
             return found
         # The service may have been redeployed under another name or in another mode.
         volumes = set(written_volumes(task, service_labels(self._snapshot, task)))
@@ -313,7 +331,16 @@ class StatefulPlacement:
 
 
 def _running_by_slot(tasks: Group) -> dict[str, tuple[Task, NodeId]]:
-    return {slot_name(t): (t, t.node) for t in tasks.values() if t.node and may_be_running(t)}
+    return {
+        slot_name(task): (task, task.node)
+        for task in tasks.values()
+        # A canceled standby will never run, but may be busy with a pull for a long time.
+        if task.node and may_be_running(task) and (is_live(task) or not task.standby_for)
+    }
+
+
+def _slots_in_use(tasks: Group) -> set[str]:
+    return {slot_name(it) for it in tasks.values() if may_be_running(it) and not it.standby_for}
 
 
 def _last_scheduled(tasks: Group) -> list[Task]:
@@ -323,6 +350,7 @@ def _last_scheduled(tasks: Group) -> list[Task]:
         for task in tasks.values()
         if task.spec.mounts
         and task.gateway_host
+        and not task.standby_for
         and task.status.state is not TaskState.REJECTED
         and not is_standalone(task)
     )

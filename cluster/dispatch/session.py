@@ -38,7 +38,7 @@ from cluster.model.assignment import (
 from cluster.model.barrier import Barrier, no_barrier
 from cluster.model.https import ACME_PROTOCOL, Https, balancers_of
 from cluster.model.ids import ClusterId, FileId, NetworkId, NodeId, ServiceId, TaskId
-from cluster.model.labels import AT_MOST_ONE_LABEL, NODE_BOUND_LABEL
+from cluster.model.labels import AT_MOST_ONE_LABEL, NODE_BOUND_LABEL, stop_delay_s
 from cluster.model.link_local import allows_link_local
 from cluster.model.meta import Meta
 from cluster.model.node import Feature, Node, Role, without_zone
@@ -439,6 +439,7 @@ def _service_info(service: Service) -> ServiceInfo:
         https_port=0 if service.spec.https is None else service.spec.https.port,
         allows_link_local=allows_link_local(service.spec.labels),
         restart_labels=_restart_labels(service),
+        stop_delay_s=stop_delay_s(service.spec.labels),
     )
 
 

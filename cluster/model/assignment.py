@@ -29,6 +29,8 @@ class ServiceInfo:
     """That its tasks answer on for its names on the web; 0: it has none."""
     allows_link_local: bool = False
     """See `cluster.model.link_local`."""
+    stop_delay_s: float = 0.0
+    """See `cluster.model.labels.stop_delay_s`."""
     restart_labels: tuple[tuple[str, str], ...] | None = None
     """The current labels that decide whether a task is at-most-one; a task's own copy may be
     outdated. None: no task may restart without a manager."""

@@ -13,9 +13,16 @@ NODE_BOUND_LABEL = "hivewire.node-bound"
 AT_MOST_ONE_LABEL = "hivewire.at-most-one"
 BOOLEAN_LABELS = (LINK_LOCAL_LABEL, NODE_BOUND_LABEL, AT_MOST_ONE_LABEL)
 REPLACEMENT_DELAY_LABEL = "hivewire.replacement-delay"
-SERVICE_LABELS = (*BOOLEAN_LABELS, REPLACEMENT_DELAY_LABEL)
+DRAIN_TIMEOUT_LABEL = "hivewire.drain-timeout"
+STOP_DELAY_LABEL = "hivewire.stop-delay"
+DURATION_LABELS = (REPLACEMENT_DELAY_LABEL, DRAIN_TIMEOUT_LABEL, STOP_DELAY_LABEL)
+SERVICE_LABELS = (*BOOLEAN_LABELS, *DURATION_LABELS)
 REPLACEMENT_DELAY_S_MAX = 24 * 3600.0
 """After a day, the tasks of a DOWN node are orphaned regardless of the delay."""
+DURATION_S_MAX = REPLACEMENT_DELAY_S_MAX
+DRAIN_TIMEOUT_S = 300.0
+VOLUMES_MISSING_LABEL = "hivewire.volumes-missing"
+"""Node label that keeps bound tasks off a restored manager until it is activated."""
 
 
 def check_container_labels(labels: Mapping[str, str]) -> None:
@@ -32,19 +39,36 @@ def check_container_labels(labels: Mapping[str, str]) -> None:
             )
 
 
-def replacement_delay_s(labels: Mapping[str, str], default_s: float = 0.0) -> float:
-    """Return the replacement delay that a service's labels set, or else `default_s`.
+def check_duration_labels(labels: Mapping[str, str]) -> None:
+    """Validate a service's duration labels.
 
     Raises:
-        Invalid: If the label is not a duration of at most a day.
+        Invalid: If one is not a duration of at most a day.
     """
-    text = labels.get(REPLACEMENT_DELAY_LABEL)
+    for label in DURATION_LABELS:
+        _duration_s(labels, label, 0.0)
+
+
+def replacement_delay_s(labels: Mapping[str, str], default_s: float = 0.0) -> float:
+    """Return the replacement delay that a service's labels set, or else `default_s`."""
+    return _duration_s(labels, REPLACEMENT_DELAY_LABEL, default_s)
+
+
+def drain_timeout_s(labels: Mapping[str, str]) -> float:
+    """Return how long a service's tasks may keep running on a drained node."""
+    return _duration_s(labels, DRAIN_TIMEOUT_LABEL, DRAIN_TIMEOUT_S)
+
+
+def stop_delay_s(labels: Mapping[str, str]) -> float:
+    """Return the time between a task's removal from load balancing and its stop signal."""
+    return _duration_s(labels, STOP_DELAY_LABEL, 0.0)
+
+
+def _duration_s(labels: Mapping[str, str], label: str, default_s: float) -> float:
+    text = labels.get(label)
     if text is None:
         return default_s
     with suppress(ValueError):
-        if (delay_s := parse_duration_ns(text) / 1e9) <= REPLACEMENT_DELAY_S_MAX:
-            return delay_s
-    raise Invalid(
-        f"invalid label {REPLACEMENT_DELAY_LABEL} {text!r}: "
-        "expected a duration such as 90s, at most 24h"
-    )
+        if (duration_s := parse_duration_ns(text) / 1e9) <= DURATION_S_MAX:
+            return duration_s
+    raise Invalid(f"invalid label {label} {text!r}: expected a duration such as 90s, at most 24h")

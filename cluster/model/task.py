@@ -105,6 +105,11 @@ class Task:
     """`Service.spec_version` that it was made from."""
     is_update: bool = False
     """An update took away a task that served, or will, to have this one instead."""
+    moved_from: TaskId | None = None
+    """The task that this one replaces because of a drain, a constraint or a rebalance."""
+    standby_for: TaskId | None = None
+    """The task that must stop before this one starts. `state.apply` clears it when the desired
+    state becomes RUNNING, so a task that has it was never told to run."""
     desired_state: TaskState = TaskState.RUNNING
     status: TaskStatus = TaskStatus()
     serving_since: float = 0.0

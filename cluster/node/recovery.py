@@ -18,6 +18,7 @@ from cluster.consensus.recovery import Remains, revive, salvage
 from cluster.consensus.sessions import Sessions
 from cluster.model.errors import FailedPrecondition
 from cluster.model.ids import NodeId
+from cluster.model.labels import VOLUMES_MISSING_LABEL
 from cluster.model.node import Availability
 from cluster.model.task import TaskState
 from cluster.model.volume import volume_name
@@ -106,9 +107,10 @@ def pause_if_volumes_are_missing(
         and task.desired_state <= TaskState.RUNNING
         and any(volume_name(task, mount) in missing for mount in task.spec.mounts)
     ]
-    if node.spec.availability is Availability.ACTIVE:
-        paused = replace(node.spec, availability=Availability.PAUSE)
-        changes.append(PutNode(replace(node, spec=paused)))
+    spec = replace(node.spec, labels={**node.spec.labels, VOLUMES_MISSING_LABEL: "true"})
+    if spec.availability is Availability.ACTIVE:
+        spec = replace(spec, availability=Availability.PAUSE)
+    changes.append(PutNode(replace(node, spec=spec)))
     logger.error("node paused, restore its volumes and activate it: volumes=%s", ",".join(missing))
     return changes
 

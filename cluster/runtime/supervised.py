@@ -30,6 +30,7 @@ import signal
 import struct
 from collections.abc import AsyncGenerator, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Protocol, TypeVar
@@ -37,7 +38,7 @@ from typing import Protocol, TypeVar
 from cluster import syscalls
 from cluster.file_tree import remove_tree
 from cluster.images.image import Image
-from cluster.model.container import is_container_image, is_engine_socket
+from cluster.model.container import MountKind, is_container_image, is_engine_socket
 from cluster.model.errors import ClusterError
 from cluster.runtime import console, eviction, prepare, restart, supervisor
 from cluster.runtime.attachment import attach
@@ -150,6 +151,8 @@ class SupervisedRuntime:
         self._cgroups = Cgroups.detect() if cgroups is None else cgroups
         self._launcher = Launcher() if launcher is None else launcher
         self._threads = ThreadPoolExecutor(_THREADS, thread_name_prefix="runtime")
+        self._standbys: set[str] = set()
+        """Prepared tasks whose volumes are not attached yet. The next daemon prepares anew."""
         self._evictions: dict[str, str] = {}
         """Error of each evicted task. It is kept in memory, because the disk is full."""
 
@@ -188,6 +191,11 @@ class SupervisedRuntime:
         directory = self._task_directory(execution.task_id)
         if not directory.is_dir():
             raise RuntimeFailure(f"task {execution.task_id} was not prepared")
+        if execution.task_id in self._standbys:
+            try:
+                await self._prepare_mounts(replace(execution, is_standby=False), directory)
+            except (ClusterError, OSError) as error:
+                raise RuntimeFailure(f"failed to prepare mounts: {error}") from error
         if not (directory / supervisor.ALIVE).exists():
             try:
                 await self._launch(execution, directory, sandbox)
@@ -300,6 +308,7 @@ class SupervisedRuntime:
         await self._release_mounts(task_id)
         await asyncio.to_thread(remove_tree, self._task_directory(task_id))
         self._evictions.pop(task_id, None)
+        self._standbys.discard(task_id)
 
     async def adopt(self) -> Sequence[str]:
         """See `Runtime.adopt`."""
@@ -351,11 +360,17 @@ class SupervisedRuntime:
             path = directory / name
             path.write_text(text)
             path.chmod(0o644)  # every user of the task reads it; the directory keeps it ours
-        if self._mounts is not None:
-            files = self._kind_of(execution).files(execution, directory)
-            mounts = await self._mounts.prepare(execution.task_id, execution.mounts, files)
-            if mounts:
-                prepare.keep_mounts(directory, mounts)
+        if self._mounts is None:
+            return
+        task_id, files = execution.task_id, self._kind_of(execution).files(execution, directory)
+        if execution.is_standby:  # a missing bind source should still reject it
+            others = [it for it in execution.mounts if it.kind is not MountKind.VOLUME]
+            await self._mounts.prepare(task_id, others, ImageFiles())
+            self._standbys.add(task_id)
+            return
+        if mounts := await self._mounts.prepare(task_id, execution.mounts, files):
+            prepare.keep_mounts(directory, mounts)
+        self._standbys.discard(task_id)
 
     async def _release_mounts(self, task_id: str) -> None:
         if self._mounts is not None:

@@ -409,7 +409,8 @@ def _merged_task(
                 return replace(task, status=change.status, serving_since=since, meta=meta)
         case c.SetDesiredState():
             if change.state > task.desired_state:
-                return replace(task, desired_state=change.state, meta=meta)
+                standby_for = None if change.state is TaskState.RUNNING else task.standby_for
+                return replace(task, desired_state=change.state, standby_for=standby_for, meta=meta)
         case c.AllocateTask() if state is TaskState.NEW:
             pending = TaskStatus(TaskState.PENDING, change.timestamp, "pending task scheduling")
             return replace(

@@ -250,11 +250,12 @@ def service_statuses(snapshot: Snapshot) -> dict[ServiceId, Json]:
         for t in snapshot.tasks.values()
         if t.status.state is TaskState.RUNNING and t.node in up
     )
-    desired = Counter(
-        t.service
+    places = {
+        (t.service, t.node)
         for t in snapshot.tasks.values()
-        if t.desired_state is TaskState.RUNNING and (t.node in up or is_ended(t.status.state))
-    )
+        if t.desired_state <= TaskState.RUNNING and (t.node in up or is_ended(t.status.state))
+    }
+    desired = Counter(service for service, _ in places)
     completed = Counter(
         t.service
         for t in snapshot.tasks.values()

@@ -78,6 +78,8 @@ def perform(world: World, step: str) -> None:
 def report(world: World, task_id: str, rng: Random) -> ReportStatus | None:
     task = next(t for t in world.snapshot.tasks.values() if t.id == task_id)
     state = rng.choice(NEXT_STATES)
+    if task.desired_state is TaskState.READY and state is TaskState.RUNNING:
+        state = TaskState.READY
     if not is_wanted(task) and task.status.state >= TaskState.ASSIGNED:
         state = TaskState.SHUTDOWN
     if task.status.state < TaskState.ASSIGNED or is_ended(task.status.state):
@@ -115,13 +117,14 @@ def check_state(snapshot: Snapshot) -> None:
     assert all(count == 1 for count in holders.values()), holders.most_common(1)
     suspended = {t.replaces for t in snapshot.tasks.values() if is_wanted(t)}
     wanted = Counter(
-        (t.service, slot_key(t))
+        (t.service, slot_key(t), t.desired_state)
         for t in snapshot.tasks.values()
         if is_wanted(t) and t.id not in suspended
     )
     assert all(count == 1 for count in wanted.values()), wanted.most_common(1)
     for node in snapshot.nodes.values():
-        reserved = sum(t.spec.reservations.nano_cpus for t in unended if t.node == node.id)
+        may_run = [t for t in unended if t.node == node.id and not t.standby_for]
+        reserved = sum(t.spec.reservations.nano_cpus for t in may_run)
         assert reserved <= node.description.nano_cpus
     subnets = [IPv4Network(n.subnet) for n in snapshot.networks.values() if n.subnet]
     assert not any(a.overlaps(b) for a, b in combinations(subnets, 2))

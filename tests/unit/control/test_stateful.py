@@ -22,7 +22,7 @@ from cluster.model.volume import is_node_bound
 from cluster.node.recovery import pause_if_volumes_are_missing
 from cluster.state import changes as c
 from cluster.state.codec import decode_changes, decode_snapshot, encode_changes, encode_snapshot
-from cluster.state.volumes import all_bindings
+from cluster.state.volumes import all_bindings, may_be_running
 from tests.unit.control.world import World
 
 DB = "service db volumes=data"
@@ -146,7 +146,9 @@ def test_at_most_one_task_is_replaced_after_node_removal_but_not_by_timer(world:
 def test_start_first_overlaps_only_with_label(world: World, label: str, tasks: int) -> None:
     run(world, DB)
     world.handle(f"{DB} image=v2 update=order:start-first {label}\ndecide")
-    assert [task.node for task in world.tasks()] == ["a"] * tasks
+    assert [it.node for it in world.tasks() if it.desired_state is TaskState.RUNNING] == [
+        "a"
+    ] * tasks
 
 
 def test_renamed_service_waits_for_the_removed_one(world: World) -> None:
@@ -259,18 +261,24 @@ class Simulation:
             changes = changes[: self.rng.randint(0, 3 * len(changes))]
         world.apply(decode_changes(encode_changes(changes)))
         for change in changes:
-            if isinstance(change, c.AssignTask):
-                slot = slot_name(world.snapshot.tasks[change.id])
+            if isinstance(change, c.AssignTask | c.SetDesiredState):
+                task = world.snapshot.tasks.get(change.id)
+                if not task or not task.node or not task.gateway_host or task.id in self.processes:
+                    continue
+                if task.desired_state is not TaskState.RUNNING:
+                    continue
+                slot = slot_name(task)
                 if not slot.startswith("backup"):
                     assert slot not in self.processes.values(), "two tasks in one slot"
                 if not slot.startswith(("backup", "cron")):
-                    assert self.data.setdefault(slot, change.node) == change.node, "data left"
+                    assert self.data.setdefault(slot, task.node) == task.node, "data left"
                 self.processes[change.id] = slot
 
     def report(self, *, is_reliable: bool) -> None:
         world = self.world
         for task in world.tasks():
-            if task.id not in self.processes or task.node is None:
+            is_standby = task.standby_for and may_be_running(task)
+            if task.node is None or not (is_standby or task.id in self.processes):
                 continue
             luck = 1 if is_reliable else self.rng.random()
             if world.snapshot.nodes[task.node].state is NodeState.DOWN or luck < 0.5:
@@ -279,7 +287,7 @@ class Simulation:
             if state is not task.status.state:
                 world.apply([c.ReportStatus(task.id, task.node, TaskStatus(state, world.now))])
             if state is not TaskState.RUNNING:
-                del self.processes[task.id]
+                self.processes.pop(task.id, None)
 
 
 @pytest.mark.parametrize("seed", range(12))

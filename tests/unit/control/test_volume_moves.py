@@ -173,7 +173,9 @@ def test_task_runs_only_with_current_data_under_random_steps(world: World, seed:
             if step is MoveStep.COMPLETE:
                 current, other = other, current
         world.apply(decided)
-        nodes = [task.node for task in world.tasks() if may_be_running(task)]
-        assert nodes in ([], [current])
+        assigned = list(filter(may_be_running, world.tasks()))
+        nodes = {task.node for task in assigned}
+        assert nodes <= {current}
+        assert sum(not task.standby_for for task in assigned) <= 1
         assert not (nodes and any(it.is_stopped for it in world.snapshot.moves.values()))
     assert decode_snapshot(encode_snapshot(world.snapshot)) == world.snapshot

@@ -161,12 +161,17 @@ class World:
     def run(self) -> str:
         """Let every loop and every node do its work until nothing changes; time stands still."""
         for _ in range(ROUNDS_MAX):
-            decided = self.decide(lambda s: batch.decide_all(s, self.now, self.rng))
-            obeyed = [change for task in self.tasks() if (change := self._obey(task))]
-            if not decided and not obeyed:
+            if not self.step():
                 return ""
-            self.apply(obeyed)
         raise AssertionError("it does not settle")
+
+    def step(self) -> bool:
+        """Decide once, let every node respond, and return whether anything changed."""
+        decided = self.decide(lambda s: batch.decide_all(s, self.now, self.rng))
+        obeyed = [change for task in self.tasks() if (change := self._obey(task))]
+        if decided or obeyed:
+            self.apply(obeyed)
+        return bool(decided or obeyed)
 
     def _obey(self, task: Task) -> c.Change | None:
         """Return what the task's node reports when it has done what it was told."""
@@ -176,8 +181,8 @@ class World:
             return None
         if state < TaskState.ASSIGNED:
             return None
-        wish = TaskState.SHUTDOWN if task.desired_state > TaskState.RUNNING else TaskState.RUNNING
-        if state is wish:
+        wish = min(task.desired_state, TaskState.SHUTDOWN)
+        if state >= wish:
             return None
         return c.ReportStatus(task.id, node.id, TaskStatus(wish, self.now))
 

@@ -105,6 +105,19 @@ def volume(name: str, target: str) -> Mount:
     return Mount(MountKind.VOLUME, target, name)
 
 
+async def test_standby_attaches_its_volumes_only_at_its_start(node: Node) -> None:
+    data = volume("rows", "/data")
+    task = Execution(
+        f"standby{os.getpid()}", "db.1", node.image, (*SHOW, "echo new > /data/file"),
+        user="0", mounts=(data,), is_standby=True,
+    )  # fmt: skip
+    await node.runtime.prepare(task)
+    assert not list(node.state.rglob("_data"))
+    await node.runtime.start(task, None)
+    await node.runtime.wait(task.task_id)
+    assert await node.run("cat /data/file", data) == "new\n"
+
+
 async def test_a_volume_outlives_its_tasks(node: Node) -> None:
     data = volume("db", "/data/deep")
     assert await node.run("echo kept > /data/deep/file", data) == ""

@@ -1,0 +1,122 @@
+"""Decides which tasks leave a working node, and when (pure).
+
+A task is displaced when its node is drained or no longer meets its constraints. Unlike a lost task,
+it keeps serving until its slot has its turn under the service's update settings, or until the drain
+timeout. A rebalance moves tasks in the same way, but is abandoned at its deadline.
+
+Invariants: a replica that is bound to its node is never moved. A move does not change the service's
+update status. See `docs/decisions/0027-planned-replacements-prepare-first.md`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from cluster.control.clock import Clock, wait_start
+from cluster.control.constraints import meets
+from cluster.control.replacement import down_node
+from cluster.control.slots import Slot, is_serving, serving_since
+from cluster.model.ids import NodeId
+from cluster.model.labels import drain_timeout_s
+from cluster.model.node import Availability, NodeState
+from cluster.model.service import Service, UpdateOrder
+from cluster.model.task import Task, TaskState
+from cluster.model.volume import is_at_most_one, is_node_bound
+from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS
+from cluster.state.volumes import can_store_bindings, may_be_running, service_labels
+
+
+def is_displaced(snapshot: Snapshot, task: Task) -> bool:
+    """Return whether a task is on a node that it must leave by the drain timeout."""
+    node = snapshot.nodes.get(task.node) if task.node else None
+    if node is None or not may_be_running(task):
+        return False
+    is_drained = node.spec.availability is Availability.DRAIN
+    if not is_drained and meets(node, task.spec.placement.constraints):
+        return False
+    return not (task.slot and is_node_bound(task.spec, service_labels(snapshot, task)))
+
+
+def rebalance_target(snapshot: Snapshot, task: Task) -> NodeId | None:
+    """Return the node that a rebalance chose for a pending task, while the old task can wait."""
+    old = snapshot.tasks.get(task.moved_from) if task.moved_from else None
+    service = snapshot.services.get(task.service)
+    if old is None or service is None or service.rebalance is None:
+        return None
+    can_wait = old.desired_state is TaskState.RUNNING and not is_displaced(snapshot, old)
+    return service.rebalance.targets.get(old.id) if can_wait else None
+
+
+class Moves:
+    """The moves of one service, during one pass of the orchestrator."""
+
+    def __init__(self, snapshot: Snapshot, service: Service, clock: Clock) -> None:
+        self._snapshot = snapshot
+        self._service = service
+        self._clock = clock
+
+    def should_move(self, task: Task) -> bool:
+        """Return whether a replica is displaced or part of a running rebalance."""
+        plan = self._service.rebalance
+        if plan is not None and task.id in plan.targets and not self._clock.is_past(plan.deadline):
+            return True
+        return bool(task.slot) and is_displaced(self._snapshot, task)
+
+    def is_overdue(self, task: Task) -> bool:
+        """Return whether a replica is displaced and has to stop now."""
+        return bool(task.slot) and is_displaced(self._snapshot, task) and self._has_timed_out(task)
+
+    def keeps_global_task(self, task: Task) -> bool:
+        """Return whether a global task may remain on a node that is no longer eligible.
+
+        A job may finish. Log shippers and proxies outlast the replicas of a drained node.
+        """
+        node = self._snapshot.nodes.get(task.node) if task.node else None
+        if node is None or node.state is NodeState.DOWN or not is_displaced(self._snapshot, task):
+            return False
+        neighbors = self._snapshot.tasks.by_node.get(node.id, NO_TASKS).values()
+        is_needed = self._service.spec.mode.is_job or (
+            node.spec.availability is Availability.DRAIN
+            and any(it.slot and is_displaced(self._snapshot, it) for it in neighbors)
+        )
+        return is_needed and not self._has_timed_out(task)
+
+    def next_slots(
+        self, waiting: Sequence[Slot], others: Sequence[Slot], taken: int
+    ) -> Sequence[Slot]:
+        """Return the slots whose move begins now.
+
+        Args:
+            waiting: Slots whose task should move.
+            others: The remaining slots that have a task or will get one.
+            taken: Number of slots that an update has taken in this pass.
+        """
+        spec = self._service.spec
+        if not waiting or spec.mode.is_job:
+            return ()
+        if not spec.update.parallelism:
+            return waiting
+        free = spec.update.parallelism - taken - sum(map(self._is_busy, others))
+        return sorted(waiting, key=lambda slot: is_serving(slot.newest))[: max(0, free)]
+
+    def _is_busy(self, slot: Slot) -> bool:
+        """Return whether a slot counts against the parallelism."""
+        task, spec = slot.newest, self._service.spec
+        if is_serving(task) and down_node(self._snapshot, task) is None:
+            until = serving_since(task, self._clock.now) + spec.update.delay_s
+            return task.moved_from is not None and not self._clock.is_past(until)
+        if (task.moved_from or task.is_update) and not task.serving_since:
+            return True
+        # While one replica restarts, stopping another could leave the service without any.
+        stops_first = spec.update.order is UpdateOrder.STOP_FIRST
+        has_run = len(slot.tasks) > 1 or task.status.state >= TaskState.ASSIGNED
+        return has_run and (stops_first or is_at_most_one(spec.task, spec.labels))
+
+    def _has_timed_out(self, task: Task) -> bool:
+        timeout_s = drain_timeout_s(self._service.spec.labels)
+        # A manager of 0.1.0 could become the leader, and cannot finish a move.
+        if task.node is None or not timeout_s or not can_store_bindings(self._snapshot):
+            return True
+        changed_at = self._snapshot.nodes[task.node].meta.updated_at
+        return self._clock.is_past(wait_start(changed_at, self._clock.now) + timeout_s)

@@ -1,0 +1,100 @@
+"""Plans the moves that spread a service evenly over its eligible nodes (pure).
+
+The order of nodes is the scheduler's: spread preferences first, then the number of replicas. A task
+is moved only if that strictly improves the spread, and at most once, so a plan is finite and a
+balanced service has an empty one. `moves` carries the plan out.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+
+from cluster.control.constraints import label_of
+from cluster.control.moves import is_displaced
+from cluster.control.scheduler import TrialPlacement
+from cluster.control.slots import is_live, is_serving, slots_of
+from cluster.control.stateful import follows_volumes
+from cluster.model.ids import NodeId, TaskId
+from cluster.model.node import Availability, Node, NodeState
+from cluster.model.service import Service
+from cluster.model.task import Task
+from cluster.model.volume import is_node_bound, local_mounts
+from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS
+
+MOVES_MAX = 500
+"""Most moves in one plan, which is stored with the service."""
+
+_Group = tuple[str, ...]
+
+
+def is_pinned(service: Service) -> bool:
+    """Return whether local volumes decide where a service's tasks run."""
+    task, labels = service.spec.task, service.spec.labels
+    return is_node_bound(task, labels) or (
+        follows_volumes(service) and bool(local_mounts(task, labels))
+    )
+
+
+def plan(snapshot: Snapshot, service: Service, now: float) -> dict[TaskId, NodeId]:
+    """Return the tasks of a replicated service to move, and the new node of each.
+
+    Args:
+        snapshot: The cluster's state.
+        service: A service that is not being updated.
+        now: Unix time in seconds.
+    """
+    if is_pinned(service):
+        return {}
+    spread = _Spread(snapshot, service)
+    movable = defaultdict[NodeId, list[Task]](list)
+    for slot in slots_of(snapshot.tasks.by_service.get(service.id, NO_TASKS).values()).values():
+        task = slot.predecessor or slot.newest
+        node = snapshot.nodes.get(task.node) if task.node else None
+        if node is None or not is_live(task) or is_displaced(snapshot, task):
+            continue
+        spread.add(node.id, 1)
+        is_active = node.state is NodeState.READY and node.spec.availability is Availability.ACTIVE
+        if is_active and is_serving(task):
+            movable[node.id].append(task)
+    placement = TrialPlacement(snapshot, now)
+    targets: dict[TaskId, NodeId] = {}
+    while movable and len(targets) < MOVES_MAX:
+        source = max(movable, key=spread.rank)
+        task = movable[source].pop()
+        spread.add(source, -1)
+        better = spread.better_than(source)
+        target = next((node for node in better if placement.add(task, node) is None), source)
+        spread.add(target, 1)
+        if target != source:
+            targets[task.id] = target
+        if target == source or not movable[source]:
+            del movable[source]
+    return targets
+
+
+class _Spread:
+    """Counts a service's replicas in each preference group and on each node."""
+
+    def __init__(self, snapshot: Snapshot, service: Service) -> None:
+        self._groups = {it.id: _groups_of(it, service) for it in snapshot.nodes.values()}
+        self._counts = Counter[_Group]()
+
+    def add(self, node: NodeId, replicas: int) -> None:
+        for group in self._groups[node]:
+            self._counts[group] += replicas
+
+    def rank(self, node: NodeId) -> list[int]:
+        return [self._counts[group] for group in self._groups[node]]
+
+    def better_than(self, node: NodeId) -> list[NodeId]:
+        """Return the nodes with a lower rank, best first."""
+        limit = self.rank(node)
+        ranked = ((self.rank(it), it) for it in self._groups)
+        return [it for _, it in sorted(pair for pair in ranked if pair[0] < limit)]
+
+
+def _groups_of(node: Node, service: Service) -> list[_Group]:
+    """Return the groups that contain a node, from the outermost one to the node alone."""
+    path = (*(label_of(node, it) or "" for it in service.spec.task.placement.spread_over), node.id)
+    return [path[: depth + 1] for depth in range(len(path))]

@@ -1,0 +1,55 @@
+"""`service rebalance`, and the labels that concern drains and updates."""
+
+from __future__ import annotations
+
+import pytest
+
+from cluster.model.labels import DRAIN_TIMEOUT_LABEL, STOP_DELAY_LABEL, VOLUMES_MISSING_LABEL
+from tests.unit.cli.conftest import Shell
+
+
+async def create(shell: Shell, options: str, code: int = 0) -> str:
+    return await shell.run(*f"service create -d --name web {options} host true".split(), code=code)
+
+
+@pytest.mark.parametrize(
+    ("options", "warns"),
+    [
+        ("", True),
+        ("-l traefik.swarm.lbswarm=false", True),
+        ("-l traefik.swarm.lbswarm=true --endpoint-mode dnsrr", True),
+        ("-l traefik.swarm.lbswarm=true", False),
+        (f"-l {STOP_DELAY_LABEL}=20s", False),
+    ],
+)
+async def test_traefik_without_vip_or_delay_warns(shell: Shell, options: str, warns: bool) -> None:
+    assert ("lose requests" in await create(shell, f"-l traefik.enable=true {options}")) is warns
+
+
+@pytest.mark.parametrize("label", [DRAIN_TIMEOUT_LABEL, STOP_DELAY_LABEL])
+async def test_invalid_duration_label_is_rejected(shell: Shell, label: str) -> None:
+    assert "expected a duration" in await create(shell, f"-l {label}=20", code=1)
+
+
+@pytest.mark.parametrize(
+    ("options", "message", "code"),
+    [
+        ("", "nothing to move", 0),
+        ("--mode global", "expected replicated", 1),
+        ("--mount src=data,dst=/d", "volume move", 1),
+    ],
+)
+async def test_rebalance_says_why_nothing_moves(
+    shell: Shell, options: str, message: str, code: int
+) -> None:
+    await create(shell, options)
+    assert message in await shell.run("service", "rebalance", "web", code=code)
+
+
+async def test_only_activation_clears_the_label_of_a_restored_node(shell: Shell) -> None:
+    label = VOLUMES_MISSING_LABEL
+    await shell.run("node", "update", "--availability=pause", f"--label-add={label}=true", "n1")
+    await shell.run("node", "update", "--availability=drain", f"--label-rm={label}", "n1")
+    assert label in await shell.run("node", "inspect", "n1")
+    await shell.run("node", "update", "--availability=active", "n1")
+    assert label not in await shell.run("node", "inspect", "n1")
