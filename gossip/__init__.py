@@ -27,6 +27,7 @@ Modules:
     outbox: packs messages into sealed datagrams
     packets: the wire form of messages
     peer: the facade: list, attach, publish, watch, leave
+    probe_schedule: when to probe which member, so that each is probed in every interval
     probing: who answers and who does not, and by which way
     queues: updates that wait, by rank and times sent
     report: what is believed, held and counted, for people

@@ -41,6 +41,9 @@ class GossipConfig:
     """beta: an unconfirmed suspicion lasts beta times the shortest one."""
     suspicion_floor_s: float = 2.0
     """No suspicion is shorter than this."""
+    unresponsive_after_s: float = 0.5
+    """A suspect is reported as unresponsive once it has not answered this node's own probe for
+    this long (not in the paper)."""
     retry_s: tuple[float, float] = (0.2, 60.0)
     """Pause before a node that is not up is greeted again; it doubles up to the second."""
     fanout: int = 3

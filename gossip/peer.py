@@ -30,6 +30,7 @@ from gossip.views import (
     MemberView,
     PathChanged,
     RecordView,
+    ResponsivenessChanged,
     SecretShared,
     ShellCounters,
     StoredView,
@@ -228,6 +229,12 @@ class Peer:
                 )
             case PathChanged():
                 logger.info("member is reached directly again node=%s", event.node_id)
+            case ResponsivenessChanged(node_id, is_unresponsive):
+                logger.info(
+                    "member responsiveness changed node=%s responsive=%s",
+                    node_id,
+                    not is_unresponsive,
+                )
             case SecretShared():
                 logger.warning(
                     "two machines speak as one member (a copied disk?): stop one of them, "

@@ -23,6 +23,7 @@ from gossip.core import Core, GossipConfig
 from gossip.keys import Envelope
 from gossip.members import Member
 from gossip.outbox import Outbox
+from gossip.probe_schedule import ProbeSchedule
 from gossip.suspicion import Suspicions
 from gossip.wire import Ack, Address, Message, Nack, Ping, PingRequest, State
 
@@ -89,7 +90,8 @@ class Prober:
         """Suspects that are probed each interval."""
         self._asked: OrderedDict[int, _Probe] = OrderedDict()
         """By the numbers that answers hold."""
-        self._turn: list[str] = []
+        self._schedule = ProbeSchedule(core)
+        self._repeated = ""
         self._relays: dict[frozenset[bytes], _Relay] = {}
         """By the tags of both ends."""
         self._helped: list[Member] = []
@@ -97,8 +99,7 @@ class Prober:
 
     def start(self, *, now: float) -> None:
         """Begin to probe."""
-        first = now + self._core.rng.uniform(0, self._core.config.probe_interval_s)
-        self._core.timers.at(first, self._next_probe)
+        self._core.timers.at(self._schedule.next_start(0, now=now), self._next_probe)
 
     def stalled(self) -> None:
         """Take note that this node slept: what it missed says nothing about others."""
@@ -200,8 +201,8 @@ class Prober:
 
     def _next_probe(self, now: float) -> None:
         self._judge(now)
-        self._core.timers.at(now + self._interval_s(), self._next_probe)
-        target = self._next_target()
+        self._core.timers.at(self._schedule.next_start(self.health + 1, now=now), self._next_probe)
+        target = self._next_target(now)
         if target is None:
             return
         probe = self._probe = self._begin(target, now=now)
@@ -235,7 +236,7 @@ class Prober:
         self._core.timers.cancel(probe.timer)
         if probe.is_answered:
             if self._reachability.answered(probe.target, is_direct=probe.is_direct):
-                self._turn.append(probe.target)  # once more: was it only a lost packet?
+                self._repeated = probe.target  # once more: was it only a lost packet?
             return
         member = self._core.members.get(probe.target)
         if member is None or (member.state is State.ALIVE and member.since > probe.sent_at):
@@ -245,16 +246,13 @@ class Prober:
             self._worsen()
         self._on_failure(probe.target, now)
 
-    def _next_target(self) -> Member | None:
-        """Return the next member in a random order that is drawn anew when it is used up."""
-        for _ in range(2):
-            while self._turn:
-                member = self._core.members.get(self._turn.pop())
-                if member is not None and member.is_live:
-                    return member
-            self._turn = list(self._core.members.live())
-            self._core.rng.shuffle(self._turn)
-        return None
+    def _next_target(self, now: float) -> Member | None:
+        """Return the member whose probe is to be repeated, or else the scheduled one."""
+        repeated, self._repeated = self._core.members.get(self._repeated), ""
+        if repeated is not None and repeated.is_live:
+            return repeated
+        node_id = self._schedule.target(now=now, skips_intervals=self.health > 0)
+        return None if node_id is None else self._core.members.known(node_id)
 
     def _probe_through_helpers(self, probe: _Probe, _now: float) -> None:
         target = self._core.members.get(probe.target)
@@ -279,10 +277,15 @@ class Prober:
         probe = self._begin(member, now=now)
         wait_s = self._reachability.timeout_s(node_id)
         self._core.timers.at(now + wait_s, partial(self._probe_through_helpers, probe))
+        patience_s = self._core.config.unresponsive_after_s * (self.health + 1)
+        self._core.timers.at(now + patience_s, partial(self._note_overdue, probe))
         scale = max(1.0, math.log10(len(self._core.members.live()) + 1))
         pause_s = self._core.config.probe_interval_s * scale
         self._core.timers.at(now + pause_s / 2, partial(self._ping_again, node_id))
         self._core.timers.at(now + pause_s, partial(self._check, node_id, probe))
+
+    def _note_overdue(self, probe: _Probe, _now: float) -> None:
+        self._suspicions.note_overdue(probe.target, asked_at=probe.sent_at)
 
     def _ping_again(self, node_id: str, now: float) -> None:
         """Ask a suspect directly once more: packets may be lost."""

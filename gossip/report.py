@@ -22,6 +22,7 @@ def members(core: Core, membership: Membership, *, since: float, state: State) -
             suspicion_ends_at=membership.suspicions.deadline(m.node_id),
             round_trip_s=membership.reachability.round_trip_s(m.node_id),
             is_relay_only=membership.reachability.is_relay_only(m.node_id),
+            is_unresponsive=membership.suspicions.is_unresponsive(m.node_id),
         )
         for m in core.members.all()
         if m.state is not State.UNSEEN

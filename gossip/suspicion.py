@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from gossip.core import Core
+from gossip.views import ResponsivenessChanged
 
 
 class Isolation:
@@ -62,6 +63,7 @@ class _Suspicion:
     longest_s: float
     lost_s: float
     """How long this node had been isolated when it began."""
+    is_unresponsive: bool = False
 
     def lasts_s(self) -> float:
         """Return how long a node that is not isolated waits, by what has been said until now."""
@@ -101,6 +103,20 @@ class Suspicions:
         held = self._held.pop(node_id, None)
         if held is not None:
             self._core.timers.cancel(held.timer)
+            if held.is_unresponsive:
+                self._core.events.append(ResponsivenessChanged(node_id, is_unresponsive=False))
+
+    def note_overdue(self, node_id: str, *, asked_at: float) -> None:
+        """Mark a suspect as unresponsive, unless it has answered since a probe at `asked_at`."""
+        held = self._held.get(node_id)
+        # Any answer ends a suspicion, so a later start means that it was accused again.
+        if held is not None and held.started_at <= asked_at and not held.is_unresponsive:
+            held.is_unresponsive = True
+            self._core.events.append(ResponsivenessChanged(node_id, is_unresponsive=True))
+
+    def is_unresponsive(self, node_id: str) -> bool:
+        """Return whether a suspect has failed to answer this node's own probe in time."""
+        return node_id in self._held and self._held[node_id].is_unresponsive
 
     def deadline(self, node_id: str) -> float | None:
         """Return when a suspect is declared dead unless it answers, as things stand."""

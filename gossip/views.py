@@ -28,6 +28,8 @@ class MemberView:
     """Smoothed, of direct probes; None until one is answered."""
     is_relay_only: bool = False
     """Whether only helpers reach the member: its address or the way there is wrong."""
+    is_unresponsive: bool = False
+    """Whether it is under suspicion and a probe of this node is overdue. Can precede SUSPECT."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +96,14 @@ class PathChanged:
 
 
 @dataclass(frozen=True, slots=True)
+class ResponsivenessChanged:
+    """`MemberView.is_unresponsive` of a live member changed."""
+
+    node_id: str
+    is_unresponsive: bool
+
+
+@dataclass(frozen=True, slots=True)
 class RecordsChanged:
     """The visible records of a scope may have changed."""
 
@@ -107,7 +117,7 @@ class SecretShared:
     node_id: str
 
 
-Event = MemberChanged | PathChanged | RecordsChanged | SecretShared
+Event = MemberChanged | PathChanged | RecordsChanged | ResponsivenessChanged | SecretShared
 
 
 LAG_BOUNDS_S = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)

@@ -80,6 +80,8 @@ class SimNetwork:
         self.untold: set[str] = set()
         """Nodes without a session: they are told nothing."""
         self._clock = Clock()
+        # Probes follow Unix time, so scripted events at whole seconds would coincide with them.
+        self._epoch_s = UNIX_S + Random(seed).random()  # noqa: S311 - as above
         self._list_delay_s = list_delay_s
         self._by_address: dict[Address, Node] = {}
         self._trace = 0
@@ -212,7 +214,7 @@ class SimNetwork:
 
     def set_clock(self, name: str, wrong_s: float) -> None:
         """Let a node's wall clock jump: it is wrong by `wrong_s` from now on."""
-        self.do(name, lambda m: m.set_wall_offset(UNIX_S + wrong_s))
+        self.do(name, lambda m: m.set_wall_offset(self._epoch_s + wrong_s))
 
     def split(self, *groups: Iterable[str]) -> None:
         """Part the network; nodes in no group stay together."""
@@ -265,7 +267,7 @@ class SimNetwork:
             config=self.config,
             keys=MemoryKeys(name),
             rng=Random(self.rng.getrandbits(64)),  # noqa: S311 - as above
-            wall_offset_s=UNIX_S + clock_s,
+            wall_offset_s=self._epoch_s + clock_s,
         )
 
     def _boot(self, node: Node, met: Iterable[Node] = ()) -> None:

@@ -78,7 +78,8 @@ def _network(nodes: int, *, seed: int, loss: float, tombstone_s: float = 20.0) -
 @pytest.mark.parametrize("seed", SEEDS)
 def test_whoever_was_away_learns_a_log_that_is_written_all_the_time(seed: int) -> None:
     """For so long that it let the records go, and the owner its tombstones."""
-    count, seconds = size(seed, 1500, small=(100, 200)), size(seed, 70, small=(25, 30))
+    # An isolated node needs up to 7 s to suspect all three peers, and 24 s more for its verdict.
+    count, seconds = size(seed, 1500, small=(100, 200)), size(seed, 70, small=(33, 36))
     net = _network(4, seed=seed, loss=0.1, tombstone_s=seconds / 3.5)
     writer = _Writer(net, "n1", count, pause_s=_pause_s(count))
     assert net.run(20, lambda: all(writer.is_seen_by(n.name) for n in net.up), every_s=0.5)

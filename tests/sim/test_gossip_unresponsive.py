@@ -1,0 +1,60 @@
+"""Every node quickly notices a silent member, and only through its own probes."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from gossip.core import GossipConfig
+from gossip.simulation.network import SimNetwork
+from gossip.simulation.scenarios import cluster
+from gossip.wire import Accusation
+from tests.sim.gossip_liar import NAME
+from tests.sim.test_gossip_malicious import World
+
+
+def unresponsive(net: SimNetwork, observer: str) -> set[str]:
+    return {it.node_id for it in net.machine(observer).members() if it.is_unresponsive}
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_all_nodes_notice_a_power_cut_within_three_seconds(seed: int) -> None:
+    net = cluster(5, seed=seed, config=GossipConfig.lan())
+    net.run(Random(seed).uniform(3, 7))
+    net.kill("n1")
+    net.run(2.7)  # leaves time to apply the plan
+    assert all(unresponsive(net, node.name) == {"n1"} for node in net.up)
+
+
+def test_one_answer_makes_a_member_responsive_again() -> None:
+    net = cluster(5, seed=1, config=GossipConfig.lan())
+    net.pause("n1")
+    assert net.run(3, lambda: unresponsive(net, "n2") == {"n1"})
+    net.resume("n1")
+    net.run(0.6)
+    assert not any(unresponsive(net, node.name) for node in net.up)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_false_accusations_make_no_member_unresponsive(seed: int) -> None:
+    world = World(seed)
+    for _ in range(40):
+        for victim in world.honest:
+            accusation = Accusation(victim.name, victim.machine.introduction[1], NAME)
+            for node in world.honest:
+                world.liar.say(node.name, accusation)
+        world.net.run(0.1)
+        assert all(unresponsive(world.net, node.name) <= {NAME} for node in world.honest)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_power_cut_is_noticed_when_clocks_disagree(seed: int) -> None:
+    net, rng = cluster(5, seed=seed, config=GossipConfig.lan()), Random(seed)
+    for name in net.nodes:
+        net.set_clock(name, rng.uniform(-3600, 3600))
+    net.run(5)
+    assert net.all_alive()
+    net.kill("n1")
+    # SWIM's bound is seven intervals until the next probe.
+    assert net.run(9, lambda: all(unresponsive(net, node.name) == {"n1"} for node in net.up))
