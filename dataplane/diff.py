@@ -50,7 +50,7 @@ class AddPeers:
 
 @dataclass(frozen=True, slots=True)
 class DropPeers:
-    """Undo `AddPeers`; a peer that only moved is not dropped."""
+    """Reset the connections to peers and undo `AddPeers`; a peer that only moved is not dropped."""
 
     base: Base
     peers: tuple[Peer, ...]
@@ -187,10 +187,10 @@ class ForgetFlows:
 
 @dataclass(frozen=True, slots=True)
 class ForgetGone:
-    """Let the next packet of a sandbox's connections to endpoints that are gone be balanced anew.
+    """Reset a sandbox's connections to endpoints that are gone.
 
-    Another endpoint resets them then. There is no hurry, it may come after all else: where an
-    endpoint's task ended, not its node, the task's own kernel has closed them.
+    There is no hurry, it may come after all else: where an endpoint's task ended, not its node,
+    the task's own kernel has closed them.
     """
 
     sandbox: str
@@ -329,11 +329,13 @@ def _rules(found: NodeState, wanted: NodeState) -> list[Operation]:
 def _flows(found: NodeState, wanted: NodeState) -> list[Operation]:
     forgotten: list[Operation] = []
     gone = _gone_endpoints(found, wanted)
+    released = _released_flows(found, wanted)
     for name, sandbox in wanted.sandboxes.items():
         before = found.sandboxes.get(name)
         if before is None:
             continue
-        if flows := _datagram_flows(before.services or (), sandbox.services or ()):
+        moved = _datagram_flows(before.services or (), sandbox.services or ())
+        if flows := [flow for flow in moved if flow.backend not in wanted.avoided] + released:
             forgotten.append(ForgetFlows(name, tuple(flows)))
         if vips := _served(sandbox.services) - _served(before.services):
             forgotten.append(ForgetUnbalanced(name, vips=vips))
@@ -347,11 +349,23 @@ def _flows(found: NodeState, wanted: NodeState) -> list[Operation]:
         ]
         if flows:
             forgotten.append(ForgetGone(name, tuple(flows)))
-    if flows := _port_flows(found.rules, wanted.rules):
+    moved = _port_flows(found.rules, wanted.rules)
+    if flows := [flow for flow in moved if flow.backend not in wanted.avoided] + released:
         forgotten.append(ForgetFlows(None, tuple(flows)))
     if ports := _served_ports(wanted.rules) - _served_ports(found.rules):
         forgotten.append(ForgetUnbalanced(None, ports=ports))
     return forgotten
+
+
+def _released_flows(found: NodeState, wanted: NodeState) -> list[Flow]:
+    """Return the UDP flows of replicas that were avoided and have not become backends again."""
+    released = found.avoided - wanted.avoided
+    if not released or wanted.rules is None:
+        return []
+    released -= {backend.address for port in wanted.rules.ports for backend in port.backends}
+    for sandbox in wanted.sandboxes.values():
+        released -= {backend for service in sandbox.services or () for backend in service.backends}
+    return [Flow(address, None, Protocol.UDP) for address in sorted(released)]
 
 
 def _served(services: tuple[VirtualService, ...] | None) -> frozenset[Address]:
@@ -413,17 +427,13 @@ def _port_flows(before: IngressRules | None, after: IngressRules | None) -> list
     if before is None or before is after:
         return []
     left = {} if after is None else {(p.protocol, p.port): {*p.backends} for p in after.ports}
-    nodes = set[int]() if after is None else {after.base.index, *(p.index for p in after.peers)}
-    flows: list[Flow] = []
-    for port in before.ports:
-        for backend in port.backends:
-            if backend in left.get((port.protocol, port.port), ()):
-                continue
-            # On a node that is gone nobody is left who could reset the connection.
-            if port.protocol is Protocol.UDP or backend.node_index not in nodes:
-                flow = Flow(backend.address, None, port.protocol, backend.port)
-                flows.append(flow)
-    return flows
+    return [
+        Flow(backend.address, None, port.protocol, backend.port)
+        for port in before.ports
+        if port.protocol is Protocol.UDP or after is None  # `DropPeers` handles dead nodes
+        for backend in port.backends
+        if backend not in left.get((port.protocol, port.port), ())
+    ]
 
 
 def _removals(found: NodeState, wanted: NodeState) -> tuple[list[Operation], list[Operation]]:

@@ -201,3 +201,6 @@ class NodePlan:
     """None: the cluster has no encrypted network."""
     proxy_ports: frozenset[tuple[Protocol, int]] = frozenset()
     """The only ports of this node's own ingress address that other nodes may connect to."""
+    avoided: frozenset[Address] = frozenset()
+    """Overlay and gateway addresses of the replicas that are not backends only because their node
+    is suspected. Unlike draining replicas, they keep their UDP flows."""

@@ -175,6 +175,8 @@ class NodeState:
     """The same."""
     is_observed: bool = False
     """Read back from the kernel: what was there before is not known."""
+    avoided: frozenset[Address] = frozenset()
+    """See `NodePlan.avoided`. The kernel does not store it."""
 
 
 def wanted_state(
@@ -229,6 +231,7 @@ def wanted_state(
             host_forwarding,
         ),
         seal=_seal(plan, base),
+        avoided=plan.avoided,
     )
 
 

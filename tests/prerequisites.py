@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import socket
 import subprocess
 import tempfile
 from collections.abc import Callable
@@ -86,6 +87,16 @@ def succeeds(script: str) -> Callable[[], bool]:
     return probe
 
 
+def _can_destroy_sockets() -> bool:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as client,
+    ):
+        ends = f"src 127.0.0.1:{client.getsockname()[1]} dst 127.0.0.1:{server.getsockname()[1]}"
+        succeeds(f"ss --kill --tcp {ends}")()
+        return client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) != 0
+
+
 NAMESPACES = Prerequisite(
     "CAP_SYS_ADMIN for mounts and namespaces", AS_ROOT, succeeds(f"unshare {_NEW_NAMESPACES} true")
 )
@@ -120,6 +131,12 @@ KERNEL_NETWORKING = Prerequisite(
     (NAMESPACES, LIBNFTABLES, *map(program, ("nft", "ip", "bridge"))),
 )
 """The test process itself can run the kernel driver."""
+SOCKET_DESTROY = Prerequisite(
+    "permission and kernel support to abort sockets",
+    "run as root on a kernel with CONFIG_INET_DIAG_DESTROY",
+    _can_destroy_sockets,
+    (KERNEL_NETWORKING,),
+)
 LOCAL_CLUSTER = Prerequisite(
     "network namespaces with VXLAN",
     _ALLOW_NAMESPACES,

@@ -10,11 +10,14 @@ Source: J. Nagle, "On Packet Switches With Infinite Storage" (RFC 970).
 
 from __future__ import annotations
 
+import errno
 from collections import defaultdict, deque
 from collections.abc import Callable
 from time import monotonic
 
+from dataplane.ingress.routes import Speech
 from dataplane.ingress.sides import Side, Sides, State
+from dataplane.privileges import reset_connection
 
 ROUND_S = 0.02
 """Divided among the waiting addresses; each handles at least one event."""
@@ -57,8 +60,20 @@ class Scheduler:
                     if side.is_suspended:
                         self._sides.resume(side)
                     handle(side, events)
-                except OSError:
+                except OSError as error:
+                    _propagate_reset(side, error)
                     self._sides.close(side)
                 now = monotonic()
             if not queue:
                 del queues[holder]
+
+
+def _propagate_reset(side: Side, error: OSError) -> None:
+    """Reset a connection whose replica is dead, because a FIN would look like a normal end.
+
+    The daemon aborts sockets to dead nodes. A forwarding node sees the TLS node's reset instead.
+    """
+    is_forwarded = error.errno == errno.ECONNRESET and side.target.route.speech is Speech.FORWARD
+    if side.peer is not None and (error.errno == errno.ECONNABORTED or is_forwarded):
+        reset_connection(side.sock)
+        reset_connection(side.peer.sock)

@@ -25,6 +25,7 @@ Modules:
     path_probe: how long the datagrams to each other node may be
     perform: operations to the modules that perform them
     preflight: what this machine lacks
+    resets: ends the connections to backends that are gone
     rtnetlink: requests about links, addresses, routes, rules and neighbours
     rule_writer: writing firewall tables
     sandboxes: operations on sandboxes

@@ -25,9 +25,18 @@ from dataclasses import replace
 from pathlib import Path
 
 from dataplane.addressing import Address, is_sealed
-from dataplane.diff import ForgetGone, ForgetUnbalanced, Operation, RemoveSeal, SetSeal, operations
+from dataplane.diff import (
+    Flow,
+    ForgetGone,
+    ForgetUnbalanced,
+    Operation,
+    RemoveSeal,
+    SetSeal,
+    endpoints,
+    operations,
+)
 from dataplane.driver import Driver, DriverError, DriverStats, Outcome, Paths, T, TunnelStats
-from dataplane.kernel import forwarding, names, path_probe, seal
+from dataplane.kernel import forwarding, names, path_probe, resets, seal
 from dataplane.kernel.abilities import find_abilities
 from dataplane.kernel.deferred_flows import DeferredFlows
 from dataplane.kernel.ingress_rules import Abilities
@@ -85,6 +94,8 @@ class KernelDriver:
         """What the node holds; None: not known."""
         self._stats = DriverStats()
         self._deferred = DeferredFlows()
+        self._unchecked: list[str] = []
+        """Sandboxes in which the previous daemon may not have completed its deferred cleanup."""
         self._is_due = asyncio.Event()
         self._plan: NodePlan | None = None
         """What was applied last, as a whole."""
@@ -120,7 +131,7 @@ class KernelDriver:
             await self._is_due.wait()
             self._is_due.clear()
             took_s = await asyncio.to_thread(self._on_node, self._forget_one)
-            if self._deferred:
+            if self._deferred or (self._unchecked and self._state is not None):
                 self._is_due.set()
             await asyncio.sleep(took_s)
 
@@ -280,6 +291,8 @@ class KernelDriver:
                 # What cannot be looked at is left as it is: a task may be running in there.
                 kept = {s: v for s, v in wanted.sandboxes.items() if s not in unreadable}
                 reachable = replace(wanted, sandboxes=kept)
+            if not self._stats.applications:
+                self._unchecked = list(found.sandboxes)
             todo = operations(found, reachable)
             self._deferred.add((o for o in todo if isinstance(o, _Later)), wanted)
             todo = tuple(o for o in todo if not isinstance(o, _Later))
@@ -338,15 +351,32 @@ class KernelDriver:
             raise DriverError(f"failed to configure IP forwarding: {error}") from error
 
     def _forget_one(self) -> float:
-        """Forget the flow that was deferred first; return the seconds that took, 0 for nothing."""
+        """Forget the flow that was deferred first; return the seconds that took."""
         with self._running:
             started = time.perf_counter()
             operation = self._deferred.take()
-            if operation is None or self._performer is None:
-                return 0.0
-            if failures := self._performer.perform([operation]):
+            if operation is None:
+                self._check_inherited_sandbox()
+            elif failures := self._prepare().perform([operation]):
                 logger.warning("connections not forgotten: %s", failures)
             return time.perf_counter() - started
+
+    def _check_inherited_sandbox(self) -> None:
+        """Queue the reset of one sandbox's VIP connections whose backends no longer exist."""
+        state = self._state
+        if state is None or not self._unchecked:
+            return
+        name = self._unchecked.pop()
+        if name not in state.sandboxes:
+            return
+        vips = {service.vip for service in state.sandboxes[name].services or ()}
+        try:
+            backends = self.run_in_sandbox(name, lambda: resets.tracked_backends(vips))
+        except OSError as error:
+            logger.warning("failed to list connections: sandbox=%s error=%s", name, error)
+            return
+        gone = backends - {address for _, address in endpoints(state)}
+        self._deferred.add([ForgetGone(name, tuple(map(Flow, sorted(gone))))], state)
 
     def _prepare(self) -> Performer:
         if self._performer is None:

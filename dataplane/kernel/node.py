@@ -23,7 +23,7 @@ from dataplane.addressing import (
     return_address,
 )
 from dataplane.diff import AddPeers, DropPeers
-from dataplane.kernel import ingress_rules, inventory
+from dataplane.kernel import ingress_rules, inventory, resets
 from dataplane.kernel import rtnetlink as rt
 from dataplane.kernel.channel import Channel
 from dataplane.kernel.names import (
@@ -226,6 +226,8 @@ def add_peers(operation: AddPeers, *, has_egress_hook: bool) -> None:
 def drop_peers(operation: DropPeers) -> None:
     """Perform `DropPeers`."""
     device, pool = socket.if_nametoindex(INGRESS_DEVICE), operation.base.pool
+    # First, so that the remaining routes make the next attempt repeat an interrupted cleanup.
+    resets.reset_subnets([gateway_subnet(peer.index, pool) for peer in operation.peers])
     messages: list[Message] = []
     for peer in operation.peers:
         messages.append(rt.remove_route(gateway_subnet(peer.index, pool), index=device))

@@ -272,8 +272,10 @@ def test_endpoint_that_is_gone_loses_all_its_flows() -> None:
 def test_backend_on_a_node_that_is_gone_loses_all_its_flows() -> None:
     gone = replace(FULL, nodes=1, replicas=(WEB[0], CLIENT), backends=WEB[:1])
 
-    flow = diff.Flow(WEB[1].gateway_address, None, Protocol.TCP, 9000)
-    assert (None, flow) in flows(diff.ForgetFlows, FULL, gone)
+    for before in (FULL, replace(FULL, backends=WEB[:1])):
+        *_, last = diff.operations(wanted_state(before.plan(1)), wanted_state(gone.plan(1)))
+        assert isinstance(last, diff.DropPeers)  # see tests/netns/test_resets.py
+        assert WEB[1].node in {peer.index for peer in last.peers}
 
 
 def test_datagrams_are_balanced_anew_where_they_could_not_be_before() -> None:

@@ -1,0 +1,113 @@
+"""Ends the connections to backends that can no longer close them, in the current namespace.
+
+Deleting a conntrack entry makes the client's next packet reach another backend or a reject rule,
+which responds with a reset. A client that only reads sends no such packet. So if its socket is in
+this namespace, the socket is aborted; otherwise, the client is sent an ACK that it must answer.
+
+Source: sock_diag(7), `ss --kill`; RFC 9293, 3.10.7.4 (CTDB calls this a "tickle ACK").
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import socket
+import struct
+from collections.abc import Collection, Iterable
+from ipaddress import IPv4Network
+
+from dataplane.addressing import Address
+from dataplane.diff import Flow
+from dataplane.kernel import conntrack
+from dataplane.kernel.channel import NETLINK_NETFILTER, NETLINK_SOCK_DIAG, Channel, NetlinkError
+from dataplane.kernel.conntrack import Connection
+from dataplane.kernel.names import REFUSER
+from dataplane.kernel.netlink import Message, Received
+
+_SOCK_DIAG_BY_FAMILY, _SOCK_DESTROY = 20, 21
+_SOCKET_ID = struct.Struct("!BB6xHH16s16s4x")
+"""`inet_diag_req_v2` without its final field, the socket's cookie."""
+_ANY_COOKIE = b"\xff" * 8
+_STATE, _COOKIE = 1, slice(44, 52)
+"""Positions in `inet_diag_msg`."""
+_RECEIVING_STATES = (1, 4, 5)
+"""ESTABLISHED, FIN_WAIT1 and FIN_WAIT2: the peer has not closed the connection."""
+_TCP_HEADER = struct.Struct("!HH8xH2xH2x")
+"""Ports, data offset with flags, and checksum."""
+_OFFSET_AND_ACK = 0x5010
+
+
+def reset_flows(flows: Iterable[Flow]) -> None:
+    """End a sandbox's connections to the backends of `flows`. Raises OSError."""
+    with Channel(NETLINK_NETFILTER) as channel:
+        for flow in flows:
+            _reset(channel, channel.dump(conntrack.list_entries(flow)))
+
+
+def reset_subnets(subnets: Collection[IPv4Network]) -> None:
+    """End the node's connections into the given gateway subnets (each a /24). Raises OSError."""
+    prefixes = tuple(subnet.network_address.packed[:3] for subnet in subnets)
+    with Channel(NETLINK_NETFILTER) as channel:
+        entries = [
+            entry
+            for entry in channel.dump(conntrack.list_all())
+            if any(prefix in entry.body for prefix in prefixes)  # much cheaper than parsing
+            and conntrack.read_connection(entry).backend.packed.startswith(prefixes)
+        ]
+        _reset(channel, entries)
+
+
+def tracked_backends(vips: Collection[Address]) -> set[Address]:
+    """Return the backends of a sandbox's connections to `vips`. Raises OSError."""
+    with Channel(NETLINK_NETFILTER) as channel:
+        connections = map(conntrack.read_connection, channel.dump(conntrack.list_all()))
+    return {it.backend for it in connections if it.destination in vips} - {REFUSER}
+
+
+def _reset(channel: Channel, entries: Collection[Received]) -> None:
+    channel.request(*map(conntrack.delete, entries), ignore=(errno.ENOENT,))
+    with Channel(NETLINK_SOCK_DIAG) as sockets:
+        for connection in map(conntrack.read_connection, entries):
+            if connection.is_open_tcp and not _abort_socket(sockets, connection):
+                _send_tickle_ack(connection)
+
+
+def _abort_socket(sockets: Channel, connection: Connection) -> bool:
+    """Make the client's socket fail with ECONNABORTED.
+
+    Returns:
+        False if this namespace has no such open socket, or if the kernel was built without
+        CONFIG_INET_DIAG_DESTROY.
+    """
+    ports = connection.source_port, connection.destination_port
+    addresses = connection.source.packed, connection.destination.packed
+    socket_id = _SOCKET_ID.pack(socket.AF_INET, socket.IPPROTO_TCP, *ports, *addresses)
+    try:
+        # The lookup falls back to a listener on the source port, which a remote client chooses.
+        # Hence the state check, and the cookie in case the socket is closed in the meantime.
+        found = sockets.ask(Message(_SOCK_DIAG_BY_FAMILY, 0, socket_id + _ANY_COOKIE)).body
+        if found[_STATE] not in _RECEIVING_STATES:
+            return False
+        sockets.request(Message(_SOCK_DESTROY, 0, socket_id + found[_COOKIE]))
+    except NetlinkError:
+        return False
+    return True
+
+
+def _send_tickle_ack(connection: Connection) -> None:
+    """Send the client an out-of-window ACK, if it has connected to a local address. Best effort."""
+    ports = connection.destination_port, connection.source_port
+    covered = (
+        connection.destination.packed
+        + connection.source.packed
+        + struct.pack("!HH", socket.IPPROTO_TCP, _TCP_HEADER.size)
+        + _TCP_HEADER.pack(*ports, _OFFSET_AND_ACK, 0)
+    )
+    checksum = -int.from_bytes(covered, "big") % 0xFFFF  # RFC 1071
+    kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
+    with (
+        contextlib.suppress(OSError),
+        socket.socket(socket.AF_INET, kind, socket.IPPROTO_TCP) as raw,
+    ):
+        raw.bind((str(connection.destination), 0))
+        raw.sendto(_TCP_HEADER.pack(*ports, _OFFSET_AND_ACK, checksum), (str(connection.source), 0))
