@@ -123,6 +123,27 @@ def recall(
     return GossipView(live, now.dead, records, now.suspects)
 
 
+def restrict(view: GossipView, nodes: Collection[NodeId]) -> GossipView:
+    """Return the addresses and records of the given nodes only."""
+    live = {node: address for node, address in view.live.items() if node in nodes}
+    if not live:
+        return GossipView()
+    records = {
+        scope: tuple(record for record in found if record.owner in live)
+        for scope, found in view.records.items()
+    }
+    return GossipView(live, records=records)
+
+
+def with_absent(now: GossipView, before: GossipView, absent: Collection[NodeId]) -> GossipView:
+    """Return the current view, with the `absent` nodes still as they were in `before`."""
+    kept = restrict(before, absent)
+    if not kept.live:
+        return now
+    revived = replace(now, dead=now.dead.difference(kept.live))
+    return recall(revived, kept, unknown_live=True, silent_live=False)
+
+
 class Restarts:
     """What members said before their daemons were restarted, until the new ones speak.
 
@@ -139,9 +160,11 @@ class Restarts:
     def look(self, lives: Mapping[NodeId, int], before: GossipView, now: float) -> bool:
         """Take which life each live member is in; return whether others are restarted than before.
 
-        before: the view of the last look. now: seconds, monotonic.
+        before: the last look's view, including nodes whose daemon is absent.
+        now: seconds, monotonic.
         """
         new = {node for node, life in lives.items() if life != self._lives.get(node, life)}
+        new |= (lives.keys() - self._lives.keys()) & before.live.keys()
         self._lives = lives
         self._until = {node: until for node, until in self._until.items() if until > now}
         self._until |= dict.fromkeys(new, now + self._silent_s_max)

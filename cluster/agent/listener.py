@@ -25,6 +25,8 @@ from cluster.agent.gossip_view import (
     is_repeated,
     only_lost,
     recall,
+    restrict,
+    with_absent,
     with_lost,
 )
 from cluster.agent.hosts import DeadMember, HostProbe, Hosts
@@ -97,8 +99,11 @@ class Listener:
         self._warned_at: dict[NodeId, float] = {}
         self.gossip_view = remembered
         """What gossip said last, with what is remembered."""
+        self.last_known = remembered
+        """The same, plus the dead members whose hosts respond. Their tasks still have connections,
+        which a gap in their records would reset when their daemon returns or this one restarts."""
         self.reading = Reading()
-        """What that means."""
+        """`gossip_view`, decoded and verified."""
         self._heard = Reading()
         """The same with the last words of all dead members, be their hosts gone or not."""
         self.is_up_to_date = False
@@ -179,14 +184,16 @@ class Listener:
             await asyncio.sleep(at_s - passed_s)
             passed_s = at_s
             self._due.set()
-        self._remembered = GossipView()
 
     async def _look(self) -> None:
         """Take in what gossip says now."""
         now = asyncio.get_running_loop().time()
         scopes, reader = self._scopes, self._reader
         is_recent = now - self._started_at < RECALL_SILENT_S
-        if self._restarts.look(_lives(self._gossip), self.gossip_view, now):
+        restarting = frozenset(node for node, at in self._restart_deadlines.items() if now < at)
+        if now - self._started_at >= RECALL_UNKNOWN_S:
+            self._remembered = restrict(self._remembered, restarting)
+        if self._restarts.look(_lives(self._gossip), self.last_known, now):
             asyncio.get_running_loop().call_later(RECALL_SILENT_S, self._look_again)
         stand_ins = self._remembered if is_recent else self._restarts.last_words
         said = _gossip_view(self._gossip, scopes, stand_ins)
@@ -194,11 +201,16 @@ class Listener:
         self.gossip_view = recall(
             self._restarts.complete(said),
             self._remembered,
-            unknown_live=now - self._started_at < RECALL_UNKNOWN_S,
+            unknown_live=True,
             silent_live=is_recent,
         )
         dead = _dead(self._gossip)
         self._hosts.take(dead, is_alone=self._is_alone)
+        self.last_known = with_absent(self.gossip_view, self.last_known, self._hosts.living)
+        unresponsive = {NodeId(it.node_id) for it in self._gossip.members() if it.is_unresponsive}
+        if not is_recent and said.live.keys() - {self._node}:
+            # Gossip works, but these remembered nodes have been silent since the start.
+            unresponsive |= self.gossip_view.live.keys() - said.live.keys()
         unread = reader.unread(self.gossip_view, scopes)
         for start in range(0, min(len(unread), READ_PER_LOOK_MAX), READ_AT_ONCE):
             for heard in unread[start : start + READ_AT_ONCE]:
@@ -209,8 +221,7 @@ class Listener:
         if len(unread) > READ_PER_LOOK_MAX:
             self._due.set()
         reading = reader.reading(self.gossip_view, scopes)
-        restarting = frozenset(node for node, at in self._restart_deadlines.items() if now < at)
-        reading = replace(reading, restarting=restarting)
+        reading = replace(reading, unresponsive=frozenset(unresponsive), restarting=restarting)
         self._heard = with_lost(reading, {n: m.data_address for n, m in dead.items()}, self._heard)
         self.reading = only_lost(self._heard, self._hosts.living)
         self._read_scopes = scopes

@@ -203,12 +203,12 @@ class PlanLoop:
 
     @property
     def gossip_view(self) -> GossipView:
-        """What gossip said last, with what is remembered."""
-        return self._listener.gossip_view
+        """The view to save for the next daemon; see `Listener.last_known`."""
+        return self._listener.last_known
 
     @property
     def reading(self) -> Reading:
-        """The same, decoded and verified."""
+        """The other nodes' records, decoded and verified."""
         return self._listener.reading
 
     @property

@@ -146,6 +146,7 @@ def plan(view: View, memo: Memo | None = None) -> Planned | None:
         ports=tuple(p for p in ports if (p.protocol, p.port) not in view.taken),
         seal=_seal(node),
         proxy_ports=proxy_ports(view.info),
+        avoided=_avoided_addresses(scopes.values() if avoided else ()),
     )
     yielded = frozenset((p.protocol.value, p.port) for p in ports) & frozenset(view.taken)
     served = edges(
@@ -159,6 +160,11 @@ def plan(view: View, memo: Memo | None = None) -> Planned | None:
     conflicts = sum(scope.settled.conflicts for scope in scopes.values())
     draining = frozenset((key, task) for key, scope in scopes.items() for task in scope.draining)
     return Planned(made, draining, conflicts, yielded, served)
+
+
+def _avoided_addresses(scopes: Iterable[_Scope]) -> frozenset[Address]:
+    records = (it.record for scope in scopes for it in scope.endpoints if it.is_avoided)
+    return frozenset(a for it in records for a in (it.address, it.gateway_address) if a is not None)
 
 
 def _seal(node: _Node) -> Seal | None:

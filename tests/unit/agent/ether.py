@@ -21,6 +21,7 @@ class Ether:
         """(scope, owner) -> key -> value."""
         self.partial: set[tuple[str, NodeId]] = set()
         """(scope, owner) of which not everything has arrived yet."""
+        self.unresponsive: set[NodeId] = set()
         self.watchers: set[asyncio.Event] = set()
 
     def say(self, owner: NodeId, scope: str, key: str, value: bytes | None) -> None:
@@ -73,8 +74,9 @@ class EtherPeer:
         self._ether.say(self._node, scope, key, None)
 
     def members(self) -> Sequence[MemberView]:
+        silent = self._ether.unresponsive
         return [
-            MemberView(node, state, "192.0.2.9", 7946, "", 1, 0.0)
+            MemberView(node, state, "192.0.2.9", 7946, "", 1, 0.0, is_unresponsive=node in silent)
             for node, state in self._ether.states.items()
         ]
 

@@ -7,6 +7,7 @@ from ipaddress import IPv4Address
 
 from cluster.agent.edges import credentials, edge_ports, edges, secrets_named, secrets_of
 from cluster.agent.gossip_view import Endpoint
+from cluster.agent.traffic import TrafficStatus
 from cluster.allocation.records import BY_NAME, Phase, RecordPort
 from cluster.model.assignment import ClusterInfo, FileContent, HttpsInfo, NodeInfo
 from cluster.model.ids import ClusterId, FileId, NodeId, ServiceId
@@ -97,3 +98,12 @@ def test_rootless_tls_node_is_reached_at_its_advertised_address() -> None:
         route = edges(replace(info, web_balancers=balancers), KEYLESS, (), ()).ports[0].routes[0]
         assert route.backends == (EdgeBackend(IPv4Address(ROOTLESS.address), 443),)
         assert route.proxy_protocol == version
+
+
+def test_forwarding_avoids_a_suspected_tls_node_unless_it_is_the_last() -> None:
+    tls = [replace(KEYLESS, id=NodeId(f"tls{n}"), index=n, terminates_tls=True) for n in (7, 8)]
+    info = ClusterInfo(ClusterId("c"), (KEYLESS, *tls), https=(SITE,))
+    for other, expected in ((TrafficStatus.ACTIVE, 8), (TrafficStatus.DEAD, 7)):
+        statuses = {tls[0].id: TrafficStatus.AVOIDED, tls[1].id: other}
+        route = edges(info, KEYLESS, (), (), statuses=statuses).ports[0].routes[0]
+        assert route.backends == (EdgeBackend(IPv4Address(f"100.64.{expected}.254"), 443),)

@@ -237,3 +237,60 @@ async def test_restarting_peer_loses_traffic_after_two_minutes_without_managers(
         assert len(backends(nodes[A])) == 2
         await asyncio.sleep(2)
         assert backends(nodes[A]) == {"10.0.1.11"}
+
+
+async def serve_on_both(nodes: dict[NodeId, Bench], stack: AsyncExitStack) -> Worker:
+    """Run one replica on A and one on B, and return A's worker."""
+    told(await stack.enter_async_context(nodes[B].worker()), assignment(on(B, 2)))
+    worker = told(await stack.enter_async_context(nodes[A].worker()), assignment(on(A, 1)))
+    await asyncio.sleep(60)
+    assert len(backends(nodes[A])) == 2
+    nodes[A].hosts_answer = True
+    return worker
+
+
+@virtual
+async def test_unresponsive_node_is_avoided_until_it_answers(tmp_path: Path) -> None:
+    nodes = benches(tmp_path, A, B)
+    async with AsyncExitStack() as stack:
+        await serve_on_both(nodes, stack)
+        for unresponsive, replicas in (({B}, 1), (set[NodeId](), 2)):
+            nodes[A].ether.unresponsive = unresponsive
+            nodes[A].ether.wake()
+            await asyncio.sleep(0.1)
+            assert len(backends(nodes[A])) == replicas
+            assert reaches(nodes[A], 1)
+
+
+@virtual
+async def test_routes_stay_while_a_returning_daemons_records_are_in_transit(tmp_path: Path) -> None:
+    nodes = benches(tmp_path, A, B)
+    ether = nodes[A].ether
+    async with AsyncExitStack() as stack:
+        await serve_on_both(nodes, stack)
+        ether.set_state(B, State.DEAD)
+        await asyncio.sleep(20)
+        ether.records = {key: it for key, it in ether.records.items() if B not in key}
+        ether.set_state(B, State.ALIVE)
+        await asyncio.sleep(1)
+        assert reaches(nodes[A], 1)
+        await wait_until(partial(reaches, nodes[A], 0))
+
+
+@virtual
+async def test_overlapping_planned_restarts_keep_traffic(tmp_path: Path) -> None:
+    nodes = benches(tmp_path, A, B)
+    async with AsyncExitStack() as stack:
+        worker = await serve_on_both(nodes, stack)
+        listed = (
+            replace(it, state=NodeState.DISCONNECTED) if it.id == B else it for it in info().nodes
+        )
+        worker.set_cluster_info(replace(info(), nodes=tuple(listed)))
+        nodes[A].ether.set_state(B, State.DEAD)
+        await asyncio.sleep(20)
+    nodes[A].ether.set_state(B, None)
+    async with nodes[A].worker():
+        await asyncio.sleep(60)
+        assert len(backends(nodes[A])) == 2
+        await asyncio.sleep(90)
+        assert reaches(nodes[A], 0)

@@ -47,6 +47,7 @@ def test_vip_and_published_port_avoid_a_suspected_node() -> None:
     seen = suspecting(view(endpoint(B, 2), endpoint(C, 3)), B)
     assert backends(seen) == [OWN, ON_C]
     assert [backend.node_index for backend in planned(seen).ports[0].backends] == [1]
+    assert set(map(str, planned(seen).avoided)) == {ON_B, "100.64.2.12"}
 
 
 def test_suspicion_keeps_routes_and_task_names_and_confirms_no_drain() -> None:
