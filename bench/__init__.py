@@ -12,6 +12,7 @@ Modules:
     convergence: one change to all nodes beside NetworkDB, in virtual time
     detection: a killed gossip process beside serf
     detection_virtual: deaths beside memberlist, in virtual time
+    failover: time from a power cut to the last failed new connection
     gossip_fleet: many gossip processes on loopback
     gossip_idle: packets, hops and repairs of gossip, in virtual time
     gossip_measures: what gossip among simulated nodes is measured by

@@ -19,6 +19,7 @@ NAMES = (
     "convergence",
     "detection",
     "detection_virtual",
+    "failover",
     "gossip_idle",
     "gossip_share",
     "growth",
