@@ -75,7 +75,7 @@ class Evidence:
     dead: Collection[NodeId]
     """Nodes that gossip has declared dead."""
     unseen: Collection[NodeId] = ()
-    """Nodes that gossip has not heard since the leader's daemon started."""
+    """Nodes that gossip has not heard since this daemon started; all after a loss of quorum."""
 
 
 @dataclass(slots=True)
@@ -89,8 +89,8 @@ class _Timers:
     silent_since: float | None = None
     """When it missed its first heartbeat. None unless it is DOWN."""
     held_until: float = -math.inf
-    is_inherited: bool = False
-    """An earlier leader marked it DOWN."""
+    is_earlier_failure: bool = False
+    """An earlier leader marked it DOWN, without a hold."""
 
 
 class LivenessMonitor:
@@ -157,7 +157,8 @@ class LivenessMonitor:
         if has_session and is_recent and not is_announced:
             return NodeState.READY
         # Only a READY node can begin a restart, so repeated announcements do not extend it.
-        if node.state is NodeState.DISCONNECTED or (is_announced and node.state is NodeState.READY):
+        may_restart = node.state is NodeState.READY and not node.description.is_shutting_down
+        if node.state is NodeState.DISCONNECTED or (is_announced and may_restart):
             since = term_s if timers.restarting_since is None else timers.restarting_since
             has_expired = term_s >= since + max(RESTART_GRACE_S, grace_s)
             return NodeState.DOWN if has_expired else NodeState.DISCONNECTED
@@ -178,13 +179,13 @@ class LivenessMonitor:
         elif state is NodeState.DISCONNECTED and timers.restarting_since is None:
             timers.restarting_since, timers.silent_since = term_s, None
         elif state is NodeState.DOWN and timers.silent_since is None:
-            timers.is_inherited = node.state is NodeState.DOWN
-            if timers.is_inherited:
+            if node.state is NodeState.DOWN:
                 absence = node.absence or Absence()
                 timers.silent_since, is_held = term_s - absence.elapsed_s, absence.is_held
             else:
                 timers.silent_since = self._missed_at(timers, term_s)
-                is_held = node.id in evidence.unseen and node.id not in evidence.sightings
+                is_held = node.id in evidence.unseen and timers.heard_at <= 0
+            timers.is_earlier_failure = node.state is NodeState.DOWN and not is_held
             timers.held_until = term_s + HOLD_S if is_held else -math.inf
 
     def _missed_at(self, timers: _Timers, term_s: float) -> float:
@@ -207,7 +208,7 @@ class LivenessMonitor:
         together = {
             node
             for node, it in down.items()
-            if not it.is_inherited and self._missed_at(it, term_s) >= latest - window_s
+            if not it.is_earlier_failure and self._missed_at(it, term_s) >= latest - window_s
         }
         overdue = sum(
             (node in evidence.dead or term_s >= it.heard_at + OVERDUE_PERIODS * it.period_s)

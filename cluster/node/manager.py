@@ -55,6 +55,10 @@ LOCK_LOOK_S = 1.0
 """Least time between two looks at the cluster's unlock key."""
 MAX_LOG_TASKS = 1000
 """Tasks whose output one request may read."""
+QUORUM_LOSS_S = 10.0
+"""Time without a leader that is too long for an ordinary election."""
+QUORUM_RECOVERY_S = 20.0
+"""Time after a loss of quorum in which a new leader marks the missing nodes DOWN."""
 DISK_WAIT_S_MAX = 1.0
 """A manager whose log waits longer for the disk learns nothing of what the leader decides."""
 
@@ -101,6 +105,8 @@ class Manager:
         self._peers = peers
         self._dead = dead
         self._unseen = unseen
+        self._had_leader_at = asyncio.get_running_loop().time()
+        self._recovering_until = 0.0
         self._clock = clock
         self._rng = rng
         self.ready = asyncio.Event()
@@ -330,9 +336,12 @@ class Manager:
         )
 
     async def _report_to_leader(self, report: SightingReport) -> None:
-        leader = self.raft.leader_id
+        leader, now = self.raft.leader_id, asyncio.get_running_loop().time()
+        if now - self._had_leader_at >= QUORUM_LOSS_S:
+            self._recovering_until = now + QUORUM_RECOVERY_S
         if leader is None:
             raise Unavailable("there is no leader to report to")
+        self._had_leader_at = now
         if self.raft.disk_wait_s > DISK_WAIT_S_MAX:
             raise Unavailable("the disk of this manager does not answer")
         address = self.raft.members().get(leader)
@@ -379,7 +388,10 @@ class Manager:
             group.create_task(take_votes_back(self.replica, self.raft))
 
     def _evidence(self, started_at: float) -> Evidence:
-        return Evidence(started_at, self.sessions.sightings(), self._dead(), self._unseen())
+        # No leader saw the nodes fall silent during a loss of quorum, so it counts as a cold start.
+        is_recovering = asyncio.get_running_loop().time() < self._recovering_until
+        unseen = self.replica.snapshot().nodes if is_recovering else self._unseen()
+        return Evidence(started_at, self.sessions.sightings(), self._dead(), unseen)
 
 
 def _split(address: str) -> tuple[str, int]:

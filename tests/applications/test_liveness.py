@@ -138,11 +138,35 @@ def test_stack_is_removed_and_replica_replaced_while_a_node_is_down(lab: Lab) ->
     assert "Traceback" not in w1.log.read_text()
 
 
-def test_planned_restart_of_the_leader_keeps_tasks_and_traffic(lab: Lab) -> None:
+@pytest.fixture(scope="module")
+def three_managers(lab: Lab) -> None:
     m1 = lab["m1"]
     m1.docker("node promote w1 w2")
     wait_until("three managers", lambda: m1.docker("node ls").count("Reachable") == 2, seconds=60)
+
+
+@pytest.mark.usefixtures("three_managers")
+def test_planned_restart_of_the_leader_keeps_tasks_and_traffic(lab: Lab) -> None:
+    m1 = lab["m1"]
     wait_until(
         "all replicas answer", lambda: replicas_reached(m1) == replicas_reached(lab["w2"]) == 3
     )
     check_planned_restart(lab, m1, lab["w2"])
+
+
+@pytest.mark.usefixtures("three_managers")
+def test_late_node_keeps_its_task_after_a_loss_of_quorum(lab: Lab) -> None:
+    m1 = lab["m1"]
+    with lab.scheduling_only_on("w1"):
+        m1.docker("service create -d --name single nginx")
+        before = m1.wait_running("single", 1)
+    for node in lab.nodes:
+        node.disconnect()
+    time.sleep(20)
+    m1.reconnect()
+    lab["w2"].reconnect()
+    wait_for_state(m1, "down", "w1")
+    time.sleep(3)
+    lab["w1"].reconnect()
+    wait_for_state(m1, "ready", "w1")
+    assert m1.tasks("single") == before

@@ -16,7 +16,7 @@ from cluster.model.errors import Invalid
 from cluster.model.ids import NodeId
 from cluster.model.labels import REPLACEMENT_DELAY_LABEL, replacement_delay_s
 from cluster.model.node import NodeState
-from cluster.state.changes import DeleteNetwork, PutCluster
+from cluster.state.changes import DeleteNetwork, PutCluster, PutNode
 from tests.unit.control.world import World
 
 SHARED_STORAGE = "volumes=data label.hivewire.node-bound=false"
@@ -246,6 +246,24 @@ def test_cold_start_holds_replacement_across_an_election() -> None:
     cluster.wait(60, "a")
     cluster.elect()
     cluster.check_replaced_after(180, "a")
+
+
+def test_mass_silence_is_recognized_across_an_election() -> None:
+    cluster = Cluster("")
+    cluster.wait(5, "b")
+    cluster.wait(11, "ab")
+    cluster.elect()
+    cluster.check_replaced_after(185, "ab")
+
+
+def test_host_shutdown_is_not_a_planned_restart() -> None:
+    cluster = Cluster()
+    node = cluster.snapshot.nodes[NodeId("a")]
+    description = replace(node.description, is_shutting_down=True)
+    cluster.apply([PutNode(replace(node, description=description))])
+    cluster.wait(1, restarting="a")
+    cluster.wait(1, dead="a")
+    assert cluster.state("a") is NodeState.DOWN
 
 
 def test_election_restarts_the_delay() -> None:
