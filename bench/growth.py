@@ -67,7 +67,7 @@ async def _measure(nodes: int) -> None:
             value(f"growth_{name}_ms_{nodes}", min(costs) - idle_ms)
         value(f"growth_stall_ms_{nodes}", min([await _stall_ms(cluster) for _ in range(RUNS)]))
         started, cpu = time.monotonic(), time.process_time()
-        cluster.lose([*latest().nodes][: nodes // LOST_SHARE])
+        await cluster.lose([*latest().nodes][: nodes // LOST_SHARE])
         await cluster.wait_until_all_run()
         value(f"growth_replaced_s_{nodes}", time.monotonic() - started)
         value(f"growth_replaced_cpu_s_{nodes}", time.process_time() - cpu)

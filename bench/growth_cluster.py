@@ -55,6 +55,7 @@ from cluster.state.changes import (
     PutNode,
     PutService,
     ReportStatus,
+    SetNodeState,
 )
 from cluster.state.codec import encode_snapshot
 from cluster.state.snapshot import Snapshot
@@ -77,7 +78,7 @@ def at_rest(nodes: int, rng: Random, tasks_per_node: int = TASKS_PER_NODE) -> Sn
     """Return a cluster whose tasks all run."""
     cluster = Cluster(
         ClusterId(new_id(rng)),
-        ClusterSpec(heartbeat_period_s=HEARTBEAT_PERIOD_S),
+        ClusterSpec(heartbeat_period_s=HEARTBEAT_PERIOD_S, replacement_delay_s=0.0),
         b"",
         b"",
         JoinTokens("", ""),
@@ -144,10 +145,15 @@ class SimulatedCluster:
             clock=time.monotonic,
             rng=self._rng,
         )
+
+        def evidence(since: float) -> Evidence:
+            live = {n: it for n, it in sessions.sightings().items() if n not in self._dead}
+            return Evidence(since, live, self._dead)
+
         leader = Leader(
             replica=self.replica,
             proposer=self.proposer,
-            evidence=lambda since: Evidence(since, sessions.sightings(), self._dead),
+            evidence=evidence,
             clock=time.monotonic,
             rng=self._rng,
         )
@@ -162,11 +168,12 @@ class SimulatedCluster:
             for task in tasks:
                 task.cancel()
 
-    def lose(self, nodes: Sequence[NodeId]) -> None:
-        """Let nodes vanish, as when a rack loses power; gossip has noticed."""
+    async def lose(self, nodes: Sequence[NodeId]) -> None:
+        """Let nodes vanish, as when a rack loses power, and skip the time to detect that."""
         for node in nodes:
             self._agents[node].vanish()
         self._dead.update(nodes)
+        await self.proposer.propose([SetNodeState(node, NodeState.DOWN, "") for node in nodes])
 
     async def wait_until_all_run(self) -> None:
         """Return when every service has its replicas on nodes that live."""
