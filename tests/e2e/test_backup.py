@@ -50,6 +50,8 @@ def test_the_only_manager_is_replaced_by_a_new_machine(tmp_path: Path) -> None:
         create_web(api_of(layout, "m1"), replicas=REPLICAS, port=8080)
         before = what_stays(api_of(layout, "m1"))
         hivewire("w2", "leave")
+        # A restored manager would wait three minutes for a node that is Ready in the backup.
+        wait_until("w2 is down", lambda: states(api_of(layout, "m1"))["w2"] == "down")
         file, key = tmp_path / "hive.backup", tmp_path / "key"
         key.write_text(hivewire("m1", "backup", str(file)))
         restore = ("restore", str(file), "--key-file", str(key))
