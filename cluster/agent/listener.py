@@ -168,7 +168,7 @@ class Listener:
 
     def _note_restarts(self, nodes: frozenset[NodeId]) -> None:
         known = self._restart_deadlines
-        if nodes != set(known):
+        if nodes != frozenset(known):
             deadline = asyncio.get_running_loop().time() + RESTART_GRACE_S
             self._restart_deadlines = {node: known.get(node, deadline) for node in nodes}
             asyncio.get_running_loop().call_at(deadline, self._look_again)
