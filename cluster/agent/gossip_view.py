@@ -218,7 +218,8 @@ def with_lost(now: Reading, lost: Mapping[NodeId, str], before: Reading) -> Read
         )
         for scope in scopes
     }
-    return replace(now, lost=lost, stranded_endpoints=stranded_endpoints)
+    occupied = {scope: endpoints for scope, endpoints in stranded_endpoints.items() if endpoints}
+    return replace(now, lost=lost, stranded_endpoints=occupied)
 
 
 def only_lost(reading: Reading, lost: Mapping[NodeId, str]) -> Reading:

@@ -19,6 +19,7 @@ from cluster.agent.gossip_view import (
     Reading,
     Restarts,
     recall,
+    with_lost,
 )
 from cluster.allocation.records import INGRESS_SCOPE, Phase, encode
 from cluster.allocation.tokens import Verifier, new_key
@@ -32,6 +33,7 @@ from tests.unit.agent.objects import (
     B,
     C,
     allocation,
+    endpoint,
     ingress_record,
     record,
     signed,
@@ -237,3 +239,8 @@ def test_applied_rows_are_read() -> None:
     row = RawRecord(B, APPLIED_KEY, encode_applied(["x"]))
     seen = read(said(row))
     assert seen.applied == {NET: {B: frozenset({task_hash("x")})}}
+
+
+def test_reading_forgets_networks_that_the_node_has_left() -> None:
+    before = Reading(endpoints={"removed": (endpoint(B, 2),)})
+    assert with_lost(Reading(), {}, before).stranded_endpoints == {}
