@@ -476,7 +476,7 @@ def _pages(assignment: Assignment) -> Iterator[Assignment]:
     entries = directory.pages(assignment.directory, PAGE_OBJECTS)
     while page := list(islice(objects, PAGE_OBJECTS)):
         tables = {t: {i: v for table, i, v in page if table == t} for t in _TABLES}
-        yield Assignment(directory=next(entries, {}), **tables)
+        yield Assignment(directory=next(entries, Directory()), **tables)
     yield from (Assignment(directory=rest) for rest in entries)
     for file, content in assignment.files.items():
         yield Assignment(files={file: content})
