@@ -130,21 +130,22 @@ class StatefulPlacement:
             locked = locked_nodes(self._snapshot, volume)
             if locked and (nodes is None or not locked.isdisjoint(nodes)):
                 return Restriction(frozenset(), f"volume {volume} is being moved")
-        if bound is not None or task.node is not None:
+        excluded = self._excluded(task, is_bound=bound is not None) if task.node is None else {}
+        allowed = self._nodes if bound is None else bound.nodes
+        reasons = sorted({reason for node, reason in excluded.items() if node in allowed})
+        if not reasons:
             return bound
-        excluded = self._excluded(task)
-        reason = "; ".join(sorted(set(excluded.values()))[:LOCATIONS_SHOWN_MAX])
-        return Restriction(self._nodes.difference(excluded), reason) if excluded else None
+        return Restriction(allowed.difference(excluded), "; ".join(reasons[:LOCATIONS_SHOWN_MAX]))
 
-    def _excluded(self, task: Task) -> dict[NodeId, str]:
-        """Return the nodes on which an unbound task must not start, each with the reason."""
+    def _excluded(self, task: Task, *, is_bound: bool) -> dict[NodeId, str]:
+        """Return the nodes on which a task must not start, each with the reason."""
         excluded = {
             node: f"node {node_name(self._snapshot.nodes[node])} has a stale copy of volume "
             f"{volume}: see `hivewire volume rm --node`"
             for volume in sorted(mounted_volumes(task))
             for node in self._nodes.intersection(self._snapshot.stale_copies.get(volume, ()))
         }
-        if (
+        if not is_bound and (
             excluded  # a stale copy must not push the task onto another replica's files
             or task.spec.placement.replicas_max_per_node == 1  # also while that one is stopped
             or service_labels(self._snapshot, task).get(AT_MOST_ONE_LABEL) == "true"

@@ -48,6 +48,12 @@ def wait_for_nodes(lab: Lab) -> None:
     wait_until("nodes are ready", lambda: lab["m1"].docker("node ls").count("Ready") == 5)
 
 
+def find_leader(lab: Lab) -> Node:
+    wait_for_nodes(lab)
+    rows = lab["m1"].docker("node ls --format '{{.Hostname}} {{.ManagerStatus}}'").splitlines()
+    return next(lab[row.split()[0]] for row in rows if "Leader" in row)
+
+
 @pytest.fixture(scope="module")
 def database() -> Generator[Database]:
     with running_lab(managers=3) as lab:
@@ -62,7 +68,9 @@ def database() -> Generator[Database]:
 
 
 @contextmanager
-def while_copying(manager: Node, status: int, text: str = "") -> Generator[subprocess.Popen[str]]:
+def while_copying(
+    manager: Node, status: int | None, text: str = ""
+) -> Generator[subprocess.Popen[str]]:
     """Run the block during a move to w2, then check the client's exit status and output."""
     command = [HIVEWIRE, "-H", f"unix://{manager.socket}", "volume", "move", "data", "w2"]
     with subprocess.Popen(
@@ -75,7 +83,7 @@ def while_copying(manager: Node, status: int, text: str = "") -> Generator[subpr
             output = "".join(client.communicate(timeout=120))
         finally:
             client.kill()
-    assert client.returncode == status, output
+    assert status in (None, client.returncode), output
     assert text in output
 
 
@@ -149,10 +157,18 @@ def test_move_is_undone_after_a_power_cut(database: Database, victim: str) -> No
 
 def test_move_is_undone_when_the_leader_that_runs_it_fails(database: Database) -> None:
     lab = database.lab
-    wait_for_nodes(lab)
-    rows = lab["m1"].docker("node ls --format '{{.Hostname}} {{.ManagerStatus}}'").splitlines()
-    (leader,) = (lab[row.split()[0]] for row in rows if "Leader" in row)
+    leader = find_leader(lab)
     with while_copying(leader, 1):
         leader.power_off()
     leader.power_on()
     database.assert_move_was_undone()
+
+
+def test_result_is_reported_correctly_after_a_leader_change(database: Database) -> None:
+    """The move survives the election, unless the old leader relayed one of its connections."""
+    lab = database.lab
+    leader = find_leader(lab)
+    with while_copying(lab["m3" if leader.name == "m2" else "m2"], None) as client:
+        leader.power_off()
+    leader.power_on()
+    database.assert_runs_on("w1" if client.returncode else "w2")

@@ -22,10 +22,11 @@ def test_service_keeps_its_volume_through_update_and_redeployment(layout: Layout
         assert result.exit_code == 0, result.output
         return result.output
 
-    def wait_for_start(number: int) -> None:
-        log = layout.data_root(layout.node("w1")) / "docker/volumes/data/_data/log"
+    def wait_for_start(number: int, node: str = "w1") -> None:
+        log = layout.data_root(layout.node(node)) / "docker/volumes/data/_data/log"
         wait_until(
-            "it starts on w1", lambda: log.exists() and log.read_text().count("start") == number
+            f"it starts on {node}",
+            lambda: log.exists() and log.read_text().count("start") == number,
         )
         assert log.read_text() == "stop\n".join(["start\n"] * number)
 
@@ -42,3 +43,5 @@ def test_service_keeps_its_volume_through_update_and_redeployment(layout: Layout
     wait_for_start(3)
     _, row = hivewire("volume ls").splitlines()
     assert row.split() == ["local", "data", "w1", "db.1", "bound"]
+    hivewire("volume move data m1")
+    wait_for_start(4, "m1")

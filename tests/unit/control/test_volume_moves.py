@@ -49,6 +49,17 @@ def test_users_stop_and_start_again(world: World, policy: str, step: MoveStep, n
     assert advance(world, step) == {"db.1": node, "backup.1": node}
 
 
+@pytest.mark.parametrize("event", ["node a availability=drain", f"{DB} image=v2"])
+@pytest.mark.parametrize(("step", "node"), [(MoveStep.COMPLETE, B), (MoveStep.ABORT, A)])
+def test_task_starts_again_during_a_drain_or_update(
+    world: World, event: str, step: MoveStep, node: str
+) -> None:
+    run(world, DB)
+    world.handle(f"{event}\ndecide")
+    assert begin(world) == {"db.1": HELD}
+    assert advance(world, step) == {"db.1": node}
+
+
 def test_other_replicas_keep_running(world: World) -> None:
     run(world, "node c", "node b availability=pause", f"{DB} replicas=2", "node b")
     assert begin(world) == {"db.1": HELD, "db.2": "c"}
@@ -98,6 +109,16 @@ def test_stale_copy_does_not_make_replicas_share_a_volume(world: World) -> None:
     begin(world)
     advance(world, MoveStep.COMPLETE)
     assert "node a has a stale copy" in str(run(world, f"{DB} replicas=2")["db.2"])
+
+
+def test_slot_bound_by_another_volume_does_not_mount_a_stale_copy(world: World) -> None:
+    run(world, DB, "service web replicas=2 volumes=own{{.Task.Slot}} constraints=node.id==a")
+    begin(world)
+    advance(world, MoveStep.COMPLETE)
+    run(world, "service web replicas=2 volumes=own{{.Task.Slot}},data:ro")
+    updated = [task for task in world.tasks() if len(task.spec.mounts) == 2]
+    assert updated
+    assert all(task.node is None and "stale copy" in task.status.error for task in updated)
 
 
 def test_volumes_of_the_same_tasks_move_together(world: World) -> None:
