@@ -61,7 +61,7 @@ _KNOWN = (
     "HostConfig", "NetworkingConfig", "EndpointsConfig", "AutoRemove", "Binds", "CapAdd", "CapDrop",
     "Dns", "DnsOptions", "DnsSearch", "ExtraHosts", "GroupAdd", "LogConfig", "Memory",
     "NetworkMode", "PidsLimit", "PortBindings", "ReadonlyRootfs", "SecurityOpt", "Tmpfs",
-    "CSR", "Expiry", "RenewalGrace",
+    "CSR", "Expiry", "RenewalGrace", "ReplacementDelay",
 )  # fmt: skip
 
 WARNINGS_MAX = 10
