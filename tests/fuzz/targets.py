@@ -189,7 +189,8 @@ def _gossip_machine(data: bytes) -> None:
     for name, machine in (("a", one), ("b", two)):
         machine.attach("net", now=0.1)
         machine.publish("net", "k", name.encode(), now=0.1)
-    run(one, two, start=0.1, end=0.3)
+    # `run` drops greetings to the insider, and a question is not repeated within 20 ms.
+    run(one, two, start=0.1, end=0.27)
     insider.join(two, now=0.3)
     before = seen(two, "net")
     assert len(before) == 2
