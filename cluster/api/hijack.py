@@ -10,7 +10,10 @@ Without that header a client gets the output alone, as the body of an ordinary a
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import select
+import socket
+import termios
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager, suppress
 from typing import TYPE_CHECKING, cast
@@ -37,6 +40,8 @@ LAST_OUTPUT_BYTES_MAX = 4 * 1024 * 1024
 HEAD_PAUSE_S = 0.02
 """Between the answer's head and what follows: docker-py loses what it reads together with the head.
 Docker starts the program in that time."""
+HEAD_PAUSES_MAX = 100
+"""How often that pause is repeated for a client that has not read the headers yet."""
 _NUMBERS = {LogStream.STDOUT: 1, LogStream.STDERR: 2}
 
 
@@ -223,10 +228,24 @@ async def _upgraded(
     transport.resume_reading()
     writer = asyncio.StreamWriter(transport, protocol, reader, asyncio.get_running_loop())
     try:
-        await asyncio.sleep(HEAD_PAUSE_S)
+        for _ in range(HEAD_PAUSES_MAX):
+            await asyncio.sleep(HEAD_PAUSE_S)
+            if not _has_unread_output(writer):
+                break
         yield response, reader, writer
     finally:
         writer.close()
+
+
+def _has_unread_output(writer: asyncio.StreamWriter) -> bool:
+    """Return whether the socket's send queue holds data (SIOCOUTQ).
+
+    On a Unix socket, data stays in that queue until the peer reads it.
+    """
+    connection = None if writer.is_closing() else writer.get_extra_info("socket")
+    if connection is None or connection.family != socket.AF_UNIX:
+        return False
+    return any(fcntl.ioctl(connection.fileno(), termios.TIOCOUTQ, bytes(4)))
 
 
 async def _pass_input(reader: asyncio.StreamReader, program: Streams) -> None:

@@ -120,6 +120,26 @@ async def test_a_client_that_goes_at_once_is_no_error(
     assert not [record for record in caplog.records if record.levelname == "ERROR"]
 
 
+async def test_output_waits_until_a_slow_client_has_read_the_headers(
+    backend: MemoryBackend, tmp_path: Path
+) -> None:
+    """docker-py discards output that it receives together with the headers."""
+    path, body = tmp_path / "socket", {"Cmd": ["echo", "hello"], "AttachStdout": True}
+    async with serve(backend, path), ClientSession(connector=UnixConnector(str(path))) as session:
+        async with session.post("http://x/containers/web.1/exec", json=body) as response:
+            exec_id = (await response.json())["Id"]
+        with socket.socket(socket.AF_UNIX) as client:
+            client.connect(str(path))
+            client.sendall(
+                f"POST /exec/{exec_id}/start HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\n"
+                "Upgrade: tcp\r\nContent-Type: application/json\r\n"
+                "Content-Length: 2\r\n\r\n{}".encode()
+            )
+            await asyncio.sleep(10 * hijack.HEAD_PAUSE_S)
+            assert (await asyncio.to_thread(client.recv, 4096)).endswith(b"\r\n\r\n")
+            assert await asyncio.to_thread(client.recv, 4096) == HELLO
+
+
 async def test_a_detached_command(api: Caller) -> None:
     exec_id = await created(api, "exit", "4")
     await api.post(f"/exec/{exec_id}/start", {"Detach": True})
