@@ -23,9 +23,10 @@ from cluster.api.exchange import Route, fresh_snapshot, require_same_release
 from cluster.api.lookup import find_node
 from cluster.api.streaming import Write, stream_written
 from cluster.api.volume_peer import VolumePeer
-from cluster.api.volume_transfers import EXPORT_PATH, STAGING_PATH
+from cluster.api.volume_transfers import EXPORT_PATH, IMAGE_PATH, STAGING_PATH, ImageRequest
 from cluster.control.slots import is_live, is_wanted
 from cluster.control.volume_moves import LEASE_S, check_move, volume_group
+from cluster.model.container import is_container_image
 from cluster.model.errors import ClusterError, Conflict, Invalid, Unavailable
 from cluster.model.ids import new_id
 from cluster.model.node import Availability, Node, NodeState
@@ -125,6 +126,7 @@ class _Mover:
                 sizes = await self._plan()
                 staging = f"{self._staging}?size={sum(sizes.values())}"
                 async with self._target.request("POST", staging):
+                    await self._pull_images()
                     await self._stop_users()
                     for name, size_bytes in sizes.items():
                         await self._copy(name, size_bytes)
@@ -183,6 +185,18 @@ class _Mover:
                 f"{', '.join(names)}. If you no longer need it, run "
                 f"`hivewire volume rm --node {target.name} {' '.join(names)}`"
             )
+
+    async def _pull_images(self) -> None:
+        """Make sure that the target has the images of the running users, before they stop."""
+        snapshot = self._backend.snapshot()
+        logins = {
+            service.spec.task.image: service.spec.task.registry_auth
+            for user in filter(is_live, running_users(snapshot, self._move))
+            if (service := snapshot.services.get(user.service))
+        }
+        for image in filter(is_container_image, sorted(logins)):
+            await self._report(Progress(f"Pulling {image.partition('@')[0]}"))
+            await self._target.post(IMAGE_PATH, ImageRequest(image, logins[image]))
 
     async def _stop_users(self) -> None:
         move = self._move

@@ -29,15 +29,24 @@ from cluster.api.streaming import (
 )
 from cluster.api.volumes import ended_tasks
 from cluster.confinement import helper_command
+from cluster.images.image import ImageFailure
 from cluster.model.errors import Conflict, Invalid
 from cluster.volumes.catalogue import Volume
 
 EXPORT_PATH = "/hivewire/volume-exports"
 STAGING_PATH = "/hivewire/volume-staging"
+IMAGE_PATH = "/hivewire/volume-images"
 HELPERS_MAX = 8
 """Concurrent helper processes. More are refused: two nodes that wait could deadlock."""
 RELEASE_ATTEMPTS_MAX, RELEASE_RETRY_S = 50, 0.2
 """How long to wait until the agent has cleaned up after a task that the managers have deleted."""
+
+
+class ImageRequest(msgspec.Struct):
+    """An image reference, and its X-Registry-Auth value or an empty string."""
+
+    image: str
+    auth: str
 
 
 class VolumeTransfers:
@@ -54,6 +63,7 @@ class VolumeTransfers:
             ("GET", EXPORT_PATH + "/{name}/size", self.measure),
             ("GET", EXPORT_PATH + "/{name}/data", self.export),
             ("GET", EXPORT_PATH + "/{name}/digest", self.digest),
+            ("POST", IMAGE_PATH, self.ensure_image),
             ("POST", STAGING_PATH + "/{move}", self.open_staging),
             ("PUT", STAGING_PATH + "/{move}/{name}/data", self.receive),
             ("GET", STAGING_PATH + "/{move}/{name}/digest", self.digest),
@@ -86,6 +96,18 @@ class VolumeTransfers:
         async with self._helper("pack", await self._unused(request)) as process:
             pieces = cut_off_on_error(request, read(process))
             return await stream(request, "application/octet-stream", pieces)
+
+    async def ensure_image(self, request: web.Request) -> web.Response:
+        """Pull the image of an `ImageRequest`, unless this node already has it."""
+        try:
+            wanted = msgspec.convert(await read_body_untrusted(request), ImageRequest)
+            pull = self._backend.images.ensure(wanted.image, wanted.auth, is_restart=True)
+            await while_connected(request, pull)
+        except msgspec.ValidationError as error:
+            raise Invalid(f"invalid image request: {error}") from error
+        except ImageFailure as error:
+            raise Conflict(f"failed to pull the image: {error}") from error
+        return answer(None)
 
     async def open_staging(self, request: web.Request) -> web.StreamResponse:
         """Keep a staging area for `size` bytes until the caller disconnects."""

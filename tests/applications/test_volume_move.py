@@ -97,6 +97,16 @@ def move_back(database: Database) -> None:
     database.assert_runs_on("w1")
 
 
+def test_move_is_refused_if_the_target_cannot_pull_the_image(database: Database) -> None:
+    manager = database.lab["m1"]
+    database.lab["w2"].docker("image prune --all --force")
+    before = manager.tasks("db")
+    with database.lab.registry_down():
+        assert "failed to pull" in manager.hivewire("volume move data w2", status=1)
+    assert manager.tasks("db") == before
+    database.assert_move_was_undone()
+
+
 def test_move_is_durable_and_keeps_the_source(database: Database) -> None:
     manager, source, target = (database.lab[name] for name in ("m1", "w1", "w2"))
     assert "Copying data 100%" in manager.hivewire("volume move data w2")
