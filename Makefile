@@ -14,13 +14,14 @@ MINUTES ?= 30
 PYTHONS ?= 3.11 3.12 3.13
 MODE ?= root
 
-.PHONY: help setup demo test check format lint types unit sim netns e2e fresh applications machines vm vm-quick chaos fuzz bench ui browser package lock clean
+.PHONY: help setup demo test check format lint types unit sim netns e2e fresh applications postgres machines vm vm-quick chaos fuzz bench ui browser package lock clean
 
 help:
 	@echo "make demo    run a real cluster of five nodes on this machine and prove that it works"
 	@echo "make test    run the unit, simulator, network, end-to-end and chaos tests"
 	@echo "make fresh   run both on a new, minimal Debian 12 (as root; MODE=root|user|container)"
 	@echo "make applications  run PostgreSQL, nginx and HAProxy through faults, with default timers (as root)"
+	@echo "make postgres  the short PostgreSQL case; HIVEWIRE_MINUTES=30 adds random faults (as root)"
 	@echo "make machines  install the package with ssh and Ansible; upgrade a cluster under load"
 	@echo "make vm      clusters of virtual machines, with each kernel of Debian's (as root, with QEMU)"
 	@echo "make check   format, lint, types, import contracts, unit and simulator tests"
@@ -75,6 +76,9 @@ fresh: setup-fresh
 
 applications: setup-applications
 	$(BIN)/python -m pytest tests/applications -n 3 --dist loadfile --timeout 900
+
+postgres: setup-applications
+	$(BIN)/python -m pytest tests/applications/test_postgres.py --log-cli-level INFO
 
 machines: setup-test
 	$(BIN)/python -m pytest tests/machines -m 'not thorough'

@@ -87,9 +87,10 @@ class Node:
 
     @property
     def pid(self) -> int:
-        """The host's PID of the node's process 1."""
-        assert self._machine, f"{self.name} is powered off"
-        return _child_of(self._machine)
+        """The host's PID of the node's process 1. Raises `OSError` if the node is off."""
+        if (machine := self._machine) is None:
+            raise ProcessLookupError(f"{self.name} is powered off")
+        return _child_of(machine)
 
     def path(self, inside: str | Path) -> Path:
         """Return the host's path to an absolute path of the running node."""
@@ -98,6 +99,17 @@ class Node:
     def run(self, script: str, *, status: int = 0) -> str:
         """Run a shell script on the node and return its output."""
         return run(*self._nsenter(), "sh", "-ec", script, status=status)
+
+    def spawn(self, *command: str) -> subprocess.Popen[str]:
+        """Start a program on the node, with pipes for stdin and stdout.
+
+        Raises:
+            OSError: If the node is powered off.
+        """
+        pipe, discard = subprocess.PIPE, subprocess.DEVNULL
+        return subprocess.Popen(
+            [*self._nsenter(), *command], stdin=pipe, stdout=pipe, stderr=discard, text=True
+        )
 
     def docker(self, arguments: str, *, stdin: str = "", status: int = 0) -> str:
         """Run the Docker client against this node. `arguments` are split as by a shell."""
@@ -302,4 +314,6 @@ def _ip(arguments: str) -> None:
 
 
 def _child_of(process: subprocess.Popen[bytes]) -> int:
-    return int(Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text())
+    if child := Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text():
+        return int(child)
+    raise ProcessLookupError(f"process {process.pid} has no child")
