@@ -38,7 +38,7 @@ from cluster.node.state_file import CorruptMembershipError
 from cluster.runtime import seccomp
 from cluster.runtime.features import missing_programs
 from cluster.task_group import TaskGroup, causes
-from dataplane.kernel import firewalls, preflight
+from dataplane.kernel import firewalls, preflight, tables
 from dataplane.kernel.netns import run_in_namespace
 
 logger = logging.getLogger(__name__)
@@ -60,6 +60,8 @@ def run_daemon(config: NodeConfig) -> None:
         )
         for hindrance in [*hindrances, *missing_programs()]:
             logger.warning("%s", hindrance)
+        for name, value in tables.raise_limits(os.cpu_count() or 1).items():
+            logger.info("kernel limit raised: name=%s value=%d", name, value)
         files_max = open_files.raise_limit()
         _make_directories(config)
         with hold_data_root(config.data_root):

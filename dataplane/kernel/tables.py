@@ -1,0 +1,106 @@
+"""Sizes and reads the kernel's conntrack table and IPv4 neighbor (ARP) table.
+
+Both limits are set for the whole machine, and only root in the initial network namespace may change
+them. The conntrack limit applies to each namespace separately. The neighbor limit applies to all
+namespaces together, and its default of 1,024 is reached by 26 tasks that each call 40 replicas.
+
+Source: arp(7), the kernel's nf_conntrack-sysctl.rst, linux/neighbour.h, kube-proxy's defaults.
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+from pathlib import Path
+
+from dataplane.kernel.channel import Channel
+from dataplane.kernel.netlink import Message, number, unpack_attributes
+
+CONNTRACK_LIMIT = "net.netfilter.nf_conntrack_max"
+NEIGHBOR_LIMIT = "net.ipv4.neigh.default.gc_thresh3"
+NEIGHBOR_SOFT_LIMIT = "net.ipv4.neigh.default.gc_thresh2"
+CONNTRACK_BUCKETS = "net.netfilter.nf_conntrack_buckets"
+_CONNTRACK_COUNT = "net.netfilter.nf_conntrack_count"
+_SYSCTLS = Path("/proc/sys")
+
+NEIGHBORS = 65_536
+"""Room for each of a node's 250 tasks to talk to 250 peers."""
+CONNECTIONS_PER_CPU, CONNECTIONS_MIN, CONNECTIONS_MAX = 32_768, 131_072, 1_048_576
+_CONNECTIONS_PER_BUCKET = 4
+"""The kernel drops a new connection if its hash chain is too long."""
+
+_RTM_GETNEIGHTBL = 66
+_NDTMSG = struct.Struct("=Bxxx")
+_NDTA_THRESH2, _NDTA_THRESH3, _NDTA_CONFIG, _NDTA_STATS = 3, 4, 5, 7
+_ENTRIES = struct.Struct("=4xI")
+"""`ndtc_entries` in struct ndt_config."""
+_FORCED_GC_RUNS = struct.Struct("=72xQ")
+"""`ndts_forced_gc_runs` in struct ndt_stats."""
+
+
+def raise_limits(cpus: int, sysctls: Path = _SYSCTLS) -> dict[str, int]:
+    """Raise the limits that are too low for a node, and return the new values by sysctl name.
+
+    No limit is lowered. One that this process may not write is skipped, as in a container or
+    without root. The conntrack module must already be loaded.
+
+    Args:
+        cpus: Number of CPUs of the machine.
+        sysctls: Mount point of the sysctls.
+    """
+    connections = min(max(cpus * CONNECTIONS_PER_CPU, CONNECTIONS_MIN), CONNECTIONS_MAX)
+    wanted = {
+        NEIGHBOR_LIMIT: NEIGHBORS,
+        NEIGHBOR_SOFT_LIMIT: NEIGHBORS // 2,
+        CONNTRACK_BUCKETS: connections // _CONNECTIONS_PER_BUCKET,
+        CONNTRACK_LIMIT: connections,
+    }
+    raised: dict[str, int] = {}
+    for name, value in wanted.items():
+        path = _path(name, sysctls)
+        try:
+            current = int(path.read_text())
+            is_unlimited = name == CONNTRACK_LIMIT and current == 0
+            if current < value and not is_unlimited:
+                path.write_text(str(value))
+                raised[name] = value
+        except OSError:
+            continue
+    return raised
+
+
+def conntrack_usage() -> tuple[int, int]:
+    """Return the entries and the limit of the calling thread's network namespace.
+
+    Raises:
+        OSError: If the conntrack module is not loaded.
+    """
+    return int(_path(_CONNTRACK_COUNT).read_text()), int(_path(CONNTRACK_LIMIT).read_text())
+
+
+def neighbor_usage() -> tuple[int, int]:
+    """Return an upper bound of the entries that count toward the limit, and the limit.
+
+    Netlink is used because the sysctls exist only in the initial network namespace.
+
+    Raises:
+        OSError: If the kernel does not report the table.
+    """
+    with Channel() as channel:
+        dump = channel.dump(Message(_RTM_GETNEIGHTBL, 0, _NDTMSG.pack(socket.AF_INET)))
+    for received in dump:
+        table = unpack_attributes(received.body[_NDTMSG.size :])
+        if _NDTA_CONFIG not in table:  # the parameters of one device
+            continue
+        (entries,) = _ENTRIES.unpack_from(table[_NDTA_CONFIG])
+        (forced_gc_runs,) = _FORCED_GC_RUNS.unpack_from(table[_NDTA_STATS])
+        # The count includes permanent entries, which are exempt from the limit. The others force a
+        # garbage collection as soon as they exceed the soft limit.
+        if not forced_gc_runs:
+            entries = min(entries, number(table[_NDTA_THRESH2]))
+        return entries, number(table[_NDTA_THRESH3])
+    raise OSError("the kernel reports no IPv4 neighbor table")
+
+
+def _path(name: str, sysctls: Path = _SYSCTLS) -> Path:
+    return sysctls / name.replace(".", "/")
