@@ -172,7 +172,12 @@ def _node_changes(node: _Difference[Node]) -> dict[str, str]:
         **_pair("state", old.state.value, new.state.value),
         **_pair("role", old.spec.role.value, new.spec.role.value),
         **_pair("availability", old.spec.availability.value, new.spec.availability.value),
+        **_pair("conditions", _conditions(old), _conditions(new)),
     }
+
+
+def _conditions(node: Node) -> str:
+    return ",".join(sorted(node.description.conditions)) or "none"
 
 
 def _service_changes(service: _Difference[Service]) -> dict[str, str]:

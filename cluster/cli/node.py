@@ -29,13 +29,17 @@ def node() -> None:
 @node.command("ls")
 @list_options
 def list_nodes(*, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool) -> None:
-    """List the nodes of the cluster; `*` marks this one."""
+    """List the nodes of the cluster; `*` marks this one.
+
+    A CONDITIONS column appears while a node is short of disk space or room in a kernel table.
+    """
     del no_trunc  # ids of nodes are always shown whole, as docker does
     daemon = client()
     nodes = daemon.get("/nodes", {"filters": parse_filters(filters)}).items()
     own_id = daemon.get("/info").text("Swarm.NodeID") if not quiet else ""
     rows = [_row(item, own_id) for item in sorted(nodes, key=_hostname)]
-    show(Table(_HEADERS, rows), style, quiet=quiet)
+    extra = {"Conditions": "CONDITIONS"} if any(row["Conditions"] for row in rows) else {}
+    show(Table(_HEADERS | extra, rows), style, quiet=quiet)
 
 
 def _hostname(item: Document) -> str:
@@ -53,6 +57,7 @@ def _row(item: Document, own_id: str) -> dict[str, str]:
         "Availability": item.text("Spec.Availability").capitalize(),
         "ManagerStatus": standing,
         "EngineVersion": item.text("Description.Engine.EngineVersion"),
+        "Conditions": ",".join(item.texts("Status.Conditions")),
         "Self": str(is_self).lower(),
     }
 

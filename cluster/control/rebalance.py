@@ -79,6 +79,7 @@ class _Spread:
     def __init__(self, snapshot: Snapshot, service: Service) -> None:
         self._groups = {it.id: _groups_of(it, service) for it in snapshot.nodes.values()}
         self._counts = Counter[_Group]()
+        self._targets = [it.id for it in snapshot.nodes.values() if not it.description.conditions]
 
     def add(self, node: NodeId, replicas: int) -> None:
         for group in self._groups[node]:
@@ -88,9 +89,9 @@ class _Spread:
         return [self._counts[group] for group in self._groups[node]]
 
     def better_than(self, node: NodeId) -> list[NodeId]:
-        """Return the nodes with a lower rank, best first."""
+        """Return the nodes with a lower rank and no condition, best first."""
         limit = self.rank(node)
-        ranked = ((self.rank(it), it) for it in self._groups)
+        ranked = ((self.rank(it), it) for it in self._targets)
         return [it for _, it in sorted(pair for pair in ranked if pair[0] < limit)]
 
 

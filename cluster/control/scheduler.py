@@ -3,7 +3,8 @@
 A node must pass every filter; among those that do, the task goes where it spreads its service best.
 A task that fits nowhere says why, in swarmkit's words, and waits. `stateful` narrows the choice
 for tasks with local volumes, and holds back at-most-one tasks. `slot_history` names the nodes
-that a restart prefers and avoids.
+that a restart prefers and avoids. A node with a condition is used last, and one under disk pressure
+only for tasks that already belong there.
 
 Invariants: only READY nodes get tasks, and only ACTIVE ones unless the slot is bound to the node.
 The tasks of a node that have not ended have different gateway hosts. Those that can run at the same
@@ -27,10 +28,18 @@ from cluster.control.slot_history import (
     FAILURES_WINDOW_S,
     avoided_nodes,
     preferred_nodes,
+    slot_nodes,
 )
 from cluster.control.slots import is_wanted
-from cluster.control.stateful import Restriction, StatefulPlacement, is_bound_to, takes_bound_tasks
+from cluster.control.stateful import (
+    Restriction,
+    StatefulPlacement,
+    is_bound_to,
+    takes_bound_tasks,
+    volume_nodes,
+)
 from cluster.model.barrier import Barrier, no_barrier
+from cluster.model.conditions import Condition
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.node import Availability, Feature, Node, NodeState, go_architecture, node_name
 from cluster.model.service import PortSpec, Resources
@@ -57,10 +66,10 @@ def decide(snapshot: Snapshot, now: float, barrier: Barrier = no_barrier) -> lis
     stateful = StatefulPlacement(snapshot)
     changes: list[Change] = []
     left: list[tuple[Task, _Equals]] = []
-    candidates: dict[tuple[_Equals, Restriction | None], list[_Rank]] = {}
+    candidates: dict[_Key, list[_Rank]] = {}
 
     def choose(task: Task, equals: _Equals, restriction: Restriction | None) -> _Seat | None:
-        key = (equals, restriction)
+        key = (equals, restriction, filters.exemptions(task))
         if key not in candidates:
             candidates[key] = _candidates(task, seats, restriction)
         return _choose(task, candidates[key], seats, filters) if candidates[key] else None
@@ -121,6 +130,8 @@ _Equals = tuple[
     ServiceId, int, TaskId | None, tuple[PortSpec, ...] | None, NodeId | None, tuple[NodeId, ...]
 ]
 """What tasks have in common that differ in nothing the scheduler looks at."""
+_Key = tuple[_Equals, Restriction | None, frozenset[NodeId]]
+"""Tasks with the same key fit the same nodes. The set is `_Filters.exemptions`."""
 
 
 def _pending(waiting: Group) -> list[tuple[Task, _Equals]]:
@@ -293,6 +304,11 @@ class _Filters:
         encrypted = [n for n in snapshot.networks.values() if n.spec.is_encrypted]
         self._encrypted = {network.id for network in encrypted}
         self._is_ingress_encrypted = any(network.spec.ingress for network in encrypted)
+        self._snapshot = snapshot
+        short = [node for node in snapshot.nodes.values() if node.description.conditions]
+        self._full = frozenset(
+            node.id for node in short if Condition.DISK_PRESSURE in node.description.conditions
+        )
         self.all: tuple[tuple[Callable[[Task, _Seat], bool], str], ...] = (
             (partial(_is_available, snapshot), "{nodes} not available for new tasks"),
             (_has_resources, "insufficient resources on {nodes}"),
@@ -305,6 +321,18 @@ class _Filters:
             (_has_replicas_left, "max replicas per node limit exceed"),
             (_has_gateway_host, "task limit reached on {nodes}"),
         )
+        if self._full:
+            self.all += ((self._has_disk_space, "disk pressure on {nodes}"),)
+
+    def exemptions(self, task: Task) -> frozenset[NodeId]:
+        """Return the nodes under disk pressure to which a task belongs, and may therefore go."""
+        if not self._full:
+            return self._full
+        own = slot_nodes(self._snapshot, task) | volume_nodes(self._snapshot, task)
+        return self._full.intersection(own)
+
+    def _has_disk_space(self, task: Task, seat: _Seat) -> bool:
+        return seat.node.id not in self._full or seat.node.id in self.exemptions(task)
 
     def _has_networks(self, task: Task, seat: _Seat) -> bool:
         is_encrypted = {attachment.network in self._encrypted for attachment in task.attachments}
@@ -366,7 +394,7 @@ def _has_gateway_host(_: Task, seat: _Seat) -> bool:
     return len(seat.load.gateway_hosts) < TASKS_PER_NODE_MAX + seat.is_lent
 
 
-_Rank = tuple[int, int, tuple[int, ...], int, int, NodeId]
+_Rank = tuple[int, int, int, tuple[int, ...], int, int, NodeId]
 
 
 def _candidates(task: Task, seats: _Seats, restriction: Restriction | None) -> list[_Rank]:
@@ -375,7 +403,7 @@ def _candidates(task: Task, seats: _Seats, restriction: Restriction | None) -> l
     Each has a lower bound of its rank, which is cheap; `_choose` corrects those that come first.
     """
     nodes = _eligible(task, seats, restriction)
-    ranked: list[_Rank] = [(0, 0, (), 0, seats.load(node).active_total, node) for node in nodes]
+    ranked: list[_Rank] = [(0, 0, 0, (), 0, seats.load(node).active_total, node) for node in nodes]
     heapify(ranked)
     return ranked
 
@@ -434,6 +462,7 @@ def _rank(task: Task, seat: _Seat, groups: Counter[tuple[str, ...]]) -> _Rank:
     return (
         avoided.index(seat.node.id) + 1 if seat.node.id in avoided else 0,
         failures if failures >= FAILURES_MAX else 0,
+        len(seat.node.description.conditions),
         tuple(groups[path[:depth]] for depth in range(1, len(path) + 1)) if path else (),
         seat.load.active.get(task.service, 0),
         seat.load.active_total,
@@ -451,12 +480,12 @@ def _explain(
     stateful: StatefulPlacement,
 ) -> list[Change]:
     """Tell each task of `left`, unless it was told, what kept it from every node."""
-    errors: dict[tuple[_Equals, Restriction | None], str] = {}
+    errors: dict[_Key, str] = {}
     changes: list[Change] = []
     for task, equals in left:
         with barrier(task.service), seats.lent_to(task):
             restriction = _restriction(seats.snapshot, task, stateful)
-            key = (equals, restriction)
+            key = (equals, restriction, filters.exemptions(task))
             if key not in errors:
                 eligible = map(seats.of, sorted(_eligible(task, seats, restriction)))
                 errors[key] = _no_suitable_node(task, eligible, filters, restriction)

@@ -1,19 +1,21 @@
 """Passes a summary of a slot's earlier tasks to the next one, for the scheduler (pure).
 
 The summary travels with the task because the reaper prunes ended tasks. A restart prefers the
-slot's last good node, which has the image even if the registry is down. These are preferences only:
-the scheduler's filters and the rules of `stateful` take precedence.
+slot's last good node, which has the image even if the registry is down, unless its disk is nearly
+full. These are preferences only: the scheduler's filters and the rules of `stateful` take
+precedence.
 """
 
 from __future__ import annotations
 
 from cluster.control.restart import ENDED_BY_ITSELF
 from cluster.control.slots import is_wanted, made_at
+from cluster.model.conditions import Condition
 from cluster.model.ids import NodeId
 from cluster.model.service import TaskSpec
 from cluster.model.task import ATTEMPTS_RECORDED_MAX, SlotHistory, Task, TaskState, is_ended
 from cluster.state.snapshot import Snapshot
-from cluster.state.tasks import Group
+from cluster.state.tasks import NO_TASKS, Group
 
 FAILURES_MAX = 5
 """A node is used last after this many failures within `FAILURES_WINDOW_S`, as in SwarmKit."""
@@ -69,11 +71,28 @@ def preferred_nodes(snapshot: Snapshot, task: Task) -> list[frozenset[NodeId]]:
     history = task.history
     if history is None or not history.is_restart or task.node is not None:
         return []
-    choices = [{history.last_good_node}] if history.last_good_node else []
+    good = snapshot.nodes.get(history.last_good_node) if history.last_good_node else None
+    is_usable = good is not None and Condition.DISK_PRESSURE not in good.description.conditions
+    choices = [{good.id}] if good and is_usable else []
     if len(history.avoided_nodes) >= AVOIDED_NODES_BEFORE_COLOCATION:
         running = snapshot.tasks.by_service[task.service].derive(_running_images)
         choices.append({node for node, image in running if image == task.spec.image})
     return [frozenset(nodes).difference(history.avoided_nodes) for nodes in choices]
+
+
+def slot_nodes(snapshot: Snapshot, task: Task) -> set[NodeId]:
+    """Return the nodes on which a task's slot has or had a task, as far as that is known."""
+    by_slot = snapshot.tasks.by_service.get(task.service, NO_TASKS).derive(_nodes_by_slot)
+    recorded = (task.node, task.history.last_good_node if task.history else None)
+    others = by_slot.get(task.slot, ()) if task.slot else ()
+    return {node for node in (*recorded, *others) if node}
+
+
+def _nodes_by_slot(tasks: Group) -> dict[int, set[NodeId | None]]:
+    nodes: dict[int, set[NodeId | None]] = {}
+    for task in tasks.values():
+        nodes.setdefault(task.slot, set()).add(task.node)
+    return nodes
 
 
 def _attempts_after(before: Task, now: float) -> tuple[float, ...]:

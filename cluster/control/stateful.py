@@ -72,6 +72,17 @@ def is_bound_to(snapshot: Snapshot, task: Task, node: Node) -> bool:
     return any(it is not None and it.node == node.id and not it.is_released for it in recorded)
 
 
+def volume_nodes(snapshot: Snapshot, task: Task) -> set[NodeId]:
+    """Return the nodes with the volumes of a task's own slot, or with volumes that it follows."""
+    follows = follows_volumes(snapshot.services.get(task.service))
+    return {
+        binding.node
+        for mount in local_mounts(task.spec, service_labels(snapshot, task))
+        for binding in bindings_of(snapshot, volume_name(task, mount))
+        if follows or binding.slot == task.slot
+    }
+
+
 def is_slot_in_use(snapshot: Snapshot, standby: Task) -> bool:
     """Return whether another task of a standby's slot was told to run, and has not ended."""
     return slot_name(standby) in snapshot.tasks.by_service[standby.service].derive(_slots_in_use)

@@ -27,6 +27,7 @@ from cluster.dispatch.messages import DialBack, LogRecord, ManagerAddress, Regis
 from cluster.dispatch.outbox import StatusOutbox
 from cluster.dispatch.session import managers_in
 from cluster.model.assignment import Assignment, ClusterInfo
+from cluster.model.conditions import Condition
 from cluster.model.errors import ClusterError
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.logs import LogOptions
@@ -131,6 +132,7 @@ class SessionClient:
         """Set when a manager says, over an established session, that this node was removed."""
         self._manager: NodeId | None = None
         self._channel: Channel | None = None
+        self._conversation: Conversation | None = None
         self._is_hanging_up = False
         """The end of the session is this node's wish, not a failure."""
         self._sessions = self._failures = 0
@@ -144,6 +146,11 @@ class SessionClient:
     def report(self, statuses: Mapping[TaskId, TaskStatus]) -> None:
         """Tell the managers the latest statuses of some tasks, as soon as there is a manager."""
         self._outbox.put(statuses)
+
+    def report_conditions(self, conditions: frozenset[Condition]) -> None:
+        """Send the node's conditions in the current session. The next takes the registration's."""
+        if self._conversation is not None:
+            self._conversation.report_conditions(conditions)
 
     async def announce_restart(self, node: NodeId) -> None:
         """Announce that this node's daemon is restarting, and wait until that is committed."""
@@ -245,7 +252,7 @@ class SessionClient:
             try:
                 lost = await self._converse(channel)
             finally:
-                self._manager = self._channel = None
+                self._manager = self._channel = self._conversation = None
         if self._is_hanging_up:
             self._is_hanging_up = False
             return lost
@@ -266,7 +273,8 @@ class SessionClient:
             dial_back=self._take_ticket,
             restarting=self._restarting,
         )
-        return await Conversation(channel, user, self._timing.session, self._rng).hold()
+        self._conversation = Conversation(channel, user, self._timing.session, self._rng)
+        return await self._conversation.hold()
 
     def _take_ticket(self, request: DialBack) -> None:
         with suppress(asyncio.QueueFull):

@@ -41,6 +41,7 @@ from cluster.dispatch.messages import (
 )
 from cluster.dispatch.outbox import StatusOutbox
 from cluster.model.assignment import ClusterInfo
+from cluster.model.conditions import Condition
 from cluster.task_group import TaskGroup
 
 logger = logging.getLogger(__name__)
@@ -98,6 +99,7 @@ class Conversation:
         """As this session has told it."""
         self._period_s = 5.0
         self._beat_now = asyncio.Event()
+        self._conditions = user.registration.description.conditions
         self._acks: asyncio.Queue[int] = asyncio.Queue()
 
     async def hold(self) -> SessionLost:
@@ -117,6 +119,12 @@ class Conversation:
         finally:
             await self._channel.close(CloseCode.NORMAL, "")
         return lost
+
+    def report_conditions(self, conditions: frozenset[Condition]) -> None:
+        """Set the conditions that heartbeats carry. A change is sent at once."""
+        if conditions != self._conditions:
+            self._conditions = conditions
+            self._beat_now.set()
 
     async def _greet(self) -> None:
         self._user.inbox.begin_session()
@@ -184,7 +192,8 @@ class Conversation:
                 number += 1
                 asked_at = asked_at or now
                 async with asyncio.timeout(self._timing.ack_s):
-                    await self._send(Heartbeat(number, self._user.restarting.is_set()))
+                    is_restarting = self._user.restarting.is_set()
+                    await self._send(Heartbeat(number, is_restarting, self._conditions))
                 jitter = self._rng.uniform(1 - HEARTBEAT_JITTER, 1 + HEARTBEAT_JITTER)
                 next_beat_at = now + self._period_s * jitter
             due = next_beat_at

@@ -15,6 +15,7 @@ from ipaddress import IPv4Address, IPv4Network, ip_address
 import msgspec
 
 from cluster.model.assignment import Assignment, ClusterInfo, NodeInfo
+from cluster.model.conditions import Condition
 from cluster.model.ids import ID_LENGTH, FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.logs import LogOptions, LogStream
 from cluster.model.node import NodeDescription, sanitized_description
@@ -99,6 +100,7 @@ class Heartbeat:
     number: int
     is_restarting: bool = False
     """The daemon is about to stop, and leaves its tasks running. Holds for the whole session."""
+    conditions: frozenset[Condition] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)

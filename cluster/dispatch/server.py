@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 from typing import assert_never
 
@@ -64,6 +64,7 @@ from cluster.dispatch.statuses import RETRY_S, Propose, StatusBatcher, StatusSta
 from cluster.dispatch.write_budget import WriteBudget
 from cluster.fault_barrier import FaultBarrier
 from cluster.model.assignment import Assignment, ClusterInfo
+from cluster.model.conditions import Condition
 from cluster.model.errors import ClusterError, FailedPrecondition, NotFound
 from cluster.model.ids import NodeId, new_id
 from cluster.model.text import loggable
@@ -131,6 +132,7 @@ class _Session:
     """What the assignment that it was told follows from."""
     status_batch: asyncio.Task[None] | None = None
     is_restarting: bool = False
+    must_describe: asyncio.Event = field(default_factory=asyncio.Event)
 
     @property
     def node(self) -> NodeId:
@@ -344,7 +346,7 @@ class SessionServer:
         try:
             async with TaskGroup() as group:
                 group.create_task(self._tell(session))
-                group.create_task(self._describe(session, address))
+                group.create_task(self._keep_described(session, address))
                 group.create_task(self._listen(session, group))
         finally:
             self.logs.detach(node, logs)
@@ -414,6 +416,24 @@ class SessionServer:
                 f"the node has already seen {session.hello.sequence}",
             ) from None
 
+    async def _keep_described(self, session: _Session, address: str) -> None:
+        while True:
+            await self._describe(session, address)
+            await session.must_describe.wait()
+            session.must_describe.clear()
+
+    def _take_conditions(self, session: _Session, conditions: frozenset[Condition]) -> None:
+        """Compare with the stored conditions, which a concurrent `node update` may have reset."""
+        registration = session.hello.registration
+        has_changed = conditions != registration.description.conditions
+        if has_changed:
+            description = replace(registration.description, conditions=conditions)
+            registration = replace(registration, description=description)
+            session.hello = replace(session.hello, registration=registration)
+        node = self._replica.snapshot().nodes.get(session.node)
+        if has_changed or (node is not None and node.description.conditions != conditions):
+            session.must_describe.set()
+
     async def _describe(self, session: _Session, address: str) -> None:
         """See to it that the replicated state knows what the node says of itself."""
         while True:
@@ -465,6 +485,7 @@ class SessionServer:
                     session.is_restarting = True
                     self._check_still_welcome(session)
                     self._sighted.set()
+                self._take_conditions(session, message.conditions)
                 await session.send(HeartbeatAck(number))
             case StatusBatch():
                 if session.status_batch is not None and not session.status_batch.done():

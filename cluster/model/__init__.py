@@ -7,6 +7,7 @@ Modules:
     assignment: what a node is told
     barrier: lets pure code isolate failures per object
     cluster: the cluster's settings, trust and keys
+    conditions: shortages of disk space and kernel tables that a node reports
     container: mounts, secrets, health checks and limits of a task
     duration: parses Go durations
     errors: what can be wrong with a request

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
+from cluster.model.conditions import Condition
 from cluster.model.ids import NodeId
 from cluster.model.meta import Meta
 from cluster.model.text import printable
@@ -121,6 +122,8 @@ class NodeDescription:
     """The machine is shutting down, or has not registered since. It receives no new tasks."""
     has_just_rebooted: bool = False
     """The node recently returned from a reboot, so other nodes may be about to return too."""
+    conditions: frozenset[Condition] = frozenset()
+    """Its shortages. Heartbeats update them between registrations."""
 
 
 def sanitized_description(description: NodeDescription) -> NodeDescription:
@@ -178,6 +181,11 @@ class Node:
 def node_name(node: Node) -> str:
     """Return what a node is called: its given name, else its host name."""
     return node.spec.name or printable(node.description.hostname)
+
+
+def current_conditions(node: Node) -> frozenset[Condition]:
+    """Return a node's conditions; none if it is down, because its last report is outdated."""
+    return frozenset() if node.state is NodeState.DOWN else node.description.conditions
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ Modules:
     boot: identifies the current boot of the machine
     bootstrap: the first objects and files of a cluster
     cleanup: stops what a daemon has left running
+    conditions: measures its disk and kernel tables
     config: its settings
     daemon: the process
     descriptors: how many files and sockets each part may open

@@ -14,7 +14,7 @@ from cluster import syscalls
 from cluster.model.cluster import ENCRYPTED_PATH_PORT
 from cluster.model.finding import Finding, Verdict
 from cluster.model.node import GOSSIP_PORT
-from cluster.node import state_file
+from cluster.node import conditions, state_file
 from cluster.node.config import CONTROL_PORT, NodeConfig
 from cluster.runtime import seccomp
 from cluster.runtime.cgroups import Cgroups
@@ -49,6 +49,7 @@ def check_without_daemon(data_root: Path) -> list[Finding]:
     """Return the same of a machine where no daemon runs, and whether one can start."""
     hostname = socket.gethostname()
     found = check_machine(hostname)
+    found += conditions.judge_samples(hostname, conditions.measure(data_root, None))
     is_member = (data_root / state_file.FILE_NAME).exists()
     if is_member:
         text = "this machine is in a cluster, and its daemon does not run: start `hivewire daemon`"

@@ -40,11 +40,12 @@ from cluster.images.registry import Registry
 from cluster.images.relay import Relay
 from cluster.images.store import ImageStore
 from cluster.model.cluster import Cluster
+from cluster.model.conditions import Condition, describe_conditions
 from cluster.model.errors import Unavailable
 from cluster.model.finding import Finding
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.logs import LogOptions
-from cluster.node import facts
+from cluster.node import conditions, facts
 from cluster.node.config import NodeConfig
 from cluster.node.lives import Lives
 from cluster.runtime.base import LogLine
@@ -111,7 +112,10 @@ class Node:
         """See `Backend`."""
         node = self._config.node_namespace
         dropping = await asyncio.to_thread(run_in_namespace, node, firewalls.dropping)
-        return [*missing_programs(), *dropping]
+        warnings = [*missing_programs(), *dropping]
+        if shortages := describe_conditions(self._conditions):
+            warnings.append(f"this node {shortages}: see `hivewire doctor`")
+        return warnings
 
     def snapshot(self) -> Snapshot:
         """See `Backend`."""
@@ -223,10 +227,16 @@ class Node:
             check_machine, self._facts.hostname, self._config.node_namespace
         )
         found += await asyncio.to_thread(check_before_joining, self._facts.hostname, self._config)
+        samples = await asyncio.to_thread(
+            conditions.measure, self._config.data_root, self._config.node_namespace
+        )
+        found += conditions.judge_samples(self._facts.hostname, samples, self._conditions)
         member = self._member
         if member is not None:
             from cluster.node.link_checks import check_cluster
 
+            nodes = self.snapshot().nodes.values()
+            found += conditions.judge_nodes(it for it in nodes if it.id != member.record.node)
             device = member.record.data_device
             found += await check_cluster(member, self._facts.hostname, device, self.now)
         return found
@@ -313,6 +323,11 @@ class Node:
     @property
     def _member(self) -> Member | None:
         return self._lives.member
+
+    @property
+    def _conditions(self) -> frozenset[Condition]:
+        agent = None if self._member is None else self._member.agent
+        return frozenset() if agent is None else agent.monitor.stats.conditions
 
     def _new_member(
         self, record: MembershipRecord, vault: Vault, begin_anew: Callable[[], None]

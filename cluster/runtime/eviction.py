@@ -18,6 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from cluster.file_tree import Usage, measure_tree, remove_tree
+from cluster.model.conditions import Resource, Sample
 from cluster.runtime.base import RuntimeFailure
 from cluster.runtime.oci import ETC_FILES
 from cluster.runtime.prepare import LAYER
@@ -63,6 +64,22 @@ class Pressure:
             return None
         largest = max(layers, key=layers.__getitem__)
         return largest if layers[largest] >= self._total * LAYER_SHARE_MIN else None
+
+
+def sample_disk(path: Path) -> tuple[Sample, Sample]:
+    """Return the use of bytes and inodes on the file system of `path`.
+
+    Blocks that are reserved for root count as used.
+
+    Raises:
+        OSError: If the file system cannot be queried.
+    """
+    disk = os.statvfs(path)
+    used_blocks = disk.f_blocks - disk.f_bavail
+    return (
+        Sample(Resource.DISK_BYTES, used_blocks * disk.f_frsize, disk.f_blocks * disk.f_frsize),
+        Sample(Resource.DISK_INODES, disk.f_files - disk.f_favail, disk.f_files),
+    )
 
 
 async def watch_disk(directory: Path, evict: Callable[[str, str], Awaitable[None]]) -> None:

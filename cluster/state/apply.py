@@ -365,6 +365,12 @@ class Draft:
                 if merged != node and change.timestamp:
                     merged = replace(merged, meta=replace(node.meta, updated_at=change.timestamp))
             case c.DescribeNode():
+                # Likewise for conditions, which therefore never make `node update` fail.
+                conditions = change.description.conditions
+                if node.description.conditions != conditions:
+                    described = replace(node.description, conditions=conditions)
+                    node = replace(node, description=described)
+                    self._nodes = {**self._nodes, change.id: node}
                 merged = replace(
                     node,
                     description=self._with_own_key(change.id, change.description),

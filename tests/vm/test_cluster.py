@@ -53,6 +53,35 @@ def test_an_encrypted_network_uses_the_kernels_wireguard(cluster: Cluster) -> No
     docker(manager, "service", "rm", "safe")
 
 
+def test_kernel_tables_are_raised_and_watched(cluster: Cluster) -> None:
+    manager, worker = cluster.manager, cluster.worker
+    neighbors, conntrack = "/proc/sys/net/ipv4/neigh/default", "/proc/sys/net/netfilter"
+    limits = f"cat {neighbors}/gc_thresh[23] {conntrack}/nf_conntrack_max"
+    assert worker.run(limits).split() == ["32768", "65536", "131072"]
+
+    def add_neighbors(subnet: int, state: str) -> None:
+        entry = f"neigh add 198.19.{subnet}.& lladdr 02:00:00:00:00:01 nud {state} dev lan"
+        worker.run(f"seq 250 | sed 's/.*/{entry}/' | ip -netns crowd -batch -")
+
+    worker.run(f"echo 140 >{neighbors}/gc_thresh2; echo 300 >{neighbors}/gc_thresh3")
+    worker.run("ip netns add crowd; ip -netns crowd link add lan up type bridge")
+    add_neighbors(1, "permanent")
+    doctor = f"curl -s --unix-socket {SOCKET} http://localhost/hivewire/doctor"
+    assert "NeighborPressure" not in worker.run(doctor), "permanent entries have no limit"
+    worker.run("ip -netns crowd neigh flush dev lan nud permanent")
+    add_neighbors(2, "reachable")
+    cluster.wait_until(
+        "the manager knows",
+        lambda: "NeighborPressure" in manager.run(f"curl -s --unix-socket {SOCKET} http://x/nodes"),
+    )
+    worker.run("ip netns delete crowd")
+    worker.run(f"echo 65536 >{neighbors}/gc_thresh3; echo 32768 >{neighbors}/gc_thresh2")
+    cluster.wait_until(
+        "the condition ends",
+        lambda: "Pressure" not in manager.run(f"curl -s --unix-socket {SOCKET} http://x/nodes"),
+    )
+
+
 def test_connections_outlive_a_killed_daemon(cluster: Cluster) -> None:
     client, entry = cluster.manager, cluster.worker
     asking = f"while test ! -e /run/enough; do {question(entry)} || echo lost; done"

@@ -11,7 +11,14 @@ from cluster.api.docker_json.cluster import read_availability
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.service_view import meta_view
 from cluster.model.errors import Invalid
-from cluster.model.node import Node, NodeSpec, Role, sanitized_description, without_zone
+from cluster.model.node import (
+    Node,
+    NodeSpec,
+    Role,
+    current_conditions,
+    sanitized_description,
+    without_zone,
+)
 
 _PLUGINS: tuple[Mapping[str, str], ...] = ({"Type": "Network", "Name": "overlay"},)
 
@@ -47,6 +54,8 @@ def node_view(node: Node, raft: RaftView, tls_info: Mapping[str, str]) -> Json:
     status: Json = {"State": node.state.value, "Addr": without_zone(node.address)}
     if node.message:
         status["Message"] = node.message
+    if conditions := current_conditions(node):
+        status["Conditions"] = sorted(condition.value for condition in conditions)
     view: Json = {
         "ID": node.id,
         **meta_view(node.meta),

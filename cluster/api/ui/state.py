@@ -16,6 +16,7 @@ from cluster.api.ui.rows import EventRow, Level, NetworkRow, NodeRow, ServiceRow
 from cluster.api.ui.timeline import failures, has_failed, replica_name
 from cluster.control.slot_updates import EligibleNodes
 from cluster.control.slots import SlotKey, slot_key
+from cluster.model.conditions import describe_conditions
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.network import Network
 from cluster.model.node import Node, NodeState, node_name
@@ -52,6 +53,8 @@ def node_row(node: Node, leader: NodeId | None, belief: str) -> NodeRow:
         state, level, problem = belief, "warning", "has missed a gossip probe"
     elif node.state is not NodeState.READY:
         level, problem = "warning", "has no session with a manager"
+    elif node.description.conditions:
+        level, problem = "warning", describe_conditions(node.description.conditions)
     return NodeRow(
         name=node_name(node),
         role="leader" if node.id == leader else node.spec.role.value,

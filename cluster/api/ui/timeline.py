@@ -57,7 +57,7 @@ def event_row(event: Event) -> EventRow | None:
         return EventRow(at, "change", subject, f"{event.kind} {event.action}d")
     parts = [
         f"{name} {details[f'{name}.old']} → {details[f'{name}.new']}"
-        for name in ("state", "role", "availability", "replicas", "image")
+        for name in ("state", "role", "availability", "conditions", "replicas", "image")
         if f"{name}.new" in details
     ]
     if update := details.get("updatestate.new", ""):
@@ -67,7 +67,7 @@ def event_row(event: Event) -> EventRow | None:
     if not parts:
         return None
     is_fault = details.get("state.new") == "down" or certificate == "failed" or "paused" in update
-    if is_fault:
+    if is_fault or details.get("conditions.new", "none") != "none":
         return EventRow(at, "fault", subject, ", ".join(parts))
     return EventRow(
         at, "update" if event.kind == "service" else "change", subject, ", ".join(parts)

@@ -14,6 +14,7 @@ from cluster.api.exposition import Family, Metric, collect
 from cluster.node.agent import AgentStats
 from cluster.node.manager import ManagerStats
 from cluster.node.metrics.agent import DNS, DRIVER, SESSION, WORKER
+from cluster.node.metrics.conditions import CONDITIONS
 from cluster.node.metrics.edge import EDGE
 from cluster.node.metrics.gossip import GOSSIP
 from cluster.node.metrics.manager import CLUSTER, PORT, RAFT, SESSIONS
@@ -22,6 +23,7 @@ from cluster.node.metrics.tunnels import TUNNELS
 
 CATALOGUE: tuple[tuple[str, Sequence[Metric[Any]]], ...] = (
     ("Process", PROCESS),
+    ("Node conditions", CONDITIONS),
     ("Gossip", GOSSIP),
     ("Session with a manager", SESSION),
     ("Tasks and data plane", (*WORKER, *DRIVER)),
@@ -44,6 +46,7 @@ def families(
     """Return all metrics of which there are values."""
     found = collect(PROCESS, process)
     if agent is not None:
+        found += collect(CONDITIONS, agent.conditions)
         found += collect(SESSION, agent.session)
         found += collect(DRIVER, agent.driver)
         found += collect(DNS, agent.dns)

@@ -8,7 +8,8 @@ from cluster.api.exposition import Kind, Metric
 from cluster.consensus.node import NodeStats
 from cluster.dispatch.port import PortStats
 from cluster.dispatch.server import ServerStats
-from cluster.model.node import NodeState
+from cluster.model.conditions import Condition
+from cluster.model.node import NodeState, current_conditions
 from cluster.model.service import RestartCondition
 from cluster.model.task import TaskState
 from cluster.state.snapshot import Snapshot
@@ -18,6 +19,11 @@ from cluster.state.tasks import NO_TASKS
 def _nodes(state: Snapshot) -> dict[str, float]:
     found = Counter(node.state for node in state.nodes.values())
     return {node_state.value: found[node_state] for node_state in NodeState}
+
+
+def _conditions(state: Snapshot) -> dict[str, float]:
+    found = Counter(it for node in state.nodes.values() for it in current_conditions(node))
+    return {condition.value: found[condition] for condition in Condition}
 
 
 def _tasks(state: Snapshot) -> dict[str, float]:
@@ -267,6 +273,13 @@ CLUSTER: tuple[Metric[Snapshot], ...] = (
         "Nodes by what the managers believe of them.",
         _nodes,
         ("state",),
+    ),
+    Metric(
+        Kind.GAUGE,
+        "hivewire_cluster_node_conditions",
+        "Nodes that report each condition and are not down.",
+        _conditions,
+        ("condition",),
     ),
     Metric(
         Kind.GAUGE,

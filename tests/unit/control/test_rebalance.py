@@ -30,6 +30,7 @@ def rebalance(world: World) -> int:
         ("replicas=6 restart=none update=order:start-first,parallelism:0", "", "aabbcc"),
         ("replicas=6 constraints=node.labels.ok==1", "", "aaabbb"),
         ("replicas=6", "availability=pause", "aaabbb"),
+        ("replicas=6", "conditions=ConntrackPressure", "aaabbb"),
         ("replicas=8 memory=1", "memory=1", "aaaabbbc"),
         ("replicas=8 spread=node.labels.ok", "label.ok=2", "aabbcccc"),
         ("replicas=3 volumes=d{{.Task.Slot}}", "", "aaa"),

@@ -4,7 +4,7 @@ Each command is a line; a word `key=value` sets something. Times are seconds sin
 
     cluster [pool=CIDR,...] [size=24] [history=5]
     node NAME [role=worker] [state=ready] [availability=active] [cpus=4] [memory=8] [label.K=V]
-        [lacks=users,...] [version=0.1.0]
+        [lacks=users,...] [version=0.1.0] [conditions=DiskPressure,...]
     network NAME [subnet=CIDR] [gateway=IP] [range=CIDR] [ingress=yes]
     service NAME [replicas=1] [mode=replicated] [networks=A,B] [ports=8080:80/tcp/ingress,...]
         [endpoint=vip] [image=X] [constraints=node.role==manager,...] [spread=node.labels.K,...]
@@ -34,6 +34,7 @@ from random import Random
 from cluster.control import allocator, batch, orchestrator, reaper, scheduler
 from cluster.control.incremental import IncrementalBatch
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
+from cluster.model.conditions import Condition
 from cluster.model.container import Mount, MountKind
 from cluster.model.errors import ClusterError, NotFound
 from cluster.model.ids import ClusterId, NetworkId, NodeId, ServiceId, TaskId
@@ -227,6 +228,7 @@ class World:
                 memory_bytes=int(options.get("memory", "8")) << 30,
                 networks=tuple(filter(None, options.get("uses", "").split(","))),
                 features=frozenset(Feature) - set(options.get("lacks", "").split(",")),
+                conditions=frozenset(it for it in Condition if it in options.get("conditions", "")),
             ),
             index=index,
             address=f"192.168.0.{index}",

@@ -35,6 +35,7 @@ from cluster.dispatch.server import DESCRIPTIONS, OUT_OF_TOUCH_S, SessionServer
 from cluster.dispatch.sightings import REPORT_AFTER_S
 from cluster.dispatch.write_budget import BURST_BYTES, BYTES_PER_S
 from cluster.model.assignment import ClusterInfo
+from cluster.model.conditions import Condition
 from cluster.model.errors import Unavailable
 from cluster.model.ids import ClusterId, NodeId, ServiceId, TaskId
 from cluster.model.node import NodeDescription, Role
@@ -45,6 +46,7 @@ from cluster.state.changes import (
     DeleteNode,
     DeleteTask,
     PutCluster,
+    PutNode,
     PutTask,
     ReportStatus,
     SetDesiredState,
@@ -53,6 +55,7 @@ from tests.unit.dispatch.control_plane import LOCALHOST, REGISTRATION, World, wa
 from tests.unit.dispatch.memory_channel import MemoryChannel, channel_pair
 from tests.unit.virtual_time import virtual
 
+DESCRIPTION = REGISTRATION.description
 NOW = 1_800_000_000.0
 BEAT_S = 1 / 64
 """Adds up without rounding."""
@@ -224,6 +227,43 @@ async def test_a_node_that_describes_itself_anew_all_the_time_fills_no_log(serve
         await end.expect(FullAssignment)
         await end.channel.close(CloseCode.NORMAL, "")
     assert proposals < len(served.proposed) <= proposals + DESCRIPTIONS
+
+
+async def test_conditions_are_stored_once_and_keep_the_node_version(served: Served) -> None:
+    node = await served.new_node()
+    end = await served.session(node)
+    await wait_until(lambda: served.world.snapshot().nodes[node].description == DESCRIPTION)
+    before, full = served.world.snapshot().nodes[node], frozenset({Condition.DISK_PRESSURE})
+    served.proposed.clear()
+
+    async def report_until_stored() -> None:
+        for number in range(10):
+            await end.send(Heartbeat(number, conditions=full))
+            await end.expect(HeartbeatAck)
+        await wait_until(lambda: served.world.snapshot().nodes[node].description.conditions == full)
+
+    await report_until_stored()
+    assert len(served.proposed) == 1
+    assert served.world.snapshot().nodes[node].meta == before.meta
+    await served.world.propose(PutNode(before))  # a `node update` that read the node earlier
+    await report_until_stored()
+    await end.channel.close(CloseCode.NORMAL, "")
+
+
+async def test_flapping_conditions_cause_few_writes(served: Served) -> None:
+    end = await served.session(await served.new_node())
+    for number in range(200):
+        await end.send(Heartbeat(number, conditions=frozenset(Condition if number % 2 else ())))
+        await end.expect(HeartbeatAck)
+    assert len(served.proposed) <= DESCRIPTIONS
+    await end.channel.close(CloseCode.NORMAL, "")
+
+
+async def test_unknown_condition_ends_the_session(served: Served) -> None:
+    end = await served.session(await served.new_node())
+    known = encode(Heartbeat(1, conditions=frozenset({Condition.DISK_PRESSURE})))
+    await end.channel.send(known.replace(b"Disk", b"\x1b[2J"))
+    assert (await end.ended()).code == CloseCode.MALFORMED
 
 
 async def test_statuses_are_proposed_together_and_acknowledged(served: Served) -> None:

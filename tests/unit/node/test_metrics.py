@@ -24,9 +24,11 @@ from cluster.dispatch.client import ClientStats
 from cluster.dispatch.port import PortStats
 from cluster.dispatch.server import ServerStats
 from cluster.dispatch.statuses import StatusStats
+from cluster.model.conditions import Condition, Resource, Sample
 from cluster.model.ids import NodeId
 from cluster.model.task import TaskState
 from cluster.node.agent import AgentStats
+from cluster.node.conditions import ConditionStats
 from cluster.node.manager import ManagerStats
 from cluster.node.metrics.catalogue import CATALOGUE, families
 from cluster.node.metrics.edge import EDGE, NAMES_MAX
@@ -78,6 +80,10 @@ def everything(fill: Filler) -> list[Family]:
                 RouteStats(80, "", 3, 3, {"unknown_name": 1}),
             ),
             {"a.org": 1.9e9},
+        ),
+        conditions=ConditionStats(
+            tuple(fill.fill(Sample, resource=resource) for resource in Resource),
+            frozenset({Condition.DISK_PRESSURE}),
         ),
         gossip=PeerStats(
             fill.fill(GossipStats, counters=fill.fill(Counters)),

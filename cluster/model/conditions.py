@@ -1,0 +1,111 @@
+"""Node conditions: shortages of disk space and of room in kernel tables (pure).
+
+A condition begins with the first sample that is low. It ends only after the resource has had a
+wider margin for `RECOVERY_S`, because every change is a write to Raft.
+
+Source: the kubelet's node conditions and its eviction-pressure-transition-period.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+
+RECOVERY_S = 10.0
+"""Short, because new replicas on a single node wait this long after space was freed."""
+RECOVERY_FACTOR = 1.25
+"""A resource has recovered when this many times its margin is free."""
+TABLE_MARGIN_SHARE = 0.2
+DISK_MARGIN_SHARE = 0.1
+DISK_MARGIN_BYTES_MAX, DISK_MARGIN_INODES_MAX = 2 << 30, 100_000
+"""Caps on the margin: a tenth of a large disk is plenty of room."""
+
+
+class Condition(StrEnum):
+    """A shortage that a node reports."""
+
+    CONNTRACK_PRESSURE = "ConntrackPressure"
+    DISK_PRESSURE = "DiskPressure"
+    NEIGHBOR_PRESSURE = "NeighborPressure"
+
+
+class Resource(StrEnum):
+    """A quantity that a node measures."""
+
+    DISK_BYTES = "disk_bytes"
+    DISK_INODES = "disk_inodes"
+    CONNTRACK_ENTRIES = "conntrack_entries"
+    NEIGHBOR_ENTRIES = "neighbor_entries"
+
+
+CONDITION_OF: Mapping[Resource, Condition] = {
+    Resource.DISK_BYTES: Condition.DISK_PRESSURE,
+    Resource.DISK_INODES: Condition.DISK_PRESSURE,
+    Resource.CONNTRACK_ENTRIES: Condition.CONNTRACK_PRESSURE,
+    Resource.NEIGHBOR_ENTRIES: Condition.NEIGHBOR_PRESSURE,
+}
+_PHRASES: Mapping[Condition, str] = {
+    Condition.CONNTRACK_PRESSURE: "has a nearly full conntrack table",
+    Condition.DISK_PRESSURE: "is low on disk space or inodes",
+    Condition.NEIGHBOR_PRESSURE: "has a nearly full neighbor table",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Sample:
+    """The use of one resource, in the unit that the resource names."""
+
+    resource: Resource
+    used: int
+    limit: int
+    """0 if the resource is unlimited."""
+
+    @property
+    def is_low(self) -> bool:
+        """Whether the resource's condition begins."""
+        return self._is_within(self._margin)
+
+    @property
+    def has_recovered(self) -> bool:
+        """Whether the resource has enough room for its condition to end."""
+        return not self._is_within(self._margin * RECOVERY_FACTOR)
+
+    @property
+    def _margin(self) -> float:
+        if self.resource is Resource.DISK_BYTES:
+            return min(self.limit * DISK_MARGIN_SHARE, DISK_MARGIN_BYTES_MAX)
+        if self.resource is Resource.DISK_INODES:
+            return min(self.limit * DISK_MARGIN_SHARE, DISK_MARGIN_INODES_MAX)
+        return self.limit * TABLE_MARGIN_SHARE
+
+    def _is_within(self, margin: float) -> bool:
+        return self.limit > 0 and self.limit - self.used <= margin
+
+
+class ConditionTracker:
+    """Turns a series of samples into conditions that do not flap."""
+
+    def __init__(self) -> None:
+        self._last_short_at: dict[Resource, float] = {}
+
+    def observe(self, samples: Iterable[Sample], now: float) -> frozenset[Condition]:
+        """Record samples and return the current conditions.
+
+        Args:
+            samples: A resource without a sample counts as recovered.
+            now: Monotonic time in seconds.
+        """
+        for sample in samples:
+            is_short = sample.resource in self._last_short_at and not sample.has_recovered
+            if sample.is_low or is_short:
+                self._last_short_at[sample.resource] = now
+        self._last_short_at = {
+            resource: at for resource, at in self._last_short_at.items() if now - at < RECOVERY_S
+        }
+        return frozenset(CONDITION_OF[resource] for resource in self._last_short_at)
+
+
+def describe_conditions(conditions: Iterable[Condition]) -> str:
+    """Return a phrase that follows a node's name, such as `is low on disk space or inodes`."""
+    return " and ".join(f"{_PHRASES[it]} ({it})" for it in sorted(conditions))

@@ -1,0 +1,155 @@
+"""Measures this node's disk and kernel tables, and explains its conditions.
+
+The thresholds are in `cluster.model.conditions`. The session carries the conditions to the managers
+in each heartbeat. The measurements stay on the node, for `doctor` and the metrics.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from cluster.model.conditions import (
+    CONDITION_OF,
+    Condition,
+    ConditionTracker,
+    Resource,
+    Sample,
+    describe_conditions,
+)
+from cluster.model.finding import Finding, Verdict
+from cluster.model.node import Node, current_conditions, node_name
+from cluster.runtime.eviction import sample_disk
+from dataplane.kernel import tables
+from dataplane.kernel.netns import run_in_namespace
+
+logger = logging.getLogger(__name__)
+
+SAMPLE_INTERVAL_S = 2.0
+_CHECKS: Mapping[Condition, str] = {
+    Condition.DISK_PRESSURE: "disk",
+    Condition.CONNTRACK_PRESSURE: "conntrack",
+    Condition.NEIGHBOR_PRESSURE: "neighbors",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class ConditionStats:
+    """A node's latest samples, and the conditions that it reports."""
+
+    samples: tuple[Sample, ...] = ()
+    conditions: frozenset[Condition] = frozenset()
+
+
+def measure(data_root: Path, namespace: Path | None) -> tuple[Sample, ...]:
+    """Return a sample of each resource that can be read. Blocks.
+
+    Args:
+        data_root: If it does not exist yet, the file system that will hold it is measured.
+        namespace: The node's network namespace, or None for that of this process.
+    """
+    samples: list[Sample] = []
+    with suppress(OSError):
+        root = data_root.absolute()
+        samples += sample_disk(next(it for it in (root, *root.parents) if it.exists()))
+    with suppress(OSError):
+        usage = run_in_namespace(namespace, tables.conntrack_usage)
+        samples.append(Sample(Resource.CONNTRACK_ENTRIES, *usage))
+    with suppress(OSError):
+        samples.append(Sample(Resource.NEIGHBOR_ENTRIES, *tables.neighbor_usage()))
+    return tuple(samples)
+
+
+class ConditionMonitor:
+    """Keeps a node's conditions up to date.
+
+    Attributes:
+        stats: Valid from the start, so that a node never registers as healthy while it is not.
+    """
+
+    def __init__(self, data_root: Path, namespace: Path | None) -> None:
+        """Take the first samples. The arguments are those of `measure`."""
+        self._data_root = data_root
+        self._namespace = namespace
+        self._tracker = ConditionTracker()
+        self.stats = ConditionStats()
+        self._observe(measure(data_root, namespace))
+
+    async def run(self, report: Callable[[frozenset[Condition]], None]) -> None:
+        """Call `report` with the conditions after each measurement, until canceled."""
+        while True:
+            report(self.stats.conditions)
+            await asyncio.sleep(SAMPLE_INTERVAL_S)
+            self._observe(await asyncio.to_thread(measure, self._data_root, self._namespace))
+
+    def _observe(self, samples: tuple[Sample, ...]) -> None:
+        conditions = self._tracker.observe(samples, asyncio.get_running_loop().time())
+        for began in sorted(conditions - self.stats.conditions):
+            usage = _usage(samples, began)
+            logger.warning("node condition began: condition=%s usage=%r", began, usage)
+        for ended in sorted(self.stats.conditions - conditions):
+            logger.info("node condition ended: condition=%s", ended)
+        self.stats = ConditionStats(samples, conditions)
+
+
+def judge_samples(
+    hostname: str, samples: Collection[Sample], reported: Collection[Condition] = ()
+) -> Iterator[Finding]:
+    """Yield a finding for the disk and each table that was measured (pure).
+
+    Args:
+        hostname: This machine's name.
+        samples: Current measurements.
+        reported: The conditions that the node reports, which outlast a shortage.
+    """
+    for condition, check in _CHECKS.items():
+        own = [it for it in samples if CONDITION_OF[it.resource] is condition]
+        if not (usage := _usage(own, condition)):
+            continue
+        if any(sample.is_low for sample in own):
+            verdict = Verdict.TROUBLE if condition is Condition.DISK_PRESSURE else Verdict.WARNING
+            text = f"{condition}: {usage}. {_remedy(condition, own[0].limit)}"
+        elif condition in reported:
+            verdict, text = Verdict.WARNING, f"{condition} lasts until more is free: {usage}"
+        else:
+            verdict, text = Verdict.OK, usage
+        yield Finding(hostname, check, verdict, text)
+
+
+def judge_nodes(nodes: Iterable[Node]) -> Iterator[Finding]:
+    """Yield a warning for each of the other nodes that reports a condition (pure)."""
+    for node in nodes:
+        if conditions := current_conditions(node):
+            text = f"{describe_conditions(conditions)}. There: `hivewire doctor`"
+            yield Finding(node_name(node), "conditions", Verdict.WARNING, text)
+
+
+def _usage(samples: Iterable[Sample], condition: Condition) -> str:
+    own = (it for it in samples if CONDITION_OF[it.resource] is condition and it.limit)
+    return ", ".join(map(_describe, own))
+
+
+def _describe(sample: Sample) -> str:
+    used, limit = sample.used, sample.limit
+    if sample.resource is Resource.DISK_BYTES:
+        return f"{(limit - used) >> 20} of {limit >> 20} MiB free"
+    if sample.resource is Resource.DISK_INODES:
+        return f"{limit - used} of {limit} inodes free"
+    return f"{used} of {limit} entries in use"
+
+
+def _remedy(condition: Condition, limit: int) -> str:
+    if condition is Condition.DISK_PRESSURE:
+        return (
+            "New replicas are not scheduled here. Free space in the data root: see "
+            "`docker system df` and `hivewire image prune`"
+        )
+    if condition is Condition.CONNTRACK_PRESSURE:
+        settings = f"{tables.CONNTRACK_LIMIT}={limit * 2}"
+    else:
+        settings = f"{tables.NEIGHBOR_SOFT_LIMIT}={limit} {tables.NEIGHBOR_LIMIT}={limit * 2}"
+    return f"A full table drops packets. As root on the host: `sysctl -w {settings}`"

@@ -1,0 +1,86 @@
+"""Nodes with a condition are used last, and keep the tasks that belong to them."""
+
+from __future__ import annotations
+
+import pytest
+
+from cluster.control.slots import is_live
+from cluster.model.conditions import Condition
+from cluster.model.task import TaskState
+from tests.unit.control.world import World
+
+FULL = "node a conditions=DiskPressure"
+
+
+def world_after(*commands: str) -> World:
+    world = World()
+    world.handle("\n".join(("cluster", "node a", *commands, "run")))
+    return world
+
+
+def nodes(world: World, service: str = "web") -> str:
+    """Return the node of each live task in slot order, or `-` for a task that does not run."""
+    live = (it for it in world.tasks() if it.service == service and is_live(it))
+    return "".join(str(it.node) if it.status.state is TaskState.RUNNING else "-" for it in live)
+
+
+@pytest.mark.parametrize("condition", Condition)
+def test_new_replicas_avoid_a_node_with_a_condition(condition: Condition) -> None:
+    world = world_after(f"node a conditions={condition}", "node b", "service web replicas=3")
+    assert nodes(world) == "bbb"
+
+
+@pytest.mark.parametrize("condition", Condition)
+def test_running_tasks_stay(condition: Condition) -> None:
+    world = world_after("service web", "run", "node b", f"node a conditions={condition}")
+    assert world.handle("tasks") == "web.1#1 RUNNING node=a"
+
+
+def test_full_tables_make_no_task_pending() -> None:
+    world = world_after("node a conditions=ConntrackPressure,NeighborPressure", "service web")
+    assert nodes(world) == "a"
+
+
+def test_new_replica_waits_for_disk_space() -> None:
+    world = world_after(FULL, "service web")
+    assert "no suitable node (disk pressure on 1 node)" in world.handle("tasks")
+    world.handle("node a\nrun")
+    assert nodes(world) == "a"
+
+
+def test_global_service_starts_under_disk_pressure() -> None:
+    assert nodes(world_after(FULL, "node b", "service web mode=global")) == "ab"
+
+
+@pytest.mark.parametrize(("condition", "node"), [("DiskPressure", "b"), ("NeighborPressure", "a")])
+def test_restart_leaves_only_a_full_disk(condition: str, node: str) -> None:
+    crash = ("node b", f"node a conditions={condition}", "report web.1#1 failed")
+    assert nodes(world_after("service web delay=0", "run", *crash)) == node
+
+
+@pytest.mark.parametrize("history", [0, 5])
+@pytest.mark.parametrize(
+    "event",
+    [
+        "report web.1#1 failed",
+        "service web image=y",
+        "service web image=y update=order:start-first",
+    ],
+)
+def test_replica_is_replaced_on_the_only_node(event: str, history: int) -> None:
+    world = world_after(f"cluster history={history}", "service web delay=0", "run", FULL, event)
+    assert nodes(world) == "a"
+    assert "web.1#2 RUNNING" in world.handle("tasks")
+
+
+def test_new_slot_does_not_hide_the_node_from_a_restart() -> None:
+    scaled = ("service web delay=0 replicas=3", "run", "report web.1#1 failed")
+    assert nodes(world_after("service web delay=0", "run", FULL, *scaled)) == "a--"
+
+
+def test_volume_users_start_under_disk_pressure() -> None:
+    database = "service web volumes=data"
+    world = world_after(database, "run", "delete service web", "run", "node b", FULL, database)
+    assert nodes(world) == "a"
+    world.handle("service backup mode=replicated-job volumes=data:ro\nrun")
+    assert nodes(world, "backup") == "a"
