@@ -1,5 +1,8 @@
 """Evicts the task whose writable layer fills the disk, by bytes or by inodes.
 
+Under disk pressure, which begins earlier, the layers of ended tasks are deleted first. No command
+reads them, and a restart begins with an empty one.
+
 Eviction kills the task and deletes its layer; volumes and logs remain. Because this loses data, it
 happens only if layers caused the shortage. Raft does not depend on it (see `consensus.reserve`).
 The writable files that are bound into /etc count as part of the layer.
@@ -82,25 +85,33 @@ def sample_disk(path: Path) -> tuple[Sample, Sample]:
     )
 
 
-async def watch_disk(directory: Path, evict: Callable[[str, str], Awaitable[None]]) -> None:
+async def watch_disk(
+    directory: Path,
+    evict: Callable[[str, str], Awaitable[None]],
+    reclaim: Callable[[], Awaitable[None]],
+) -> None:
     """Evict tasks whenever their layers fill the disk, until canceled.
 
     Args:
         directory: Contains one directory per task.
         evict: Called with a task ID and the error to report for the task.
+        reclaim: Deletes the layers of ended tasks.
     """
     space, inodes = Pressure(LOW_BYTES_MAX), Pressure(LOW_INODES_MAX)
     clock = asyncio.get_running_loop().time
 
     def is_low() -> bool:
-        disk = os.statvfs(directory)
-        space.observe(disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize)
-        inodes.observe(disk.f_favail, disk.f_files)
+        for pressure, sample in zip((space, inodes), sample_disk(directory), strict=True):
+            pressure.observe(sample.limit - sample.used, sample.limit)
         return space.is_low or inodes.is_low
 
     while True:
         started = clock()
         try:
+            # Until the condition can end, not only while the disk is low.
+            if not all(sample.has_recovered for sample in sample_disk(directory)):
+                await reclaim()
+                started = clock()
             layers = await asyncio.to_thread(_measure_layers, directory) if is_low() else {}
             # The shortage may have ended during the scan.
             if layers and is_low() and (victim := _choose(space, inodes, layers)):

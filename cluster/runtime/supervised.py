@@ -155,10 +155,15 @@ class SupervisedRuntime:
         """Prepared tasks whose volumes are not attached yet. The next daemon prepares anew."""
         self._evictions: dict[str, str] = {}
         """Error of each evicted task. It is kept in memory, because the disk is full."""
+        self._launching: set[str] = set()
+        self._reclaimed: set[str] = set()
+        """Ended tasks whose layers were deleted under disk pressure."""
+        self._layer_lock = asyncio.Lock()
+        """Keeps a task from restarting while its old layer is being deleted."""
 
     async def watch_disk(self) -> None:
         """Evict tasks whose writable layers fill the disk, until canceled; see `eviction`."""
-        await eviction.watch_disk(self._directory, self._evict)
+        await eviction.watch_disk(self._directory, self._evict, self._reclaim_layers)
 
     async def close(self) -> None:
         """Let go of everything; tasks keep running."""
@@ -197,6 +202,7 @@ class SupervisedRuntime:
             except (ClusterError, OSError) as error:
                 raise RuntimeFailure(f"failed to prepare mounts: {error}") from error
         if not (directory / supervisor.ALIVE).exists():
+            self._launching.add(execution.task_id)
             try:
                 await self._launch(execution, directory, sandbox)
             except asyncio.CancelledError:
@@ -206,6 +212,8 @@ class SupervisedRuntime:
                 self._abandon(directory)
                 await self._remove_groups(execution.task_id)
                 raise
+            finally:
+                self._launching.discard(execution.task_id)
         return supervisor_pid(directory)
 
     async def renew_socket(self, execution: Execution) -> None:
@@ -289,7 +297,9 @@ class SupervisedRuntime:
             if is_container_image(execution.image):
                 await self._containers.hold_again(task_id, directory)
             await self._remove_groups(task_id)
-            await asyncio.to_thread(restart.clear, directory)
+            async with self._layer_lock:
+                self._reclaimed.discard(task_id)
+                await asyncio.to_thread(restart.clear, directory)
             await self._prepare_mounts(execution, directory)
         except (ClusterError, OSError) as error:
             raise RuntimeFailure(f"failed to reset the task: {error}") from error
@@ -397,6 +407,21 @@ class SupervisedRuntime:
             self._evictions[task_id] = reason
             await self.stop(task_id, signal="SIGKILL", grace_s=KILL_TIMEOUT_S)
         await asyncio.to_thread(eviction.remove_layer, self._task_directory(task_id))
+
+    async def _reclaim_layers(self) -> None:
+        tasks = await self.adopt()
+        self._reclaimed.intersection_update(tasks)
+        for task_id in tasks:
+            directory = self._directory / task_id
+            async with self._layer_lock:
+                # A supervisor that is starting creates its lock file before it locks it.
+                if task_id in self._reclaimed or task_id in self._launching:
+                    continue
+                if not (directory / supervisor.ALIVE).exists() or supervisor_pid(directory):
+                    continue
+                self._reclaimed.add(task_id)
+                logger.info("deleting the layer of an ended task: task=%s", task_id)
+                await asyncio.to_thread(eviction.remove_layer, directory)
 
     def _exit(self, task_id: str) -> Exit:
         if reason := self._evictions.get(task_id):

@@ -13,7 +13,6 @@ from tests.e2e.lab import wait_until
 
 MIB = 1 << 20
 DISK_BYTES = 1024 * MIB
-RECOVERY_TIMEOUT_S = 60
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +36,7 @@ def fill(node: Node, *, free_share: float) -> None:
 
 def empty(lab: Lab) -> None:
     lab["w1"].run(f"rm {lab['w1'].data_root}/ballast")
-    wait_until("the condition ends", lambda: not conditions(lab), seconds=RECOVERY_TIMEOUT_S)
+    wait_until("the condition ends", lambda: not conditions(lab))
 
 
 def test_full_disk_repels_new_replicas_until_space_is_free(lab: Lab) -> None:
@@ -70,6 +69,24 @@ def test_full_disk_repels_new_replicas_until_space_is_free(lab: Lab) -> None:
     empty(lab)
     m1.wait_running("pinned", 1)
     m1.docker("service rm db web pinned agent")
+
+
+def test_layers_of_ended_tasks_are_deleted_first(lab: Lab) -> None:
+    """The ended task's layer is too small to be evicted, and the running one is large enough."""
+    m1, w1 = lab["m1"], lab["w1"]
+    create = "service create -d --constraint node.hostname==w1 --restart-condition none"
+    write = "dd if=/dev/zero of=/big bs=1M"
+    m1.docker(f"{create} --name ended nginx sh -c '{write} count=80; echo written'")
+    m1.docker(f"{create} --name large nginx sh -c '{write} count=400; echo written; sleep 600'")
+    wait_until("it has written", lambda: "written" in m1.docker("service logs large"))
+    wait_until("it has ended", lambda: m1.tasks("ended")[0].state == "complete")
+
+    fill(w1, free_share=0.02)
+    wait_until("its layer is deleted", lambda: free_bytes(w1) > 80 * MIB, seconds=10)
+    assert "written" in m1.docker("service logs ended")
+    empty(lab)
+    assert [task.state for task in m1.tasks("large")] == ["running"]
+    m1.docker("service rm ended large")
 
 
 def test_conntrack_table_is_reported_at_four_fifths(lab: Lab) -> None:

@@ -1,10 +1,19 @@
-"""The choice of the task to evict from a disk of 1,000 units."""
+"""The choice of the task to evict from a disk of 1,000 units, and the layers deleted before."""
 
 from __future__ import annotations
 
+import asyncio
+from pathlib import Path
+
 import pytest
 
+from cluster.model.conditions import Resource, Sample
+from cluster.runtime import eviction
+from cluster.runtime.base import Exit
 from cluster.runtime.eviction import HISTORY_SAMPLES_MAX, Pressure
+from cluster.runtime.supervised import SupervisedRuntime
+from tests.unit.dispatch.control_plane import wait_until
+from tests.unit.runtime.test_behaviour import FOREVER, execution
 
 
 @pytest.mark.parametrize(
@@ -28,3 +37,31 @@ def test_task_is_evicted_only_when_layers_caused_the_shortage(
     for sample in free:
         pressure.observe(sample, 1000)
     assert pressure.choose_victim(layers) == victim
+
+
+async def test_only_ended_tasks_lose_their_layers_and_can_restart(
+    process_runtime: SupervisedRuntime, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    runtime, disk = process_runtime, Sample(Resource.DISK_BYTES, 920, 1000)
+    prepared, running, ended = execution("true"), execution(*FOREVER), execution("true")
+    for task in (prepared, running, ended):
+        await runtime.prepare(task)
+    await runtime.start(running, None)
+
+    def kept() -> set[str]:
+        return {path.parent.name for path in tmp_path.glob("tasks/*/hosts")}
+
+    def sample_disk(_path: Path) -> tuple[Sample, Sample]:
+        return disk, Sample(Resource.DISK_INODES, 0, 0)
+
+    monkeypatch.setattr(eviction, "sample_disk", sample_disk)
+    monkeypatch.setattr(eviction, "CHECK_INTERVAL_S", 0.001)
+    async with asyncio.TaskGroup() as group:
+        watching = group.create_task(runtime.watch_disk())
+        for _ in range(3):
+            await runtime.start(ended, None)
+            assert await runtime.wait(ended.task_id) == Exit(0)
+            await wait_until(lambda: kept() == {prepared.task_id, running.task_id})
+            await runtime.reset(ended)
+        watching.cancel()
+    assert runtime.pid(running.task_id)
