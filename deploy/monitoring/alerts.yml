@@ -188,3 +188,13 @@ groups:
             `hivewire service inspect SERVICE` says why it was not renewed; the authority must reach
             port 443 or 80. Replace a certificate of your own with `hivewire secret update SECRET
             FILE`.
+
+      - alert: HivewireNodeCondition
+        expr: hivewire_node_condition == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The node at {{ $labels.instance }} reports {{ $labels.condition }}
+          description: >-
+            Its disk or a kernel table is nearly full, and new tasks avoid it. On that machine,
+            `hivewire doctor` shows the usage and the remedy.

@@ -128,6 +128,13 @@ tests:
     promql_expr_test:
       - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireCertificateExpiring", alertstate="firing"})', exp_samples: []}
       - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireCertificateExpiring", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
+  - interval: 1m
+    input_series:
+      - {series: 'hivewire_node_condition{job="hivewire-ok", instance="a", condition="DiskPressure"}', values: '0x33 1 0x25'}
+      - {series: 'hivewire_node_condition{job="hivewire", instance="a", condition="DiskPressure"}', values: '0x19 1x40'}
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireNodeCondition", alertstate="firing"})', exp_samples: []}
+      - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireNodeCondition", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
   - name: all managers are gone, and only a worker answers
     interval: 1m
     input_series:
