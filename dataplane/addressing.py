@@ -25,7 +25,8 @@ GATEWAY_POOLS = (
     IPv4Network("240.0.0.0/12"),
 )
 """Pools that a new cluster tries, in this order; in the last one no machine should be."""
-_SHARED_SPACE = IPv4Network("100.64.0.0/10")
+SHARED_SPACE = IPv4Network("100.64.0.0/10")
+"""Shared address space (RFC 6598)."""
 INGRESS_VNI = 4096
 """VXLAN network identifier of the routed ingress network; overlay networks start above it."""
 GATEWAY_HOSTS = range(2, 254)
@@ -42,7 +43,7 @@ def clash(pool: IPv4Network, in_use: Iterable[IPv4Network]) -> IPv4Network | Non
     own: its firewall drops what comes from there by another way.
     """
     for network in in_use:
-        whole = _SHARED_SPACE if network.overlaps(_SHARED_SPACE) else network
+        whole = SHARED_SPACE if network.overlaps(SHARED_SPACE) else network
         if pool.overlaps(whole) or pool.overlaps(network):
             return network
     return None

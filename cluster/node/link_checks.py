@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from collections.abc import Set as AbstractSet
+from ipaddress import IPv4Network
+from pathlib import Path
 
 from cluster.api.backend import LocalTunnels, TunnelState
 from cluster.dispatch.client import ClientStats
@@ -22,6 +24,8 @@ from cluster.node.agent import Agent
 from cluster.node.member import Member
 from cluster.task_group import TaskGroup
 from dataplane.driver import Paths
+from dataplane.kernel import tailscale
+from dataplane.kernel.netns import run_in_namespace
 from gossip.peer import MemberView, State
 
 Judgement = tuple[str, Verdict, str]
@@ -37,11 +41,12 @@ SESSION_S, SESSION_POLL_S = 2.0, 0.05
 
 
 async def check_cluster(
-    member: Member, hostname: str, device: str, now: Callable[[], float]
+    member: Member, hostname: str, device: str, now: Callable[[], float], namespace: Path | None
 ) -> list[Finding]:
     """Return how a member of a cluster, this node, gets on with all others.
 
     device: that has this node's data-path address. now: Unix time.
+    namespace: see `NodeConfig.node_namespace`.
     """
     found = [
         Finding(hostname, "cluster", Verdict.TROUBLE, error)
@@ -64,13 +69,17 @@ async def check_cluster(
     others = [node for node in agent.info.nodes if node.id != member.record.node]
     views = {} if agent.peer is None else {view.node_id: view for view in agent.peer.members()}
     alive = {n.id: n for n in others if n.id in views and views[n.id].state is State.ALIVE}
+    pool = IPv4Network(agent.info.gateway_pool)
+    blocked = await asyncio.to_thread(run_in_namespace, namespace, lambda: tailscale.dropping(pool))
+    found += [Finding(hostname, "firewall", Verdict.TROUBLE, text) for text in blocked]
     await agent.driver.greet_tunnels()
     async with TaskGroup() as group:
         clocks = group.create_task(_ask_managers(agent, others, now))
         streams = group.create_task(_try_streams(alive.values()))
         measuring = group.create_task(agent.driver.measure_paths())
         shaking = group.create_task(_wait_for_tunnels(agent, alive.keys()))
-    paths, tunnels = measuring.result(), shaking.result()
+    # Tailscale's rule also drops the replies to the path probes.
+    paths, tunnels = None if blocked else measuring.result(), shaking.result()
     for node in others:
         judged = [judge_member(node, views.get(node.id)), *clocks.result().get(node.id, ())]
         if node.id in alive:
@@ -152,7 +161,8 @@ def judge_path(node: NodeInfo, paths: Paths | None, port: int, device: str) -> l
     else:
         text = (
             "nothing comes back through the tunnel: networks and published ports do not reach it. "
-            f"Here and there: {_let_through('udp', port)}; and let pings through"
+            f"Here and there: {_let_through('udp', port)}; and let pings through. "
+            "`hivewire doctor` there may name the rule that drops them"
         )
     return [("data", Verdict.TROUBLE, text)]
 

@@ -238,7 +238,9 @@ class Node:
             nodes = self.snapshot().nodes.values()
             found += conditions.judge_nodes(it for it in nodes if it.id != member.record.node)
             device = member.record.data_device
-            found += await check_cluster(member, self._facts.hostname, device, self.now)
+            found += await check_cluster(
+                member, self._facts.hostname, device, self.now, self._config.node_namespace
+            )
         return found
 
     async def metrics(self) -> list[Family]:

@@ -32,6 +32,7 @@ Modules:
     seal: operations on this node's end of the encrypted tunnels
     seal_rules: who may send to which encrypted network, as text
     tables: limits and use of the conntrack and neighbor tables
+    tailscale: finds Tailscale's rule against the gateway pool
     uplink: the addresses of the machine's own devices, and what fits them
     vip_rules: a sandbox's firewall table as text
     watch: hearing when others change what this node forwards by

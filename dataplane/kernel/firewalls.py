@@ -34,6 +34,8 @@ _NFT_MATCHES = (
     f"oifgroup {INSIDE_GROUP} ct state established,related",
     f"oifgroup {INSIDE_GROUP} ct status dnat",
 )
+TAILSCALE_CHAIN = "ts-input"
+"""Rules for our tunnel in this chain concern input only; see `tailscale`."""
 _FIREWALLD_TABLE = "firewalld"
 _CHAINS = {"DOCKER-USER": "Docker", "ufw-user-forward": "ufw"}
 """Whose a table is that has such a chain. Docker's first: its chain comes before the others."""
@@ -55,18 +57,19 @@ def dropping() -> list[str]:
             rules = channel.dump(inventory.list_rules()) if blocking else []
     except OSError:
         return []
-    mended = inventory.tables_naming(rules, INGRESS_DEVICE)
+    mended = inventory.tables_naming(rules, INGRESS_DEVICE, ignored_chain=TAILSCALE_CHAIN)
     found = [
         _blame(chain, {other.name for other in chains if other.table == chain.table})
         for chain in blocking
         if (chain.family, chain.table) not in mended
     ]
-    return [*dict.fromkeys(found), *judge_legacy(_legacy_rules())]
+    return [*dict.fromkeys(found), *judge_legacy(legacy_rules())]
 
 
 def judge_legacy(rules: str) -> list[str]:
     """Return the same of the tables that `iptables-legacy -S` prints as `rules`."""
-    if "-P FORWARD DROP" not in rules or INGRESS_DEVICE in rules:
+    others = (line for line in rules.splitlines() if TAILSCALE_CHAIN not in line)
+    if "-P FORWARD DROP" not in rules or any(INGRESS_DEVICE in line for line in others):
         return []
     chains = {line.split()[1] for line in rules.splitlines() if line.startswith("-N ")}
     return [_blame_iptables(_LEGACY, chains)]
@@ -112,7 +115,7 @@ def _sentence(who: str, mend: str) -> str:
     )
 
 
-def _legacy_rules() -> str:
+def legacy_rules() -> str:
     """Return what `iptables-legacy` has, without making it load its tables."""
     try:
         if "filter" not in _LEGACY_TABLES.read_text().split() or shutil.which(_LEGACY) is None:

@@ -31,6 +31,8 @@ _NFTA_RULE_TABLE, _NFTA_RULE_CHAIN, _NFTA_RULE_EXPRESSIONS = 1, 2, 4
 _NFTA_EXPR_NAME, _NFTA_EXPR_DATA = 1, 2
 _NFTA_LOOKUP_SET, _NFTA_IMMEDIATE_DATA, _NFTA_COUNTER_PACKETS, _NFTA_DATA_VALUE = 1, 2, 2, 1
 _NFTA_SET_ELEM_KEY, _NFTA_SET_ELEM_DATA, _NFTA_SET_ELEM_EXPR = 1, 2, 7
+_NFTA_CMP_OP, _NFTA_CMP_DATA, _NFT_CMP_EQ, _NFT_CMP_NEQ = 2, 3, 0, 1
+_NFTA_DATA_VERDICT, _NFTA_VERDICT_CODE = 2, 1
 _NFT_GETSETELEM = (10 << 8) | 13
 _NFTA_SET_ELEM_LIST_TABLE, _NFTA_SET_ELEM_LIST_SET, _NFTA_SET_ELEM_LIST_ELEMENTS = 1, 2, 3
 _NF_INET_FORWARD = 2
@@ -121,6 +123,19 @@ class Entry:
     state: int
     mac: str
     address: Address | None
+
+
+@dataclass(frozen=True, slots=True)
+class FilterRule:
+    """The comparisons and the verdict of one nftables rule."""
+
+    chain: Chain
+    """Only its family, table and name are set."""
+    equal: frozenset[bytes]
+    """Constants that the rule compares with `==`, without trailing zero bytes."""
+    unequal: frozenset[bytes]
+    """Likewise for `!=`."""
+    is_drop: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -274,13 +289,44 @@ def list_rules() -> Message:
     return Message(_NFT_GETRULE, 0, bytes(4))
 
 
-def tables_naming(dump: Iterable[Received], word: str) -> set[tuple[int, str]]:
-    """Return address family and name of the tables with a rule that has `word` in it."""
+def tables_naming(
+    dump: Iterable[Received], word: str, *, ignored_chain: str = ""
+) -> set[tuple[int, str]]:
+    """Return address family and name of the tables with a rule that has `word` in it.
+
+    Rules in a chain named `ignored_chain` do not count.
+    """
     found: set[tuple[int, str]] = set()
     for received in dump:
         if word.encode() in received.body:
             (family, _), attributes = _split(_NFGENMSG, received.body)
-            found.add((family, text(attributes.get(_NFTA_RULE_TABLE, b""))))
+            if text(attributes.get(_NFTA_RULE_CHAIN, b"")) != ignored_chain:
+                found.add((family, text(attributes.get(_NFTA_RULE_TABLE, b""))))
+    return found
+
+
+def read_filter_rules(dump: Iterable[Received]) -> list[FilterRule]:
+    """Return the rules that see IPv4 packets in a dump of `list_rules`, in order."""
+    found: list[FilterRule] = []
+    for received in dump:
+        (family, _), attributes = _split(_NFGENMSG, received.body)
+        if family not in FAMILY_NAMES:
+            continue
+        compared: dict[int, set[bytes]] = {}
+        is_drop = False
+        for expression in unpack_list(attributes.get(_NFTA_RULE_EXPRESSIONS, b"")):
+            name = text(_inner(expression, _NFTA_EXPR_NAME))
+            data = _inner(expression, _NFTA_EXPR_DATA)
+            if name == "cmp":
+                value = _inner(data, _NFTA_CMP_DATA, _NFTA_DATA_VALUE).rstrip(b"\0")
+                compared.setdefault(int.from_bytes(_inner(data, _NFTA_CMP_OP)), set()).add(value)
+            elif name == "immediate":
+                code = _inner(data, _NFTA_IMMEDIATE_DATA, _NFTA_DATA_VERDICT, _NFTA_VERDICT_CODE)
+                is_drop = bool(code) and int.from_bytes(code) == _NF_DROP
+        table = text(attributes.get(_NFTA_RULE_TABLE, b""))
+        chain = text(attributes.get(_NFTA_RULE_CHAIN, b""))
+        equal, unequal = (frozenset(compared.get(it, ())) for it in (_NFT_CMP_EQ, _NFT_CMP_NEQ))
+        found.append(FilterRule(Chain(family, table, chain), equal, unequal, is_drop))
     return found
 
 

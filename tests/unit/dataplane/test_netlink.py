@@ -71,6 +71,7 @@ def test_any_body_is_read_or_malformed(body: bytes, kind: int) -> None:
         inventory.read_entries,
         lambda found: inventory.read_chains(found, "hivewire"),
         inventory.read_all_chains,
+        inventory.read_filter_rules,
         lambda dump: inventory.tables_naming(dump, "vx-ing"),
     )
     for read in readers:

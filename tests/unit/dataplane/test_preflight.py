@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from dataplane.addressing import GATEWAY_POOL
+from dataplane.kernel import tailscale
 from dataplane.kernel.firewalls import judge_legacy
 from dataplane.kernel.preflight import explain_refusal
 
@@ -35,3 +37,12 @@ def test_legacy_tables_that_drop() -> None:
     assert "iptables-legacy -I DOCKER-USER" in told
     assert judge_legacy(docker + "-A DOCKER-USER -i vx-ing -j ACCEPT\n") == []
     assert judge_legacy("-P FORWARD ACCEPT\n") == []
+
+
+def test_tailscales_legacy_rule_is_named_until_it_is_bypassed() -> None:
+    rule = "-A ts-input -s 100.64.0.0/10 ! -i tailscale0 -j DROP\n"
+    bypass = "-A ts-input -s 100.64.0.0/12 -i vx-ing -j RETURN\n"
+    (told,) = tailscale.judge_legacy(rule + bypass, GATEWAY_POOL)
+    assert "iptables-legacy -I ts-input" in told
+    assert tailscale.judge_legacy(bypass + rule, GATEWAY_POOL) == []
+    assert judge_legacy(f"-P FORWARD DROP\n{bypass}"), "the bypass does not permit forwarding"
