@@ -1,7 +1,8 @@
 """Follows the output of a service, with tasks that start later.
 
 Driven by one call of `read` for every client that follows. It ends when the service is deleted and
-its tasks have ended; the client may go away earlier (then `read` is cancelled).
+its tasks have ended; the client may go away earlier (then `read` is cancelled). A task whose node
+is unavailable gets one line on stderr that says so.
 
 Invariant: no task is read twice. At most `LINES_MAX` lines wait for a slow client.
 """
@@ -11,15 +12,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from dataclasses import replace
 
 from cluster.api.backend import Backend, TaskLogLine
 from cluster.model.errors import ClusterError
-from cluster.model.ids import ServiceId, TaskId
-from cluster.model.logs import LogOptions
+from cluster.model.ids import NodeId, ServiceId, TaskId
+from cluster.model.logs import LogOptions, LogStream
+from cluster.model.node import NodeState, node_name
 from cluster.model.task import Task, TaskState
+from cluster.runtime.base import LogLine
 from cluster.task_group import TaskGroup
+from gossip.peer import State
 
 logger = logging.getLogger(__name__)
 
@@ -35,6 +39,20 @@ def has_output(task: Task) -> bool:
     return task.node is not None and task.status.state >= TaskState.STARTING
 
 
+def unavailable_nodes(backend: Backend) -> dict[NodeId, str]:
+    """Return the nodes that cannot be asked for logs, each with a phrase such as `w1 is down`."""
+    gossip = backend.gossip()
+    members = () if gossip is None else gossip.peer.members()
+    dead = {member.node_id for member in members if member.state is State.DEAD}
+    found: dict[NodeId, str] = {}
+    for node in backend.snapshot().nodes.values():
+        if node.state in (NodeState.DOWN, NodeState.DISCONNECTED):
+            found[node.id] = f"{node_name(node)} is {node.state}"
+        elif node.id in dead:
+            found[node.id] = f"{node_name(node)} is unreachable"
+    return found
+
+
 class Follower:
     """Reads the output of one service for one client."""
 
@@ -42,6 +60,7 @@ class Follower:
         self._backend = backend
         self.service = service
         self._options = options
+        self._reported: set[TaskId] = set()
         self._lines: asyncio.Queue[TaskLogLine | None] = asyncio.Queue(LINES_MAX)
 
     async def read(self) -> None:
@@ -59,6 +78,7 @@ class Follower:
                     if started - known:
                         group.create_task(self._read_tasks(sorted(started - known), options))
                     known = started
+                    await self._report_unavailable(it for it in tasks if it.id in started)
                     # Whatever a task writes that starts from now on is new to the client.
                     options = replace(self._options, tail=None)
                     with contextlib.suppress(TimeoutError):
@@ -70,6 +90,18 @@ class Follower:
         """Yield the lines as they come: each task's in order, without order among tasks."""
         while (line := await self._lines.get()) is not None:
             yield line
+
+    async def _report_unavailable(self, tasks: Iterable[Task]) -> None:
+        nodes = unavailable_nodes(self._backend) if self._options.stderr else {}
+        before, self._reported = self._reported, set()
+        for task in tasks:
+            if task.node is None or task.node not in nodes:
+                continue
+            self._reported.add(task.id)
+            if task.id not in before:
+                text = f"hivewire: this task's logs may be incomplete: node {nodes[task.node]}\n"
+                line = LogLine(LogStream.STDERR, int(self._backend.now() * 1e9), text.encode())
+                await self._lines.put(TaskLogLine(task.id, task.node, line))
 
     async def _read_tasks(self, tasks: list[TaskId], options: LogOptions) -> None:
         try:

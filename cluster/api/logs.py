@@ -2,29 +2,36 @@
 
 Each line is a frame: stream (1 stdout, 2 stderr), three zeros, length (4 bytes, big endian), then
 `[time ][details ]line`. The docker CLI needs the details to tell the tasks apart.
+
+As in Docker, a last frame of stream 3 carries an error: it names the tasks whose nodes are
+unavailable.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 
 from aiohttp import web
 
 from cluster.api.backend import Backend, TaskLogLine
 from cluster.api.docker_json.text import read_time_ns_untrusted, timestamp_ns
 from cluster.api.exchange import Route, client_version, fresh_snapshot, is_true, query_flag
-from cluster.api.follow import Follower, has_output
+from cluster.api.follow import Follower, has_output, unavailable_nodes
 from cluster.api.lookup import find_service, find_task
 from cluster.api.streaming import stream
 from cluster.model.errors import Invalid
-from cluster.model.ids import ServiceId
+from cluster.model.ids import NodeId, ServiceId
 from cluster.model.logs import LogOptions, LogStream
+from cluster.model.task import Task, slot_name
 from cluster.task_group import TaskGroup
 
 _MULTIPLEXED = "application/vnd.docker.multiplexed-stream"
 _RAW = "application/vnd.docker.raw-stream"
 _MULTIPLEXED_SINCE = (1, 42)
 FRAME_HEADER_BYTES = 8
+_ERROR_STREAM = 3
+OMITTED_SHOWN_MAX = 20
+"""Most tasks that the error of an incomplete stream names."""
 TAIL_MAX = 1_000_000
 """More lines than any task's log keeps."""
 
@@ -50,16 +57,32 @@ class Logs:
         if options.follow:
             return await self._follow(request, Follower(self._backend, service.id, options))
         tasks = [t for t in snapshot.tasks.values() if t.service == service.id]
-        lines = self._backend.service_logs([t.id for t in tasks if has_output(t)], options)
-        return await _stream(request, lines, service.id)
+        return await self._read(request, service.id, tasks, options)
 
     async def task_logs(self, request: web.Request) -> web.StreamResponse:
         """Stream what one task wrote."""
         snapshot = await fresh_snapshot(self._backend)
         task = find_task(snapshot, request.match_info["id"])
         options = read_options_untrusted(request.query)
-        lines = self._backend.service_logs([task.id] if has_output(task) else [], options)
-        return await _stream(request, lines, task.service)
+        return await self._read(request, task.service, [task], options)
+
+    async def _read(
+        self, request: web.Request, service: ServiceId, tasks: Sequence[Task], options: LogOptions
+    ) -> web.StreamResponse:
+        unanswered = {task.id: task for task in tasks if has_output(task)}
+        unavailable = unavailable_nodes(self._backend)
+
+        async def lines() -> AsyncIterator[TaskLogLine]:
+            async for line in self._backend.service_logs(list(unanswered), options):
+                if not options.follow:
+                    unanswered.pop(line.task, None)
+                yield line
+
+        def error() -> str:
+            nodes = unavailable | unavailable_nodes(self._backend)
+            return _omissions(list(unanswered.values()), nodes)
+
+        return await _stream(request, lines(), service, error)
 
     async def _follow(self, request: web.Request, follower: Follower) -> web.StreamResponse:
         async with TaskGroup() as group:
@@ -69,14 +92,31 @@ class Logs:
         return response
 
 
+def _omissions(tasks: Sequence[Task], unavailable: Mapping[NodeId, str]) -> str:
+    """Return an error that names the tasks on unavailable nodes, or an empty string."""
+    omitted = sorted(
+        f"{slot_name(task)}.{task.id} (node {unavailable[task.node]})"
+        for task in tasks
+        if task.node is not None and task.node in unavailable
+    )
+    if len(omitted) > OMITTED_SHOWN_MAX:
+        omitted[OMITTED_SHOWN_MAX:] = [f"and {len(omitted) - OMITTED_SHOWN_MAX} more"]
+    return f"incomplete log stream: missing {', '.join(omitted)}" if omitted else ""
+
+
 async def _stream(
-    request: web.Request, lines: AsyncIterator[TaskLogLine], service: ServiceId
+    request: web.Request,
+    lines: AsyncIterator[TaskLogLine],
+    service: ServiceId,
+    final_error: Callable[[], str] | None = None,
 ) -> web.StreamResponse:
     details, timestamps = query_flag(request, "details"), query_flag(request, "timestamps")
 
     async def frames() -> AsyncIterator[bytes]:
         async for line in lines:
             yield frame(line, service, details=details, timestamps=timestamps)
+        if final_error and (error := final_error()):
+            yield _framed(_ERROR_STREAM, f"{error}\n".encode())
 
     return await stream(request, content_type(request), frames())
 
@@ -94,8 +134,11 @@ def frame(
         text = prefix.encode() + text
     if timestamps:
         text = f"{timestamp_ns(line.line.written_at_ns)} ".encode() + text
-    stream_number = 1 if line.line.stream is LogStream.STDOUT else 2
-    return bytes((stream_number, 0, 0, 0)) + len(text).to_bytes(4) + text
+    return _framed(1 if line.line.stream is LogStream.STDOUT else 2, text)
+
+
+def _framed(stream_number: int, data: bytes) -> bytes:
+    return bytes((stream_number, 0, 0, 0)) + len(data).to_bytes(4) + data
 
 
 def read_options_untrusted(query: Mapping[str, str]) -> LogOptions:

@@ -12,7 +12,7 @@ from cluster.cli.client import Client, segment
 from cluster.cli.failure import Failure, Refused
 
 _HEADER_BYTES = 8
-_STDERR = 2
+_STDERR, _ERROR = 2, 3
 FRAME_BYTES_MAX = 1024 * 1024
 """A line is at most 16 KiB; larger is no log stream."""
 _TASK_KEY = "com.docker.swarm.task.id"
@@ -37,7 +37,7 @@ def read_frames(stream: _Readable) -> Generator[tuple[bool, bytes]]:
     """Yield whether each frame of a multiplexed stream is of stderr, and its data.
 
     Raises:
-        Failure: it is no such stream.
+        Failure: it is no such stream, or the daemon reports an error in it.
     """
     while header := stream.read(_HEADER_BYTES):
         size = int.from_bytes(header[4:])
@@ -46,6 +46,8 @@ def read_frames(stream: _Readable) -> Generator[tuple[bool, bytes]]:
         data = stream.read(size)
         if len(data) < size:
             raise Failure("the daemon broke off in the middle of a line")
+        if header[0] == _ERROR:
+            raise Failure(data.decode(errors="replace").strip())
         yield header[0] == _STDERR, data
 
 

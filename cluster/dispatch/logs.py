@@ -4,7 +4,7 @@ A manager asks the nodes that have their session with it; for the others it asks
 have (`cluster.dispatch.peers`). Nothing is stored. A node sends only as much as was asked for
 (LOG_CREDIT messages ahead), so a slow reader slows the task's log down, not the session.
 
-A task whose node has no session, or loses it, contributes no (more) lines: that is not an error.
+A task whose node has no session, or loses it, contributes no (more) lines: the API names it.
 """
 
 from __future__ import annotations

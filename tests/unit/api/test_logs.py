@@ -17,7 +17,9 @@ from cluster.api.server import serve
 from cluster.model.errors import Invalid
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.logs import LogStream
+from cluster.model.node import NodeState
 from cluster.runtime.base import LogLine
+from cluster.state.changes import SetNodeState
 from cluster.state.snapshot import Snapshot
 from tests.unit.api.caller import Caller, service_spec
 from tests.unit.api.memory_backend import MemoryBackend
@@ -68,6 +70,20 @@ async def test_following_a_service_goes_on_with_tasks_that_start_later(
         await api.delete("/services/web")
         assert await response.read() == b""
     assert not backend.snapshot().services
+
+
+async def test_following_reports_a_task_whose_node_goes_down(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    await api.post("/services/create", service_spec(), 201)
+    (task,) = await api.get("/tasks")
+    query = {"stderr": "1", "follow": "1"}
+    async with api.client.get("/services/web/logs", params=query) as response:
+        assert (await response.content.readuntil(b"oh\n")).startswith(b"\x02")
+        await backend.propose([SetNodeState(task["NodeID"], NodeState.DOWN, "")])
+        assert b"logs may be incomplete" in await response.content.readuntil(b"is down\n")
+        await api.delete("/services/web")
+        assert b"incomplete" not in await response.read()
 
 
 async def test_logs_refuse(api: Caller) -> None:
