@@ -84,11 +84,14 @@ T = TypeVar("T")
 async def requested(
     cluster: LocalCluster, node: LocalNode, method: str, path: str, body: object = None
 ) -> AsyncGenerator[aiohttp.ClientResponse]:
-    """Lend the response of a node's API; raises as `request`."""
+    """Yield the response of a node's API; raises as `request`.
+
+    The caller sets any deadline. aiohttp's default would end an event stream after five minutes.
+    """
     connector = aiohttp.UnixConnector(str(cluster.layout.socket(node)))
     try:
         async with (
-            aiohttp.ClientSession(connector=connector) as session,
+            aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout()) as session,
             session.request(method, f"http://localhost{path}", json=body) as response,
         ):
             if not response.ok:
