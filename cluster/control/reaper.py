@@ -24,7 +24,7 @@ from cluster.state.apply import apply
 from cluster.state.changes import Change, DeleteTask, ReportStatus
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
-from cluster.state.volumes import needs_confirmed_stop
+from cluster.state.volumes import may_be_running, needs_confirmed_stop
 
 ORPHANED_AFTER_S = 24 * 3600.0
 """Down for so long, a node's tasks are given up (swarmkit's default)."""
@@ -37,7 +37,7 @@ def decide(snapshot: Snapshot, now: float) -> list[Change]:
 
 
 def give_up(snapshot: Snapshot, now: float) -> list[Change]:
-    """Return the orphans: tasks whose node has been down for too long."""
+    """Return the orphans: tasks whose node has been down for too long, or no longer exists."""
     lost = {
         n.id
         for n in snapshot.nodes.values()
@@ -46,13 +46,24 @@ def give_up(snapshot: Snapshot, now: float) -> list[Change]:
     error = "the node has been down for too long"
     status = TaskStatus(TaskState.ORPHANED, now, "task was orphaned", error=error)
     places = (*sorted(lost), None) if lost else ()
-    return [
+    return _on_removed_nodes(snapshot, now) + [
         ReportStatus(task.id, task.node, status)
         for place in places
         for task in snapshot.tasks.by_node.get(place, NO_TASKS).values()
         if task.node in lost
         and not is_ended(task.status.state)
         and not needs_confirmed_stop(snapshot, task)
+    ]
+
+
+def _on_removed_nodes(snapshot: Snapshot, now: float) -> list[Change]:
+    """Orphan the tasks whose assignment was committed after the removal of their node."""
+    status = TaskStatus(TaskState.ORPHANED, now, "task was orphaned", error="the node was removed")
+    return [
+        ReportStatus(task.id, node, status)
+        for node in sorted(filter(None, snapshot.tasks.by_node.keys() - snapshot.nodes.keys()))
+        for task in snapshot.tasks.by_node[node].values()
+        if may_be_running(task)
     ]
 
 

@@ -142,6 +142,14 @@ def test_at_most_one_task_is_replaced_after_node_removal_but_not_by_timer(world:
     assert run(world, "remove a") == {"db.1": "b"}
 
 
+def test_task_is_replaced_when_its_node_is_removed_during_the_assignment(world: World) -> None:
+    world.handle(SINGLETON)
+    assignment = decide_all(world.snapshot, world.now, world.rng)
+    world.handle("remove a")
+    world.apply(assignment)
+    assert run(world, "run") == {"db.1": "b"}
+
+
 @pytest.mark.parametrize(("label", "tasks"), [("", 1), ("label.hivewire.at-most-one=false", 2)])
 def test_start_first_overlaps_only_with_label(world: World, label: str, tasks: int) -> None:
     run(world, DB)
