@@ -168,13 +168,18 @@ class StatefulPlacement:
     def _sibling_nodes(self, task: Task) -> set[NodeId]:
         """Return the nodes on which an at-most-one task would write to another replica's volume."""
         labels = service_labels(self._snapshot, task)
+        replicas = self._replicas.get(task.service_name, 0)
         return {
             it.node
             for volume in (
                 written_volumes(task, labels) if is_at_most_one(task.spec, labels) else ()
             )
             for it in (self._snapshot.volumes.get(volume, {}) | self._added[volume]).values()
-            if it.service == task.service_name
+            if (
+                it.service == task.service_name
+                # One of the service's other slots is about to take over from a removed service.
+                or (it.service not in self._replicas and it.slot <= replicas)
+            )
             and it.slot not in (0, task.slot)
             and not it.is_released
         }
@@ -250,14 +255,20 @@ class StatefulPlacement:
         own = added.get(slot_name(task)) or stored.get(slot_name(task))
         if own is not None and not own.is_released:
             return [own]
-        if not follows_volumes(self._snapshot.services.get(task.service)):
+        bindings = list((stored | added).values())
+        service = self._snapshot.services.get(task.service)
+        if service is None or not follows_volumes(service):
             # A service that is redeployed under another name takes over slot by slot.
             return [
                 it
-                for it in (() if mount.is_read_only else stored.values())
-                if it.slot == task.slot and it.service not in self._replicas and not it.is_released
+                for it in (() if mount.is_read_only else bindings)
+                if it.slot == task.slot
+                and it.service not in self._replicas
+                and not it.is_released
+                and not self._belongs_to_sibling(it, task, bindings)
             ]
-        bindings = (stored | added).values()
+        if not mount.is_read_only and not service.spec.mode.is_job:
+            bindings = [it for it in bindings if not self._belongs_to_sibling(it, task, bindings)]
         return self._current(bindings) or [
             it
             for it in bindings
@@ -265,6 +276,23 @@ class StatefulPlacement:
             # Two replicas of one service must not be sent to write to the same files.
             and (mount.is_read_only or not it.slot or it.service != task.service_name)
         ]
+
+    def _belongs_to_sibling(
+        self, binding: VolumeBinding, task: Task, bindings: Iterable[VolumeBinding]
+    ) -> bool:
+        """Return whether another replica of the task's service has the files of a binding.
+
+        It may have taken them over from a removed service. Replicas that shared them under the old
+        name continue to.
+        """
+        if binding.service == task.service_name:
+            return binding.slot not in (0, task.slot)
+        if binding.service in self._replicas:
+            return False
+        here = [it for it in bindings if it.node == binding.node and not it.is_released]
+        heirs = {it.slot for it in here if it.service == task.service_name and it.slot}
+        previous = {it.slot for it in here if it.service == binding.service}
+        return bool(heirs) and (task.slot not in previous or heirs.isdisjoint(previous))
 
     def _current(self, bindings: Iterable[VolumeBinding]) -> list[VolumeBinding]:
         """Return one volume's bindings that belong to current replicas, or to a first replica.

@@ -175,6 +175,26 @@ def test_renamed_service_inherits_each_slot(world: World, volume: str, replicas:
     assert list(new.values()) == list(old.values())[:replicas]
 
 
+@pytest.mark.parametrize("replicas", [(1, 2), (2,), (2, 1, 2)])
+def test_renamed_replicas_do_not_inherit_the_same_volume(
+    world: World, replicas: tuple[int, ...]
+) -> None:
+    options = "volumes=data label.hivewire.at-most-one=true"
+    run(world, f"service db {options} replicas=2", "node c availability=pause")
+    run(world, "delete service db", "remove a")
+    world.apply([c.ReleaseVolume("data", NodeId("a"))])
+    run(world, *(f"service pg {options} replicas={it}" for it in replicas))
+    nodes = run(world, "node c")
+    assert sorted(map(str, nodes.values())) == ["b", "c"]
+    assert nodes[f"pg.{replicas[0]}"] == "b"
+
+
+def test_renamed_replicas_continue_to_share_a_volume(world: World) -> None:
+    old = run(world, f"{DB} replicas=3")
+    new = run(world, "delete service db", "node c", "service pg volumes=data replicas=3")
+    assert list(new.values()) == list(old.values()) == ["a", "b", "a"]
+
+
 @pytest.mark.parametrize("replicas", [0, 1])
 def test_backup_ignores_the_volume_of_a_removed_replica(world: World, replicas: int) -> None:
     run(world, f"{DB} replicas=2", f"{DB} replicas={replicas}", PREFER_B)
