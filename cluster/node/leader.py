@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from random import Random
 
 from cluster.allocation.tokens import SECRET_BYTES
@@ -14,7 +15,8 @@ from cluster.control.incremental import IncrementalBatch
 from cluster.control.liveness import Evidence, LivenessMonitor
 from cluster.control.volume_moves import Leases
 from cluster.fault_barrier import FaultBarrier
-from cluster.reconcile import reconcile
+from cluster.model.errors import Unavailable
+from cluster.reconcile import RETRY_AFTER_S, reconcile
 from cluster.state.changes import Change
 from cluster.state.snapshot import Snapshot
 from cluster.store.proposer import Proposer
@@ -85,7 +87,7 @@ class Leader:
                         tasks_changed,
                         self._replica.snapshot,
                         lambda snapshot: tasks.decide(snapshot, self._clock()),
-                        self._proposer.propose,
+                        self._commit_tasks,
                         next_look_s=lambda snapshot: tasks.next_wakeup(snapshot, self._clock()),
                     )
                 )
@@ -119,6 +121,23 @@ class Leader:
                         next_look_s=lambda it: LIVENESS_PERIOD_S if it.moves else None,
                     )
                 )
+
+    async def _commit_tasks(self, changes: Sequence[Change]) -> None:
+        """Commit a decision, and do not return while its outcome is unknown.
+
+        A proposal that timed out may still be committed. Deciding again before that would create
+        and assign a second task for the same slot. Once a later proposal of this manager is
+        applied, an earlier one has been applied or never will be (`consensus.sessions`).
+        """
+        try:
+            await self._proposer.propose(changes)
+        except Unavailable as error:
+            logger.warning("task changes not confirmed, waiting for consensus: error=%s", error)
+            while True:
+                with suppress(Unavailable):
+                    await self._proposer.propose([])
+                    return
+                await asyncio.sleep(RETRY_AFTER_S)
 
     def _decide_keys(self, snapshot: Snapshot) -> Sequence[Change]:
         if rotation := ca_rotation.decide(snapshot, new_join_tokens):
