@@ -19,6 +19,7 @@ Modules:
     local_task: what is known of one task, and what all of a node share
     memo: results of pure functions, kept from one plan to the next
     network_plan: the plan of one overlay network
+    overlap: (p) whether an at-most-one task must wait for another process of its node
     plan_loop: shell of planner and publisher
     planner: (p) assignment x records x live members -> NodePlan
     publisher: what gossip is to say of this node

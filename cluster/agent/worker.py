@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 from ipaddress import IPv4Network
 from pathlib import Path
 
-from cluster.agent import downtime, local_restart
+from cluster.agent import downtime, local_restart, overlap
 from cluster.agent.edges import Edges
 from cluster.agent.execution import NodeFacts
 from cluster.agent.gossip_view import Reading
@@ -43,11 +43,8 @@ from cluster.model.task import (
     Task,
     TaskState,
     TaskStatus,
-    is_standalone,
-    slot_name,
 )
 from cluster.model.templates import with_hostname
-from cluster.model.volume import is_at_most_one
 from cluster.runtime.base import Exec, ExecSpec, Runtime, RuntimeFailure
 from cluster.task_group import TaskGroup
 from dataplane.addressing import gateway_address, gateway_subnet
@@ -381,17 +378,9 @@ class Worker:
                 return
 
     def _may_overlap(self, task: Task) -> bool:
-        """Return whether an at-most-one task must wait before it starts.
-
-        The scheduler keeps such tasks apart, but managers that were restored from a backup do not
-        know every process, and a saved assignment may be outdated.
-        """
-        if is_standalone(task) or not is_at_most_one(task.spec, task.service_labels):
-            return False
-        if self._told is None or self._stopping_unknown:
-            return True
         others = (runner.local for runner in self._tasks.runners.values())
-        return any(it.is_stopping and slot_name(it.task) == slot_name(task) for it in others)
+        is_uncertain = self._told is None or bool(self._stopping_unknown)
+        return overlap.may_overlap(task, others, is_uncertain=is_uncertain)
 
     def _changed(self, task_id: TaskId) -> None:
         if task_id not in self._tasks.runners:
