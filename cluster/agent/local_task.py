@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
@@ -54,6 +54,15 @@ class LocalTask:
         """Whether its process may still be running, although it is no longer wanted."""
         is_unwanted = self.is_deleted or is_ended(max(self.task.desired_state, self.status.state))
         return is_unwanted and (self.has_process or self.is_adopting)
+
+    @property
+    def missed_status(self) -> TaskStatus | None:
+        """The status to report because the managers' copy is behind, or None if it is not."""
+        status = self.status
+        if status.state is TaskState.ORPHANED:
+            # Only managers may set this state. After a restore from a backup, they have lost it.
+            status = replace(status, state=TaskState.SHUTDOWN)
+        return status if self.task.status.state < status.state else None
 
     @property
     def is_on_host(self) -> bool:

@@ -114,7 +114,7 @@ class TaskTable:
     def ahead_of(self, told: Assignment) -> dict[TaskId, TaskStatus]:
         """Return the statuses that the managers seem to have missed."""
         return {
-            task: runner.local.status
+            task: status
             for task, runner in self.runners.items()
-            if task in told.tasks and told.tasks[task].status.state < runner.local.status.state
+            if task in told.tasks and (status := runner.local.missed_status)
         }

@@ -23,7 +23,7 @@ from cluster.model.container import ContainerOptions, FileReference, NodeNetwork
 from cluster.model.ids import FileId
 from cluster.model.labels import AT_MOST_ONE_LABEL
 from cluster.model.service import EndpointMode, PublishMode
-from cluster.model.task import TaskState
+from cluster.model.task import TaskState, TaskStatus
 from cluster.private_file import next_of
 from cluster.runtime.base import Execution, ignore
 from cluster.runtime.memory import MemoryRuntime
@@ -1045,6 +1045,18 @@ async def test_at_most_one_task_waits_for_a_process_that_the_managers_forgot(
         await asyncio.sleep(59)
         assert bench.status(TWO.id).state is S.STARTING
         await wait_until(lambda: S.RUNNING in bench.states(TWO.id))
+
+
+@virtual
+async def test_orphaned_task_is_reported_to_managers_restored_from_a_backup(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    async with bench.worker() as worker:
+        worker.set_cluster_info(info())
+        worker.set_assignment(assignment(replace(ONE, status=TaskStatus(S.ORPHANED))))
+        await asyncio.sleep(1)
+        worker.set_assignment(assignment(replace(ONE, status=TaskStatus(S.RUNNING))))
+        await asyncio.sleep(1)
+        assert bench.states(ONE.id)[-1] is S.SHUTDOWN
 
 
 @virtual
