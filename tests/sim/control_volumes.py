@@ -1,0 +1,112 @@
+"""The operator's volume commands in the control-loop simulator.
+
+`move` follows the steps of `cluster.api.volume_moves`, with the real checks and transitions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import repeat
+
+from cluster.api.volume_bindings import release_changes
+from cluster.control.volume_moves import LEASE_S, check_move, volume_group
+from cluster.control.volume_removal import VolumeRemoval, decide_removal
+from cluster.model.errors import Conflict, FailedPrecondition
+from cluster.model.ids import NodeId, new_id
+from cluster.model.volume import VolumeMove, mounted_volumes
+from cluster.state.changes import AdvanceMove, BeginMove, MoveStep
+from cluster.state.volumes import all_bindings
+from tests.sim.control_world import World
+
+MOVE_PHASES = ("begun", "stopped", "copied", "marked", "installed")
+STOP_TIMEOUT_S = 70
+
+
+def move(
+    world: World, volume: str, source: NodeId, target: NodeId, fault_phase: str | None
+) -> Iterator[None]:
+    """Move a volume, yielding between ticks. The move is interrupted after `fault_phase`."""
+    rng, move_id = world.rng, new_id(world.rng)
+    fault = rng.choice(("canceled", "killed", "frozen"))
+    with suppress(Conflict):
+        for phase in _phases(world, move_id, volume, source, target):
+            if phase == fault_phase:
+                world.note(f"move interrupted when {phase}", fault)
+                if fault == "killed":
+                    return
+                if fault == "canceled":
+                    break
+                yield from repeat(None, 2 * int(LEASE_S))
+            yield
+            while not world.has_leader:
+                yield
+            if not (world.is_reachable(source) and world.is_reachable(target)):
+                break
+            world.commit([AdvanceMove(move_id, MoveStep.RENEW)])
+    if world.has_leader:
+        world.commit([AdvanceMove(move_id, MoveStep.ABORT)])
+
+
+def _phases(
+    world: World, move_id: str, volume: str, source: NodeId, target: NodeId
+) -> Iterator[str]:
+    origin, destination = world.machines[source], world.machines[target]
+    missing = origin.volumes.keys() - destination.volumes.keys()
+    names = volume_group(world.snapshot, volume, source, missing)
+    plan = VolumeMove(move_id, names, source, target, target)
+
+    def check() -> None:
+        if not {source, target} <= world.snapshot.nodes.keys():
+            raise Conflict("a node was removed")
+        check_move(world.snapshot, plan, world.now)
+        if not destination.volumes.keys().isdisjoint(names) or set(names) - origin.volumes.keys():
+            raise Conflict("the target has the volume, or the source lacks it")
+
+    check()
+    world.commit([BeginMove(plan)])
+    world.note("move", f"{names} from {source} to {target}")
+    yield "begun"
+    deadline = world.now + STOP_TIMEOUT_S
+    while not world.snapshot.moves.get(move_id, plan).is_stopped:
+        if world.now > deadline:
+            raise Conflict("its users did not stop")
+        yield "waiting"
+    yield "stopped"
+    if any(mounted_volumes(it.task).intersection(names) for it in origin.processes.values()):
+        raise Conflict("the volume is still in use")
+    copies = {name: dict(origin.volumes.get(name, {})) for name in names}
+    yield "copied"  # without the verification, which would hide a writer that the leader missed
+    check()
+    world.commit([AdvanceMove(move_id, MoveStep.INSTALL)])
+    yield "marked"
+    for name, rows in copies.items():
+        if destination.volumes.setdefault(name, rows) is not rows:
+            raise Conflict("the volume already exists")
+        yield "installed"
+    world.commit([AdvanceMove(move_id, MoveStep.COMPLETE)])
+    world.note("move completed", names)
+
+
+def remove_stale_copy(world: World, volume: str, node: NodeId) -> None:
+    """Run `volume rm --node`, unless the managers or the node refuse."""
+    if node not in world.snapshot.nodes or not world.is_reachable(node):
+        return
+    machine = world.machines[node]
+    if any(volume in mounted_volumes(it.task) for it in machine.processes.values()):
+        return
+    with suppress(Conflict):
+        _, changes = decide_removal(world.snapshot, node, VolumeRemoval(volume, is_done=True))
+        machine.volumes.pop(volume, None)
+        world.commit(changes)
+        world.note("volume rm", f"{volume} on {node}")
+
+
+def release_lost_volumes(world: World) -> None:
+    """Run `volume release` for the volumes of removed nodes, which gives their rows up."""
+    lost = {(it.volume, it.node) for it in all_bindings(world.snapshot)}
+    for volume, node in sorted(it for it in lost if it[1] not in world.snapshot.nodes):
+        with suppress(FailedPrecondition):  # until the leader has orphaned a late assignment
+            world.commit(release_changes(world.snapshot, volume, node))
+            world.ledger.give_up(world.machines[node], volume)
+            world.note("volume release", f"{volume} on {node}")

@@ -1,0 +1,65 @@
+"""Databases under random faults and commands: no committed row is lost, and never two servers.
+
+`HIVEWIRE_SEEDS` sets the number of runs. A failure names its seed and lists the events.
+"""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from cluster.model.labels import AT_MOST_ONE_LABEL, NODE_BOUND_LABEL
+from tests.sim.control_events import Scenario
+from tests.sim.control_volumes import MOVE_PHASES
+from tests.sim.control_world import ViolationError
+
+SEEDS = int(os.environ.get("HIVEWIRE_SEEDS", "20"))
+EVENTS = 50
+SEARCH_SEEDS_MAX = 200
+"""Limit for the tests that run until something has happened."""
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_no_row_is_lost_and_never_two_servers(seed: int) -> None:
+    scenario = Scenario(seed)
+
+    scenario.run(EVENTS)
+
+    assert scenario.world.ledger.rows
+
+
+@pytest.mark.parametrize(
+    ("labels", "violation"),
+    [
+        ({NODE_BOUND_LABEL: "false", AT_MOST_ONE_LABEL: "true"}, "lost rows"),
+        ({AT_MOST_ONE_LABEL: "false"}, "two servers"),
+    ],
+)
+def test_violation_is_found_when_a_label_opts_out(labels: dict[str, str], violation: str) -> None:
+    def search() -> None:
+        for seed in range(SEARCH_SEEDS_MAX):
+            Scenario(seed, labels).run(EVENTS)
+
+    with pytest.raises(ViolationError, match=f"^{violation}"):
+        search()
+
+
+def test_runs_reach_the_rare_events() -> None:
+    missing = {f"move interrupted when {phase}" for phase in MOVE_PHASES}
+    missing |= {"a day passes", "volume rm", "volume release", "swarm restore", "rollback"}
+    for seed in range(SEARCH_SEEDS_MAX):
+        scenario = Scenario(seed)
+        scenario.run(EVENTS)
+        if not (missing := missing - scenario.world.counts.keys()):
+            break
+    assert not missing
+
+
+def test_same_seed_gives_the_same_run() -> None:
+    first, second = Scenario(7), Scenario(7)
+
+    first.run(EVENTS)
+    second.run(EVENTS)
+
+    assert first.world.log == second.world.log
