@@ -22,6 +22,7 @@ Modules:
     orchestrator: one live task in each slot of every service
     reaper: forgets tasks that nobody needs any more
     rebalance: plans the moves that spread a service evenly
+    reboots: limits the replicas on the first nodes that return from a reboot
     replacement: when a down node's tasks are replaced, and which are kept when it returns
     restart: when an ended task is replaced
     rollout: how a rolling update goes on

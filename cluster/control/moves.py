@@ -2,7 +2,8 @@
 
 A task is displaced when its node is drained or no longer meets its constraints. Unlike a lost task,
 it keeps serving until its slot has its turn under the service's update settings, or until the drain
-timeout. A rebalance moves tasks in the same way, but is abandoned at its deadline.
+timeout. A rebalance moves tasks in the same way, but is abandoned at its deadline. So does a
+node's shutdown, but there the node itself stops the tasks that have not moved.
 
 Invariants: a replica that is bound to its node is never moved. A move does not change the service's
 update status. See `docs/decisions/0027-planned-replacements-prepare-first.md`.
@@ -38,6 +39,15 @@ def is_displaced(snapshot: Snapshot, task: Task) -> bool:
     return not (task.slot and is_node_bound(task.spec, service_labels(snapshot, task)))
 
 
+def is_evacuated(snapshot: Snapshot, task: Task) -> bool:
+    """Return whether a replica should leave its node because the machine is shutting down."""
+    node = snapshot.nodes.get(task.node) if task.node else None
+    if node is None or not node.description.is_shutting_down or not may_be_running(task):
+        return False
+    is_movable = bool(task.slot) and not is_node_bound(task.spec, service_labels(snapshot, task))
+    return is_movable and can_store_bindings(snapshot)  # a manager of 0.1.0 cannot finish a move
+
+
 def rebalance_target(snapshot: Snapshot, task: Task) -> NodeId | None:
     """Return the node that a rebalance chose for a pending task, while the old task can wait."""
     old = snapshot.tasks.get(task.moved_from) if task.moved_from else None
@@ -57,11 +67,12 @@ class Moves:
         self._clock = clock
 
     def should_move(self, task: Task) -> bool:
-        """Return whether a replica is displaced or part of a running rebalance."""
+        """Return whether a replica is displaced, evacuated or part of a running rebalance."""
         plan = self._service.rebalance
         if plan is not None and task.id in plan.targets and not self._clock.is_past(plan.deadline):
             return True
-        return bool(task.slot) and is_displaced(self._snapshot, task)
+        snapshot = self._snapshot
+        return bool(task.slot) and (is_displaced(snapshot, task) or is_evacuated(snapshot, task))
 
     def is_overdue(self, task: Task) -> bool:
         """Return whether a replica is displaced and has to stop now."""

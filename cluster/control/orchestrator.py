@@ -20,7 +20,7 @@ from itertools import count, islice
 from random import Random
 
 from cluster.control.clock import Clock
-from cluster.control.moves import is_displaced
+from cluster.control.moves import is_displaced, is_evacuated
 from cluster.control.replacement import Replacements
 from cluster.control.restart import ENDED_BY_ITSELF
 from cluster.control.rollout import Rollout, is_updating
@@ -37,7 +37,7 @@ from cluster.control.slots import (
 )
 from cluster.control.stateful import takes_bound_tasks
 from cluster.model.ids import NodeId, ServiceId, TaskId
-from cluster.model.node import Availability, Node, NodeState
+from cluster.model.node import Availability, Node, NodeState, can_start_tasks
 from cluster.model.service import Service
 from cluster.model.task import Task, TaskState, is_standalone
 from cluster.model.volume import is_at_most_one, is_node_bound
@@ -80,7 +80,9 @@ def due_at(snapshot: Snapshot, now: float, service_id: ServiceId) -> float | Non
     tasks = _replicas(snapshot, service_id)
     if service is None:
         return None
-    is_moving = service.rebalance or any(is_displaced(snapshot, task) for task in tasks)
+    is_moving = service.rebalance or any(
+        is_displaced(snapshot, task) or is_evacuated(snapshot, task) for task in tasks
+    )
     if not (is_moving or is_updating(service) or any(map(_ended_by_itself, tasks))):
         return None
     rng = Random(0)  # noqa: S311  (what is decided here is thrown away)
@@ -119,7 +121,7 @@ class _Layout:
     changes: Sequence[Change]
     """What does away with the others."""
     deferred: Sequence[Slot] = ()
-    """Global slots on restarting nodes. An update is not complete without them."""
+    """Global slots on restarting or rebooting nodes. An update is not complete without them."""
 
 
 def _decide_service(look: _Look, service: Service, stored: Sequence[Task]) -> list[Change]:
@@ -250,7 +252,7 @@ def _global_layout(
                 changes += updates.stop_older(slot) + updates.stop_unless_ended(slot.newest)
         elif _takes_new_tasks(node) or _is_bound_to_paused_node(service, node):
             tended.append(slot)
-        elif node.state is NodeState.DISCONNECTED:
+        elif node.state is NodeState.DISCONNECTED or node.description.is_shutting_down:
             deferred.append(slot)
     vacant = [n for n in sorted(usable - taken) if _takes_new_tasks(nodes[n])]
     return _Layout(tended, vacant[:CHANGES_MAX], changes, deferred)
@@ -261,4 +263,4 @@ def _is_bound_to_paused_node(service: Service, node: Node) -> bool:
 
 
 def _takes_new_tasks(node: Node) -> bool:
-    return node.state is NodeState.READY and node.spec.availability is Availability.ACTIVE
+    return can_start_tasks(node) and node.spec.availability is Availability.ACTIVE

@@ -29,7 +29,7 @@ from cluster.model.service import (
     UpdateState,
     UpdateStatus,
 )
-from cluster.model.task import Task, TaskState, is_ended
+from cluster.model.task import Task, TaskState, is_ended, is_interruption
 from cluster.state.changes import RollBackService, SetUpdateStatus
 
 UNPLACED_MAX_S = 60.0
@@ -141,8 +141,10 @@ class Rollout:
             is_over = task.status.state in ENDED_BY_ITSELF and slot.predecessor is None
             return is_over and restart_at(self._service.spec.task.restart, slot, now) is None
         if task.status.state < TaskState.ASSIGNED and not task.is_update and not slot.predecessor:
-            # Nobody found a place for it before the update either.
-            return self._clock.is_past(wait_start(made_at(task), now) + max(served_s, PLACING_S))
+            # Nobody found a place for it before the update either, or its node is rebooting.
+            is_rebooting = len(slot.tasks) > 1 and is_interruption(slot.tasks[-2].status)
+            wait_s = max(served_s, START_MAX_S if is_rebooting else PLACING_S)
+            return self._clock.is_past(wait_start(made_at(task), now) + wait_s)
         return False
 
     def _failure(self, slot: Slot) -> Task | None:

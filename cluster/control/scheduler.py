@@ -23,6 +23,7 @@ from heapq import heapify, heappop, heapreplace
 
 from cluster.control.constraints import label_of, meets, required_features
 from cluster.control.moves import rebalance_target
+from cluster.control.reboots import replicas_max
 from cluster.control.slot_history import (
     FAILURES_MAX,
     FAILURES_WINDOW_S,
@@ -41,7 +42,14 @@ from cluster.control.stateful import (
 from cluster.model.barrier import Barrier, no_barrier
 from cluster.model.conditions import Condition
 from cluster.model.ids import NodeId, ServiceId, TaskId
-from cluster.model.node import Availability, Feature, Node, NodeState, go_architecture, node_name
+from cluster.model.node import (
+    Availability,
+    Feature,
+    Node,
+    can_start_tasks,
+    go_architecture,
+    node_name,
+)
 from cluster.model.service import PortSpec, Resources
 from cluster.model.task import Task, TaskState, is_ended
 from cluster.state.changes import AssignTask, Change, ReportStatus
@@ -319,6 +327,7 @@ class _Filters:
             (self._has_networks, "networks not supported on {nodes}"),
             (_has_host_ports, "host-mode port already in use on {nodes}"),
             (_has_replicas_left, "max replicas per node limit exceed"),
+            (partial(_has_share_left, snapshot), "{nodes} waiting for other nodes to reboot"),
             (_has_gateway_host, "task limit reached on {nodes}"),
         )
         if self._full:
@@ -359,7 +368,7 @@ def _has_host_ports(task: Task, seat: _Seat) -> bool:
 def _is_available(snapshot: Snapshot, task: Task, seat: _Seat) -> bool:
     node = seat.node
     if node.spec.availability is Availability.ACTIVE:
-        return node.state is NodeState.READY
+        return can_start_tasks(node)
     return takes_bound_tasks(node) and is_bound_to(snapshot, task, node)
 
 
@@ -388,6 +397,10 @@ def _has_feature(feature: Feature, task: Task, seat: _Seat) -> bool:
 def _has_replicas_left(task: Task, seat: _Seat) -> bool:
     limit = task.spec.placement.replicas_max_per_node
     return not limit or seat.load.active[task.service] < limit
+
+
+def _has_share_left(snapshot: Snapshot, task: Task, seat: _Seat) -> bool:
+    return seat.load.active[task.service] < replicas_max(snapshot, task, seat.node)
 
 
 def _has_gateway_host(_: Task, seat: _Seat) -> bool:

@@ -48,7 +48,7 @@ from cluster.control.slots import (
 from cluster.control.stateful import is_misplaced_reader, is_slot_in_use
 from cluster.model.ids import NodeId, TaskId, new_id
 from cluster.model.meta import Meta
-from cluster.model.node import Availability, Node, NodeState
+from cluster.model.node import Availability, Node, NodeState, can_start_tasks
 from cluster.model.service import (
     Placement,
     RestartCondition,
@@ -57,7 +57,7 @@ from cluster.model.service import (
     TaskSpec,
     UpdateOrder,
 )
-from cluster.model.task import Task, TaskState, TaskStatus, is_ended
+from cluster.model.task import Task, TaskState, TaskStatus, is_ended, is_interruption
 from cluster.model.volume import is_at_most_one
 from cluster.state.changes import Change, PutTask, SetDesiredState
 from cluster.state.snapshot import Snapshot
@@ -112,7 +112,7 @@ class EligibleNodes:
     def is_connected(self, task: Task) -> bool:
         """Return whether the task's node can be given instructions now."""
         node = self._nodes.get(task.node) if task.node else None
-        return node is not None and node.state is NodeState.READY
+        return node is not None and can_start_tasks(node)
 
     def usable(self, placement: Placement) -> frozenset[NodeId]:
         """Return the nodes that tasks with this placement may stay on."""
@@ -242,7 +242,7 @@ class SlotUpdates:
         task, policy = slot.newest, self._service.spec.task.restart
         if self._service.spec.mode is ServiceMode.GLOBAL and not is_wanted(task):
             return Outlook.REPLACE  # its node is eligible again
-        if policy.condition is RestartCondition.NONE:
+        if policy.condition is RestartCondition.NONE and not is_interruption(task.status):
             return Outlook.OVER
         if not is_wanted(task) or task.status.state not in ENDED_BY_ITSELF:
             return Outlook.REPLACE
@@ -350,7 +350,12 @@ class SlotUpdates:
         is_update = (is_old and (was_taken or bool(task.standby_for))) or (
             task.is_update and not task.serving_since
         )
+        if is_interruption(task.status):
+            is_update = False  # waiting for a rebooting node is no failure of the update
         new = self.new_task(slot.key, before=task, is_update=is_update).task
+        if is_interruption(task.status) and new.history and self._service.spec.replicas > 1:
+            # Replicas gather on the last node to shut down, and must not all return there.
+            new = replace(new, history=replace(new.history, is_restart=False))
         if task.standby_for and not is_update:
             new = replace(new, moved_from=task.moved_from)
         return [*self.stop(task), PutTask(new)]

@@ -21,7 +21,7 @@ from cluster.control.slots import is_live, slots_of
 from cluster.model.container import Mount
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.labels import AT_MOST_ONE_LABEL, VOLUMES_MISSING_LABEL
-from cluster.model.node import Availability, Node, NodeState, node_name
+from cluster.model.node import Availability, Node, NodeState, can_start_tasks, node_name
 from cluster.model.service import Service
 from cluster.model.task import Task, TaskState, is_standalone, slot_name
 from cluster.model.volume import (
@@ -63,7 +63,7 @@ def adopt(snapshot: Snapshot, services: Iterable[ServiceId] | None = None) -> li
 
 def takes_bound_tasks(node: Node) -> bool:
     """Return whether a paused or drained node still runs the slots that are bound to it."""
-    return node.state is NodeState.READY and VOLUMES_MISSING_LABEL not in node.spec.labels
+    return can_start_tasks(node) and VOLUMES_MISSING_LABEL not in node.spec.labels
 
 
 def is_bound_to(snapshot: Snapshot, task: Task, node: Node) -> bool:
@@ -365,6 +365,8 @@ class StatefulPlacement:
         text += node_name(node)
         if node.state is not NodeState.READY:
             return f"{text}, which is {node.state}"
+        if node.description.is_shutting_down:
+            return f"{text}, which is shutting down"
         if node.spec.availability is not Availability.ACTIVE:
             return f"{text}, whose availability is {node.spec.availability}"
         return text

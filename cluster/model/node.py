@@ -178,6 +178,11 @@ class Node:
     """None if it is not DOWN, or if 0.1.0 marked it DOWN, which had no replacement delay."""
 
 
+def can_start_tasks(node: Node) -> bool:
+    """Return whether the node is READY and not shutting down, whatever its availability."""
+    return node.state is NodeState.READY and not node.description.is_shutting_down
+
+
 def node_name(node: Node) -> str:
     """Return what a node is called: its given name, else its host name."""
     return node.spec.name or printable(node.description.hostname)

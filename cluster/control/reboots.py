@@ -1,0 +1,43 @@
+"""Keeps replicas from piling up on the first node that returns from a reboot (pure).
+
+While other nodes are expected back, a node that has just rebooted takes only its share of each
+service. The other replicas stay pending. No manager keeps a timer for this: the node itself clears
+`NodeDescription.has_just_rebooted`.
+
+Source: `docs/decisions/0031-shutdown-is-announced.md`.
+"""
+
+from __future__ import annotations
+
+import math
+
+from cluster.control.constraints import meets
+from cluster.control.rollout import is_updating
+from cluster.model.node import Availability, Node, NodeState
+from cluster.model.task import Task
+from cluster.model.volume import is_node_bound
+from cluster.state.snapshot import Snapshot
+
+
+def replicas_max(snapshot: Snapshot, task: Task, node: Node) -> float:
+    """Return how many replicas of the task's service the node may run now; may be infinite."""
+    service = snapshot.services.get(task.service)
+    if not node.description.has_just_rebooted or service is None or not task.slot:
+        return math.inf
+    # A bound replica cannot go elsewhere, and an update fails if its task stays pending.
+    if is_node_bound(task.spec, service.spec.labels) or is_updating(service):
+        return math.inf
+    eligible = [
+        it
+        for it in snapshot.nodes.values()
+        if it.spec.availability is Availability.ACTIVE
+        and (it.state is NodeState.READY or _is_expected_back(it))
+        and meets(it, task.spec.placement.constraints)
+    ]
+    if not any(map(_is_expected_back, eligible)):
+        return math.inf
+    return math.ceil(service.spec.replicas / len(eligible))
+
+
+def _is_expected_back(node: Node) -> bool:
+    return node.description.is_shutting_down or (node.absence is not None and node.absence.is_held)

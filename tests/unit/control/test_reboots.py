@@ -1,0 +1,157 @@
+"""Shutdowns and reboots, through all control loops."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from cluster.control.slots import is_live, is_serving
+from cluster.model.ids import NodeId, ServiceId
+from cluster.model.service import UpdateState
+from cluster.model.task import NODE_SHUT_DOWN, Task, TaskState, TaskStatus
+from cluster.state.changes import PutNode, ReportStatus
+from tests.unit.control.world import World
+
+
+class Cluster(World):
+    """Nodes with one-letter names, and a service `web` whose first replica is on node a."""
+
+    def __init__(self, service: str, nodes: str = "abc") -> None:
+        super().__init__()
+        self.handle("\n".join(["cluster", *(f"node {name}" for name in nodes)]))
+        self.handle(f"service web {service}\nrun")
+
+    def register(self, name: str, *, is_stopping: bool = False, has_rebooted: bool = False) -> None:
+        node = self.snapshot.nodes[NodeId(name)]
+        description = replace(
+            node.description, is_shutting_down=is_stopping, has_just_rebooted=has_rebooted
+        )
+        self.apply([PutNode(replace(node, description=description))])
+
+    def shut_down(self, names: str) -> None:
+        """Announce the shutdown and stop all tasks, before the managers can move any."""
+        status = TaskStatus(TaskState.SHUTDOWN, self.now, NODE_SHUT_DOWN)
+        for name in names:
+            self.register(name, is_stopping=True)
+            self.apply([ReportStatus(it.id, it.node, status) for it in self.on(name)])
+        self.run()
+
+    def boot(self, names: str) -> None:
+        for name in names:
+            self.register(name, has_rebooted=True)
+            self.run()
+
+    def on(self, name: str) -> list[Task]:
+        return [it for it in self.tasks() if it.node == name and is_serving(it)]
+
+    def placement(self) -> str:
+        return "".join(name * len(self.on(name)) for name in sorted(self.snapshot.nodes))
+
+    def update_state(self) -> UpdateState | None:
+        status = self.snapshot.services[ServiceId("web")].update_status
+        return status.state if status else None
+
+
+@pytest.mark.parametrize("policy", ["restart=none", "restart=on-failure attempts=1", "attempts=1"])
+@pytest.mark.parametrize(
+    "mode", ["replicas=3", "mode=global", "mode=global-job", "replicas=3 volumes=data"]
+)
+def test_everything_runs_again_after_each_reboot(mode: str, policy: str) -> None:
+    cluster = Cluster(f"{mode} {policy}")
+    for _ in range(3):
+        cluster.shut_down("abc")
+        assert cluster.placement() == ""
+        cluster.boot("cab")
+        assert cluster.placement() == "abc"
+
+
+def test_replicas_spread_again_after_nodes_shut_down_one_by_one() -> None:
+    cluster = Cluster("replicas=3")
+    cluster.shut_down("a")
+    cluster.shut_down("b")
+    assert cluster.placement() == "ccc"
+    cluster.shut_down("c")
+    cluster.boot("cab")
+    assert cluster.placement() == "abc"
+
+
+def test_reboot_uses_no_restart_attempt() -> None:
+    cluster = Cluster("attempts=1 delay=0", nodes="a")
+    cluster.shut_down("a")
+    cluster.boot("a")
+    cluster.handle("report web.1#2 failed\nrun")
+    assert cluster.placement() == "a"
+    cluster.handle("report web.1#3 failed\nrun")
+    assert cluster.placement() == ""
+
+
+def test_interrupted_job_runs_again_but_a_completed_one_does_not() -> None:
+    cluster = Cluster("mode=replicated-job replicas=2 concurrent=2 restart=none", nodes="a")
+    cluster.handle("report web.1#1 complete\nrun")
+    cluster.shut_down("a")
+    cluster.boot("a")
+    assert [it.slot for it in cluster.on("a")] == [2]
+
+
+def test_bound_task_waits_for_its_node() -> None:
+    cluster = Cluster("volumes=data")
+    cluster.register("a", is_stopping=True)
+    assert cluster.handle("decide") == "nothing"
+    cluster.shut_down("a")
+    assert "volume data is on node a, which is shutting down" in cluster.handle("tasks")
+    cluster.boot("a")
+    assert cluster.placement() == "a"
+
+
+@pytest.mark.parametrize("service", ["replicas=2", "update=order:start-first"])
+def test_replicas_leave_without_an_outage(service: str) -> None:
+    cluster = Cluster(service, nodes="a")
+    cluster.handle("node b")
+    cluster.register("a", is_stopping=True)
+    while cluster.step():
+        assert any(is_serving(it) and is_live(it) for it in cluster.tasks())
+    assert set(cluster.placement()) == {"b"}
+
+
+def test_canceled_shutdown_keeps_the_tasks_that_have_not_moved() -> None:
+    cluster = Cluster("replicas=2", nodes="a")
+    before = cluster.on("a")
+    cluster.register("a", is_stopping=True)
+    cluster.run()
+    cluster.register("a")
+    cluster.run()
+    assert [it for it in cluster.tasks() if is_live(it)] == before
+
+
+def test_first_node_takes_its_share_until_it_stops_waiting() -> None:
+    cluster = Cluster("replicas=6")
+    cluster.shut_down("abc")
+    cluster.boot("b")
+    assert cluster.placement() == "bb"
+    assert "1 node waiting for other nodes to reboot" in cluster.handle("tasks")
+    cluster.register("b")
+    cluster.run()
+    assert cluster.placement() == "bbbbbb"
+
+
+def test_share_counts_only_nodes_that_the_service_can_use() -> None:
+    cluster = Cluster("replicas=4 constraints=node.hostname!=c")
+    cluster.shut_down("abc")
+    cluster.boot("a")
+    assert cluster.placement() == "aa"
+    cluster.handle("node b availability=drain state=down\nrun")
+    assert cluster.placement() == "aaaa"
+
+
+def test_update_waits_for_a_rebooting_node_and_does_not_fail() -> None:
+    cluster = Cluster("replicas=2 volumes=data", nodes="ab")
+    cluster.handle("service web replicas=2 volumes=data image=new")
+    cluster.shut_down("a")
+    cluster.handle("at 300\nrun")
+    assert cluster.update_state() is UpdateState.UPDATING
+    assert [it.spec.image for it in cluster.on("b")] == ["x"]
+    cluster.boot("a")
+    cluster.handle("at 310\nrun\nat 320\nrun")
+    assert cluster.update_state() is UpdateState.COMPLETED
+    assert [it.spec.image for it in cluster.tasks() if is_live(it)] == ["new", "new"]
