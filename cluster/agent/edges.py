@@ -80,6 +80,7 @@ def _forwarding_route(
     advertised addresses, so they are used only if there are no others.
     """
     nodes = [it for it in info.nodes if it.terminates_tls and it.state is not NodeState.DOWN]
+    nodes = [it for it in nodes if not it.is_shutting_down] or nodes
     if statuses and nodes:
         best = min(statuses[it.id] for it in nodes)
         nodes = [it for it in nodes if statuses[it.id] is best]

@@ -34,6 +34,8 @@ class LocalTask:
     """It is not known yet whether its process runs."""
     is_deleted: bool = False
     is_prepared: bool = False
+    is_launching: bool = False
+    """The runtime is starting its process."""
     is_started: bool = False
     is_draining: bool = False
     is_drained: bool = False

@@ -28,7 +28,7 @@ from cluster.allocation.records import Phase
 from cluster.model.container import HealthCheck
 from cluster.model.errors import ClusterError, Invalid
 from cluster.model.health import Health, HealthReport
-from cluster.model.task import TaskState, TaskStatus, is_ended
+from cluster.model.task import NODE_SHUT_DOWN, TaskState, TaskStatus, is_ended
 from cluster.runtime.base import Exec, ExecSpec, Execution, Exit, RuntimeFailure
 
 logger = logging.getLogger(__name__)
@@ -146,7 +146,7 @@ class TaskRunner:
             local.exit = Exit(_LOST, f"the task's process is gone: {reason}")
         else:
             local.is_started = False  # it was only prepared
-            local.interruption = ""
+            local.interruption = NODE_SHUT_DOWN if self._host.is_shutting_down() else ""
 
     def _view(self) -> machine.TaskView:
         local = self.local
@@ -279,6 +279,7 @@ class TaskRunner:
             sandbox = self._host.network.sandbox(local.task.id)
             if self._host.is_shutting_down() or (sandbox is None and not local.is_on_host):
                 return
+            local.is_launching = True
             try:
                 files = task_files(local.task, self._host.node(), self._host.contents())
                 pid = await self._host.runtime.start(
@@ -287,6 +288,8 @@ class TaskRunner:
             except (RuntimeFailure, Invalid) as error:
                 local.failure = str(error)
                 return
+            finally:
+                local.is_launching = False
         probe = self._probe()
         local.health = HealthReport(Health.NONE if probe is None else Health.STARTING)
         local.is_started, local.exit = True, None

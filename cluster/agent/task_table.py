@@ -12,6 +12,7 @@ from cluster.model.assignment import Allocation, Assignment, Directory, ServiceI
 from cluster.model.ids import NetworkId, ServiceId, TaskId
 from cluster.model.network import Network
 from cluster.model.task import Task, TaskStatus
+from cluster.model.volume import is_node_bound
 
 
 class TaskTable:
@@ -93,6 +94,17 @@ class TaskTable:
         tasks = (runner.local for runner in self.runners.values())
         started = (it for it in tasks if it.is_started or it.is_adopting)
         return {it.task.id: it.interruption for it in started if it.interruption}
+
+    def movable_services(self) -> set[ServiceId]:
+        """Return the services with a replica that gets traffic here and is not bound here."""
+        tasks = (it.local.task for it in self.runners.values() if it.local.phase is Phase.SERVING)
+        return {
+            task.service
+            for task in tasks
+            if task.slot
+            and self._allocations.get(task.id)
+            and not is_node_bound(task.spec, task.service_labels)
+        }
 
     def sandboxes(self) -> frozenset[TaskId]:
         """Return the tasks that need a sandbox."""

@@ -253,11 +253,28 @@ class Worker:
         self._awaited.set()
         self._wake()
 
+    def cancel_shutdown(self) -> None:
+        """Start tasks again. Those that `shut_down` has begun to stop still end."""
+        self._is_shutting_down = False
+        for local in (runner.local for runner in self._tasks.runners.values()):
+            if not local.is_started and not local.is_adopting:
+                local.interruption = ""
+        self._wake()
+
     @property
     def has_processes(self) -> bool:
-        """Whether any task may still be running."""
+        """Whether any task may still be running, or is being started."""
         tasks = (runner.local for runner in self._tasks.runners.values())
-        return any(it.has_process or it.is_adopting for it in tasks)
+        return not self._has_begun or any(
+            it.has_process or it.is_adopting or it.is_launching for it in tasks
+        )
+
+    @property
+    def has_last_replica(self) -> bool:
+        """Whether a movable replica serves here while no other node serves its service."""
+        endpoints = (it for scope in self.reading().endpoints.values() for it in scope)
+        served = {it.record.service for it in endpoints if it.is_backend}
+        return not served.issuperset(self._tasks.movable_services())
 
     def statuses(self) -> dict[TaskId, TaskStatus]:
         """Return the status of every task here: what a new session with a manager begins with."""

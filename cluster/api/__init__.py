@@ -50,6 +50,7 @@ Modules:
     runs: `docker run`, containers that no service asked for
     server: routes, versions, headers
     services: what users ask to run
+    shutdown: prepares this node for the shutdown of its machine
     streaming: answers that go on
     swarm: making, joining, leaving and changing the cluster
     system: `_ping`, `version`, `info`

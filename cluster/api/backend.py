@@ -371,6 +371,14 @@ class Backend(Protocol):
         """Return what is right and wrong with this machine, and with its ways to the others."""
         ...
 
+    async def prepare_shutdown(self, move_timeout_s: float) -> None:
+        """Stop this node's tasks and hand over leadership; see `cluster.node.shutdown`."""
+        ...
+
+    async def cancel_shutdown(self) -> None:
+        """Let this node run tasks again."""
+        ...
+
     async def metrics(self) -> Sequence[Family]:
         """Return what this node counts; whatever its standing, never waiting for other nodes."""
         ...

@@ -56,6 +56,7 @@ from cluster.api.pulls import Pulls
 from cluster.api.registries import Registries
 from cluster.api.runs import Runs
 from cluster.api.services import Services
+from cluster.api.shutdown import Shutdown
 from cluster.api.swarm import Swarm
 from cluster.api.system import OS_TYPE, System
 from cluster.api.tasks import Tasks
@@ -127,7 +128,8 @@ def _routes(backend: Backend, events: Events, requests: Requests) -> list[Route]
         Pulls(backend), DiskUsage(backend), Files(backend, FileKind.SECRET),
         Files(backend, FileKind.CONFIG), Containers(backend), Processes(backend),
         Execs(backend), Attachments(backend), Runs(backend), Backups(backend), Users(backend),
-        Archives(backend), PortForward(backend), Challenges(), TlsKeys(backend), Unsupported(),
+        Archives(backend), PortForward(backend), Challenges(), TlsKeys(backend), Shutdown(backend),
+        Unsupported(),
     )  # fmt: skip
     return [route for part in parts for route in part.routes()]
 

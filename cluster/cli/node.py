@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 
 import click
@@ -12,8 +13,8 @@ from cluster.cli.failure import Failure, for_each
 from cluster.cli.options import client, format_option, list_options
 from cluster.cli.output import Table, show, show_objects
 from cluster.cli.task import show_tasks
+from cluster.cli.values import duration_ns, key_values
 from cluster.cli.values import filters as parse_filters
-from cluster.cli.values import key_values
 
 _HEADERS = {
     "ID": "ID", "Hostname": "HOSTNAME", "Status": "STATUS", "Availability": "AVAILABILITY",
@@ -157,6 +158,28 @@ def remove_node(daemon: Client, name: str, *, force: bool) -> None:
 def _print_warnings(result: Document) -> None:
     for warning in result.texts("Warnings"):
         click.echo(f"WARNING: {warning}", err=True)
+
+
+@node.command()
+@click.option(
+    "--move-timeout",
+    default="30s",
+    show_default=True,
+    metavar="DURATION",
+    help="How long the last serving replica of a service may take to move to another node.",
+)
+@click.option("--cancel", is_flag=True, help="Let this node run tasks again.")
+def shutdown(*, move_timeout: str, cancel: bool) -> None:
+    """Stop this node's tasks before its machine shuts down.
+
+    Withdraws their endpoints, stops them with their own signal and grace period, and hands over
+    leadership. It does not turn the machine off. The package runs it at every shutdown.
+    """
+    if cancel:
+        client().delete("/hivewire/shutdown")
+    else:
+        timeout_s = math.ceil(duration_ns(move_timeout) / 1e9)
+        client().post("/hivewire/shutdown", {"moveTimeout": str(timeout_s)})
 
 
 @node.command("ps")

@@ -426,6 +426,7 @@ def _node_info(node: Node, snapshot: Snapshot) -> NodeInfo:
         tunnel_key=node.description.tunnel_key,
         gossip_key=node.description.gossip_key,
         terminates_tls=terminates_tls(node, snapshot),
+        is_shutting_down=node.description.is_shutting_down,
         is_rootless=Feature.CLEAR_NETWORKS not in node.description.features,
     )
 

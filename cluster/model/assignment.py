@@ -118,6 +118,8 @@ class NodeInfo:
     """Whether it receives the sites' private keys; otherwise it forwards their connections."""
     is_rootless: bool = False
     """Its proxy listens outside its network namespace, beyond the reach of the ingress tunnel."""
+    is_shutting_down: bool = False
+    """See `NodeDescription`."""
 
 
 @dataclass(frozen=True, slots=True)

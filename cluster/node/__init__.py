@@ -30,6 +30,7 @@ Modules:
     open_files: how many files and sockets the process may open
     recovery: makes this manager the only one
     rootless: the namespaces of an ordinary user's daemon
+    shutdown: stops tasks and hands over leadership before the machine shuts down
     state_file: what it remembers of its membership
     systemd: tells it that the daemon serves
     trust: certificate, role and trusted roots, as the managers wish

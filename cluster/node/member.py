@@ -30,6 +30,7 @@ from cluster.node.bootstrap import forget_managing
 from cluster.node.config import NodeConfig
 from cluster.node.descriptors import Budget
 from cluster.node.managing import Managing
+from cluster.node.shutdown import Shutdown
 from cluster.node.state_file import MembershipRecord
 from cluster.node.trust import Trust
 from cluster.node.vault import GOSSIP_SECRET, Vault
@@ -80,6 +81,7 @@ class Member:
         """
         self.record = record
         self.agent: Agent | None = None
+        self.shutdown: Shutdown | None = None
         self._managing: Managing | None = None
         self._manages: asyncio.Task[None] | None = None
         self._config = config
@@ -129,7 +131,7 @@ class Member:
                 config=self._config,
                 vault=self._vault,
                 record=self.record,
-                describe=lambda: trust.described(self._describe()),
+                describe=lambda: shutdown.described(trust.described(self._describe())),
                 cgroups=self._cgroups,
                 images=self._images,
                 volumes=self._volumes,
@@ -139,6 +141,9 @@ class Member:
                 clock=self._clock,
                 rng=self._rng,
             )
+            shutdown: Shutdown = Shutdown(self.record.node, self.agent, lambda: self.manager)
+            self.shutdown = shutdown
+            group.create_task(shutdown.run())
             if identity.role is Role.MANAGER:
                 self._managing = Managing(
                     partial(self._new_manager, self.agent, contexts, peers),
@@ -234,6 +239,8 @@ class Member:
         """Ask the cluster to keep this node's tasks and traffic while the daemon is stopped."""
         agent = self.agent
         if agent is None or self.error or len(agent.info.nodes) <= 1:
+            return
+        if self.shutdown is not None and self.shutdown.has_begun:
             return
         try:
             async with asyncio.timeout(ANNOUNCE_RESTART_S):

@@ -243,6 +243,16 @@ class Node:
             )
         return found
 
+    async def prepare_shutdown(self, move_timeout_s: float) -> None:
+        """See `Backend`."""
+        if self._member is not None and self._member.shutdown is not None:
+            await self._member.shutdown.prepare(move_timeout_s)
+
+    async def cancel_shutdown(self) -> None:
+        """See `Backend`."""
+        if self._member is not None and self._member.shutdown is not None:
+            await self._member.shutdown.cancel()
+
     async def metrics(self) -> list[Family]:
         """See `Backend`."""
         from cluster.node.metrics.catalogue import families

@@ -189,6 +189,18 @@ class Node:
             cgroups.remove(task)
         wait_until("the disk is detached", lambda: not run("losetup", "--associated", self._disk))
 
+    def shut_down(self) -> None:
+        """Shut down in the order of the package's systemd units, then turn the power off."""
+        self.hivewire("node shutdown")
+        self.stop_daemon()
+        self.run(f"sync --file-system {self.data_root}")
+        self.power_off()
+
+    def reboot(self) -> None:
+        """Shut down in order, and boot again."""
+        self.shut_down()
+        self.power_on()
+
     def start_daemon(self, *options: str) -> None:
         """Start the daemon and wait for its API."""
         command = [HIVEWIRE, "daemon", "--data-root", str(self.data_root), *options]

@@ -52,7 +52,9 @@ def node_view(node: Node, raft: RaftView, tls_info: Mapping[str, str]) -> Json:
     if node.spec.name:
         spec["Name"] = node.spec.name
     status: Json = {"State": node.state.value, "Addr": without_zone(node.address)}
-    if node.message:
+    if node.description.is_shutting_down:
+        status["Message"] = "node is shutting down or has shut down"
+    elif node.message:
         status["Message"] = node.message
     if conditions := current_conditions(node):
         status["Conditions"] = sorted(condition.value for condition in conditions)

@@ -100,6 +100,13 @@ def test_rootless_tls_node_is_reached_at_its_advertised_address() -> None:
         assert route.proxy_protocol == version
 
 
+def test_forwarding_avoids_a_tls_node_that_shuts_down() -> None:
+    nodes = (KEYLESS, replace(node(2), is_shutting_down=True), node(3))
+    info = ClusterInfo(ClusterId("c"), nodes, https=(SITE,))
+    route = edges(info, KEYLESS, (), ()).ports[0].routes[0]
+    assert route.backends == (EdgeBackend(IPv4Address("100.64.3.254"), 443),)
+
+
 def test_forwarding_avoids_a_suspected_tls_node_unless_it_is_the_last() -> None:
     tls = [replace(KEYLESS, id=NodeId(f"tls{n}"), index=n, terminates_tls=True) for n in (7, 8)]
     info = ClusterInfo(ClusterId("c"), (KEYLESS, *tls), https=(SITE,))

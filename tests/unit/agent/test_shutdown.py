@@ -95,3 +95,17 @@ async def test_exit_is_no_completion_when_the_daemon_restarts_in_a_shutdown(tmp_
         await asyncio.sleep(5)
     bench.runtime.finish(ONE.id, 0)
     assert await restart_daemon(bench, STUBBORN) is TaskState.SHUTDOWN
+
+
+@virtual
+async def test_waiting_task_starts_when_the_shutdown_is_canceled(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    async with bench.worker() as worker:
+        await start(bench, worker, STUBBORN)
+        worker.shut_down()
+        worker.set_assignment(assignment(STUBBORN, TWO))
+        await asyncio.sleep(5)
+        worker.cancel_shutdown()
+        await asyncio.sleep(30)
+        assert bench.status(ONE.id).message == "node shut down"
+        assert bench.status(TWO.id).state is TaskState.RUNNING

@@ -95,6 +95,7 @@ class MemoryBackend:
         """Who answers for a worker; None: they refuse."""
         self.trouble: Sequence[str] = ()
         self.other_managers: dict[NodeId, Reachability] = {}
+        self.move_timeout_s: float | None = None
         self.findings: list[Finding] = []
         self.rejection = ""
         """Why no task can run; empty: they all do."""
@@ -226,6 +227,12 @@ class MemoryBackend:
 
     async def examine(self) -> list[Finding]:
         return self.findings
+
+    async def prepare_shutdown(self, move_timeout_s: float) -> None:
+        self.move_timeout_s = move_timeout_s
+
+    async def cancel_shutdown(self) -> None:
+        self.move_timeout_s = None
 
     async def metrics(self) -> list[Family]:
         return collect(
