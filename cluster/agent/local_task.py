@@ -160,6 +160,8 @@ class Host:
     """Returns whether a task may restart without a manager."""
     is_superseded: Callable[[Task], bool]
     """Returns whether gossip shows a newer task with a task's slot or address."""
+    is_shutdown_near: Callable[[], bool]
+    """Whether the node has announced its shutdown, or is stopping its tasks for it."""
     is_shutting_down: Callable[[], bool]
     was_down_briefly: bool
     """Whether tasks that ended before this agent started may restart; see `downtime`."""

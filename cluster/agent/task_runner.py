@@ -38,6 +38,8 @@ DRAIN_TIMEOUT_S = 2.0
 DRAIN_SUSPECT_S = 6.0
 """The same where a node is suspected: its daemon may be on its way back (2.5 s, see `node.agent`),
 and its kernel still forwards to the task."""
+DRAIN_SHUTDOWN_S = 20.0
+"""The same during a shutdown, when the other nodes are busy starting the replacements."""
 DRAIN_GRACE_S = 0.1
 """After the last node has obeyed: connections made just before reach the process."""
 ADOPT_PROBE_S = 0.05
@@ -457,6 +459,8 @@ class TaskRunner:
         while local.has_process and not network.is_drained(local.task.id, pending):
             pending |= network.suspects(local.task.id)
             limit_s = DRAIN_SUSPECT_S if pending else DRAIN_TIMEOUT_S
+            if self._host.is_shutdown_near():
+                limit_s = DRAIN_SHUTDOWN_S
             if clock() >= begun + limit_s:
                 logger.warning("task=%s stopped, though other nodes still use it", local.task.id)
                 return False

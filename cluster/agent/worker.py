@@ -186,6 +186,7 @@ class Worker:
             may_overlap=self._may_overlap,
             may_restart=lambda task: local_restart.is_allowed(task, self._tasks.service_of(task)),
             is_superseded=lambda task: local_restart.is_superseded(task, self.reading().endpoints),
+            is_shutdown_near=self._is_shutdown_near,
             is_shutting_down=lambda: self._is_shutting_down,
             was_down_briefly=downtime.was_brief(state_directory, now()),
             wait_until_committed=wait_until_committed,
@@ -361,6 +362,11 @@ class Worker:
         runner = TaskRunner(self._host, local)
         self._tasks.runners[task.id] = runner
         self._spawn(self._run(runner))
+
+    def _is_shutdown_near(self) -> bool:
+        nodes = () if self._info is None else self._info.nodes
+        is_announced = any(it.id == self._node_id and it.is_shutting_down for it in nodes)
+        return is_announced or self._is_shutting_down
 
     def _interruption(self, local: LocalTask) -> str:
         if local.is_adopting:

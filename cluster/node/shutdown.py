@@ -104,12 +104,10 @@ class Shutdown:
 
     def _remaining_nodes(self) -> list[NodeId]:
         """Return the other nodes that are ready and not shutting down."""
-        dead = self._agent.dead_nodes()
         return [
             it.id
             for it in self._agent.info.nodes
-            if it.state is NodeState.READY
-            and not (it.is_shutting_down or it.id in dead or it.id == self._node)
+            if it.state is NodeState.READY and not it.is_shutting_down and it.id != self._node
         ]
 
     def _awaits_move(self) -> bool:
@@ -132,7 +130,8 @@ class Shutdown:
         manager = self._manager()
         if manager is None:
             return
-        successors = [it for it in self._remaining_nodes() if it in manager.raft.members()]
+        voters = manager.raft.members().keys() - self._agent.dead_nodes()
+        successors = [it for it in self._remaining_nodes() if it in voters]
         for successor in successors[:SUCCESSORS_MAX]:
             if not manager.raft.is_leader:
                 return

@@ -222,6 +222,18 @@ async def test_drain_does_not_wait_for_ever(tmp_path: Path) -> None:
 
 
 @virtual
+async def test_drain_waits_longer_during_a_shutdown(tmp_path: Path) -> None:
+    bench = Bench(tmp_path, B)
+    bench.ether.say(B, NET, APPLIED_KEY, encode_applied([]))
+    async with bench.worker() as worker:
+        worker.set_cluster_info(info())
+        worker.set_assignment(assignment(ONE))
+        await wait_until(lambda: phase_of(bench) is Phase.SERVING)
+        worker.shut_down()
+        assert 20.0 <= await wait_until(lambda: not worker.has_processes) < 20.3
+
+
+@virtual
 async def test_drain_does_not_wait_for_the_dead(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B)
     bench.ether.say(B, NET, APPLIED_KEY, encode_applied([]))
