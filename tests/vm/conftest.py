@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Generator
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -52,6 +53,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     choices: dict[str, Callable[[], list[str]]] = {
         "cluster": kernels.releases,
         "debian": lambda: list(systems.PYTHONS),
+        "installed_system": lambda: list(systems.PYTHONS),
     }
     for fixture in choices.keys() & set(metafunc.fixturenames):
         if not _VIRTUAL_MACHINES.is_met:
@@ -87,15 +89,32 @@ def debian(
 ) -> Generator[Machine]:
     """Return a machine with the Debian that the test's parameter names, and `hivewire.deb`."""
     suite = str(request.param)
-    python = systems.PYTHONS[suite]
-    subprocess.run(["make", "package", f"PYTHONS={python}"], cwd=CHECKOUT, check=True)
+    package = _build_package(suite)
     kernel = kernels.fetch(kernels.releases()[0])
     wire = random.randrange(20000, 60000)
     machine = Machine(1, tmp_path_factory.mktemp("vm"), wire, kernel, systems.fetch(suite))
     try:
         machine.power_on()
         machine.wait_until_booted()
-        machine.run(f"cp /host{CHECKOUT}/dist/hivewire_{VERSION}+py{python}_*.deb /hivewire.deb")
+        machine.run(f"cp /host{package} /hivewire.deb")
         yield machine
     finally:
         machine.power_off()
+
+
+@pytest.fixture(scope="module")
+def installed_system(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Path:
+    """Return the files of a Debian with the package installed, which takes minutes if emulated."""
+    suite, root = str(request.param), tmp_path_factory.mktemp("system") / "root"
+    subprocess.run(["cp", "-a", systems.fetch(suite), root], check=True)
+    subprocess.run(["cp", _build_package(suite), root / "hivewire.deb"], check=True)
+    subprocess.run(["chroot", root, "dpkg", "--install", "/hivewire.deb"], check=True)
+    return root
+
+
+def _build_package(suite: str) -> Path:
+    python = systems.PYTHONS[suite]
+    subprocess.run(["make", "package", f"PYTHONS={python}"], cwd=CHECKOUT, check=True)
+    return CHECKOUT / "dist" / f"hivewire_{VERSION}+py{python}_amd64.deb"

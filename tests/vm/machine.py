@@ -67,7 +67,7 @@ class Machine:
         subprocess.run(["mkfs.ext4", "-q", *contents, self._disk], check=True)
         self._options = "" if system is None else "system=own systemd.getty_auto=no"
         self._running = ExitStack()
-        self._pids: dict[str, int] = {}
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._channel: socket.socket
 
     def power_on(self) -> None:
@@ -88,6 +88,14 @@ class Machine:
     def power_off(self) -> None:
         """Cut the power: the machine has no time to say goodbye."""
         self._running.close()
+
+    def reboot(self) -> None:
+        """Reboot a system of its own through systemd; return when it takes commands again."""
+        self.start("sleep 1; systemctl reboot", log="/dev/console")
+        self._processes["qemu"].wait(COMMAND_S)  # QEMU exits instead of resetting
+        self.power_off()
+        self.power_on()
+        self.wait_until_booted()
 
     def run(self, command: str) -> str:
         """Run a shell command as root; return what it printed on both streams.
@@ -121,7 +129,7 @@ class Machine:
 
     def processor_s(self) -> float:
         """Return the processor time that QEMU has used since `power_on`."""
-        fields = Path(f"/proc/{self._pids['qemu']}/stat").read_text().split()
+        fields = Path(f"/proc/{self._processes['qemu'].pid}/stat").read_text().split()
         return (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")  # proc(5)
 
     def console(self) -> str:
@@ -189,7 +197,7 @@ class Machine:
         """Start a process that ends with the machine's power; `name`: of its log."""
         with (self._directory / f"{name}.log").open("ab") as log:
             process = subprocess.Popen(command, stdout=log, stderr=log, pass_fds=descriptors)
-        self._pids[name] = process.pid
+        self._processes[name] = process
 
         def stop() -> None:
             process.kill()

@@ -15,7 +15,7 @@ from tests.vm.machine import Machine
 
 logger = logging.getLogger(__name__)
 pytestmark = pytest.mark.timeout(1800)
-WAIT_S = 120.0
+WAIT_S = 300.0
 PORT = 8080
 INSTALL = "DEBIAN_FRONTEND=noninteractive apt-get install -qq --reinstall /hivewire.deb"
 SERVICE = (
