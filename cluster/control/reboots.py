@@ -40,4 +40,7 @@ def replicas_max(snapshot: Snapshot, task: Task, node: Node) -> float:
 
 
 def _is_expected_back(node: Node) -> bool:
-    return node.description.is_shutting_down or (node.absence is not None and node.absence.is_held)
+    # A node's new description is committed before its state becomes READY.
+    is_returning = node.description.has_just_rebooted and node.state is NodeState.DOWN
+    is_held = node.absence is not None and node.absence.is_held
+    return node.description.is_shutting_down or is_returning or is_held

@@ -135,6 +135,14 @@ def test_first_node_takes_its_share_until_it_stops_waiting() -> None:
     assert cluster.placement() == "bbbbbb"
 
 
+def test_share_is_kept_for_a_node_that_has_registered_but_is_not_ready_yet() -> None:
+    cluster = Cluster("replicas=2", nodes="ab")
+    cluster.shut_down("ab")
+    cluster.handle("node b state=down")
+    cluster.boot("ba")
+    assert cluster.placement() == "a"
+
+
 def test_share_counts_only_nodes_that_the_service_can_use() -> None:
     cluster = Cluster("replicas=4 constraints=node.hostname!=c")
     cluster.shut_down("abc")
