@@ -242,7 +242,9 @@ class SlotUpdates:
         task, policy = slot.newest, self._service.spec.task.restart
         if self._service.spec.mode is ServiceMode.GLOBAL and not is_wanted(task):
             return Outlook.REPLACE  # its node is eligible again
-        if policy.condition is RestartCondition.NONE and not is_interruption(task.status):
+        # A job that must not restart may be unsafe to repeat, even after a reboot.
+        is_resumed = is_interruption(task.status) and not self._service.spec.mode.is_job
+        if policy.condition is RestartCondition.NONE and not is_resumed:
             return Outlook.OVER
         if not is_wanted(task) or task.status.state not in ENDED_BY_ITSELF:
             return Outlook.REPLACE

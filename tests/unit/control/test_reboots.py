@@ -58,12 +58,13 @@ class Cluster(World):
     "mode", ["replicas=3", "mode=global", "mode=global-job", "replicas=3 volumes=data"]
 )
 def test_everything_runs_again_after_each_reboot(mode: str, policy: str) -> None:
+    is_single_run = "job" in mode and policy == "restart=none"
     cluster = Cluster(f"{mode} {policy}")
     for _ in range(3):
         cluster.shut_down("abc")
         assert cluster.placement() == ""
         cluster.boot("cab")
-        assert cluster.placement() == "abc"
+        assert cluster.placement() == ("" if is_single_run else "abc")
 
 
 def test_replicas_spread_again_after_nodes_shut_down_one_by_one() -> None:
@@ -86,12 +87,15 @@ def test_reboot_uses_no_restart_attempt() -> None:
     assert cluster.placement() == ""
 
 
-def test_interrupted_job_runs_again_but_a_completed_one_does_not() -> None:
-    cluster = Cluster("mode=replicated-job replicas=2 concurrent=2 restart=none", nodes="a")
+@pytest.mark.parametrize(("condition", "slots"), [("on-failure", [2]), ("none", [])])
+def test_only_an_interrupted_job_with_a_restart_condition_runs_again(
+    condition: str, slots: list[int]
+) -> None:
+    cluster = Cluster(f"mode=replicated-job replicas=2 concurrent=2 restart={condition}", nodes="a")
     cluster.handle("report web.1#1 complete\nrun")
     cluster.shut_down("a")
     cluster.boot("a")
-    assert [it.slot for it in cluster.on("a")] == [2]
+    assert [it.slot for it in cluster.on("a")] == slots
 
 
 def test_bound_task_waits_for_its_node() -> None:
