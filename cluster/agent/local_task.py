@@ -52,10 +52,15 @@ class LocalTask:
         return self.is_started and self.exit is None
 
     @property
+    def may_have_process(self) -> bool:
+        """Whether its process runs, is being started, or has not been looked up yet."""
+        return self.has_process or self.is_launching or self.is_adopting
+
+    @property
     def is_stopping(self) -> bool:
         """Whether its process may still be running, although it is no longer wanted."""
         is_unwanted = self.is_deleted or is_ended(max(self.task.desired_state, self.status.state))
-        return is_unwanted and (self.has_process or self.is_adopting)
+        return is_unwanted and self.may_have_process
 
     @property
     def missed_status(self) -> TaskStatus | None:

@@ -266,9 +266,7 @@ class Worker:
     def has_processes(self) -> bool:
         """Whether any task may still be running, or is being started."""
         tasks = (runner.local for runner in self._tasks.runners.values())
-        return not self._has_begun or any(
-            it.has_process or it.is_adopting or it.is_launching for it in tasks
-        )
+        return not self._has_begun or any(it.may_have_process for it in tasks)
 
     @property
     def has_last_replica(self) -> bool:

@@ -27,3 +27,9 @@ def test_task_waits_for_a_stopping_writer_of_another_service(
     running = TaskStatus(TaskState.RUNNING)
     old = LocalTask(server("pg", volume), running, is_deleted=is_deleted, is_started=True)
     assert may_overlap(server("db", "data"), [old], is_uncertain=False) is waits
+
+
+def test_task_waits_for_an_unwanted_writer_that_is_still_launching() -> None:
+    starting = TaskStatus(TaskState.STARTING)
+    old = LocalTask(server("db", "data"), starting, is_deleted=True, is_launching=True)
+    assert may_overlap(server("db", "data"), [old], is_uncertain=False)
