@@ -97,6 +97,13 @@ def power_cut(_lab: Lab, victim: Node) -> Generator[None]:
 
 
 @contextmanager
+def reboot(_lab: Lab, victim: Node) -> Generator[None]:
+    victim.shut_down()
+    yield
+    victim.power_on()
+
+
+@contextmanager
 def blackout(lab: Lab, victim: Node) -> Generator[None]:
     """Cut the power of all nodes. The victim returns last."""
     for node in lab.nodes:
@@ -110,7 +117,7 @@ def blackout(lab: Lab, victim: Node) -> Generator[None]:
 
 OPERATIONS: tuple[Operation, ...] = (update, redeploy, drain, crash, move, move)
 OUTAGES: tuple[Outage, ...] = (
-    no_outage, daemon_restart, daemon_crash, partition, partition, power_cut, power_cut, blackout,
+    no_outage, daemon_restart, daemon_crash, partition, partition, power_cut, reboot, blackout,
 )  # fmt: skip
 
 
@@ -137,6 +144,7 @@ FIXED_ROUNDS = (
     Round(drain, daemon_restart, outage_s=2, offset_s=-1),
     Round(redeploy, partition, outage_s=LONG_OUTAGE_S, offset_s=-1),
     Round(move),
+    Round(update, reboot, outage_s=2),
     Round(update, power_cut, outage_s=2, offset_s=-1),
 )
 
