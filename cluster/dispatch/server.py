@@ -67,6 +67,7 @@ from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.conditions import Condition
 from cluster.model.errors import ClusterError, FailedPrecondition, NotFound
 from cluster.model.ids import NodeId, new_id
+from cluster.model.node import with_status
 from cluster.model.text import loggable
 from cluster.state.tasks import NO_TASKS
 from cluster.store.replica import Replica
@@ -423,7 +424,7 @@ class SessionServer:
             session.must_describe.clear()
 
     def _take_conditions(self, session: _Session, conditions: frozenset[Condition]) -> None:
-        """Compare with the stored conditions, which a concurrent `node update` may have reset."""
+        """Also restore the stored status, which a concurrent `node update` may have reset."""
         registration = session.hello.registration
         has_changed = conditions != registration.description.conditions
         if has_changed:
@@ -431,7 +432,8 @@ class SessionServer:
             registration = replace(registration, description=description)
             session.hello = replace(session.hello, registration=registration)
         node = self._replica.snapshot().nodes.get(session.node)
-        if has_changed or (node is not None and node.description.conditions != conditions):
+        stored = registration.description if node is None else node.description
+        if has_changed or stored != with_status(stored, registration.description):
             session.must_describe.set()
 
     async def _describe(self, session: _Session, address: str) -> None:

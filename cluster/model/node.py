@@ -139,6 +139,19 @@ def sanitized_description(description: NodeDescription) -> NodeDescription:
     )
 
 
+def with_status(description: NodeDescription, source: NodeDescription) -> NodeDescription:
+    """Return `description` with the fields of `source` that do not change a node's version.
+
+    A manager of 0.1.0 drops these fields, and must arrive at the same version as the others.
+    """
+    return replace(
+        description,
+        is_shutting_down=source.is_shutting_down,
+        has_just_rebooted=source.has_just_rebooted,
+        conditions=source.conditions,
+    )
+
+
 def without_zone(address: str) -> str:
     """Return an IP address without its IPv6 zone, in which earlier releases stored any text."""
     return address.partition("%")[0]

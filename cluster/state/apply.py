@@ -22,7 +22,7 @@ from cluster.model.errors import (
 )
 from cluster.model.ids import NetworkId, NodeId, TaskId, is_same_name
 from cluster.model.meta import Meta
-from cluster.model.node import REMOVED_NODES_MAX, Node, NodeDescription, RemovedNode
+from cluster.model.node import REMOVED_NODES_MAX, Node, NodeDescription, RemovedNode, with_status
 from cluster.model.service import PublishMode, Service, host_ports
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.state import changes as c
@@ -365,10 +365,8 @@ class Draft:
                 if merged != node and change.timestamp:
                     merged = replace(merged, meta=replace(node.meta, updated_at=change.timestamp))
             case c.DescribeNode():
-                # Likewise for conditions, which therefore never make `node update` fail.
-                conditions = change.description.conditions
-                if node.description.conditions != conditions:
-                    described = replace(node.description, conditions=conditions)
+                described = with_status(node.description, change.description)
+                if described != node.description:  # likewise
                     node = replace(node, description=described)
                     self._nodes = {**self._nodes, change.id: node}
                 merged = replace(

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import pytest
 
@@ -45,6 +45,7 @@ from cluster.state.changes import (
     Change,
     DeleteNode,
     DeleteTask,
+    DescribeNode,
     PutCluster,
     PutNode,
     PutTask,
@@ -247,6 +248,23 @@ async def test_conditions_are_stored_once_and_keep_the_node_version(served: Serv
     assert served.world.snapshot().nodes[node].meta == before.meta
     await served.world.propose(PutNode(before))  # a `node update` that read the node earlier
     await report_until_stored()
+    await end.channel.close(CloseCode.NORMAL, "")
+
+
+@pytest.mark.parametrize("flag", ["is_shutting_down", "has_just_rebooted"])
+async def test_reboot_state_keeps_the_node_version_and_is_restored(
+    served: Served, flag: str
+) -> None:
+    node = await served.new_node()
+    end = await served.session(node)
+    await wait_until(lambda: served.world.snapshot().nodes[node].description == DESCRIPTION)
+    before = served.world.snapshot().nodes[node]
+    outdated = replace(DESCRIPTION, **dict[str, Any]({flag: True}))
+    addresses = (before.address, before.gossip_port, before.data_address, before.manager_address)
+    await served.world.propose(DescribeNode(node, outdated, *addresses))
+    assert served.world.snapshot().nodes[node] == replace(before, description=outdated)
+    await end.send(Heartbeat(1))
+    await wait_until(lambda: served.world.snapshot().nodes[node] == before)
     await end.channel.close(CloseCode.NORMAL, "")
 
 
