@@ -75,16 +75,20 @@ class View:
     snapshot: Snapshot
     info: ClusterInfo
     directory: Directory = field(default_factory=Directory)
+    services: Mapping[ServiceId, ServiceInfo] = field(default_factory=dict[ServiceId, ServiceInfo])
+    """Shared by all assignments. An entry is replaced only when its value changes."""
 
 
 def view_of(snapshot: Snapshot, before: View | None = None) -> View:
     """Return the view of `snapshot`, with all that it can share with `before`."""
     if before is None:
         entries = directory.updated({}, {}, snapshot.services, snapshot.services)
-        return View(snapshot, cluster_info(snapshot), entries)
+        infos = _service_infos({}, snapshot, snapshot.services)
+        return View(snapshot, cluster_info(snapshot), entries, infos)
     old = before.snapshot
     changed = differing(old.services, snapshot.services)
     entries = directory.updated(before.directory, old.services, snapshot.services, changed)
+    infos = _service_infos(before.services, snapshot, changed)
     services = (
         table[service]
         for service in changed
@@ -96,11 +100,23 @@ def view_of(snapshot: Snapshot, before: View | None = None) -> View:
         and snapshot.nodes is old.nodes
         and all(service.spec.https is None for service in services)
     ):
-        return View(snapshot, before.info, entries)
+        return View(snapshot, before.info, entries, infos)
     info = cluster_info(snapshot)
     if info.https == before.info.https:
         info = replace(info, https=before.info.https)
-    return View(snapshot, before.info if info == before.info else info, entries)
+    return View(snapshot, before.info if info == before.info else info, entries, infos)
+
+
+def _service_infos(
+    before: Mapping[ServiceId, ServiceInfo], snapshot: Snapshot, changed: Iterable[ServiceId]
+) -> Mapping[ServiceId, ServiceInfo]:
+    """Return `before` with the entries of the changed services updated or removed."""
+    services = snapshot.services
+    latest = {i: _service_info(services[i]) if i in services else None for i in changed}
+    updates = {i: info for i, info in latest.items() if info != before.get(i)}
+    if not updates:
+        return before
+    return {i: info for i, info in {**before, **updates}.items() if info is not None}
 
 
 def concerned(view: View, before: View) -> Iterable[NodeId]:
@@ -109,12 +125,8 @@ def concerned(view: View, before: View) -> Iterable[NodeId]:
     if view.info is not before.info or not is_same(_shared(new), _shared(old)):
         return new.nodes.keys() | old.nodes.keys()
     nodes = set(differing(old.tasks.by_node, new.tasks.by_node))
-    for service_id in differing(old.services, new.services):
-        services = (old.services.get(service_id), new.services.get(service_id))
-        infos = [service and _service_info(service) for service in services]
-        if infos[0] != infos[1]:
-            tasks = new.tasks.by_service.get(service_id, NO_TASKS)
-            nodes |= {task.node for task in tasks.values()}
+    for service_id in differing(before.services, view.services):
+        nodes |= {task.node for task in new.tasks.by_service.get(service_id, NO_TASKS).values()}
     if networks := differing(before.directory, view.directory).keys():
         groups = new.tasks.by_node.items()
         nodes |= {node for node, it in groups if not networks.isdisjoint(it.derive(_needs)[1])}
@@ -141,7 +153,7 @@ def sources_of(view: View, node: NodeId) -> Sources:
         snapshot.nodes.get(node),
         snapshot.files,
         snapshot.certificates,
-        *map(snapshot.services.get, services),
+        *map(view.services.get, services),
         *map(snapshot.networks.get, networks),
         *map(view.directory.get, networks),
     )
@@ -167,14 +179,14 @@ def assignment_of(
     group = view.snapshot.tasks.by_node.get(node, NO_TASKS)
     tasks = dict(group)
     wanted_services, wanted_networks = group.derive(_needs)
-    networks, services = view.snapshot.networks, view.snapshot.services
+    networks, services = view.snapshot.networks, view.services
     assignment = Assignment(
         tasks=tasks,
         networks={i: networks[i] for i in wanted_networks if i in networks},
         directory={i: view.directory[i] for i in wanted_networks if i in view.directory},
         files=_files(tasks.values(), view, node),
         services={
-            **{i: _service_info(services[i]) for i in wanted_services if i in services},
+            **{i: services[i] for i in wanted_services if i in services},
             **{t.service: _own_service(t) for t in tasks.values() if is_standalone(t)},
         },
     )
