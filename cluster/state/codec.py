@@ -31,6 +31,8 @@ class _StoredTask(Task):
 
 _spec_decoder = msgspec.msgpack.Decoder(TaskSpec)
 _TAGS = {kind: tag for tag, kind in enumerate(CHANGES)}
+_MAP_32 = b"\xdf"
+"""Begins a MessagePack map with a 32-bit number of entries."""
 _encoder = msgspec.msgpack.Encoder()
 _envelope = msgspec.msgpack.Decoder(list[tuple[int, msgspec.Raw]])
 _decoders = [msgspec.msgpack.Decoder(kind) for kind in CHANGES]
@@ -77,7 +79,12 @@ def _encoded(table: object) -> object:
     if not isinstance(table, Mapping):
         return table
     objects = cast("Mapping[str, object]", table)
-    return {key: msgspec.Raw(_encoder.encode(value)) for key, value in objects.items()}
+    # One buffer: a bytes object for each task would leave the heap fragmented.
+    buffer = bytearray(_MAP_32 + len(objects).to_bytes(4))
+    for key, value in objects.items():
+        _encoder.encode_into(key, buffer, -1)
+        _encoder.encode_into(value, buffer, -1)
+    return msgspec.Raw(buffer)
 
 
 def decode_snapshot(data: bytes) -> Snapshot:
