@@ -39,13 +39,24 @@ def is_displaced(snapshot: Snapshot, task: Task) -> bool:
     return not (task.slot and is_node_bound(task.spec, service_labels(snapshot, task)))
 
 
-def is_evacuated(snapshot: Snapshot, task: Task) -> bool:
+def _is_evacuated(snapshot: Snapshot, task: Task) -> bool:
     """Return whether a replica should leave its node because the machine is shutting down."""
     node = snapshot.nodes.get(task.node) if task.node else None
     if node is None or not node.description.is_shutting_down or not may_be_running(task):
         return False
     is_movable = bool(task.slot) and not is_node_bound(task.spec, service_labels(snapshot, task))
     return is_movable and can_store_bindings(snapshot)  # a manager of 0.1.0 cannot finish a move
+
+
+def must_leave(snapshot: Snapshot, task: Task) -> bool:
+    """Return whether a task is displaced or evacuated. Called for every slot in every pass."""
+    node = snapshot.nodes.get(task.node) if task.node else None
+    if node is None:
+        return False
+    is_active = node.spec.availability is Availability.ACTIVE
+    if is_active and not node.description.is_shutting_down and not task.spec.placement.constraints:
+        return False
+    return is_displaced(snapshot, task) or _is_evacuated(snapshot, task)
 
 
 def rebalance_target(snapshot: Snapshot, task: Task) -> NodeId | None:
@@ -71,8 +82,7 @@ class Moves:
         plan = self._service.rebalance
         if plan is not None and task.id in plan.targets and not self._clock.is_past(plan.deadline):
             return True
-        snapshot = self._snapshot
-        return bool(task.slot) and (is_displaced(snapshot, task) or is_evacuated(snapshot, task))
+        return bool(task.slot) and must_leave(self._snapshot, task)
 
     def is_overdue(self, task: Task) -> bool:
         """Return whether a replica is displaced and has to stop now."""

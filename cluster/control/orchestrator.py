@@ -20,7 +20,7 @@ from itertools import count, islice
 from random import Random
 
 from cluster.control.clock import Clock
-from cluster.control.moves import is_displaced, is_evacuated
+from cluster.control.moves import must_leave
 from cluster.control.replacement import Replacements
 from cluster.control.restart import ENDED_BY_ITSELF
 from cluster.control.rollout import Rollout, is_updating
@@ -80,9 +80,7 @@ def due_at(snapshot: Snapshot, now: float, service_id: ServiceId) -> float | Non
     tasks = _replicas(snapshot, service_id)
     if service is None:
         return None
-    is_moving = service.rebalance or any(
-        is_displaced(snapshot, task) or is_evacuated(snapshot, task) for task in tasks
-    )
+    is_moving = service.rebalance or any(must_leave(snapshot, task) for task in tasks)
     if not (is_moving or is_updating(service) or any(map(_ended_by_itself, tasks))):
         return None
     rng = Random(0)  # noqa: S311  (what is decided here is thrown away)

@@ -188,9 +188,11 @@ class SlotUpdates:
     def _is_movable(self, slot: Slot) -> bool:
         """Return whether the slot's task should move, and no replacement is under way."""
         task = slot.newest
+        if not self.moves.should_move(task):
+            return False
         is_standby = task.desired_state is TaskState.READY
         is_settled = is_live(task) and not is_standby and slot.predecessor is None
-        return is_settled and self.moves.should_move(task) and self._places.is_reachable(task)
+        return is_settled and self._places.is_reachable(task)
 
     def outlook(self, slot: Slot) -> Outlook:
         """Return what is to become of `slot`."""

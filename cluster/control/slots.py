@@ -38,7 +38,7 @@ class Slot:
     @property
     def predecessor(self) -> Task | None:
         """The task before the newest that is still meant to run; None: there is none."""
-        return next((task for task in reversed(self.tasks[:-1]) if is_live(task)), None)
+        return next(filter(is_live, self.tasks[-2::-1]), None)
 
 
 def all_services(snapshot: Snapshot) -> list[ServiceId]:
