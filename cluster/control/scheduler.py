@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cached_property, partial
 from heapq import heapify, heappop, heapreplace
 
 from cluster.control.constraints import label_of, meets, required_features
@@ -279,6 +279,17 @@ class _Seats:
         seat = self._made.get(node)
         return self._tasks.get(node, NO_TASKS).derive(_load) if seat is None else seat.load
 
+    def ranked(self, nodes: Iterable[NodeId]) -> list[_Rank]:
+        """Return a heap with a lower bound of each node's rank."""
+        ranked: list[_Rank] = [(0, 0, 0, (), 0, self.load(it).active_total, it) for it in nodes]
+        heapify(ranked)
+        return ranked
+
+    @cached_property
+    def all_ranked(self) -> list[_Rank]:
+        """The heap of all nodes. Its bounds stay valid, because placing a task lowers no rank."""
+        return self.ranked(self.nodes)
+
     @contextmanager
     def lent_to(self, task: Task) -> Generator[None]:
         """Let a standby use its predecessor's ports and reservations during the block."""
@@ -415,10 +426,9 @@ def _candidates(task: Task, seats: _Seats, restriction: Restriction | None) -> l
 
     Each has a lower bound of its rank, which is cheap; `_choose` corrects those that come first.
     """
-    nodes = _eligible(task, seats, restriction)
-    ranked: list[_Rank] = [(0, 0, 0, (), 0, seats.load(node).active_total, node) for node in nodes]
-    heapify(ranked)
-    return ranked
+    if restriction is None and task.node is None and task.standby_for is None:
+        return seats.all_ranked.copy()  # a standby is excluded because lending lowers a rank
+    return seats.ranked(_eligible(task, seats, restriction))
 
 
 def _choose(task: Task, candidates: list[_Rank], seats: _Seats, filters: _Filters) -> _Seat | None:
