@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields
 from functools import cache
+from itertools import chain, islice
 from typing import Any, cast, get_type_hints
 
 import msgspec
@@ -33,6 +34,8 @@ _spec_decoder = msgspec.msgpack.Decoder(TaskSpec)
 _TAGS = {kind: tag for tag, kind in enumerate(CHANGES)}
 _MAP_32 = b"\xdf"
 """Begins a MessagePack map with a 32-bit number of entries."""
+_VALUES_PER_PART = 512
+"""Keeping a bytes object for each task would leave the heap fragmented."""
 _encoder = msgspec.msgpack.Encoder()
 _envelope = msgspec.msgpack.Decoder(list[tuple[int, msgspec.Raw]])
 _decoders = [msgspec.msgpack.Decoder(kind) for kind in CHANGES]
@@ -67,24 +70,29 @@ def decode_changes(data: bytes) -> tuple[Change, ...]:
 def encode_snapshot(snapshot: Snapshot) -> bytes:
     """Return a snapshot as bytes.
 
-    Object by object: in a thread, others run in between, where one call for all would hold the
-    interpreter's lock for tens of milliseconds.
+    The result is one MessagePack map, encoded in small steps: a single call would hold the GIL for
+    tens of milliseconds. `bytes.join` releases it for large results.
     """
-    return _encoder.encode(
-        {table.name: _encoded(getattr(snapshot, table.name)) for table in fields(snapshot)}
-    )
+    tables = fields(snapshot)
+    parts = [_map_header(len(tables))]
+    for table in tables:
+        parts += (_encoder.encode(table.name), *_encoded(getattr(snapshot, table.name)))
+    return b"".join(parts)
 
 
-def _encoded(table: object) -> object:
+def _encoded(table: object) -> Iterator[bytes]:
     if not isinstance(table, Mapping):
-        return table
+        yield _encoder.encode(table)
+        return
     objects = cast("Mapping[str, object]", table)
-    # One buffer: a bytes object for each task would leave the heap fragmented.
-    buffer = bytearray(_MAP_32 + len(objects).to_bytes(4))
-    for key, value in objects.items():
-        _encoder.encode_into(key, buffer, -1)
-        _encoder.encode_into(value, buffer, -1)
-    return msgspec.Raw(buffer)
+    yield _map_header(len(objects))
+    keys_and_values = map(_encoder.encode, chain.from_iterable(objects.items()))
+    while part := b"".join(islice(keys_and_values, _VALUES_PER_PART)):
+        yield part
+
+
+def _map_header(entries: int) -> bytes:
+    return _MAP_32 + entries.to_bytes(4)
 
 
 def decode_snapshot(data: bytes) -> Snapshot:
