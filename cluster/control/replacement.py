@@ -74,6 +74,7 @@ class Replacements:
         self._changes: list[Change] = []
         self._desired: dict[TaskId, TaskState] = {}
         self._suspended: dict[SlotKey, TaskId] = {}
+        self._hidden: set[TaskId] = set()
         self.tasks = tasks
         affected = {slot_key(it) for it in tasks if it.replaces or down_node(snapshot, it)}
         if not affected:
@@ -83,6 +84,7 @@ class Replacements:
         shown = (
             replace(it, desired_state=self._desired[it.id]) if it.id in self._desired else it
             for it in tasks
+            if it.id not in self._hidden
         )
         # A canceled replacement is newer than the kept task, but must not represent the slot.
         self.tasks = [it for it in shown if not it.replaces or it.desired_state < TaskState.REMOVE]
@@ -119,9 +121,19 @@ class Replacements:
             elif attempts or self._is_due(original, node):
                 self._suspended[slot.key] = original.id
                 self._desired[original.id] = TaskState.SHUTDOWN
+                self._hide_failed_update(original, slot)
         for task in slot.tasks:  # only one task of a slot can be kept
             if task is not original and is_live(task) and down_node(self._snapshot, task):
                 self._stop(task, TaskState.SHUTDOWN)
+
+    def _hide_failed_update(self, original: Task, slot: Slot) -> None:
+        """Keep the canceled tasks of a paused update from giving the replacement their spec."""
+        if is_paused(self._service):
+            self._hidden.update(
+                it.id
+                for it in slot.tasks
+                if not is_wanted(it) and it.spec_version > original.spec_version
+            )
 
     def _stop(self, task: Task, desired: TaskState) -> None:
         if task.id not in self._desired:

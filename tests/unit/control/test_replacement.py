@@ -299,3 +299,13 @@ def test_removed_database_keeps_its_slot_and_vni_until_it_has_stopped() -> None:
     assert "waiting for node a" in world.handle("at 100000\nrun\ntasks")
     assert all(it.vni != old.vni for it in world.snapshot.networks.values())
     assert world.handle("node a\nrun\ntasks").count("RUNNING") == 1
+
+
+@pytest.mark.parametrize(
+    "options", ["", "update=order:start-first", "volumes=data", SHARED_STORAGE]
+)
+def test_replacement_keeps_the_old_spec_while_an_update_is_paused(options: str) -> None:
+    cluster = Cluster(f"image=v1 {options}")
+    cluster.handle(f"service web image=bad {options}\ndecide\nreport web.1#2 rejected\ndecide")
+    cluster.wait(40, dead="a")
+    assert [it.spec.image for it in cluster.tasks() if is_live(it)] == ["v1", "v1"]
