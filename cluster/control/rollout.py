@@ -30,6 +30,7 @@ from cluster.model.service import (
     UpdateStatus,
 )
 from cluster.model.task import Task, TaskState, is_ended, is_interruption
+from cluster.model.volume import is_at_most_one, is_node_bound
 from cluster.state.changes import RollBackService, SetUpdateStatus
 
 UNPLACED_MAX_S = 60.0
@@ -141,11 +142,17 @@ class Rollout:
             is_over = task.status.state in ENDED_BY_ITSELF and slot.predecessor is None
             return is_over and restart_at(self._service.spec.task.restart, slot, now) is None
         if task.status.state < TaskState.ASSIGNED and not task.is_update and not slot.predecessor:
-            # Nobody found a place for it before the update either, or its node is rebooting.
-            is_rebooting = len(slot.tasks) > 1 and is_interruption(slot.tasks[-2].status)
-            wait_s = max(served_s, START_MAX_S if is_rebooting else PLACING_S)
+            # Nobody found a place for it before the update either, or its node is away.
+            wait_s = max(served_s, START_MAX_S if self._awaits_node(slot) else PLACING_S)
             return self._clock.is_past(wait_start(made_at(task), now) + wait_s)
         return False
+
+    def _awaits_node(self, slot: Slot) -> bool:
+        """Return whether the slot's task is pending because of the node that ran the slot."""
+        earlier, spec = slot.tasks[:-1], self._service.spec
+        if is_node_bound(spec.task, spec.labels) or is_at_most_one(spec.task, spec.labels):
+            return any(it.serving_since or is_interruption(it.status) for it in earlier)
+        return bool(earlier) and is_interruption(earlier[-1].status)
 
     def _failure(self, slot: Slot) -> Task | None:
         """Return the first task that this update made for `slot`, and that failed."""

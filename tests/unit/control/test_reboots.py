@@ -167,3 +167,22 @@ def test_update_waits_for_a_rebooting_node_and_does_not_fail() -> None:
     cluster.handle("at 310\nrun\nat 320\nrun")
     assert cluster.update_state() is UpdateState.COMPLETED
     assert [it.spec.image for it in cluster.tasks() if is_live(it)] == ["new", "new"]
+
+
+@pytest.mark.parametrize("options", ["volumes=data", "volumes=data restart=none"])
+@pytest.mark.parametrize("is_orderly", [True, False], ids=["shutdown", "failure"])
+def test_update_that_begins_while_a_bound_node_is_away_is_still_monitored(
+    options: str, *, is_orderly: bool
+) -> None:
+    cluster = Cluster(options, nodes="ab")
+    if is_orderly:
+        cluster.shut_down("a")
+    cluster.handle("node a state=down\nrun")
+    cluster.handle(f"service web {options} image=bad update=action:rollback\nrun\nat 300\nrun")
+    assert cluster.update_state() is UpdateState.UPDATING
+    cluster.handle("node a")
+    while (new := cluster.tasks()[-1]).node is None:
+        assert cluster.step()
+    cluster.apply([ReportStatus(new.id, new.node, TaskStatus(TaskState.REJECTED, cluster.now))])
+    cluster.run()
+    assert [it.spec.image for it in cluster.on("a")] == ["x"]
