@@ -349,6 +349,9 @@ class SlotUpdates:
         task = slot.newest
         if (old := slot.predecessor) is not None:
             return [*self.stop(task), self._successor(slot, old, is_move=bool(task.moved_from))]
+        if self._is_paused and not is_wanted(task):  # a rejected update must not pass on its spec
+            accepted = (it for it in slot.tasks[::-1] if it.status.state is not TaskState.REJECTED)
+            task = next(accepted, task)
         was_taken = task.serving_since > 0 and task.status.state is TaskState.SHUTDOWN
         is_old = not self._is_paused and is_outdated(self._service, task)
         is_update = (is_old and (was_taken or bool(task.standby_for))) or (

@@ -92,6 +92,14 @@ def test_move_keeps_the_old_spec_while_an_update_is_paused() -> None:
     assert world.handle("tasks").endswith("RUNNING node=b v1")
 
 
+@pytest.mark.parametrize("order", ["stop-first", "start-first"])
+def test_global_task_returns_with_the_old_spec_while_an_update_is_paused(order: str) -> None:
+    world, service = World(), f"service web mode=global update=order:{order}"
+    world.handle(f"cluster\nnode a\n{service} image=v1\nrun\nat 1")
+    world.handle(f"{service} image=bad\ndecide\nreport web.a#2 rejected\nrun\n{DRAIN}\nrun")
+    assert world.handle("node a\nrun\ntasks").endswith("web.a#3 RUNNING node=a v1")
+
+
 def test_task_that_completes_during_its_move_is_not_run_again() -> None:
     world = on_node_a("service web restart=on-failure")
     world.handle(f"{DRAIN}\ndecide\nreport web.1#1 complete\nrun")
