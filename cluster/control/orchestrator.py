@@ -42,7 +42,7 @@ from cluster.model.service import Service
 from cluster.model.task import Task, TaskState, is_standalone
 from cluster.model.volume import is_at_most_one, is_node_bound
 from cluster.state.apply import apply
-from cluster.state.changes import Change
+from cluster.state.changes import Change, SetUpdateStatus
 from cluster.state.https import https_problem
 from cluster.state.ports import can_roll_back
 from cluster.state.snapshot import Snapshot
@@ -123,6 +123,16 @@ class _Layout:
 
 
 def _decide_service(look: _Look, service: Service, stored: Sequence[Task]) -> list[Change]:
+    changes = _decide_tasks(look, service, stored)
+    if changes and (is_updating(service) or isinstance(changes[0], SetUpdateStatus)):
+        # Canceling or replacing a task can leave the update with nothing to wait for.
+        after = apply(look.snapshot, changes, look.snapshot.index + 1)
+        service, stored = after.services[service.id], _replicas(after, service.id)
+        changes += _decide_tasks(replace(look, snapshot=after), service, stored)
+    return changes
+
+
+def _decide_tasks(look: _Look, service: Service, stored: Sequence[Task]) -> list[Change]:
     replacements = Replacements(look.snapshot, service, stored, look.clock.now)
     tasks = replacements.tasks
     updates = SlotUpdates(service, look.places, look.clock, look.rng)
@@ -138,7 +148,7 @@ def _decide_service(look: _Look, service: Service, stored: Sequence[Task]) -> li
         after = apply(look.snapshot, [step], look.snapshot.index + 1)
         return [
             step,
-            *_decide_service(replace(look, snapshot=after), after.services[service.id], stored),
+            *_decide_tasks(replace(look, snapshot=after), after.services[service.id], stored),
         ]
     changes = [*layout.changes, *updates.update(layout.tended, rollout)]
     return replacements.combine(changes + [updates.new_task(key) for key in layout.vacant])

@@ -10,7 +10,7 @@ from itertools import combinations
 from random import Random
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from cluster.control.batch import BATCH_BYTES_MAX, decide_all
@@ -157,8 +157,18 @@ def check_as_wished(snapshot: Snapshot) -> None:
     assert {t.service for t in snapshot.tasks.values()} <= set(snapshot.services)
 
 
+REVERTED_UPDATE = [
+    "service web image=v1",
+    "run",
+    "pass 10",
+    "service web image=v2",
+    "service web image=v1",
+]
+
+
 @settings(max_examples=60, deadline=None)
 @given(steps)
+@example(REVERTED_UPDATE)
 def test_nothing_is_given_twice_and_all_ends_as_wished(script: list[str]) -> None:
     world = World()
     world.handle(SETUP)
