@@ -131,7 +131,8 @@ class Moves:
             return True
         # While one replica restarts, stopping another could leave the service without any.
         stops_first = spec.update.order is UpdateOrder.STOP_FIRST
-        has_run = len(slot.tasks) > 1 or task.status.state >= TaskState.ASSIGNED
+        has_predecessor = len(slot.tasks) > 1 or task.history is not None  # orphans are deleted
+        has_run = has_predecessor or task.status.state >= TaskState.ASSIGNED
         return has_run and (stops_first or is_at_most_one(spec.task, spec.labels))
 
     def _has_timed_out(self, task: Task) -> bool:

@@ -164,11 +164,18 @@ REVERTED_UPDATE = [
     "service web image=v2",
     "service web image=v1",
 ]
+NODE_REMOVED_DURING_DRAIN = [
+    "node a state=down",
+    "service web replicas=3",
+    "node b availability=drain",
+    "delete node c",
+]
 
 
 @settings(max_examples=60, deadline=None)
 @given(steps)
 @example(REVERTED_UPDATE)
+@example(NODE_REMOVED_DURING_DRAIN)
 def test_nothing_is_given_twice_and_all_ends_as_wished(script: list[str]) -> None:
     world = World()
     world.handle(SETUP)
