@@ -14,9 +14,10 @@ import math
 from cluster.control.constraints import meets
 from cluster.control.rollout import is_updating
 from cluster.model.node import Availability, Node, NodeState
-from cluster.model.task import Task
+from cluster.model.task import Task, TaskState
 from cluster.model.volume import is_node_bound
 from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS
 
 
 def replicas_max(snapshot: Snapshot, task: Task, node: Node) -> float:
@@ -31,16 +32,20 @@ def replicas_max(snapshot: Snapshot, task: Task, node: Node) -> float:
         it
         for it in snapshot.nodes.values()
         if it.spec.availability is Availability.ACTIVE
-        and (it.state is NodeState.READY or _is_expected_back(it))
+        and (it.state is NodeState.READY or _is_expected_back(snapshot, it))
         and meets(it, task.spec.placement.constraints)
     ]
-    if not any(map(_is_expected_back, eligible)):
+    if not any(_is_expected_back(snapshot, it) for it in eligible):
         return math.inf
     return math.ceil(service.spec.replicas / len(eligible))
 
 
-def _is_expected_back(node: Node) -> bool:
-    # A node's new description is committed before its state becomes READY.
-    is_returning = node.description.has_just_rebooted and node.state is NodeState.DOWN
-    is_held = node.absence is not None and node.absence.is_held
-    return node.description.is_shutting_down or is_returning or is_held
+def _is_expected_back(snapshot: Snapshot, node: Node) -> bool:
+    if node.description.is_shutting_down or (node.absence is not None and node.absence.is_held):
+        return True
+    if node.state is not NodeState.DOWN or not node.description.has_just_rebooted:
+        return False
+    # A node's new description is committed before its state becomes READY. If it has running
+    # tasks, it has already returned, and failed afterwards.
+    tasks = snapshot.tasks.by_node.get(node.id, NO_TASKS).values()
+    return all(task.status.state is not TaskState.RUNNING for task in tasks)

@@ -147,6 +147,16 @@ def test_share_is_kept_for_a_node_that_has_registered_but_is_not_ready_yet() -> 
     assert cluster.placement() == "a"
 
 
+def test_no_share_is_kept_for_a_node_that_fails_soon_after_its_reboot() -> None:
+    cluster = Cluster("replicas=3")
+    cluster.shut_down("abc")
+    cluster.boot("abc")
+    cluster.handle("node c state=down")
+    cluster.register("c", has_rebooted=True)  # the previous line has reset the description
+    cluster.run()
+    assert len(cluster.on("a") + cluster.on("b")) == 3
+
+
 def test_share_counts_only_nodes_that_the_service_can_use() -> None:
     cluster = Cluster("replicas=4 constraints=node.hostname!=c")
     cluster.shut_down("abc")
