@@ -23,7 +23,7 @@ from cluster.model.node import NodeState, node_name
 from cluster.model.task import Task, TaskState
 from cluster.runtime.base import LogLine
 from cluster.task_group import TaskGroup
-from gossip.peer import State
+from gossip.wire import State
 
 logger = logging.getLogger(__name__)
 
