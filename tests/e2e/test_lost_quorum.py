@@ -33,6 +33,12 @@ def layout() -> Generator[Layout]:
         yield made
 
 
+def running_tasks(api: Api) -> set[str]:
+    """Return the running tasks, including those that are kept on a node that is down."""
+    tasks = json.loads(api.call("GET", "/tasks"))
+    return {it["ID"] for it in tasks if it["Status"]["State"] == it["DesiredState"] == "running"}
+
+
 def what_stays(api: Api) -> dict[str, object]:
     """Return what must be the same afterwards."""
     swarm = json.loads(api.call("GET", "/swarm"))
@@ -43,7 +49,7 @@ def what_stays(api: Api) -> dict[str, object]:
         "services": [(s["ID"], s["Spec"], s["Endpoint"]) for s in services],
         "networks": sorted((n["Id"], str(n["IPAM"])) for n in networks),
         "secrets": [s["ID"] for s in json.loads(api.call("GET", "/secrets"))],
-        "tasks": {task.id for task in api.running("web")},
+        "tasks": running_tasks(api),
     }
 
 
@@ -62,7 +68,12 @@ def test_one_manager_goes_on_alone(layout: Layout, tmp_path: Path) -> None:
         docker(*FORCE)
         assert what_stays(api) == before
         docker("service", "scale", "--detach", "web=5")
-        wait_until("it works on", lambda: len(api.running("web")) == 5)
+        wait_until("it works on", lambda: len(running_tasks(api)) == 5)
+        wait_until("m2 and m3 are down", lambda: docker("node", "ls").count("Down") == 2)
+        # Their replicas are on hold after the loss of quorum, until the operator gives them up.
+        for name in ("m2", "m3"):
+            docker("node", "update", "--availability", "drain", name)
+        wait_until("the others run all", lambda: len(api.running("web")) == 5)
     assert managers(api) == {"m1"}
 
     for name in ("m2", "m3"):  # which were a majority, and remember that
