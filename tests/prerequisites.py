@@ -8,9 +8,10 @@ a container cannot mount, and an ordinary user in a user namespace can.
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
-import socket
 import subprocess
+import sys
 import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -87,14 +88,15 @@ def succeeds(script: str) -> Callable[[], bool]:
     return probe
 
 
-def _can_destroy_sockets() -> bool:
-    with (
-        socket.create_server(("127.0.0.1", 0)) as server,
-        socket.create_connection(server.getsockname()) as client,
-    ):
-        ends = f"src 127.0.0.1:{client.getsockname()[1]} dst 127.0.0.1:{server.getsockname()[1]}"
-        succeeds(f"ss --kill --tcp {ends}")()
-        return client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) != 0
+_DESTROY_SOCKET = """
+import socket, subprocess
+subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+server = socket.create_server(("127.0.0.1", 80))
+client = socket.create_connection(server.getsockname())
+subprocess.run(["ss", "--kill", "--tcp", "dst", "127.0.0.1:80"], check=True)
+assert client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+"""
+"""Runs in a new network namespace, because the loopback device of the current one may be down."""
 
 
 NAMESPACES = Prerequisite(
@@ -134,7 +136,7 @@ KERNEL_NETWORKING = Prerequisite(
 SOCKET_DESTROY = Prerequisite(
     "permission and kernel support to abort sockets",
     "run as root on a kernel with CONFIG_INET_DIAG_DESTROY",
-    _can_destroy_sockets,
+    succeeds(shlex.join(["unshare", "--net", sys.executable, "-c", _DESTROY_SOCKET])),
     (KERNEL_NETWORKING,),
 )
 LOCAL_CLUSTER = Prerequisite(
