@@ -7,7 +7,7 @@ BIN := $(VENV)/bin
 export PATH := $(CURDIR)/$(BIN):$(PATH):/usr/sbin:/sbin
 # Without cached bytecode, every test process and daemon would compile its modules again.
 unexport PYTHONDONTWRITEBYTECODE
-PAGE := cluster/api/ui/page
+PAGE := cluster/api/dashboard/page
 NAME ?=
 SECONDS ?= 600
 MINUTES ?= 30

@@ -4,39 +4,55 @@
 numbers are not is said in each module. Peers come from Debian and are installed where that may be.
 
 Modules:
-    certificates: certificates of a made-up cluster
-    churn: memory of a manager and a worker while objects are created and removed
-    commit_node: one manager of the commits benchmark
-    commits: control plane: committed writes beside etcd
-    containers: what a container costs beside a plain process
-    convergence: one change to all nodes beside NetworkDB, in virtual time
-    detection: a killed gossip process beside serf
-    detection_virtual: deaths beside memberlist, in virtual time
-    failover: time from a power cut to the last failed new connection
-    gossip_fleet: many gossip processes on loopback
-    gossip_idle: packets, hops and repairs of gossip, in virtual time
-    gossip_measures: what gossip among simulated nodes is measured by
-    gossip_share: processor and memory of bare gossip processes
-    growth: what one change costs the leader as a cluster grows
-    growth_cluster: a leader and simulated agents in one process
-    growth_reads: snapshots, lists of tasks and plans as a cluster grows
-    https: TLS ended by a node's edge beside HAProxy
-    idle: memory and processor of an idle daemon
-    ingress: a published port beside HAProxy
-    joins: sixty gossip processes that join at once beside serf
-    lab: two nodes and a client in namespaces
-    lifeguard: false alarms with slow members, in virtual time
-    loadgen: closed-loop HTTP clients
-    orchestration: from a request until all replicas run
-    overlay: an overlay network beside a hand-made VXLAN
-    peers: installing and running the peers
-    report: printing results
-    serf: agents of serf and their RPC
-    simulator: the simulator's own speed
-    two_hosts: clear and encrypted overlay beside the bare link, between two real hosts
-    ui: what the live page costs its node, and how soon it shows a change
-    vip: a virtual IP beside direct connections
-    virtual: simulations over all cores
-    web: nginx and wrk
-    wireguard: two speakers beside wireguard-go
+    certificates: Certificates of a made-up cluster, one directory for each node.
+    churn: Memory of a manager and a worker while services, networks, secrets and tasks come and go.
+    commit_node: One manager of the commits benchmark: real consensus, real state, a bare HTTP
+        front.
+    commits: Committed writes per second beside etcd, in the same run on the same disk.
+    containers: What a container costs beside a plain process: its start, a health check, memory and
+        disk.
+    convergence: How long until all nodes have one change, beside Docker's NetworkDB (virtual time).
+    detection: One of thirty processes is killed with SIGKILL: how long until the others say so,
+        beside serf.
+    detection_virtual: How long until all know of a death, beside memberlist (virtual time).
+    failover: Time from a power cut to the last failed new connection: five daemons with default
+        timers.
+    gossip_fleet: Many gossip processes on loopback, each a real one with its own sockets,
+        certificate and key.
+    gossip_idle: Packets, hops and repairs of gossip (virtual time).
+    gossip_measures: What gossip among many simulated nodes is measured by, in virtual time.
+    gossip_share: What gossip costs an idle daemon: processor time and memory of bare gossip
+        processes.
+    growth: What one change costs the leader of a small, a middle and a large cluster.
+    growth_cluster: A leader of many nodes in one process: its real loops and sessions, and agents
+        that only obey.
+    growth_reads: What it costs to read a growing cluster: a snapshot, the list of tasks, one node's
+        plan.
+    https: TLS ended by a node's edge beside HAProxy, which does the same in HTTP mode.
+    idle: What an idle node costs: memory (RSS) and processor time of every daemon of a local
+        cluster.
+    ingress: Throughput of a published port beside HAProxy in TCP mode in the same place.
+    joins: Sixty-one nodes are told of each other at one instant: how long until all know all,
+        beside serf.
+    lab: Two nodes and a client in namespaces of their own, their data planes driven by plans.
+    lifeguard: False alarms of our SWIM mode and of Lifeguard while some members are slow (virtual
+        time).
+    loadgen: Closed-loop HTTP/1.1 clients on kept-alive connections, lean enough not to be what is
+        measured.
+    orchestration: How long 10 and 30 replicas on an overlay take from the request until all run, in
+        seconds.
+    overlay: Throughput through an overlay network beside a VXLAN made by hand between the same
+        namespaces.
+    peers: Runs the programs that benchmarks compare against. `deploy/setup` installs them.
+    report: Printing results in a form that machines find again.
+    serf: Agents of Debian's serf on loopback, asked over their own RPC protocol (msgpack over TCP).
+    simulator: The simulator's own speed: idle clusters of objects, and what building one takes.
+    two_hosts: Throughput between two real hosts: bare link, overlay network, encrypted overlay
+        network.
+    ui: What the live page costs the node that serves it, and how soon Chromium shows a change.
+    vip: New connections per second to a virtual IP beside direct ones to a replica.
+    virtual: Simulations by the dozen, over all cores.
+    web: nginx as the server behind every path that is compared, and wrk as the client.
+    wireguard: Throughput of two speakers beside two processes of wireguard-go, whichever version is
+        in PATH.
 """

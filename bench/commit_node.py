@@ -20,11 +20,11 @@ from cluster.ca.files import CertificateDirectory
 from cluster.ca.tls import tls_contexts
 from cluster.consensus.bootstrap import Bootstrap, Join
 from cluster.consensus.node import RaftNode
-from cluster.dispatch.port import ControlPort
+from cluster.dispatch.listener import ControlPort
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.service import TaskSpec
 from cluster.model.task import Task, TaskState, TaskStatus
-from cluster.node import footprint
+from cluster.node.process import memory_tuning
 from cluster.state.changes import PutTask, ReportStatus
 from cluster.store.proposer import Proposer
 from cluster.store.replica import Replica
@@ -144,7 +144,7 @@ async def run(directory: Path, number: int) -> None:
         clock=lambda: settings["now"],
     )
     await port.open("127.0.0.1", settings["raft"][number])
-    footprint.after_start()
+    memory_tuning.after_start()
     async with asyncio.TaskGroup() as group:
         running = group.create_task(raft.run())
         accepting = group.create_task(port.run())

@@ -25,7 +25,7 @@ from cluster.images.store import ImageStore
 from cluster.local.client import Api
 from cluster.local.lifecycle import start, stop
 from cluster.runtime.base import ExecSpec, Execution
-from cluster.runtime.processes import usage_of
+from cluster.runtime.stats import usage_of
 from cluster.runtime.supervised import SupervisedRuntime
 from tests.registry.server import running_registry, write_registries_conf
 

@@ -19,11 +19,11 @@ from dataclasses import dataclass, replace
 from enum import Enum
 
 from gossip.core import GossipConfig
+from gossip.messages import State
 from gossip.simulation.hosts import Node
 from gossip.simulation.network import SimNetwork
 from gossip.simulation.scenarios import NET, Detection, cluster, kill
 from gossip.views import Event, MemberChanged
-from gossip.wire import State
 
 _CEILING_S = 180.0
 _STEP_S = 0.001

@@ -20,10 +20,10 @@ from random import Random
 
 from bench.growth_cluster import SimulatedCluster, at_rest, relabelled, scaled
 from bench.report import resident_mib, say, value
+from cluster.aio.task_group import TaskGroup
 from cluster.model.task import TaskState, TaskStatus
-from cluster.node.footprint import after_start
+from cluster.node.process.memory_tuning import after_start
 from cluster.state.changes import Change, ReportStatus
-from cluster.task_group import TaskGroup
 
 SIZES = (100, 300, 1000)
 LOST_SHARE = 10

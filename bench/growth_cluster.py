@@ -14,6 +14,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from random import Random
 
+from cluster.aio.task_group import TaskGroup
 from cluster.ca.certificates import PeerIdentity
 from cluster.control.incremental import IncrementalBatch
 from cluster.control.liveness import Evidence
@@ -45,7 +46,7 @@ from cluster.model.service import (
     TaskSpec,
 )
 from cluster.model.task import Task, TaskState, TaskStatus, is_ended
-from cluster.node.leader import Leader
+from cluster.node.manager.leader import Leader
 from cluster.state.apply import apply
 from cluster.state.changes import (
     AssignTask,
@@ -60,10 +61,9 @@ from cluster.state.changes import (
 from cluster.state.codec import encode_snapshot
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
-from cluster.store.local import LocalConsensus
 from cluster.store.proposer import Proposer
 from cluster.store.replica import Replica
-from cluster.task_group import TaskGroup
+from tests.fakes.consensus import LocalConsensus
 
 TASKS_PER_NODE = 30
 REPLICAS = 10

@@ -22,14 +22,14 @@ from bench.growth_cluster import at_rest
 from bench.report import value
 from cluster.agent import planner
 from cluster.agent.gossip_view import Endpoint, Reading
-from cluster.agent.memo import Memo
-from cluster.allocation.compose import compose
+from cluster.agent.plan_cache import Memo
+from cluster.allocation.build import compose
 from cluster.allocation.issue import Issuer
 from cluster.allocation.records import INGRESS_SCOPE, Phase
-from cluster.api.filters import Filters
-from cluster.api.tasks import list_tasks
-from cluster.dispatch.session import assignment_of, view_of
-from cluster.node.footprint import after_start
+from cluster.api.http.filters import Filters
+from cluster.api.swarm.tasks import list_tasks
+from cluster.dispatch.assignments import assignment_of, view_of
+from cluster.node.process.memory_tuning import after_start
 from cluster.state.codec import encode_snapshot
 from cluster.state.snapshot import Snapshot
 from cluster.store.replica import Replica

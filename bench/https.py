@@ -19,11 +19,11 @@ from bench.peers import need, running
 from bench.report import ratio, say
 from bench.web import SERVERS, haproxy_config, servers, wrk
 from dataplane.addressing import GATEWAY_POOL, gateway_subnet
-from dataplane.detached import process_id
 from dataplane.ingress.client import SOCKET, Edge
 from dataplane.ingress.routes import EdgeBackend, EdgePort, EdgeRoute, Speech
 from dataplane.kernel.netns import run_in_namespace
-from tests.unit.ingress.authority import authority
+from dataplane.sidecar.spawn import process_id
+from tests.unit.dataplane.ingress.authority import authority
 
 ROUNDS = 5
 SECONDS = 2

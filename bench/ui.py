@@ -31,13 +31,21 @@ from bench.growth_cluster import at_rest
 from bench.idle import daemon_pid, watch
 from bench.peers import PeerMissing
 from bench.report import say, value
-from cluster.api.backend import LocalState, Membership
+from cluster.api.backend.interfaces import LocalState, Membership
+from cluster.api.dashboard import sampling
+from cluster.api.dashboard.merge import targets_of
+from cluster.api.dashboard.reports import (
+    Line,
+    Link,
+    Load,
+    NodeReport,
+    Replica,
+    ServiceReport,
+    Traffic,
+)
 from cluster.api.server import serve
-from cluster.api.ui import sampling
-from cluster.api.ui.merge import targets_of
-from cluster.api.ui.reports import Line, Link, Load, NodeReport, Replica, ServiceReport, Traffic
 from cluster.ca.tls import TlsContexts
-from cluster.cli.client import Client
+from cluster.client.api import Client
 from cluster.dispatch.channel import WebSocketChannel
 from cluster.dispatch.splice import DATA, splice
 from cluster.model.ids import NodeId
@@ -47,7 +55,7 @@ from cluster.state.changes import ReportStatus
 from cluster.state.codec import encode_snapshot
 from cluster.state.snapshot import Snapshot
 from tests.e2e.lab import api_of, create_web, local_cluster, short_directory
-from tests.unit.api.memory_backend import MemoryBackend
+from tests.fakes.backend import MemoryBackend
 from tests.unit.dispatch.control_plane import World
 
 NODES, TASKS_PER_NODE = 50, 20

@@ -1,6 +1,6 @@
 """Throughput of two speakers beside two processes of wireguard-go, whichever version is in PATH.
 
-The same two nodes for both (`tests/netns/sealed.py`): a cable without segmentation offload, as a
+The same two nodes for both (`tests/netns/encrypted.py`): a cable without segmentation offload, as a
 real one, a tunnel device on each, and a VXLAN through the tunnel, as encrypted networks have; one
 TCP stream (iperf3), rounds interleaved, best of each. All is on the same cores: the processes at
 both ends and iperf3. So this says what a packet costs, not what two machines reach.
@@ -23,8 +23,8 @@ from bench.peers import need, running
 from bench.report import ratio, say
 from dataplane.plan import VXLAN_PORT
 from dataplane.state import VXLAN_BYTES
+from tests.netns.encrypted import PORT, TUNNEL_MTU, SealedNode, two_sealed_nodes
 from tests.netns.lab import ping
-from tests.netns.sealed import PORT, TUNNEL_MTU, SealedNode, two_sealed_nodes
 
 ROUNDS = 4
 SECONDS = 3

@@ -4,36 +4,36 @@ This room owns the domain model and joins the other two: it feeds `dataplane` fr
 store and from `gossip`, which do not know each other.
 
 Modules:
-    acme: certificates for names on the web, from an authority
-    agent: the worker side: runs this node's tasks and plans its data plane
-    allocation: what a node may publish of its tasks, signed by the managers
-    api: the Docker Engine API subset
-    ca: certificates, join tokens, TLS contexts
-    cli: the `hivewire` command
-    compose: Compose files -> requests to the API (pure)
-    confinement: confines helper processes to the root of an image or a task
-    connection: a connection that is counted as somebody's
-    consensus: Raft: the only door to pysyncobj
-    control: the managers' control loops, as pure functions
-    dispatch: port 2377: joining, sessions between nodes and managers
-    fault_barrier: keeps one object from failing a list, a session or a control loop
-    file_tree: walks, measures and removes untrusted directory trees
-    free_space: keeps images from filling the disk
-    image_attributes: the extended attributes that an image may set
-    images: container images: pulled, unpacked, collected
-    local: a cluster of several nodes on one machine
-    migration: a Docker Swarm -> stack files and a script (pure)
-    model: the objects of a cluster
-    node: one daemon: the composition root
-    private_file: small files, replaced as a whole
-    reconcile: the one control loop
-    runtime: how tasks are run
-    state: the replicated state and its changes
-    store: the latest snapshot, watched, and the way to change it
-    syscalls: the Linux calls that Python 3.11 lacks (lean: see `runtime`)
-    tar_stream: packs and unpacks the streams of `cp`
-    task_group: groups of tasks that leave no cancellation behind
-    tls_bridge: TLS whose two directions end separately
-    user_namespace: what an ordinary user may do on this machine
-    volumes: what tasks keep beyond their end, and whatever else they mount
+    acme: Orders certificates for names on the web by ACME (RFC 8555).
+    agent: The worker side of a node: runs its tasks, publishes their endpoints, plans its data
+        plane.
+    aio: Utilities for asyncio: task groups, server connections and the reconcile loop.
+    allocation: Signed endpoint records: what the managers allow a node to publish of each task
+        (pure).
+    api: The Docker Engine API subset, for Docker's own clients and ours.
+    ca: Trust: the cluster's certificate authority, join tokens and TLS contexts.
+    cli: The `hivewire` command: docker's verbs over the daemon's API, and the daemon itself.
+    client: The Engine API client.
+    compose: Compose files -> what the API is asked for: the part of `docker stack deploy` that
+        thinks.
+    consensus: Agreement between managers: commands applied in one order, exactly once, and never
+        lost.
+    control: The managers' control loops: each is a pure `decide`, run on the leader by
+        `cluster.aio.reconcile`.
+    dispatch: Port 2377: joining, certificates, and the sessions between nodes and managers.
+    images: Container images on this node: `ImageStore.ensure` pulls and unpacks, runtimes mount the
+        layers.
+    linux: Linux system calls, and safe handling of untrusted files and directory trees.
+    local: A cluster of several nodes on one machine: every node a real daemon in its own network
+        namespace.
+    migration: A Docker Swarm's objects -> files that create the same here: the core of `hivewire
+        import`.
+    model: The objects of a cluster as plain immutable values, named after SwarmKit's nomenclature
+        (pure).
+    node: One daemon: the composition root, where all the parts of a node meet.
+    runtime: Runs tasks. A runtime starts single attempts, in a network namespace that it is given.
+    state: The replicated state: a snapshot of all objects, and the changes that make the next one
+        (pure).
+    store: One manager's copy of the replicated state, and the way to change it.
+    volumes: Volumes of one node, and what its tasks mount.
 """

@@ -4,24 +4,19 @@ This room knows networks, endpoints, peers and services as *addresses*; it knows
 tasks, gossip or who decided the plan.
 
 Modules:
-    addressing: addresses that follow from a node's index
-    balance: choosing a backend
-    companion: the process that answers tasks while their daemon is away
-    control_client: what a daemon has of such a process
-    control_socket: how daemons find and ask such a process
-    detached: processes that outlive the daemon
-    diff: two plans into what must change, in order
-    dns: the DNS server of a sandbox
-    documents: what the daemon and such processes exchange
-    driver: what every driver must do
-    ingress: the edge, which ends TLS for published services
-    kernel: namespaces, bridges, VXLAN and nftables
-    libseccomp: compiles and loads seccomp filters
-    memfd: anonymous files in memory
-    memory: a driver for tests and the simulator
-    plan: the desired state
-    privileges: confines the DNS, WireGuard and TLS proxy processes
-    replies: validates the replies of those processes
-    speaker: WireGuard in user space, for kernels without it
-    state: what a plan means for one node
+    addressing: Addresses that follow from a node's index: the same on every node without any
+        exchange (pure).
+    balance: Chooses a backend for a new connection, as the kernel's rules do (pure).
+    diff: Compares two states of a node and returns the operations between them, in order (pure).
+    dns: The DNS server of every sandbox: names of services and tasks, and everything else upstream.
+    driver: The interface of every data-plane driver (kernel, user space, memory).
+    ingress: The edge: ends TLS for published services, or passes it on by name, and picks a replica
+        in turn.
+    kernel: The kernel driver: namespaces, bridges, VXLAN devices and nftables match the plan.
+    libseccomp: The binding to libseccomp, which compiles system call rules into a BPF filter.
+    memfd: Anonymous files in memory, for data that must not reach a disk.
+    plan: The desired state of one node's data plane, as plain immutable values (pure).
+    sidecar: Starts, confines and controls the helper processes that outlive the daemon.
+    state: Derives a node's wanted state from its plan: networks, sandboxes and ingress (pure).
+    wireguard: The speaker: WireGuard in user space, for nodes whose kernel has no module for it.
 """

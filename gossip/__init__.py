@@ -13,32 +13,26 @@ then `logs`, `scopes`, `validation`; then `anti_entropy`. `tests/sim/testdata` h
 Only `transport`, `connections` and `peer` do I/O.
 
 Modules:
-    anti_entropy: compares what two nodes know, and asks for what is missing
-    connections: accepts connections by turns, and limits how many there are
-    core: tunables, and what all parts of one machine share
-    digests: what is known of a scope, as entries and hashes, and the deltas between
-    dissemination: sends updates everywhere within 100 ms
-    handshake: how two nodes find out that the other is up
-    keys: the keys of nodes and of pairs of nodes
-    logs: records by scope and owner, and the rule that merges them
-    machine: one node's state machine, without I/O
-    members: the managers' list, and what this node believes of each
-    membership: what follows from answers, failures, accusations and departures
-    outbox: packs messages into sealed datagrams
-    packets: the wire form of messages
-    peer: the facade: list, attach, publish, watch, leave
-    probe_schedule: when to probe which member, so that each is probed in every interval
-    probing: who answers and who does not, and by which way
-    queues: updates that wait, by rank and times sent
-    report: what is believed, held and counted, for people
-    scopes: who is attached to what, and which records are visible
-    signatures: signs and checks records, and heads of whole logs
-    simulation: many machines in virtual time
-    suspicion: how long a suspect has to answer
-    timers: timers, token buckets and hybrid clocks
-    transfer: sends a peer what it lacks, in datagrams or over a stream
-    transport: the asyncio shell: UDP datagrams, TLS streams, one timer
-    validation: takes records into logs once their signatures are checked
-    views: events, views and counters
-    wire: the values inside packets, limits and errors
+    connections: Accepts connections by turns, and shares out how many there may be. `cluster` uses
+        both, too.
+    core: Tunables with the source of each default, and what all parts of one machine share (pure).
+    handshake: How two nodes find out that the other is up, and in which life (pure).
+    keys: Seals packets between two nodes, opens them, and signs records (pure).
+    members: The managers' list of nodes, and what this node believes of each (pure).
+    messages: What nodes say to each other: the values inside packets, and the room's errors (pure).
+    outbox: Packs what is to be said to each member into sealed datagrams (pure).
+    packets: The wire form of gossip messages: a packet's body is a msgpack array of arrays (pure).
+    peer: The facade: what the rest of the program uses of this room, with `gossip.core`.
+    protocol: One node's gossip without I/O: bytes, time and wishes in, bytes and events out (pure).
+    queues: Queues of encoded updates that wait to ride in packets, by rank and times sent (pure).
+    record_log: Logs of records, one per (scope, owner), and the rule that merges them (pure).
+    replication: Replicates records by eager dissemination and anti-entropy (pure).
+    report: What this node believes, holds of the tables, and has counted, for people (pure).
+    scopes: Who is attached to what, and which records can be seen (pure).
+    signatures: Signs this node's records and heads, and checks those of others (pure).
+    simulation: The gossip of many nodes in virtual time: every fault, one seed, the same run again.
+    swim: Failure detection: SWIM with the Lifeguard extensions (pure).
+    timers: Time: timers, token buckets, and clocks that never go back (pure).
+    transport: The asyncio shell around `Machine`: one UDP socket, one TCP listener, one timer.
+    views: What the machine reports to its shell and to people: events, views and counters (pure).
 """

@@ -20,7 +20,7 @@ from collections.abc import Hashable
 from math import ceil
 from typing import Generic, TypeVar
 
-from gossip.wire import Address
+from gossip.messages import Address
 
 BACKLOG = 512
 _BATCH = 128

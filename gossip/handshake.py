@@ -20,9 +20,9 @@ from itertools import repeat
 
 from gossip.core import Core
 from gossip.members import Member
+from gossip.messages import Address, Hello, Message, State
 from gossip.outbox import Outbox
 from gossip.timers import TokenBucket
-from gossip.wire import Address, Hello, Message, State
 
 _VALID_S = 10.0
 """An answer that was kept back for longer proves nothing."""

@@ -26,7 +26,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from gossip.wire import MalformedPacketError
+from gossip.messages import MalformedPacketError
 
 SEAL_OVERHEAD_BYTES = 30 + 16
 """What sealing adds to a body: header and tag."""

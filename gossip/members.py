@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from gossip.keys import Cipher, node_tag
-from gossip.wire import Address, State
+from gossip.messages import Address, State
 
 _WINDOW_BITS = 128
 """Packets older than this many are taken for replays."""

@@ -14,11 +14,11 @@ from dataclasses import dataclass
 from gossip.core import Core
 from gossip.keys import SEAL_OVERHEAD_BYTES, Sealer
 from gossip.members import Member
+from gossip.messages import Address, Message
 from gossip.packets import PACK_OVERHEAD_BYTES, encode, pack
 from gossip.queues import Queues
 from gossip.scopes import Scopes
 from gossip.timers import TokenBuckets
-from gossip.wire import Address, Message
 
 _ANSWERS_PER_S = 200.0
 _ANSWERS_BURST = 1000.0

@@ -15,7 +15,7 @@ from typing import assert_never, cast
 
 import msgpack
 
-from gossip import wire
+from gossip import messages as wire
 
 PACK_OVERHEAD_BYTES = 3
 """Most that `pack` adds to its messages in a datagram."""

@@ -19,8 +19,9 @@ from random import Random
 
 from gossip.core import GossipConfig
 from gossip.keys import NodeKeys, SecretKeys
-from gossip.machine import Machine
 from gossip.members import Listed
+from gossip.messages import NODE_ID_CHARS_MAX, Address, InvalidError, State
+from gossip.protocol import Machine
 from gossip.transport import Sockets, Transport
 from gossip.views import (
     Event,
@@ -35,7 +36,6 @@ from gossip.views import (
     ShellCounters,
     StoredView,
 )
-from gossip.wire import NODE_ID_CHARS_MAX, Address, InvalidError, State
 
 __all__ = [
     "Address",

@@ -5,11 +5,11 @@ from __future__ import annotations
 from copy import deepcopy
 
 from gossip.core import Core
-from gossip.membership import Membership
+from gossip.messages import State
 from gossip.queues import Queues
 from gossip.scopes import Scopes
+from gossip.swim.membership import Membership
 from gossip.views import GossipStats, LogView, MemberView, StoredView
-from gossip.wire import State
 
 
 def members(core: Core, membership: Membership, *, since: float, state: State) -> list[MemberView]:

@@ -16,9 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from gossip.core import Core
-from gossip.logs import Table, Verdict
-from gossip.views import RecordView
-from gossip.wire import (
+from gossip.messages import (
     KEY_BYTES_MAX,
     LEFT_KEY,
     NODES,
@@ -33,6 +31,8 @@ from gossip.wire import (
     State,
     Update,
 )
+from gossip.record_log import Table, Verdict
+from gossip.views import RecordView
 
 
 class Scopes:

@@ -20,9 +20,9 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from gossip.core import Core
+from gossip.messages import Delta, Head, Record, Stamp, Update
 from gossip.packets import encode, encode_unsigned
 from gossip.timers import TokenBuckets
-from gossip.wire import Delta, Head, Record, Stamp, Update
 
 _CHECKS_PER_S = 1000.0
 """Signatures checked a second of what one member sends; 0.13 ms each."""

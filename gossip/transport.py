@@ -21,10 +21,10 @@ import ssl
 from collections.abc import Callable, Generator
 
 from gossip.connections import AcceptQueue, ConnectionLimit
-from gossip.machine import Machine
+from gossip.messages import Address
 from gossip.outbox import StreamPush
+from gossip.protocol import Machine
 from gossip.views import Event, ShellCounters
-from gossip.wire import Address
 
 logger = logging.getLogger(__name__)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from dataclasses import dataclass, field
 
-from gossip.wire import State
+from gossip.messages import State
 
 
 @dataclass(frozen=True, slots=True)

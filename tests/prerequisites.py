@@ -20,7 +20,7 @@ from functools import cached_property, partial
 import pytest
 
 from cluster.runtime.cgroups import Cgroups
-from dataplane.kernel.nftables import LibraryNft, find_nft
+from dataplane.kernel.rules.nftables import LibraryNft, find_nft
 
 MARKER = "requires"
 AS_ROOT = "run as root on a host or in a privileged container"

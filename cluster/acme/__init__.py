@@ -4,9 +4,11 @@ An order is plain data. Each step takes it, asks the authority, and returns what
 next step: a new leader goes on in the middle.
 
 Modules:
-    client: signed requests to an authority
-    crypto: keys, signatures, and the certificates that answer challenges
-    probe: asks a node for what answers a challenge
-    resources: schemas of the server's responses
-    steps: one step of an order
+    client: Signed requests to an ACME authority (RFC 8555, 6 and 7.3).
+    crypto: Keys, signatures, and the certificates that answer challenges: the door to
+        `cryptography`.
+    probe: Asks a node for what proves that a name is ours, as an authority will.
+    resources: Schemas of the JSON objects that an ACME server sends (pure).
+    steps: One step of an order: `place`, then `answer`, then `collect` until the certificate is
+        there.
 """

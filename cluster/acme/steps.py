@@ -23,9 +23,9 @@ from cluster.acme.crypto import (
     validity,
 )
 from cluster.acme.resources import Authorization, NewOrder, OrderStatus, parse_untrusted
-from cluster.control.web_certificates import renewal_time
+from cluster.control.certificates.acme_certificates import renewal_time
+from cluster.model.acme_certificate import Challenge, ChallengeType, Order, WebCertificate
 from cluster.model.ids import FileId
-from cluster.model.web_certificate import Challenge, ChallengeType, Order, WebCertificate
 
 INVALID = "invalid"
 """Kind of the refusal where a name could not be validated."""

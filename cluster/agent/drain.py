@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from collections.abc import Set as AbstractSet
 
-from cluster.agent.applied import task_hash
+from cluster.agent.drain_acks import task_hash
 from cluster.agent.gossip_view import Reading
 from cluster.model.ids import NodeId, TaskId
 

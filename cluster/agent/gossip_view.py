@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
-from cluster.agent.applied import APPLIED_KEY, decode_applied_untrusted
+from cluster.agent.drain_acks import APPLIED_KEY, decode_applied_untrusted
 from cluster.allocation.records import (
     EndpointRecord,
     MalformedRecord,

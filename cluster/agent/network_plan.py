@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network
 
-from cluster.agent.claims import Settled
+from cluster.agent.conflicts import Settled
 from cluster.agent.gossip_view import Endpoint
 from cluster.allocation.records import (
     EndpointRecord,

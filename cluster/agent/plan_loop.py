@@ -22,23 +22,23 @@ from pathlib import Path
 from typing import Protocol
 
 from cluster.agent import planner
-from cluster.agent.applied import APPLIED_KEY, encode_applied
 from cluster.agent.drain import Row, unacknowledged
-from cluster.agent.edges import Edges, secrets_of
+from cluster.agent.drain_acks import APPLIED_KEY, encode_applied
 from cluster.agent.endpoints import endpoint_values
 from cluster.agent.gossip_view import GossipView, Reading
-from cluster.agent.hosts import HostProbe
-from cluster.agent.listener import Listener
-from cluster.agent.memo import Memo
+from cluster.agent.gossip_watcher import Listener
+from cluster.agent.host_probe import HostProbe
+from cluster.agent.https_routes import Edges, secrets_of
+from cluster.agent.plan_cache import Memo
+from cluster.agent.port_conflicts import Port, TakenPorts
 from cluster.agent.publisher import Gossip, Publication, Publisher
-from cluster.agent.stack_start import StackStart
-from cluster.agent.taken_ports import Port, TakenPorts
+from cluster.agent.tasks.stack_start import StackStart
+from cluster.aio.reconcile import reconcile
+from cluster.aio.task_group import TaskGroup
 from cluster.allocation.records import INGRESS_SCOPE, Phase, Place
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import FileId, NodeId, TaskId
 from cluster.model.task import Task
-from cluster.reconcile import reconcile
-from cluster.task_group import TaskGroup
 from dataplane.driver import Driver, DriverError, Outcome
 from dataplane.ingress.routes import protocol_and_port
 from dataplane.plan import NodePlan

@@ -14,14 +14,14 @@ from dataclasses import dataclass, field
 from functools import partial
 from ipaddress import AddressValueError, IPv4Address, IPv4Network, ip_address
 
-from cluster.agent.claims import Settled, resolve_conflicts, supersede
-from cluster.agent.edges import Edges, edges, plain_ports, proxy_ports
+from cluster.agent.conflicts import Settled, resolve_conflicts, supersede
 from cluster.agent.endpoints import endpoint_records
 from cluster.agent.gossip_view import Endpoint, Reading
-from cluster.agent.memo import Memo
+from cluster.agent.https_routes import Edges, edges, plain_ports, proxy_ports
 from cluster.agent.network_plan import plan_network
+from cluster.agent.plan_cache import Memo
 from cluster.agent.traffic import TrafficStatus, mark_avoided, traffic_status
-from cluster.allocation.compose import gateway_address, ingress_ports, published_ports
+from cluster.allocation.build import gateway_address, ingress_ports, published_ports
 from cluster.allocation.records import (
     BY_NAME,
     INGRESS_SCOPE,

@@ -17,8 +17,8 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from cluster.allocation.records import Place
+from gossip.messages import InvalidError
 from gossip.views import LogView, MemberView, RecordView
-from gossip.wire import InvalidError
 
 logger = logging.getLogger(__name__)
 

@@ -20,10 +20,10 @@ from pathlib import Path
 import msgspec
 
 from cluster.agent.gossip_view import GossipView
+from cluster.linux.atomic_file import write_private
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import TaskId
 from cluster.model.task import Task, TaskStatus
-from cluster.private_file import write_private
 
 logger = logging.getLogger(__name__)
 

@@ -20,20 +20,22 @@ from dataclasses import dataclass, replace
 from ipaddress import IPv4Network
 from pathlib import Path
 
-from cluster.agent import downtime, local_restart, overlap
-from cluster.agent.edges import Edges
-from cluster.agent.execution import NodeFacts
+from cluster.agent import downtime
 from cluster.agent.gossip_view import Reading
-from cluster.agent.health_monitor import HealthChecks
-from cluster.agent.hosts import HostProbe
-from cluster.agent.local_task import Host, LocalTask
+from cluster.agent.host_probe import HostProbe
+from cluster.agent.https_routes import Edges
 from cluster.agent.plan_loop import ApplyNames, Local, PlanLoop, PlanStats
+from cluster.agent.port_conflicts import Port
 from cluster.agent.publisher import Gossip
 from cluster.agent.state_file import StateFile, WorkerState
-from cluster.agent.taken_ports import Port
-from cluster.agent.task_files import Contents
-from cluster.agent.task_runner import TaskRunner
-from cluster.agent.task_table import TaskTable
+from cluster.agent.tasks import local_restart, overlap
+from cluster.agent.tasks.files import Contents
+from cluster.agent.tasks.health_monitor import HealthChecks
+from cluster.agent.tasks.local_task import Host, LocalTask
+from cluster.agent.tasks.run_spec import NodeFacts
+from cluster.agent.tasks.runner import TaskRunner
+from cluster.agent.tasks.table import TaskTable
+from cluster.aio.task_group import TaskGroup
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.health import HealthReport
 from cluster.model.ids import ClusterId, NodeId, TaskId
@@ -46,7 +48,6 @@ from cluster.model.task import (
 )
 from cluster.model.templates import with_hostname
 from cluster.runtime.base import Exec, ExecSpec, Runtime, RuntimeFailure
-from cluster.task_group import TaskGroup
 from dataplane.addressing import gateway_address, gateway_subnet
 from dataplane.dns.resolv_conf import ResolvConf
 from dataplane.driver import Driver

@@ -6,8 +6,8 @@ assignment. The node adds nothing but the phase; every other node checks the tok
 believes anything.
 
 Modules:
-    compose: a task and what it belongs to -> its records
-    issue: the managers' side: signs, and does not sign again what has not changed
-    records: the record that nodes exchange, as bytes
-    tokens: allocation tokens and keys; a door to `cryptography`
+    build: Composes the records that a node may publish of one task, one for each scope (pure).
+    issue: Signs a task's records on the managers, once for as long as nothing changes (pure).
+    records: Encodes and decodes endpoint records, as nodes publish them in gossip (pure).
+    tokens: Allocation tokens: Ed25519 signatures of the managers (pure).
 """

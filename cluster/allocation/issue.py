@@ -9,7 +9,7 @@ from collections.abc import Container, Mapping
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Network
 
-from cluster.allocation.compose import compose
+from cluster.allocation.build import compose
 from cluster.allocation.records import encode_body
 from cluster.allocation.tokens import Signer
 from cluster.model.assignment import Allocation, ServiceInfo

@@ -22,15 +22,15 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from cluster.api.access import NODE_PATH, ROLE_HEADER, USER_HEADER, is_read_only
-from cluster.api.archives import STAT_HEADER
-from cluster.api.backend import Backend
-from cluster.api.containers import find_container
-from cluster.api.exchange import Route, require_manager
-from cluster.api.execs import exec_id_prefix
-from cluster.api.hijack import is_upgrade, pass_through
-from cluster.api.lookup import find_node
-from cluster.api.streaming import cut_off_on_error, stream, while_connected
+from cluster.api.backend.interfaces import Backend
+from cluster.api.engine.archives import STAT_HEADER
+from cluster.api.engine.containers import find_container
+from cluster.api.engine.execs import exec_id_prefix
+from cluster.api.engine.hijack import is_upgrade, pass_through
+from cluster.api.http.access import NODE_PATH, ROLE_HEADER, USER_HEADER, is_read_only
+from cluster.api.http.lookup import find_node
+from cluster.api.http.request import Route, require_manager
+from cluster.api.http.streaming import cut_off_on_error, stream, while_connected
 from cluster.model.errors import Invalid, NotFound, Unavailable
 from cluster.model.node import Node, NodeState, node_name
 from cluster.model.task import (
@@ -45,7 +45,7 @@ from cluster.model.task import (
 from cluster.state.snapshot import Snapshot
 
 if TYPE_CHECKING:
-    from cluster.api.node_client import NodeCall
+    from cluster.api.http.node_client import NodeCall
 
 PROXIED_HEADER = "Hivewire-Proxied"
 """A manager has passed the request on. Not `Via`: proxies in front of the socket set that, too."""
@@ -125,7 +125,7 @@ class NodeProxy:
         return next((node for node in nodes if exec_id.startswith(exec_id_prefix(node.id))), None)
 
     async def _pass_on(self, request: web.Request, node: Node, target: str) -> web.StreamResponse:
-        from cluster.api.node_client import calling  # noqa: PLC0415  (only managers need it)
+        from cluster.api.http.node_client import calling  # noqa: PLC0415  (only managers need it)
 
         if node.state is NodeState.DOWN:
             raise Unavailable(f"node {node_name(node)} is down")

@@ -21,18 +21,37 @@ from pathlib import Path
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from cluster.api.access import authorized
-from cluster.api.archives import Archives
-from cluster.api.attachments import Attachments
-from cluster.api.backend import Backend
-from cluster.api.backups import Backups
-from cluster.api.challenges import Challenges
-from cluster.api.containers import Containers
-from cluster.api.disk_usage import DiskUsage
-from cluster.api.doctor import Doctor
-from cluster.api.errors import PAGE_NOT_FOUND, message_of, status_of
-from cluster.api.events import Events
-from cluster.api.exchange import (
+from cluster.aio.connection import Connection
+from cluster.aio.task_group import TaskGroup
+from cluster.api.admin.backups import Backups
+from cluster.api.admin.challenges import Challenges
+from cluster.api.admin.doctor import Doctor
+from cluster.api.admin.gossip import Gossip
+from cluster.api.admin.metrics import Metrics, Requests
+from cluster.api.admin.shutdown import Shutdown
+from cluster.api.admin.users import Users
+from cluster.api.admin.volume_moves import VolumeMoves
+from cluster.api.admin.volume_transfers import VolumeTransfers
+from cluster.api.backend.interfaces import Backend
+from cluster.api.dashboard.routes import Ui
+from cluster.api.engine.archives import Archives
+from cluster.api.engine.attach import Attachments
+from cluster.api.engine.container_create import Runs
+from cluster.api.engine.containers import Containers
+from cluster.api.engine.disk_usage import DiskUsage
+from cluster.api.engine.events import Events
+from cluster.api.engine.execs import Execs
+from cluster.api.engine.images import Images
+from cluster.api.engine.port_forward import PortForward
+from cluster.api.engine.pulls import Pulls
+from cluster.api.engine.stats import Processes
+from cluster.api.engine.system import OS_TYPE, System
+from cluster.api.engine.unsupported import Unsupported
+from cluster.api.engine.volumes import Volumes
+from cluster.api.http.access import authorized
+from cluster.api.http.errors import PAGE_NOT_FOUND, message_of, status_of
+from cluster.api.http.forwarding import Forwarder, readable
+from cluster.api.http.request import (
     API_VERSION,
     API_VERSION_MIN,
     BODY_BYTES_MAX,
@@ -40,39 +59,20 @@ from cluster.api.exchange import (
     refusal,
     version_numbers,
 )
-from cluster.api.execs import Execs
-from cluster.api.files import Files
-from cluster.api.forwarding import Forwarder, readable
-from cluster.api.gossip import Gossip
-from cluster.api.images import Images
-from cluster.api.logs import Logs
-from cluster.api.metrics import Metrics, Requests
-from cluster.api.networks import Networks
 from cluster.api.node_proxy import NodeProxy
-from cluster.api.nodes import Nodes
-from cluster.api.port_forward import PortForward
-from cluster.api.processes import Processes
-from cluster.api.pulls import Pulls
-from cluster.api.registries import Registries
-from cluster.api.runs import Runs
-from cluster.api.services import Services
-from cluster.api.shutdown import Shutdown
-from cluster.api.swarm import Swarm
-from cluster.api.system import OS_TYPE, System
-from cluster.api.tasks import Tasks
+from cluster.api.swarm.cluster import Swarm
+from cluster.api.swarm.logs import Logs
+from cluster.api.swarm.networks import Networks
+from cluster.api.swarm.nodes import Nodes
+from cluster.api.swarm.registries import Registries
+from cluster.api.swarm.secrets_configs import Files
+from cluster.api.swarm.services import Services
+from cluster.api.swarm.tasks import Tasks
+from cluster.api.swarm.tls_keys import TlsKeys
+from cluster.api.swarm.volume_bindings import VolumeBindings
 from cluster.api.tcp_port import TcpPort
-from cluster.api.tls_keys import TlsKeys
-from cluster.api.ui.routes import Ui
-from cluster.api.unsupported import Unsupported
-from cluster.api.users import Users
-from cluster.api.volume_bindings import VolumeBindings
-from cluster.api.volume_moves import VolumeMoves
-from cluster.api.volume_transfers import VolumeTransfers
-from cluster.api.volumes import Volumes
-from cluster.connection import Connection
 from cluster.model.errors import ClusterError
-from cluster.model.file import FileKind
-from cluster.task_group import TaskGroup
+from cluster.model.secret_config import FileKind
 from gossip.connections import ConnectionLimit
 
 logger = logging.getLogger(__name__)

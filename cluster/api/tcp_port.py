@@ -22,13 +22,13 @@ from typing import cast
 from aiohttp import web
 from aiohttp.http import RawRequestMessage
 
-from cluster.api.access import ROLE_HEADER, USER_HEADER
-from cluster.api.backend import Backend
-from cluster.api.exchange import API_VERSION, refusal
+from cluster.aio.task_group import TaskGroup
+from cluster.aio.tls_bridge import TlsBridge
+from cluster.api.backend.interfaces import Backend
+from cluster.api.http.access import ROLE_HEADER, USER_HEADER
+from cluster.api.http.request import API_VERSION, refusal
 from cluster.model.cluster import RootCa
 from cluster.model.user import User
-from cluster.task_group import TaskGroup
-from cluster.tls_bridge import TlsBridge
 from gossip.connections import AcceptQueue, ConnectionLimit
 
 logger = logging.getLogger(__name__)

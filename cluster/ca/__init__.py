@@ -3,14 +3,14 @@
 A node is its certificate, never its address: CN = node id, OU = role, O = cluster id.
 
 Modules:
-    authority: who gets a certificate, and the issuing of it
-    certificates: making, reading and checking certificates
-    errors: what is wrong with a certificate
-    files: a node's certificate, key and CA on disk
-    renewal: when to renew, and the loop that does
-    replacement: the root that is to replace the cluster's
-    tls: TLS 1.3 contexts, and who is at the other end
-    tokens: join tokens
-    unlock_keys: what opens a locked manager
-    users: certificates of the API's TCP port
+    authority: Issues certificates to nodes: the cluster's CA, as any manager has it.
+    certificates: Making, reading and checking certificates: ECDSA P-256 throughout.
+    errors: Errors of certificates; importing this loads no cryptography.
+    files: A node's certificate, key and CA on disk: `ca.crt`, `node.crt`, `node.key`, after Swarm.
+    renewal: Renews a node's certificate before it expires.
+    rotation: The root that is to replace a cluster's: made anew, or somebody's own.
+    tls: Makes TLS 1.3 contexts, and reads the peer's identity from its certificate.
+    tokens: Join tokens: `SWMTKN-1-<digest of the root CA>-<secret>`, in Swarm's format.
+    unlock_keys: Unlock keys: `SWMKEY-1-<key>`, in Swarm's format.
+    users: Certificates of the API's TCP port: for its users, and for the managers that serve them.
 """

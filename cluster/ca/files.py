@@ -20,7 +20,7 @@ from cluster.ca.certificates import (
     verify_untrusted,
 )
 from cluster.ca.errors import CertificateError
-from cluster.private_file import next_of, sync_directory, write_next, write_private
+from cluster.linux.atomic_file import next_of, sync_directory, write_next, write_private
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,39 +7,33 @@ package (see `raft` and `core`). In it, above to below: `node`; `membership` and
 `raft`; and the rest: files, codecs and decisions.
 
 Modules:
-    append_check: what a follower may believe of an AppendEntries message
-    applying: what an entry of the log does
-    bootstrap: the first files of a manager
-    bridges: log, snapshots and transport as PySyncObj calls them
-    compaction: when to take a snapshot, and what of the log to keep
-    config: tunables
-    core: one manager's Raft without I/O of its own
-    deadlines: time limits that share one timer
-    driver: runs the core on the event loop
-    errors: storage failure, violated safety, malformed message
-    files: a directory as the few operations that the log needs
-    follower: a follower's side of replication
-    frames: the log's file format; torn or damaged
-    headers: what a file is, the version of its format, and its salt
-    identity: who a certificate says the peer is
-    links: the two ends of a session
-    members: who belongs to the cluster; the entries of the log
-    membership: the leader's service to those who add and remove managers
-    messages: what managers say to each other, and its wire form
-    node: the facade
-    ports: what the core needs from around it
-    proposals: this manager's commands, each applied once
-    raft: the only door to PySyncObj
-    reads: linearizable reads without writing
-    recovery: one survivor begins anew alone
-    requests: asking the leader, wherever it is
-    reserve: disk space reserved for the log and snapshots
-    roster: who votes and who is heard
-    seal: encryption at rest
-    sealed_files: files that are sealed as a whole
-    sessions: the replicated table that makes commands apply once
-    snapshots: snapshots on disk and on their way
-    transport: the mesh of sessions between managers
-    voting: pre-vote, votes, and handing over
-    wal: the write-ahead log
+    adapters: Adapts our log, codec and transport to PySyncObj's journal, serializer and poller.
+    append_check: Checks an AppendEntries message against a follower's log (pure).
+    apply: Applies one entry of the log, whoever asks for it: a running manager, or a recovery
+        (pure).
+    bootstrap: Writes the first files of a manager.
+    config: Tunables of consensus, with the reason for each default (pure).
+    core: One manager's Raft: PySyncObj's engine, and everything it lacks.
+    deadlines: Time limits that share one timer.
+    driver: Runs the core on the event loop: ticks on input, or at its next deadline.
+    election: One manager's part in elections: pre-vote, votes, and handing over.
+    errors: Errors of consensus, split by who must act (pure).
+    follower: A follower's side of replication: takes entries and snapshots from the leader, and
+        replies.
+    interfaces: The core's interfaces: what it needs from around it, and what callers get back.
+    members: Derives the members of the cluster from the entries of the log (pure).
+    membership: Changes voters and hands over leadership: the leader's part that needs more than the
+        core.
+    messages: Messages between managers, and their wire form (pure).
+    network: TLS connections between managers.
+    node: Consensus as the rest of the cluster sees it: one manager's `RaftNode`.
+    proposals: Applies each of this manager's commands exactly once, however often it has to be
+        sent.
+    raft: The only door to PySyncObj: its engine with the faults overridden.
+    reads: Linearizable reads without writing: ReadIndex (pure; Ongaro 6.4).
+    recovery: Begins a group of managers anew from what one of them has, when the others are lost.
+    requests: Forwards requests to the leader, and answers those that other managers forward.
+    sessions: Detects repeated commands: a replicated table of the last command of each proposer.
+    storage: Raft storage: the write-ahead log, snapshots and encryption at rest.
+    voters: Reads voters and learners from one manager's log (pure).
 """

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from cluster.consensus.errors import SafetyViolation
 from cluster.consensus.members import Entry
 from cluster.consensus.messages import AppendEntries
-from cluster.consensus.wal import Wal
+from cluster.consensus.storage.wal import Wal
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,13 +11,13 @@ import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from cluster.consensus import snapshots, wal
 from cluster.consensus.errors import StorageFailure
-from cluster.consensus.files import Directory
 from cluster.consensus.members import Address, Member
 from cluster.consensus.sessions import Sessions
-from cluster.consensus.snapshots import Snapshot, SnapshotStore
-from cluster.consensus.wal import FOUNDER_LOG, JOINER_LOG, Identity, Wal
+from cluster.consensus.storage import snapshots, wal
+from cluster.consensus.storage.files import Directory
+from cluster.consensus.storage.snapshots import Snapshot, SnapshotStore
+from cluster.consensus.storage.wal import FOUNDER_LOG, JOINER_LOG, Identity, Wal
 from cluster.model.errors import Invalid
 
 

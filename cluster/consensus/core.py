@@ -18,12 +18,13 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any
 
-from cluster.consensus.applying import apply_entry
-from cluster.consensus.bridges import to_message
-from cluster.consensus.compaction import Compaction
+from cluster.consensus.adapters import to_message
+from cluster.consensus.apply import apply_entry
 from cluster.consensus.config import RaftConfig
+from cluster.consensus.election import Voting
 from cluster.consensus.errors import SafetyViolation, StorageFailure
 from cluster.consensus.follower import Follower
+from cluster.consensus.interfaces import Background, Fate, SubmitDone, Wire
 from cluster.consensus.members import (
     Address,
     Member,
@@ -41,14 +42,13 @@ from cluster.consensus.messages import (
     SnapshotChunk,
     SnapshotPending,
 )
-from cluster.consensus.ports import Background, Fate, SubmitDone, Wire
 from cluster.consensus.raft import Engine, MemberNode, engine_clock
 from cluster.consensus.reads import LeaderView, ReadDone, ReadRounds
-from cluster.consensus.roster import Roster
 from cluster.consensus.sessions import Outcome, Sessions
-from cluster.consensus.snapshots import Snapshot, SnapshotStore
-from cluster.consensus.voting import Voting
-from cluster.consensus.wal import Wal
+from cluster.consensus.storage.compaction import Compaction
+from cluster.consensus.storage.snapshots import Snapshot, SnapshotStore
+from cluster.consensus.storage.wal import Wal
+from cluster.consensus.voters import Roster
 
 _NEVER = float("inf")
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 class StorageFailure(Exception):
     """The disk lost or refused something: this manager must stop, so that another can lead.
 
-    The rest of its node goes on (`cluster.node.managing`), and the manager begins again once the
+    The rest of its node goes on (`cluster.node.manager.supervisor`), and the manager begins again once the
     disk takes data. One whose files are damaged must be removed and join again.
     """
 

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from cluster.consensus.append_check import Mismatch, trim
+from cluster.consensus.election import Voting
 from cluster.consensus.errors import SafetyViolation
 from cluster.consensus.messages import (
     AppendEntries,
@@ -19,9 +20,8 @@ from cluster.consensus.messages import (
     SnapshotPending,
 )
 from cluster.consensus.raft import Engine, MemberNode
-from cluster.consensus.snapshots import Snapshot, SnapshotStore
-from cluster.consensus.voting import Voting
-from cluster.consensus.wal import Wal
+from cluster.consensus.storage.snapshots import Snapshot, SnapshotStore
+from cluster.consensus.storage.wal import Wal
 
 
 class Follower:

@@ -10,16 +10,16 @@ import asyncio
 
 import msgspec
 
+from cluster.aio.task_group import TaskGroup
 from cluster.consensus.core import RaftCore
 from cluster.consensus.driver import Driver
+from cluster.consensus.interfaces import Fate
 from cluster.consensus.members import Member, MemberChange, is_majority
 from cluster.consensus.messages import AnswerStatus, RequestKind
-from cluster.consensus.ports import Fate
+from cluster.consensus.network.transport import Mesh
 from cluster.consensus.requests import Reply
 from cluster.consensus.sessions import Outcome
-from cluster.consensus.transport import Mesh
 from cluster.model.errors import ClusterError, FailedPrecondition, Invalid, Unavailable
-from cluster.task_group import TaskGroup
 
 _JOINER_S = 5.0
 """How long a joiner may take to answer."""

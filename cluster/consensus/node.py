@@ -25,13 +25,13 @@ from typing import TypeVar
 
 import msgspec
 
+from cluster.aio.task_group import TaskGroup
 from cluster.consensus.bootstrap import InitialState, found, load, new_disk_id
 from cluster.consensus.config import RaftConfig
 from cluster.consensus.core import CoreStats, RaftCore
 from cluster.consensus.deadlines import Deadlines
 from cluster.consensus.driver import Driver
 from cluster.consensus.errors import StorageFailure, VoteTakenBack
-from cluster.consensus.files import Directory, DiskDirectory
 from cluster.consensus.members import Address, Member
 from cluster.consensus.membership import Membership
 from cluster.consensus.messages import (
@@ -42,14 +42,14 @@ from cluster.consensus.messages import (
     Request,
     RequestKind,
 )
+from cluster.consensus.network.transport import Mesh, MeshStats
 from cluster.consensus.proposals import Proposals
 from cluster.consensus.recovery import Remains
 from cluster.consensus.requests import Requests, fail
 from cluster.consensus.sessions import Sessions, StateMachine
-from cluster.consensus.snapshots import SnapshotStore
-from cluster.consensus.transport import Mesh, MeshStats
+from cluster.consensus.storage.files import Directory, DiskDirectory
+from cluster.consensus.storage.snapshots import SnapshotStore
 from cluster.model.errors import FailedPrecondition, Invalid, Unavailable
-from cluster.task_group import TaskGroup
 
 _log = logging.getLogger(__name__)
 _T = TypeVar("_T")

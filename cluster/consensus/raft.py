@@ -26,14 +26,14 @@ import pysyncobj.syncobj as pysyncobj_module
 from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf
 from pysyncobj.node import Node
 
-from cluster.consensus.bridges import JournalBridge, PollerBridge, SnapshotBridge, TransportBridge
+from cluster.consensus.adapters import JournalBridge, PollerBridge, SnapshotBridge, TransportBridge
 from cluster.consensus.config import RaftConfig
 from cluster.consensus.errors import SafetyViolation
+from cluster.consensus.interfaces import Fate, SubmitDone
 from cluster.consensus.members import Member, MemberChange, decode_change, is_membership
 from cluster.consensus.messages import SnapshotChunk
-from cluster.consensus.ports import Fate, SubmitDone
 from cluster.consensus.sessions import Outcome, Verdict
-from cluster.consensus.wal import Wal
+from cluster.consensus.storage.wal import Wal
 
 _FOLLOWER = 0
 """PySyncObj's number of the state."""

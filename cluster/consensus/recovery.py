@@ -15,15 +15,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from cluster.consensus.applying import apply_entry
+from cluster.consensus.apply import apply_entry
 from cluster.consensus.bootstrap import load
 from cluster.consensus.config import RaftConfig
 from cluster.consensus.errors import StorageFailure
-from cluster.consensus.files import Directory
 from cluster.consensus.members import NO_OP, Address, Member
-from cluster.consensus.roster import REMOVED_MAX, Roster
 from cluster.consensus.sessions import Sessions, StateMachine
-from cluster.consensus.snapshots import Snapshot, SnapshotStore
+from cluster.consensus.storage.files import Directory
+from cluster.consensus.storage.snapshots import Snapshot, SnapshotStore
+from cluster.consensus.voters import REMOVED_MAX, Roster
 
 STRIDE = 1_000_000_000
 """By how much the index grows at least: what the lost managers committed, and told to nodes,

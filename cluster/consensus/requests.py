@@ -14,11 +14,11 @@ from typing import Any, NamedTuple
 
 from cluster.consensus.core import RaftCore
 from cluster.consensus.driver import Driver
+from cluster.consensus.interfaces import Fate
 from cluster.consensus.members import is_forwardable
 from cluster.consensus.messages import Answer, AnswerStatus, Request, RequestKind
-from cluster.consensus.ports import Fate
+from cluster.consensus.network.transport import Mesh
 from cluster.consensus.sessions import Outcome
-from cluster.consensus.transport import Mesh
 from cluster.model.errors import Unavailable
 
 _ASK_AGAIN_S = 2.0

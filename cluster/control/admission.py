@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from ipaddress import IPv4Address, IPv4Network
 
-from cluster.control.addresses import first_host, parse_subnet
+from cluster.control.ipam.addresses import first_host, parse_subnet
 from cluster.model.errors import Conflict, FailedPrecondition, Invalid
 from cluster.model.ids import ServiceId
 from cluster.model.network import NetworkSpec, SubnetSpec

@@ -11,8 +11,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from random import Random
 
-from cluster.control import allocator, orchestrator, reaper, scheduler, stateful, volume_moves
-from cluster.control.address_usage import UsageIndex
+from cluster.control import orchestrator, reaper, scheduler, stateful, volume_moves
+from cluster.control.ipam import allocator
+from cluster.control.ipam.address_usage import UsageIndex
 from cluster.model.barrier import Barrier, no_barrier
 from cluster.model.ids import ServiceId
 from cluster.state.apply import apply

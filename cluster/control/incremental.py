@@ -18,8 +18,9 @@ from __future__ import annotations
 
 from random import Random
 
-from cluster.control import allocator, batch, orchestrator, reaper
-from cluster.control.address_usage import UsageIndex
+from cluster.control import batch, orchestrator, reaper
+from cluster.control.ipam import allocator
+from cluster.control.ipam.address_usage import UsageIndex
 from cluster.control.slots import all_services
 from cluster.control.stateful import volume_readers
 from cluster.model.barrier import Barrier, no_barrier

@@ -1,6 +1,6 @@
 """Plans volume moves, stops their users, and aborts abandoned moves (pure).
 
-`cluster.api.volume_moves` copies the data. See `docs/decisions/0024-volume-moves.md`.
+`cluster.api.admin.volume_moves` copies the data. See `docs/decisions/0024-volume-moves.md`.
 """
 
 from __future__ import annotations

@@ -6,29 +6,35 @@ statuses of tasks. Managers tell the leader which nodes they see, and each other
 reach. The same port carries Raft, told apart by ALPN.
 
 Modules:
-    admission: joins and renewals: who is let in, with which certificate
-    calls: one HTTP request to a manager, and what can go wrong with it
-    channel: a two-way stream of messages, and WebSockets as one
-    client: the node's side: keeps a session with any manager
-    connections: the connections to the port, each counted as somebody's
-    conversation: one session, from the node's side
-    dial_back: a manager's connections to the API of any node
-    directory: the names and VIPs of the services on each network
-    endpoints: the HTTP endpoints of port 2377
-    facts: differences of the cluster's facts
-    inbox: what the node has been told of its assignment, page by page
-    join: the joining node's side of a join
-    log_sender: the node's side of log requests
-    logs: the output of tasks, from whichever node they run on
-    messages: what a session carries, and its codec
-    outbox: the statuses that no manager has committed yet
-    peers: what a node asks of managers outside its session
-    port: the TLS server, shared by HTTP and Raft
-    requests: bodies of the HTTP endpoints, and their codec
-    server: the managers' side of sessions
-    session: which part of the state a node is told, and differences of it
-    sightings: which nodes were seen alive, when and by whom
-    splice: a socket's bytes over a channel, with flow control
-    statuses: the statuses of many tasks as few proposals
-    write_budget: limits the rate of each node's writes to Raft
+    admission: Lets nodes join, renews their certificates, and stores what they register.
+    assignments: Computes each node's assignment, and the differences that a session sends (pure).
+    channel: A two-way stream of messages, and WebSockets as one.
+    client: The node's side of a session: keeps one with any manager, whatever happens to managers.
+    client_session: One session, from the node's side: registers, then exchanges messages until it
+        ends.
+    cluster_info: Differences of the cluster's facts: a session tells what changed, not the list of
+        nodes (pure).
+    connections: Counts the connections to port 2377 for each peer: nobody can use up the others'
+        places.
+    directory: Maintains the directory of each network's services, and splits it into messages
+        (pure).
+    handlers: The HTTP endpoints of port 2377: a table of who may call what.
+    http_client: Sends one HTTP request, or opens a WebSocket, to a manager, and sorts its errors.
+    inbox: Assembles the pages of an assignment on the node (pure).
+    join: The joining node's side of a join.
+    listener: The TLS server of port 2377, shared by HTTP and Raft: the peer says which by ALPN.
+    liveness: Records when each node was last heard, and by which manager (pure).
+    log_sender: The node's side of log requests: reads tasks' output and sends it as far as there is
+        credit.
+    logs: Collects the output of tasks from the nodes that they run on.
+    manager_client: A node's requests to managers outside its session: certificates, Raft
+        membership, logs.
+    messages: Messages of a session, and their wire form: msgpack arrays of [tag, message] (pure).
+    outbox: Holds the latest status of each task until a manager has committed it.
+    requests: Bodies of the HTTP endpoints of port 2377, and their codec: msgpack maps (pure).
+    reverse_tunnel: Connects a manager to the API of any node, although nodes open no port for that.
+    server: The managers' side of sessions, on any manager, leading or not.
+    splice: Carries the bytes of a unix stream socket over a channel, in both directions.
+    statuses: Batches task statuses into few proposals: at most 100 in one, at most ten a second.
+    write_budget: Limits the rate at which each node adds to the Raft log through this manager.
 """

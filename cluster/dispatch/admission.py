@@ -15,9 +15,9 @@ from random import Random
 
 from cluster.ca.authority import Authority, authority_of, node_id_of_request_untrusted
 from cluster.ca.certificates import PeerIdentity
+from cluster.dispatch.assignments import cluster_info, managers_in
 from cluster.dispatch.messages import Registration
 from cluster.dispatch.requests import JoinRequest, JoinResponse
-from cluster.dispatch.session import cluster_info, managers_in
 from cluster.model.cluster import Cluster
 from cluster.model.errors import Conflict, FailedPrecondition, Forbidden, Unavailable
 from cluster.model.ids import NodeId

@@ -19,20 +19,20 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Protocol
 
+from cluster.aio.task_group import TaskGroup
+from cluster.dispatch.assignments import managers_in
 from cluster.dispatch.channel import Channel, CloseCode
+from cluster.dispatch.client_session import Conversation, SessionLost, SessionTiming, SessionUser
 from cluster.dispatch.connections import NODE_DIAL_BACKS_MAX
-from cluster.dispatch.conversation import Conversation, SessionLost, SessionTiming, SessionUser
 from cluster.dispatch.inbox import AssignmentInbox
 from cluster.dispatch.messages import DialBack, LogRecord, ManagerAddress, Registration
 from cluster.dispatch.outbox import StatusOutbox
-from cluster.dispatch.session import managers_in
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.conditions import Condition
 from cluster.model.errors import ClusterError
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.logs import LogOptions
 from cluster.model.task import TaskStatus
-from cluster.task_group import TaskGroup
 
 logger = logging.getLogger(__name__)
 

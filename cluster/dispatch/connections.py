@@ -19,9 +19,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from cluster.aio.connection import Connection
 from cluster.ca.errors import CertificateError
 from cluster.ca.tls import identity_of
-from cluster.connection import Connection
 from cluster.model.ids import ClusterId, NodeId
 from cluster.model.node import Node, Role
 from cluster.store.replica import Replica

@@ -6,8 +6,8 @@ assignment it was made for; the sequence never goes back unless `forget_sequence
 
 from __future__ import annotations
 
+from cluster.dispatch.assignments import Difference, join_pages, patch
 from cluster.dispatch.messages import AssignmentDiff, FullAssignment
-from cluster.dispatch.session import Difference, join_pages, patch
 from cluster.model.assignment import Assignment
 
 

@@ -23,7 +23,7 @@ from cluster.ca.errors import CertificateError
 from cluster.ca.files import Credentials
 from cluster.ca.tls import joining_context, pinning_context
 from cluster.ca.tokens import JoinToken, parse_token_untrusted
-from cluster.dispatch.calls import HttpSession, NotThatManager, call, http_session
+from cluster.dispatch.http_client import HttpSession, NotThatManager, call, http_session
 from cluster.dispatch.messages import MalformedMessage, Registration
 from cluster.dispatch.requests import (
     CA_PATH,

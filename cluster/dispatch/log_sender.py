@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from dataclasses import dataclass, replace
 
+from cluster.aio.task_group import TaskGroup
 from cluster.dispatch.messages import (
     LOG_CREDIT,
     LOG_RECORDS_MAX,
@@ -21,7 +22,6 @@ from cluster.dispatch.messages import (
 from cluster.model.errors import ClusterError
 from cluster.model.ids import TaskId
 from cluster.model.logs import LogOptions
-from cluster.task_group import TaskGroup
 
 ReadLog = Callable[[TaskId, LogOptions], AsyncGenerator[LogRecord]]
 """Yields the lines of one task; raises ClusterError or OSError if there are none to be had."""

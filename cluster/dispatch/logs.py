@@ -1,7 +1,7 @@
 """Collects the output of tasks from the nodes that they run on.
 
 A manager asks the nodes that have their session with it; for the others it asks the managers that
-have (`cluster.dispatch.peers`). Nothing is stored. A node sends only as much as was asked for
+have (`cluster.dispatch.manager_client`). Nothing is stored. A node sends only as much as was asked for
 (LOG_CREDIT messages ahead), so a slow reader slows the task's log down, not the session.
 
 A task whose node has no session, or loses it, contributes no (more) lines: the API names it.
@@ -16,6 +16,7 @@ from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from cluster.aio.task_group import TaskGroup
 from cluster.dispatch.channel import ChannelClosed
 from cluster.dispatch.messages import (
     LOG_CREDIT,
@@ -31,7 +32,6 @@ from cluster.dispatch.messages import (
 from cluster.model.errors import Unavailable
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.logs import LogOptions
-from cluster.task_group import TaskGroup
 
 logger = logging.getLogger(__name__)
 

@@ -20,7 +20,7 @@ from cluster.model.ids import ID_LENGTH, FileId, NetworkId, NodeId, ServiceId, T
 from cluster.model.logs import LogOptions, LogStream
 from cluster.model.node import NodeDescription, sanitized_description
 from cluster.model.task import STATUS_TEXT_LENGTH_MAX, TaskState, TaskStatus, sanitized_status
-from gossip.wire import PUBLIC_KEY_BYTES
+from gossip.messages import PUBLIC_KEY_BYTES
 
 NODE_MESSAGE_BYTES_MAX = 1024 * 1024
 """Largest message that a manager takes from a node."""

@@ -19,12 +19,28 @@ from dataclasses import dataclass, field, replace
 from random import Random
 from typing import assert_never
 
+from cluster.aio.fault_barrier import FaultBarrier
+from cluster.aio.task_group import TaskGroup
 from cluster.allocation.issue import Issuer
 from cluster.ca.certificates import PeerIdentity
 from cluster.control.liveness import Sighting
 from cluster.dispatch.admission import described
+from cluster.dispatch.assignments import (
+    HEARTBEATS_MISSED_MAX,
+    Sources,
+    View,
+    assignment_of,
+    concerned,
+    diff_pages,
+    difference,
+    full_pages,
+    is_same,
+    sources_of,
+    view_of,
+)
 from cluster.dispatch.channel import Channel, ChannelClosed, CloseCode, first_of
-from cluster.dispatch.facts import difference as difference_of_facts
+from cluster.dispatch.cluster_info import difference as difference_of_facts
+from cluster.dispatch.liveness import REPORT_AFTER_S, Sightings
 from cluster.dispatch.logs import LogBroker, NodeLogs
 from cluster.dispatch.messages import (
     AssignmentDiff,
@@ -46,23 +62,8 @@ from cluster.dispatch.messages import (
     encode,
 )
 from cluster.dispatch.requests import SightingReport
-from cluster.dispatch.session import (
-    HEARTBEATS_MISSED_MAX,
-    Sources,
-    View,
-    assignment_of,
-    concerned,
-    diff_pages,
-    difference,
-    full_pages,
-    is_same,
-    sources_of,
-    view_of,
-)
-from cluster.dispatch.sightings import REPORT_AFTER_S, Sightings
 from cluster.dispatch.statuses import RETRY_S, Propose, StatusBatcher, StatusStats
 from cluster.dispatch.write_budget import WriteBudget
-from cluster.fault_barrier import FaultBarrier
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.conditions import Condition
 from cluster.model.errors import ClusterError, FailedPrecondition, NotFound
@@ -71,7 +72,6 @@ from cluster.model.node import with_status
 from cluster.model.text import loggable
 from cluster.state.tasks import NO_TASKS
 from cluster.store.replica import Replica
-from cluster.task_group import TaskGroup
 from gossip.timers import TokenBuckets
 
 logger = logging.getLogger(__name__)

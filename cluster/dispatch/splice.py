@@ -15,10 +15,10 @@ import logging
 import socket
 from contextlib import suppress
 
-from cluster.connection import wait_until_hung_up
+from cluster.aio.connection import wait_until_hung_up
+from cluster.aio.task_group import TaskGroup
 from cluster.dispatch.channel import Channel, ChannelClosed, CloseCode, first_of
 from cluster.dispatch.messages import MalformedMessage
-from cluster.task_group import TaskGroup
 
 logger = logging.getLogger(__name__)
 

@@ -15,8 +15,8 @@ from pathlib import Path
 import msgspec
 
 from cluster.images.reference import Reference, parse_reference
+from cluster.linux.atomic_file import write_private
 from cluster.model.errors import Invalid
-from cluster.private_file import write_private
 
 _SUFFIX = ".json"
 

@@ -17,11 +17,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from cluster import syscalls
-from cluster.confinement import helper_command
-from cluster.file_tree import remove_tree
 from cluster.images.image import ImageFailure
 from cluster.images.locks import locked
+from cluster.linux import syscalls
+from cluster.linux.confinement import helper_command
+from cluster.linux.file_tree import remove_tree
 
 UNPACK_TIMEOUT_S = 3600.0
 

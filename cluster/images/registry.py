@@ -20,6 +20,7 @@ from pathlib import Path
 import msgspec
 
 from cluster.images import skopeo
+from cluster.images.error_messages import explain, explain_login
 from cluster.images.image import ImageFailure
 from cluster.images.manifest import (
     MANIFEST_BYTES_MAX,
@@ -29,7 +30,6 @@ from cluster.images.manifest import (
 )
 from cluster.images.reference import Reference, registry_domain
 from cluster.images.skopeo import Call, OnLine, Runner
-from cluster.images.words import explain, explain_login
 from cluster.model.errors import Invalid
 from cluster.model.service import Platform
 

@@ -16,10 +16,10 @@ from typing import TypeVar
 
 import msgspec
 
+from cluster.aio.task_group import TaskGroup
 from cluster.images import skopeo
 from cluster.images.image import ImageFailure
 from cluster.images.skopeo import OUTPUT_BYTES_MAX, VERBS, Call, OnLine, Outcome
-from cluster.task_group import TaskGroup
 
 T = TypeVar("T")
 

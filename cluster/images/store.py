@@ -27,13 +27,12 @@ from pathlib import Path
 
 import msgspec
 
-from cluster import syscalls
-from cluster.file_tree import measure_tree, remove_tree
-from cluster.free_space import check_space
+from cluster.aio.task_group import TaskGroup, causes
 from cluster.images.catalog import Catalog, Entry
 from cluster.images.image import Image, ImageFailure, OnProgress, Progress
 from cluster.images.inventory import Layer, StoredImage
 from cluster.images.layers import Layers, Source
+from cluster.images.leases import Uses
 from cluster.images.locks import locked
 from cluster.images.manifest import (
     MANIFEST_BYTES_MAX,
@@ -46,9 +45,10 @@ from cluster.images.manifest import (
 )
 from cluster.images.reference import Reference, parse_reference
 from cluster.images.registry import Registry
-from cluster.images.uses import Uses
+from cluster.linux import syscalls
+from cluster.linux.file_tree import measure_tree, remove_tree
+from cluster.linux.free_space import check_space
 from cluster.model.errors import Invalid
-from cluster.task_group import TaskGroup, causes
 
 logger = logging.getLogger(__name__)
 

@@ -21,11 +21,11 @@ import sys
 import tarfile
 from typing import IO
 
-from cluster.confinement import CAP_SETFCAP, FILE_CAPABILITIES, Root, confine, image_root
-from cluster.file_tree import remove_tree
-from cluster.free_space import check_space
-from cluster.image_attributes import CAPABILITY, is_allowed
 from cluster.images.layer_archive import LayerArchive
+from cluster.linux.confinement import CAP_SETFCAP, FILE_CAPABILITIES, Root, confine, image_root
+from cluster.linux.file_tree import remove_tree
+from cluster.linux.free_space import check_space
+from cluster.linux.image_xattrs import CAPABILITY, is_allowed
 
 ENTRIES_MAX = 2_000_000
 """Members of a layer, plus the directories that they imply."""

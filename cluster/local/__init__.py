@@ -7,19 +7,26 @@ left behind. A forwarder outside listens on one 127.0.x.y address per node and g
 made inside through the supervisor, as open sockets.
 
 Modules:
-    client: asks nodes and their published ports, for the demo and the tests
-    control: the supervisor's socket: asking and answering
-    daemons: the daemons and what they run in
-    demo: `make demo`
-    forming: forms the cluster through its API, and follows its published ports
-    forward: the forwarder, in the host's network namespace
-    host_network: which of the host's 127.0.x.0/24 networks a cluster answers in
-    layout: names, addresses and paths of a local cluster
-    lifecycle: starting and ending it
-    node_api: asking the daemons through their API
-    preflight: checks that this machine can run a local cluster
-    probe: the demo's client service
-    supervisor: process 1 of the cluster's namespaces
-    trial: one task, reached through every node, before the cluster is called ready
-    whoami: the demo's web service
+    bootstrap: A local cluster through its daemons' API: forms it, and follows its published ports.
+    client: Asks the nodes of a local cluster from outside, for the demo and the tests. All calls
+        block.
+    control: The supervisor's socket: one JSON request a connection, one JSON answer, perhaps with a
+        socket.
+    daemons: The daemons of a local cluster and what they run in, as its process 1 sees them.
+    demo: `make demo`: a real local cluster, real traffic, and plain words on what it proved.
+    forward: The forwarder of a local cluster: published ports on one 127.0.x.y address per node.
+    host_network: Reserves one of the host's 127.0.x.0/24 networks for a local cluster.
+    layout: Names, addresses and paths of a local cluster (pure but for reading and writing its
+        file).
+    lifecycle: Starting and ending a local cluster, from outside its namespaces.
+    node_api: A local cluster's daemons, asked through their API: what is read of Docker's objects,
+        and how.
+    preflight: Checks that this machine can run a local cluster, before anything is created.
+    probe: The demo's other service: looks a service up by name and calls it, and prints what it
+        saw.
+    smoke_test: The trial of a new local cluster: one task, reached through a published port of
+        every node.
+    supervisor: Process 1 of a local cluster's namespaces: starts all that is in them, and answers
+        for it.
+    whoami: A small web service: answers with its task's name and the client's address, as JSON.
 """

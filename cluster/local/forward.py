@@ -20,6 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol, cast
 
+from cluster.aio.task_group import TaskGroup
 from cluster.images import relay
 from cluster.local.control import (
     Answer,
@@ -31,7 +32,6 @@ from cluster.local.control import (
 )
 from cluster.local.layout import Layout, load
 from cluster.model.errors import ClusterError, Unavailable
-from cluster.task_group import TaskGroup
 
 logger = logging.getLogger(__name__)
 

@@ -16,14 +16,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TextIO
 
-from cluster.file_tree import remove_tree
+from cluster.linux.file_tree import remove_tree
+from cluster.linux.user_namespace import lowest_port, user_namespace
 from cluster.local.control import Request, ask
 from cluster.local.host_network import hold_free, wait_until_free
 from cluster.local.layout import Layout, command_for, load, make_layout, save
 from cluster.local.preflight import NAMESPACE_OPTIONS, unmet_requirement
 from cluster.model.errors import ClusterError, FailedPrecondition, Invalid, Unavailable
 from cluster.runtime.cgroups import Cgroups
-from cluster.user_namespace import lowest_port, user_namespace
 
 NOT_FORWARDED = (
     "published ports do not answer on this machine (this cluster's `local up` was killed before it "

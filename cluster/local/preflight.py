@@ -6,8 +6,8 @@ import os
 import shutil
 import subprocess
 
-from dataplane.kernel.nftables import find_nft
 from dataplane.kernel.preflight import user_namespace_trouble
+from dataplane.kernel.rules.nftables import find_nft
 
 NAMESPACE_OPTIONS = ("--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child")
 """Options of unshare(1) for the namespaces that contain a local cluster."""

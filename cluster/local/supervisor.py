@@ -1,6 +1,6 @@
 """Process 1 of a local cluster's namespaces: starts all that is in them, and answers for it.
 
-Run as `python -m cluster.local.supervisor DIRECTORY` by `unshare` (see `cluster.cli.local`).
+Run as `python -m cluster.local.supervisor DIRECTORY` by `unshare` (see `cluster.cli.commands.local`).
 Invariant: it holds nothing outside its namespaces but files below DIRECTORY, so that its death is
 the cluster's end.
 """
@@ -17,12 +17,12 @@ from pathlib import Path
 
 import msgspec
 
+from cluster.aio.task_group import TaskGroup
+from cluster.local.bootstrap import form, watch_ports
 from cluster.local.control import Answer, NodeStatus, Request
 from cluster.local.daemons import LocalCluster, kill, make_underlay, reap, start_daemon
-from cluster.local.forming import form, watch_ports
 from cluster.local.layout import LocalNode, load
 from cluster.model.errors import ClusterError, FailedPrecondition, Invalid
-from cluster.task_group import TaskGroup
 
 REQUEST_BYTES_MAX = 64 * 1024
 CONNECT_TIMEOUT_S = 5.0

@@ -7,11 +7,13 @@ API's own checks say what hivewire refuses. So a field of a future Docker is rep
     source -> stack_file (service) -> review -> bundle (script, guide)
 
 Modules:
-    bundle: all files of an import
-    guide: the README of an import: steps and differences
-    review: what differs from the Swarm, and what hivewire refuses
-    script: the shell script that creates the objects
-    service: a service's spec -> its keys in a Compose file
-    source: the objects of the Swarm
-    stack_file: the services of one stack -> a Compose file
+    bundle: All files of an import (pure).
+    guide: The README of an import: the differences, and the steps with this Swarm's values (pure).
+    review: Finds what differs from the Swarm after an import, and what hivewire refuses (pure).
+    script: The shell script that creates a Swarm's objects in a hivewire cluster (pure).
+    service: A service's spec -> its keys in a Compose file: the inverse of `compose.service`
+        (pure).
+    source: The objects of the Swarm that is imported (pure).
+    stack_file: The services of one stack -> a Compose file that Docker's client and ours both read
+        (pure).
 """

@@ -7,14 +7,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from cluster.api.docker_json.fields import Json
-from cluster.api.docker_json.file import read_file_spec
+from cluster.api.docker_json.secret_config import read_file_spec
 from cluster.migration.guide import write_guide
 from cluster.migration.review import Note, review
 from cluster.migration.script import write_script
 from cluster.migration.source import read_source
 from cluster.migration.stack_file import StackFile
 from cluster.model.errors import Invalid
-from cluster.model.file import FileKind
+from cluster.model.secret_config import FileKind
 
 SCRIPT = "apply.sh"
 GUIDE = "README.md"

@@ -1,4 +1,4 @@
-"""Lets pure code isolate failures per object; `cluster.fault_barrier` does the logging."""
+"""Lets pure code isolate failures per object; `cluster.aio.fault_barrier` does the logging."""
 
 from __future__ import annotations
 

@@ -9,16 +9,16 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from cluster.file_tree import remove_tree
-from cluster.node.agent import TASKS_DIRECTORY
-from cluster.node.config import NodeConfig
+from cluster.aio.task_group import TaskGroup
+from cluster.linux.file_tree import remove_tree
 from cluster.node.daemon import hold_data_root
+from cluster.node.member.agent import TASKS_DIRECTORY
+from cluster.node.storage.config import NodeConfig
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.supervised import SupervisedRuntime
-from cluster.task_group import TaskGroup
-from dataplane.detached import kill
 from dataplane.kernel.driver import KernelDriver
 from dataplane.plan import NodePlan
+from dataplane.sidecar.spawn import kill
 
 GRACE_S = 10.0
 """Between a task's stop signal and its end by force: Docker's default."""

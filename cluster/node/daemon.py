@@ -18,26 +18,19 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
 
+from cluster.aio.task_group import TaskGroup, causes
 from cluster.api import tcp_port
 from cluster.api.server import serve
 from cluster.ca.errors import CertificateError
-from cluster.images.collector import Collector
+from cluster.images.gc import Collector
 from cluster.model.errors import ClusterError, FailedPrecondition, Invalid
-from cluster.node import (
-    footprint,
-    http_log,
-    open_files,
-    rootless,
-    state_file,
-    systemd,
-    way_out,
-)
-from cluster.node.config import NodeConfig
 from cluster.node.node import Node
-from cluster.node.state_file import CorruptMembershipError
+from cluster.node.process import egress, http_log, memory_tuning, open_files, rootless, systemd
+from cluster.node.storage import state_file
+from cluster.node.storage.config import NodeConfig
+from cluster.node.storage.state_file import CorruptMembershipError
 from cluster.runtime import seccomp
 from cluster.runtime.features import missing_programs
-from cluster.task_group import TaskGroup, causes
 from dataplane.kernel import firewalls, preflight, tables
 from dataplane.kernel.netns import run_in_namespace
 
@@ -66,7 +59,7 @@ def run_daemon(config: NodeConfig) -> None:
         _make_directories(config)
         with hold_data_root(config.data_root):
             if config.node_namespace is not None:
-                way_out.open_first(config.node_namespace)
+                egress.open_first(config.node_namespace)
             asyncio.run(_run(config, files_max))
             if config.node_namespace is not None and state_file.load(config.data_root) is None:
                 rootless.release(config.run_root)
@@ -87,7 +80,7 @@ async def _run(config: NodeConfig, files_max: int) -> None:
         loop.add_signal_handler(number, stop.set)
     node = Node(config, files_max - (tcp_port.DESCRIPTORS_MAX if config.api_listen else 0))
     http_log.shorten()
-    footprint.after_start()
+    memory_tuning.after_start()
     serving = serve(
         node,
         config.api_socket,
@@ -99,7 +92,7 @@ async def _run(config: NodeConfig, files_max: int) -> None:
     async with serving, TaskGroup() as group:
         running = [node.run(), Collector(node.images).run(node.now)]
         if config.node_namespace is not None:
-            running += [way_out.keep(config.node_namespace), rootless.keep(config.run_root)]
+            running += [egress.keep(config.node_namespace), rootless.keep(config.run_root)]
         tasks = [group.create_task(it) for it in running]
         systemd.notify_ready()
         await stop.wait()

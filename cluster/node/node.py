@@ -21,8 +21,9 @@ from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING
 
-from cluster.api.agent_view import AgentView
-from cluster.api.backend import (
+from cluster.api.backend.agent_view import AgentView
+from cluster.api.backend.exposition import Family
+from cluster.api.backend.interfaces import (
     EngineFacts,
     InitRequest,
     JoinRequest,
@@ -34,7 +35,6 @@ from cluster.api.backend import (
     RestoreRequest,
     TaskLogLine,
 )
-from cluster.api.exposition import Family
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval, decide_removal
 from cluster.images.registry import Registry
 from cluster.images.relay import Relay
@@ -45,9 +45,9 @@ from cluster.model.errors import Unavailable
 from cluster.model.finding import Finding
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.logs import LogOptions
-from cluster.node import conditions, facts
-from cluster.node.config import NodeConfig
-from cluster.node.lives import Lives
+from cluster.node.member import conditions, description
+from cluster.node.member.lifecycle import Lives
+from cluster.node.storage.config import NodeConfig
 from cluster.runtime.base import LogLine
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.features import find_features, missing_programs
@@ -59,14 +59,14 @@ from dataplane.kernel.netns import run_in_namespace
 
 if TYPE_CHECKING:
     from cluster.control.standalone import ContainerRequest
-    from cluster.dispatch.calls import Reply
-    from cluster.node.member import Member
-    from cluster.node.state_file import MembershipRecord
-    from cluster.node.vault import Vault
+    from cluster.dispatch.http_client import Reply
+    from cluster.node.member.cluster_member import Member
+    from cluster.node.storage.keystore import Vault
+    from cluster.node.storage.state_file import MembershipRecord
 
 
 class Node:
-    """Implements `cluster.api.backend.Backend`."""
+    """Implements `cluster.api.backend.interfaces.Backend`."""
 
     def __init__(self, config: NodeConfig, files_max: int) -> None:
         """`files_max`: how many files and sockets this process may open."""
@@ -74,7 +74,7 @@ class Node:
         self._files_max = files_max
         self._cgroups = Cgroups.detect()
         features = find_features(self._cgroups, is_rootless=config.node_namespace is not None)
-        self._facts = facts.describe(config, features=features)
+        self._facts = description.describe(config, features=features)
         self.images = ImageStore(config.image_root, _registry(config.registry_relay))
         """See `Backend`."""
         self._rng = secrets.SystemRandom()
@@ -221,7 +221,7 @@ class Node:
 
     async def examine(self) -> list[Finding]:
         """See `Backend`."""
-        from cluster.node.machine_checks import check_before_joining, check_machine
+        from cluster.node.doctor.host_checks import check_before_joining, check_machine
 
         found = await asyncio.to_thread(
             check_machine, self._facts.hostname, self._config.node_namespace
@@ -233,7 +233,7 @@ class Node:
         found += conditions.judge_samples(self._facts.hostname, samples, self._conditions)
         member = self._member
         if member is not None:
-            from cluster.node.link_checks import check_cluster
+            from cluster.node.doctor.connectivity_checks import check_cluster
 
             nodes = self.snapshot().nodes.values()
             found += conditions.judge_nodes(it for it in nodes if it.id != member.record.node)
@@ -255,7 +255,7 @@ class Node:
 
     async def metrics(self) -> list[Family]:
         """See `Backend`."""
-        from cluster.node.metrics.catalogue import families
+        from cluster.node.metrics.catalog import families
         from cluster.node.metrics.process import read_process
 
         member = self._member
@@ -282,7 +282,7 @@ class Node:
 
     def backup_key(self) -> str:
         """See `Backend`."""
-        from cluster.node.backup import format_key
+        from cluster.node.storage.backup import format_key
 
         cluster = self.snapshot().cluster
         if cluster is None:
@@ -344,8 +344,8 @@ class Node:
     def _new_member(
         self, record: MembershipRecord, vault: Vault, begin_anew: Callable[[], None]
     ) -> Member:
-        from cluster.node.descriptors import share_out
-        from cluster.node.member import Member
+        from cluster.node.member.cluster_member import Member
+        from cluster.node.process.fd_limits import share_out
 
         return Member(
             config=self._config,
@@ -353,7 +353,7 @@ class Node:
             record=record,
             vault=vault,
             describe=partial(
-                facts.describe_node, self._facts, self._config.run_root, record.address
+                description.describe_node, self._facts, self._config.run_root, record.address
             ),
             cgroups=self._cgroups,
             images=self.images,

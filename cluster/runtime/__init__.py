@@ -5,45 +5,33 @@ own; both below the same supervisor. The modules marked (lean) run in the small
 processes that stay beside each task, and import as little as they can.
 
 Modules:
-    archiver: packs and unpacks files inside a running task
-    attachment: the daemon's side of a console
-    base: what every runtime must do
-    binds: volumes, directories of the machine and memory (lean)
-    bundle: starts a container below its supervisor (lean)
-    capabilities: what the root of a task may do
-    cgroups: the cgroups of tasks: version 2, version 1, or none
-    commands: further commands in running tasks
-    console: those who are attached to a task (lean)
-    container: tasks from images, as containers
-    devices: the device allowlist, for cgroup v1 and v2
-    entry: enters a running task for a further command (lean)
-    environment: the cgroup view, /.dockerenv and /etc/mtab of a container
-    eviction: stops the task whose writable layer fills the disk
-    features: what the runtime can do on this machine
-    files: secrets and configs in memory (lean)
-    framing: a task's output on disk (lean)
-    id_map: which users there are here
-    isolation: from a forked process to the task's command (lean)
-    launch: what a supervisor is told about its task (lean)
-    launcher: the daemon's side of the zygote
-    layers: directories that a task sees and cannot change (lean)
-    logs: reads the output that a supervisor keeps
-    machine: what a task of image `host` sees of its machine (lean)
-    memory: a runtime without processes, for tests and the simulator
-    mount_points: mounts in a root that may lack a place for it (lean)
-    mounts: what a task sees of the file system (lean)
-    oci: the configuration of a container
-    prepare: what can be said of a task before it starts
-    process: tasks as processes of this machine
-    processes: the processes of a task, and what they use
-    remount: the API's socket in tasks that are older than their daemon
-    restart: resets an ended task, so that it can start again
-    rootfs: paths and programs inside a task's root file system (lean)
-    seccomp: the system calls that a task may make
-    supervised: the runtime of every node: tasks below supervisors
-    supervisor: pid 1 of a task's namespace, which outlives the daemon (lean)
-    terminal: terminals in the /dev/pts of a task (lean)
-    ulimits: limits of a container's processes, as far as they can be had
-    users: resolves users and groups from a task's untrusted files (lean)
-    zygote: forks the supervisors (lean)
+    archiver: Packs or unpacks files inside a running task, whose image need not have tar.
+    attachment: The daemon's side of a task's console: one client that sees its output and types its
+        input.
+    base: The interface of every task runtime (process, memory; later containers).
+    capabilities: What the root of a task may do: Docker's default capabilities, and a service's
+        changes (pure).
+    cgroups: The cgroups of tasks: version 2, version 1, or none.
+    container: Tasks from images, run as containers by crun.
+    devices: Restricts the devices that the processes of a cgroup can open.
+    eviction: Evicts the task whose writable layer fills the disk, by bytes or by inodes.
+    exec_client: The daemon's side of a further command in a task: its streams, its terminal and its
+        end.
+    features: What tasks can ask for on this machine: nodes report it, the scheduler reads it.
+    host_task: Tasks as processes of this machine, confined by namespaces: image `host` and root
+        directories.
+    id_map: Which users this process's user namespace has: all of the machine's, or few of them.
+    launcher: The daemon's side of the zygote: starts it, sends it tasks, and reads how their start
+        went.
+    logs: Reads the output that a task's supervisor keeps (layout:
+        `cluster.runtime.shim.log_format`).
+    oci: Builds the OCI configuration of a task: the only definition of its process settings.
+    prepare: Checks whether a task can run, and what it will see, before it starts.
+    remount: Puts the node's API socket again where a running task mounts it.
+    restart: Resets the directory of an ended task, so that the task can start again.
+    seccomp: Compiles the list of system calls that a task may make into a seccomp filter.
+    shim: The shim: the process that supervises one task and outlives the daemon.
+    stats: The processes of a task, and what they use, as the kernel tells in /proc.
+    supervised: Runs tasks below supervisors, as processes or containers: the runtime of every node.
+    ulimits: Limits of a container's processes, as far as this machine lets us set them.
 """

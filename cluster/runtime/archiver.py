@@ -21,8 +21,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Literal
 
-from cluster.confinement import FILE_CAPABILITIES, confine, helper_command, task_root
-from cluster.tar_stream import Destination, pack, top_of, unpack_untrusted
+from cluster.linux.confinement import FILE_CAPABILITIES, confine, helper_command, task_root
+from cluster.linux.tar_stream import Destination, pack, top_of, unpack_untrusted
 
 Verb = Literal["stat", "pack", "unpack", "unpack-as-task"]
 """The last one gives all files to the task's user; `unpack` keeps the stream's owners."""

@@ -9,8 +9,8 @@ from collections.abc import AsyncGenerator
 from pathlib import Path
 
 from cluster.model.logs import LogStream
-from cluster.runtime import console
 from cluster.runtime.base import RuntimeFailure
+from cluster.runtime.shim import console
 
 _STREAMS = {console.STDOUT: LogStream.STDOUT, console.STDERR: LogStream.STDERR}
 

@@ -1,6 +1,6 @@
 """The cgroups of tasks: version 2, version 1, or none.
 
-A task's command joins its groups itself (`cluster.runtime.isolation`); here they are made, asked
+A task's command joins its groups itself (`cluster.runtime.shim.isolation`); here they are made, asked
 whether memory ran out, and removed. On a hybrid machine the controllers are those of version 1,
 below the group that the daemon itself is in; with version 2 only groups without processes may
 have controllers, so there the tasks are beside the daemon, below the root.

@@ -21,13 +21,13 @@ from typing import Protocol
 import msgspec
 
 from cluster.images.image import Image, ImageFailure, OnProgress
-from cluster.private_file import write_private
+from cluster.linux.atomic_file import write_private
 from cluster.runtime import oci, prepare
 from cluster.runtime.base import ExecSpec, Execution, RuntimeFailure
 from cluster.runtime.id_map import why_not
-from cluster.runtime.launch import Launch
-from cluster.runtime.rootfs import is_kernel_path
-from cluster.runtime.users import User
+from cluster.runtime.shim.config import Launch
+from cluster.runtime.shim.rootfs import is_kernel_path
+from cluster.runtime.shim.users import User
 from cluster.volumes.mounts import ImageFiles
 
 _INITS = ("docker-init", "tini-static", "catatonit")

@@ -15,7 +15,7 @@ import struct
 import sys
 from pathlib import Path
 
-from cluster import syscalls
+from cluster.linux import syscalls
 
 ALLOWED: dict[str, tuple[int, int | None]] = {
     "null": (1, 3),

@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from cluster.file_tree import Usage, measure_tree, remove_tree
+from cluster.linux.file_tree import Usage, measure_tree, remove_tree
 from cluster.model.conditions import Resource, Sample
 from cluster.runtime.base import RuntimeFailure
 from cluster.runtime.oci import ETC_FILES

@@ -9,7 +9,7 @@ from cluster.model.node import Feature
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.container import RUNTIME
 from cluster.runtime.id_map import has_user
-from dataplane.kernel.seal import can_seal
+from dataplane.kernel.encryption import can_seal
 
 _ORDINARY_USER = 1000
 

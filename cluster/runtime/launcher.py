@@ -1,7 +1,7 @@
 """The daemon's side of the zygote: starts it, sends it tasks, and reads how their start went.
 
 Driven by `launch`, once per task. No child watcher and no thread: the zygote is reaped through a
-pidfd, and the supervisors are nobody's business here (see `cluster.runtime.supervisor`).
+pidfd, and the supervisors are nobody's business here (see `cluster.runtime.shim.main`).
 
 Invariant: at most `LAUNCHES_MAX` starts are under way, so a write to the zygote never blocks.
 """
@@ -16,12 +16,12 @@ import socket
 import sys
 from pathlib import Path
 
-from cluster import syscalls
-from cluster.runtime import terminal
+from cluster.linux import syscalls
 from cluster.runtime.base import RuntimeFailure
-from cluster.runtime.commands import Command, CommandStreams
-from cluster.runtime.launch import Launch, encode
-from cluster.runtime.supervisor import STARTED, has_hung_up
+from cluster.runtime.exec_client import Command, CommandStreams
+from cluster.runtime.shim import terminal
+from cluster.runtime.shim.config import Launch, encode
+from cluster.runtime.shim.main import STARTED, has_hung_up
 
 LAUNCHES_MAX = 8
 """Starts under way at once; more would only compete for the processor."""
@@ -32,7 +32,7 @@ _PACKAGE_ROOT = Path(__file__).resolve().parents[2]
 _PROGRAM = """\
 import sys
 sys.path.insert(0, sys.argv[1])
-from cluster.runtime.zygote import main
+from cluster.runtime.shim.zygote import main
 main(sys.argv[1:], sys.orig_argv)
 """
 

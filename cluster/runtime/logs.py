@@ -1,4 +1,4 @@
-"""Reads the output that a task's supervisor keeps (layout: `cluster.runtime.framing`).
+"""Reads the output that a task's supervisor keeps (layout: `cluster.runtime.shim.log_format`).
 
 Driven by an async generator: it reads in pieces, gives way between them, and when following polls
 the file, because the writer is another process that may outlive us.
@@ -18,7 +18,14 @@ from typing import BinaryIO
 
 from cluster.model.logs import LogStream
 from cluster.runtime.base import LogLine
-from cluster.runtime.framing import CURRENT, HEADER, LINE_BYTES_MAX, PREVIOUS, STDERR, STDOUT
+from cluster.runtime.shim.log_format import (
+    CURRENT,
+    HEADER,
+    LINE_BYTES_MAX,
+    PREVIOUS,
+    STDERR,
+    STDOUT,
+)
 
 POLL_AFTER_S = 0.1
 """How late a follower may see a line."""

@@ -15,18 +15,19 @@ from pathlib import Path
 from typing import Any
 
 from cluster.images.image import ImageConfig
-from cluster.runtime import prepare, terminal, ulimits
+from cluster.runtime import prepare, ulimits
 from cluster.runtime.base import ExecSpec, Execution
-from cluster.runtime.binds import FOLLOWS, HARMLESS_DEVICES
-from cluster.runtime.bundle import BUNDLE, CGROUPS, FILES, MOUNTS
 from cluster.runtime.capabilities import held_by, mask_of
-from cluster.runtime.environment import CGROUP_ROOT, has_unified_cgroups
-from cluster.runtime.files import SECRETS, SECRETS_PLACE, place
 from cluster.runtime.id_map import last_user
-from cluster.runtime.launch import Launch
-from cluster.runtime.rootfs import DEFAULT_PATH, is_kernel_path
 from cluster.runtime.seccomp import compile_filter, oci_profile
-from cluster.runtime.users import ID_MAX, User
+from cluster.runtime.shim import terminal
+from cluster.runtime.shim.binds import FOLLOWS, HARMLESS_DEVICES
+from cluster.runtime.shim.bundle import BUNDLE, CGROUPS, FILES, MOUNTS
+from cluster.runtime.shim.config import Launch
+from cluster.runtime.shim.environment import CGROUP_ROOT, has_unified_cgroups
+from cluster.runtime.shim.rootfs import DEFAULT_PATH, is_kernel_path
+from cluster.runtime.shim.secret_mounts import SECRETS, SECRETS_PLACE, place
+from cluster.runtime.shim.users import ID_MAX, User
 from cluster.volumes.plan import MountPoint
 
 ROOT = "rootfs"

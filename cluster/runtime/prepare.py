@@ -15,11 +15,11 @@ from pathlib import Path
 import msgspec
 
 from cluster.model.container import HOST_IMAGE
-from cluster.runtime import rootfs, terminal
 from cluster.runtime.base import Execution, RuntimeFailure
 from cluster.runtime.id_map import has_group, has_user, is_machines_root
-from cluster.runtime.launch import Mounts, TaskFiles
-from cluster.runtime.users import User, find_user
+from cluster.runtime.shim import rootfs, terminal
+from cluster.runtime.shim.config import Mounts, TaskFiles
+from cluster.runtime.shim.users import User, find_user
 from cluster.volumes.plan import MountPoint
 
 LAYER = "layer"

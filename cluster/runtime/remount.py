@@ -13,8 +13,14 @@ import stat
 from asyncio.subprocess import DEVNULL, PIPE
 from pathlib import Path
 
-from cluster import syscalls
-from cluster.confinement import CAP_SYS_ADMIN, FILE_CAPABILITIES, confine, helper_command, task_root
+from cluster.linux import syscalls
+from cluster.linux.confinement import (
+    CAP_SYS_ADMIN,
+    FILE_CAPABILITIES,
+    confine,
+    helper_command,
+    task_root,
+)
 
 TIMEOUT_S = 10.0
 

@@ -9,8 +9,9 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
-from cluster.private_file import sync_directory
-from cluster.runtime import console, eviction, framing, supervisor
+from cluster.linux.atomic_file import sync_directory
+from cluster.runtime import eviction
+from cluster.runtime.shim import console, log_format, main
 
 _MARKER = "restartable"
 
@@ -35,9 +36,9 @@ def forbid(directory: Path) -> None:
 def clear(directory: Path) -> None:
     """Delete the state of the last run, except for its log."""
     eviction.remove_layer(directory)  # a volatile overlay cannot be mounted twice
-    if not (directory / supervisor.EXIT).exists():
+    if not (directory / main.EXIT).exists():
         # After a power cut, the log may end in a partial record that would hide all later ones.
         with contextlib.suppress(FileNotFoundError):
-            (directory / framing.CURRENT).rename(directory / framing.PREVIOUS)
-    for name in (console.SOCKET, supervisor.ALIVE, supervisor.EXIT):
+            (directory / log_format.CURRENT).rename(directory / log_format.PREVIOUS)
+    for name in (console.SOCKET, main.ALIVE, main.EXIT):
         (directory / name).unlink(missing_ok=True)

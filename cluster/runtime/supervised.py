@@ -35,12 +35,12 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-from cluster import syscalls
-from cluster.file_tree import remove_tree
 from cluster.images.image import Image
+from cluster.linux import syscalls
+from cluster.linux.file_tree import remove_tree
 from cluster.model.container import MountKind, is_container_image, is_engine_socket
 from cluster.model.errors import ClusterError
-from cluster.runtime import console, eviction, prepare, restart, supervisor
+from cluster.runtime import eviction, prepare, restart
 from cluster.runtime.attachment import attach
 from cluster.runtime.base import (
     Exec,
@@ -55,13 +55,15 @@ from cluster.runtime.base import (
 from cluster.runtime.capabilities import held_by
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.container import ENDED_IMAGE, IMAGE, Containers, Images, image_of
-from cluster.runtime.launch import Launch
+from cluster.runtime.host_task import Processes
 from cluster.runtime.launcher import Launcher, wait_for_end
-from cluster.runtime.layers import is_in_user_namespace
 from cluster.runtime.logs import read_logs
-from cluster.runtime.process import Processes
-from cluster.runtime.processes import processes_of
 from cluster.runtime.remount import remount
+from cluster.runtime.shim import console
+from cluster.runtime.shim import main as supervisor
+from cluster.runtime.shim.config import Launch
+from cluster.runtime.shim.layers import is_in_user_namespace
+from cluster.runtime.stats import processes_of
 from cluster.volumes.mounts import ImageFiles, TaskMounts
 
 logger = logging.getLogger(__name__)

@@ -26,8 +26,8 @@ from cluster.model.node import REMOVED_NODES_MAX, Node, NodeDescription, Removed
 from cluster.model.service import PublishMode, Service, host_ports
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.state import changes as c
-from cluster.state.files import changed_files, check_references
 from cluster.state.ports import can_roll_back, clashing_port
+from cluster.state.secrets_configs import changed_files, check_references
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS, TasksDraft
 from cluster.state.volume_moves import apply_move

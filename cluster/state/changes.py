@@ -12,15 +12,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
+from cluster.model.acme_certificate import WebCertificate
 from cluster.model.cluster import Cluster
-from cluster.model.file import ClusterFile
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network
 from cluster.model.node import Absence, Node, NodeDescription, NodeState
+from cluster.model.secret_config import ClusterFile
 from cluster.model.service import Endpoint, Service, UpdateStatus
 from cluster.model.task import Attachment, Task, TaskState, TaskStatus
 from cluster.model.volume import VolumeBinding, VolumeMove
-from cluster.model.web_certificate import WebCertificate
 
 ABSENT = 0
 """Expected version of an object that must not exist yet."""

@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from functools import lru_cache
 
-from cluster.model.file import ClusterFile, FileKind
 from cluster.model.https import LABEL, Https
+from cluster.model.secret_config import ClusterFile, FileKind
 from cluster.model.service import ServiceSpec
 from cluster.state.snapshot import Snapshot
 

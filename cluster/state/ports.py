@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from cluster.model.ids import ServiceId
 from cluster.model.node import GOSSIP_PORT, Role
 from cluster.model.service import PortSpec, PublishMode, Service
-from cluster.state.files import references
+from cluster.state.secrets_configs import references
 from cluster.state.snapshot import Snapshot
 from dataplane.plan import VXLAN_PORT
 

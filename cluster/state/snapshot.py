@@ -9,14 +9,14 @@ from itertools import chain, compress, filterfalse
 from operator import is_not
 from typing import TypeVar
 
+from cluster.model.acme_certificate import WebCertificate
 from cluster.model.cluster import Cluster
-from cluster.model.file import ClusterFile
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId
 from cluster.model.network import Network
 from cluster.model.node import Node, RemovedNode
+from cluster.model.secret_config import ClusterFile
 from cluster.model.service import Service
 from cluster.model.volume import VolumeBinding, VolumeMove
-from cluster.model.web_certificate import WebCertificate
 from cluster.state.tasks import Tasks, tasks_of
 
 _K = TypeVar("_K")

@@ -1,7 +1,7 @@
 """One manager's copy of the replicated state, and the way to change it.
 
 Modules:
-    local: consensus of one, in memory
-    proposer: changes -> consensus -> their outcome
-    replica: the latest snapshot, watched
+    proposer: Changes -> consensus -> their outcome.
+    replica: One manager's copy of the replicated state: the latest snapshot, and waking those who
+        watch it.
 """

@@ -4,13 +4,16 @@ Driven by the API (`docker volume`) and by the runtimes: `Mounts.prepare` makes 
 that a task mounts, and says in which order it is to be mounted.
 
 Modules:
-    archive: packs, unpacks and hashes a volume for a move (a confined process)
-    catalogue: which volumes there are, and which tasks use them
-    commands: runs mount(8) and the like
-    copier: copies what an image has at a mount point (lean; a process of its own)
-    driver: names and options of volumes (pure)
-    mounts: makes a task's mounts ready
-    plan: a task's mounts in their order (pure)
-    private: all paths by which a directory is reached (pure)
-    store: volumes, for the API and for tasks
+    archive: Packs, unpacks and hashes a whole volume, as a helper process that is confined to it.
+    catalog: Which volumes a node has, and which tasks use them: one file, and a directory for each
+        volume.
+    commands: Runs a program of the machine to its end, for what may take long: mounts, copies.
+    copier: Copies an image's files at a mount point into a new volume, as a confined helper
+        process.
+    driver: What the volume driver `local` takes: names, and options as `docker volume create -o`
+        (pure).
+    mounts: Makes ready what a task mounts: volumes, directories of the machine, memory.
+    path_aliases: All paths by which a directory is reached, for mounts give it several (pure).
+    plan: A task's mounts in the order in which they are made (pure).
+    store: The volumes of a node, for its API and its tasks; the shell around `catalogue`.
 """

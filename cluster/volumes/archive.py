@@ -23,10 +23,16 @@ import sys
 from collections.abc import Iterator
 from typing import IO, NamedTuple
 
-from cluster import syscalls
-from cluster.confinement import CAP_SETFCAP, CAP_SYS_ADMIN, FILE_CAPABILITIES, confine, image_root
-from cluster.file_tree import Entry, walk
-from cluster.free_space import check_space
+from cluster.linux import syscalls
+from cluster.linux.confinement import (
+    CAP_SETFCAP,
+    CAP_SYS_ADMIN,
+    FILE_CAPABILITIES,
+    confine,
+    image_root,
+)
+from cluster.linux.file_tree import Entry, walk
+from cluster.linux.free_space import check_space
 
 RECORD_BYTES_MAX = 4 * 1024 * 1024
 EXTENT_BYTES_MAX = 256 * 1024

@@ -15,10 +15,10 @@ import shutil
 import stat
 from functools import partial
 
-from cluster import image_attributes, syscalls
-from cluster.confinement import CAP_SETFCAP, FILE_CAPABILITIES, Root, confine, image_root
-from cluster.file_tree import Entry, measure_tree, walk
-from cluster.free_space import check_space
+from cluster.linux import image_xattrs, syscalls
+from cluster.linux.confinement import CAP_SETFCAP, FILE_CAPABILITIES, Root, confine, image_root
+from cluster.linux.file_tree import Entry, measure_tree, walk
+from cluster.linux.free_space import check_space
 
 _ALL_IDS = 2**32 - 1
 
@@ -98,7 +98,7 @@ def _copy_metadata(source: str, status: os.stat_result, path: str) -> None:
     if not stat.S_ISLNK(status.st_mode):
         os.chmod(path, stat.S_IMODE(status.st_mode))
         try:
-            for name in filter(image_attributes.is_allowed, os.listxattr(source)):
+            for name in filter(image_xattrs.is_allowed, os.listxattr(source)):
                 os.setxattr(path, name, os.getxattr(source, name), follow_symlinks=False)
         except OSError as error:
             if error.errno != errno.ENOTSUP:

@@ -19,9 +19,9 @@ from msgspec.structs import replace
 
 from cluster.model.container import Mount, MountKind, is_engine_socket
 from cluster.model.errors import Forbidden, NotFound
-from cluster.volumes.catalogue import Wanted
+from cluster.volumes.catalog import Wanted
+from cluster.volumes.path_aliases import is_in, names_of
 from cluster.volumes.plan import MountPoint, plan, with_volumes_of
-from cluster.volumes.private import is_in, names_of
 from cluster.volumes.store import Attached, VolumeStore
 
 DOCKER_ROOT = Path("/var/lib/docker")

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from posixpath import normpath
 
 from cluster.model.container import Mount, MountKind
-from cluster.volumes.private import is_in
+from cluster.volumes.path_aliases import is_in
 
 _TMPFS_MODE = 0o1777
 

@@ -21,10 +21,10 @@ from pathlib import Path
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
-from cluster.confinement import helper_command
-from cluster.file_tree import measure_tree, remove_tree
+from cluster.linux.confinement import helper_command
+from cluster.linux.file_tree import measure_tree, remove_tree
 from cluster.model.errors import FailedPrecondition
-from cluster.volumes.catalogue import Catalogue, Volume, Wanted
+from cluster.volumes.catalog import Catalogue, Volume, Wanted
 from cluster.volumes.commands import run
 from cluster.volumes.driver import BoundDirectory, FileSystem, backing
 

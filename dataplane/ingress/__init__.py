@@ -11,26 +11,31 @@ memory only. Pure are `answers`, `heads`, `hello`, `messages`, `proxy_protocol`,
 `table`.
 
 Modules:
-    admission: from a new connection to the end of its TLS handshake
-    answers: what the edge tells HTTP clients by itself
-    client: the daemon's side
-    connector: finds a replica that accepts
-    contexts: TLS with the certificates of each name
-    datagrams: UDP ports, on nodes without root
-    deadlines: inactivity limits of established connections
-    heads: tells replicas the client's address, in each request
-    hello: reads which name a client asks for
-    keeper: starts, feeds and ends the edge, for the daemon
-    messages: what the daemon and its edge say to each other
-    process: the edge itself
-    proxy: all its sockets
-    proxy_protocol: who a balancer speaks for, and what replicas learn of clients
-    relay: passes on what clients and replicas send
-    routes: what each port serves, and the certificates for it
-    scheduler: shares CPU time among client addresses
-    shares: selects the connection to evict when a limit is reached
-    sides: one epoll set, and time limits
-    table: which route serves a name, and which replica is next
-    tls: encrypts and decrypts, with bounded work per call
-    transparent: sockets with their clients' addresses
+    acceptor: Admits clients: reads what they ask for, then ends TLS with the right certificate.
+    client: The daemon's side of an edge.
+    client_hello: What a TLS ClientHello asks for, read without answering it (pure).
+    connections: The sockets of clients and replicas: one epoll set, and one time limit for each.
+    connector: Connects clients to replicas: to the next in turn, and past those that do not accept.
+    controller: Keeps one edge process on a node, and keeps it up to date.
+    datagrams: Passes datagrams between clients and replicas, where the kernel cannot: on a node
+        without root.
+    deadlines: Inactivity deadlines of established connections, as listed in `docs/web-names.md`.
+    http1: Tells a replica who asks, and that it was by https: edits heads of HTTP/1.1 requests
+        (pure).
+    messages: What the daemon and its edge say to each other: JSON documents (pure).
+    process: The edge itself: serves clients, and does what a daemon asks.
+    proxy: The edge's sockets: one epoll set of its own, which is one descriptor in the loop of its
+        process.
+    proxy_protocol: The PROXY protocol: a header before all else names both ends of a client's
+        connection (pure).
+    relay: Passes on what a client and its replica send each other.
+    responses: Answers that the edge gives by itself to HTTP clients (pure).
+    routes: What the edge of a node serves: ports, names, replicas (pure).
+    scheduler: Shares the proxy's only thread equally among client addresses.
+    shares: Tracks which client holds how much of a limited resource (pure).
+    table: Which route serves a name, and which replica is next (pure).
+    tls: Server-side TLS on a non-blocking socket, with a bound on the work of each call.
+    tls_contexts: What ends TLS for a credential, made when a client first needs it.
+    transparent: Sockets that speak to replicas from their clients' addresses (linux/in.h,
+        IP_TRANSPARENT).
 """

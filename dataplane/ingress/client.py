@@ -7,9 +7,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
 
-from dataplane.control_client import ControlClient
-from dataplane.detached import code_version
-from dataplane.documents import DESCRIPTORS_MAX, close_all, receive, send
 from dataplane.ingress.messages import (
     Do,
     Request,
@@ -19,7 +16,10 @@ from dataplane.ingress.messages import (
     encode_request,
 )
 from dataplane.ingress.routes import Credential, EdgePort, Transparency, protocol_and_port
-from dataplane.replies import REPLY_BYTES_MAX
+from dataplane.sidecar.control_client import ControlClient
+from dataplane.sidecar.ipc import DESCRIPTORS_MAX, close_all, receive, send
+from dataplane.sidecar.replies import REPLY_BYTES_MAX
+from dataplane.sidecar.spawn import code_version
 
 SOCKET, LOG = "edge.sock", "edge.log"
 """In the run directory."""

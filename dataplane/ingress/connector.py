@@ -7,14 +7,14 @@ import socket
 from ipaddress import IPv4Address
 from time import monotonic
 
-from dataplane.ingress.answers import unavailable
+from dataplane.ingress.connections import IN, OUT, Side, Sides, State
 from dataplane.ingress.messages import Failure
 from dataplane.ingress.proxy_protocol import write_proxy_header
 from dataplane.ingress.relay import Relay
+from dataplane.ingress.responses import unavailable
 from dataplane.ingress.routes import EdgeBackend, Speech, Transparency
-from dataplane.ingress.sides import IN, OUT, Side, Sides, State
 from dataplane.ingress.transparent import speak_as
-from dataplane.privileges import reset_connection
+from dataplane.sidecar.privileges import reset_connection
 
 CONNECT_S_MAX = 1.0
 """For a replica to accept; the client waits meanwhile."""

@@ -6,8 +6,8 @@ parsed: a long poll looks like an idle keep-alive connection, and both get the s
 
 from __future__ import annotations
 
+from dataplane.ingress.connections import Side
 from dataplane.ingress.routes import Speech
-from dataplane.ingress.sides import Side
 
 FIRST_REQUEST_S_MAX = 30.0
 BODY_STALL_S_MAX = 50.0

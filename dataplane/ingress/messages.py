@@ -13,7 +13,6 @@ from enum import StrEnum
 from ipaddress import IPv4Address, IPv4Network
 from typing import Any
 
-from dataplane import replies
 from dataplane.ingress.routes import (
     Credential,
     EdgeBackend,
@@ -22,6 +21,7 @@ from dataplane.ingress.routes import (
     Speech,
     Transparency,
 )
+from dataplane.sidecar import replies
 
 
 class Failure(StrEnum):

@@ -15,11 +15,11 @@ import socket
 from collections.abc import Sequence
 from time import monotonic
 
-from dataplane.control_socket import ControlSocket, log
-from dataplane.documents import DESCRIPTORS_MAX
 from dataplane.ingress.messages import Do, Status, decode_request, encode_status
 from dataplane.ingress.proxy import Proxy
-from dataplane.privileges import TLS_PROXY, drop_privileges
+from dataplane.sidecar.control_socket import ControlSocket, log
+from dataplane.sidecar.ipc import DESCRIPTORS_MAX
+from dataplane.sidecar.privileges import TLS_PROXY, drop_privileges
 
 GARBAGE_MAX = 50_000
 """Objects between two collections."""

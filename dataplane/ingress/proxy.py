@@ -12,18 +12,18 @@ import socket
 from collections.abc import Mapping, Sequence
 from time import monotonic
 
-from dataplane.ingress.admission import Admission
-from dataplane.ingress.answers import REQUEST_TIMEOUT
+from dataplane.ingress.acceptor import Admission
+from dataplane.ingress.connections import EVENTS_MAX, IN, Side, Sides, State
 from dataplane.ingress.connector import Connector
-from dataplane.ingress.contexts import Contexts
 from dataplane.ingress.datagrams import Datagrams
 from dataplane.ingress.deadlines import deadline
 from dataplane.ingress.messages import Failure, RouteStats
 from dataplane.ingress.relay import Relay
+from dataplane.ingress.responses import REQUEST_TIMEOUT
 from dataplane.ingress.routes import UDP, Credential, EdgePort, Transparency
 from dataplane.ingress.scheduler import Scheduler
-from dataplane.ingress.sides import EVENTS_MAX, IN, Side, Sides, State
 from dataplane.ingress.table import RouteTable
+from dataplane.ingress.tls_contexts import Contexts
 
 CLIENTS_MAX = 100_000
 """TCP connections of clients, in any state; that many take 2.2 GB."""

@@ -14,12 +14,12 @@ import ssl
 from collections.abc import Callable
 from functools import partial
 
-from dataplane.ingress.answers import BAD_REQUEST, MISDIRECTED_REQUEST
-from dataplane.ingress.heads import STATUS_BYTES, Heads, MalformedRequest, MisdirectedRequestError
+from dataplane.ingress.connections import IN, OUT, Side, Sides, State
+from dataplane.ingress.http1 import STATUS_BYTES, Heads, MalformedRequest, MisdirectedRequestError
 from dataplane.ingress.messages import Failure
+from dataplane.ingress.responses import BAD_REQUEST, MISDIRECTED_REQUEST
 from dataplane.ingress.routes import Speech
 from dataplane.ingress.scheduler import Scheduler
-from dataplane.ingress.sides import IN, OUT, Side, Sides, State
 from dataplane.ingress.tls import TlsStream
 
 BUFFER_BYTES = 256 * 1024

@@ -15,9 +15,9 @@ from collections import defaultdict, deque
 from collections.abc import Callable
 from time import monotonic
 
+from dataplane.ingress.connections import Side, Sides, State
 from dataplane.ingress.routes import Speech
-from dataplane.ingress.sides import Side, Sides, State
-from dataplane.privileges import reset_connection
+from dataplane.sidecar.privileges import reset_connection
 
 ROUND_S = 0.02
 """Divided among the waiting addresses; each handles at least one event."""

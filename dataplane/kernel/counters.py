@@ -18,9 +18,11 @@ from ipaddress import IPv4Address
 from pathlib import Path
 
 from dataplane.driver import Counters, NamespaceCounters, Transfer, port_target, vip_target
-from dataplane.kernel import inventory, names, nft
-from dataplane.kernel.channel import NETLINK_NETFILTER, Channel
+from dataplane.kernel import names
+from dataplane.kernel.netlink import dumps
+from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.netns import run_in_namespace
+from dataplane.kernel.rules import nft
 from dataplane.plan import Network, NodePlan, Protocol
 
 _DEVICES = Path("/proc/thread-self/net/dev")
@@ -111,14 +113,14 @@ def _read_sets(target_of: Callable[[bytes], str]) -> tuple[dict[str, int], dict[
 def _read_chain(chain: str) -> frozenset[str]:
     """Return the addresses that a chain translates to (see `nft.Target.rules`)."""
     with Channel(NETLINK_NETFILTER) as channel:
-        rules = channel.dump(inventory.list_chain_rules(names.TABLE, chain))
-        maps, constants = inventory.read_operands(rules)
+        rules = channel.dump(dumps.list_chain_rules(names.TABLE, chain))
+        maps, constants = dumps.read_operands(rules)
         values = [element.value for name in maps for element in _elements(channel, name)]
     return frozenset(socket.inet_ntoa(value[:4]) for value in values or constants)
 
 
-def _elements(channel: Channel, name: str) -> list[inventory.Element]:
-    return inventory.read_elements(channel.dump(inventory.list_elements(names.TABLE, name)))
+def _elements(channel: Channel, name: str) -> list[dumps.Element]:
+    return dumps.read_elements(channel.dump(dumps.list_elements(names.TABLE, name)))
 
 
 def _read_devices() -> dict[str, Transfer]:

@@ -36,15 +36,15 @@ from dataplane.diff import (
     operations,
 )
 from dataplane.driver import Driver, DriverError, DriverStats, Outcome, Paths, T, TunnelStats
-from dataplane.kernel import forwarding, names, path_probe, resets, seal
-from dataplane.kernel.abilities import find_abilities
+from dataplane.kernel import encryption, forwarding, names, pmtu, resets
 from dataplane.kernel.deferred_flows import DeferredFlows
-from dataplane.kernel.ingress_rules import Abilities
+from dataplane.kernel.executor import Failures, Performer, subject
+from dataplane.kernel.features import find_abilities
 from dataplane.kernel.listeners import open_ports
 from dataplane.kernel.netns import run_in_namespace
-from dataplane.kernel.nftables import find_nft
 from dataplane.kernel.observe import observe
-from dataplane.kernel.perform import Failures, Performer, subject
+from dataplane.kernel.rules.ingress_rules import Abilities
+from dataplane.kernel.rules.nftables import find_nft
 from dataplane.kernel.uplink import device_mtu
 from dataplane.kernel.watch import Damage, Watch
 from dataplane.plan import OVERLAY_MTU, NodePlan
@@ -84,7 +84,7 @@ class KernelDriver:
         self._directory = run_directory / names.PINS
         self._node = node
         wire = None if node is None else _Outside().open_wire
-        self._surroundings = seal.Surroundings(wire, keepalive_s)
+        self._surroundings = encryption.Surroundings(wire, keepalive_s)
         self._usable = kernel
         self._lock = asyncio.Lock()
         # An application that was cancelled goes on in its thread: the next one waits for it.
@@ -188,14 +188,14 @@ class KernelDriver:
 
     def _read_tunnel_key(self) -> bytes:
         try:
-            return seal.public_key(self._directory)
+            return encryption.public_key(self._directory)
         except OSError as error:
             logger.warning("cannot read the key of the encrypted tunnels: error=%s", error)
             return b""
 
     async def tunnels(self, now: float) -> TunnelStats | None:
         """See `Driver.tunnels`."""
-        return await asyncio.to_thread(seal.read_tunnels, self._directory, now)
+        return await asyncio.to_thread(encryption.read_tunnels, self._directory, now)
 
     async def warn_of_unconfined_speaker(self) -> None:
         """Log an error if an earlier release left a privileged WireGuard process running.
@@ -203,7 +203,7 @@ class KernelDriver:
         It is not restarted automatically: that would change the node's key and interrupt traffic.
         """
         with contextlib.suppress(OSError):  # `apply` handles a process that does not respond
-            if await asyncio.to_thread(seal.has_unconfined_speaker, self._directory):
+            if await asyncio.to_thread(encryption.has_unconfined_speaker, self._directory):
                 logger.error(
                     "the WireGuard process of an earlier release runs with the daemon's "
                     "privileges: drain and reboot this node"
@@ -213,7 +213,7 @@ class KernelDriver:
         """See `Driver.greet_tunnels`."""
         plan = self._plan
         if plan is not None and plan.seal is not None:
-            await asyncio.to_thread(seal.greet, self._directory, plan.seal.peers)
+            await asyncio.to_thread(encryption.greet, self._directory, plan.seal.peers)
 
     async def measure_paths(self) -> Paths | None:
         """See `Driver.measure_paths`."""
@@ -222,7 +222,7 @@ class KernelDriver:
             return None
         wanted = _fitting_mtu(plan.underlay.address) + _VXLAN_OVERHEAD_BYTES
         try:
-            longest = await asyncio.to_thread(path_probe.measure, plan.underlay, plan.peers, wanted)
+            longest = await asyncio.to_thread(pmtu.measure, plan.underlay, plan.peers, wanted)
         except OSError as error:
             logger.warning("cannot measure the ways to other nodes: error=%s", error)
             return None
@@ -426,7 +426,7 @@ class _Outside:
         self._thread.submit(int)  # started here and now, it begins in this namespace
 
     def open_wire(self, port: int) -> socket.socket:
-        return self._thread.submit(seal.open_wire, port).result()
+        return self._thread.submit(encryption.open_wire, port).result()
 
 
 def _fitting_mtu(address: Address) -> int:

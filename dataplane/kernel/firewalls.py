@@ -15,10 +15,10 @@ import subprocess
 from collections.abc import Collection
 from pathlib import Path
 
-from dataplane.kernel import inventory
-from dataplane.kernel.channel import NETLINK_NETFILTER, Channel
-from dataplane.kernel.inventory import Chain
 from dataplane.kernel.names import INGRESS_DEVICE, INSIDE_GROUP, PORT_PREFIX, TABLE
+from dataplane.kernel.netlink import dumps
+from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
+from dataplane.kernel.netlink.dumps import Chain
 
 _DEVICES = (INGRESS_DEVICE, f"{PORT_PREFIX}+")
 _IPTABLES_MATCHES = (
@@ -51,13 +51,13 @@ def dropping() -> list[str]:
     """
     try:
         with Channel(NETLINK_NETFILTER) as channel:
-            chains = inventory.read_all_chains(channel.dump(inventory.list_chains()))
+            chains = dumps.read_all_chains(channel.dump(dumps.list_chains()))
             blocking = [chain for chain in chains if _is_blocking(chain)]
             # A machine may have many thousand rules: they are read only where it matters.
-            rules = channel.dump(inventory.list_rules()) if blocking else []
+            rules = channel.dump(dumps.list_rules()) if blocking else []
     except OSError:
         return []
-    mended = inventory.tables_naming(rules, INGRESS_DEVICE, ignored_chain=TAILSCALE_CHAIN)
+    mended = dumps.tables_naming(rules, INGRESS_DEVICE, ignored_chain=TAILSCALE_CHAIN)
     found = [
         _blame(chain, {other.name for other in chains if other.table == chain.table})
         for chain in blocking

@@ -15,8 +15,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from socket import AF_INET, AF_INET6, IPPROTO_TCP, IPPROTO_UDP
 
-from dataplane.kernel.channel import NETLINK_SOCK_DIAG, Channel
-from dataplane.kernel.netlink import MalformedNetlinkError, Message, Received
+from dataplane.kernel.netlink.channel import NETLINK_SOCK_DIAG, Channel
+from dataplane.kernel.netlink.codec import MalformedNetlinkError, Message, Received
 from dataplane.kernel.netns import run_in_namespace
 
 _SOCK_DIAG_BY_FAMILY = 20

@@ -16,9 +16,6 @@ from pathlib import Path
 
 from dataplane.addressing import is_sealed
 from dataplane.diff import AddRemotes, DropRemotes, SetSegment
-from dataplane.kernel import inventory
-from dataplane.kernel import rtnetlink as rt
-from dataplane.kernel.channel import Channel, NetlinkError
 from dataplane.kernel.names import (
     NETWORK_BRIDGE,
     NETWORK_TUNNEL,
@@ -26,6 +23,9 @@ from dataplane.kernel.names import (
     network_path,
     sealed_path,
 )
+from dataplane.kernel.netlink import dumps
+from dataplane.kernel.netlink import rtnetlink as rt
+from dataplane.kernel.netlink.channel import Channel, NetlinkError
 from dataplane.kernel.netns import (
     delete_namespace,
     furnish_namespace,
@@ -118,7 +118,7 @@ def _make_tunnel(path: Path, name: str, segment: Segment) -> None:
 
 def _is_taken_for_good(channel: Channel, segment: Segment) -> bool:
     """Return whether a device that is not ours, and so stays, is in the way."""
-    links = inventory.read_links(channel.dump(rt.list_links()))
+    links = dumps.read_links(channel.dump(rt.list_links()))
     return any(link.vni == segment.vni and link.port == segment.port for link in links)
 
 

@@ -23,9 +23,7 @@ from dataplane.addressing import (
     return_address,
 )
 from dataplane.diff import AddPeers, DropPeers
-from dataplane.kernel import ingress_rules, inventory, resets
-from dataplane.kernel import rtnetlink as rt
-from dataplane.kernel.channel import Channel
+from dataplane.kernel import resets
 from dataplane.kernel.names import (
     EDGE_MARK,
     EDGE_ROUTE_TABLE,
@@ -39,9 +37,13 @@ from dataplane.kernel.names import (
     ROUTE_TABLE_OF_NODE,
     sealed_path,
 )
-from dataplane.kernel.netlink import Message
+from dataplane.kernel.netlink import dumps
+from dataplane.kernel.netlink import rtnetlink as rt
+from dataplane.kernel.netlink.channel import Channel
+from dataplane.kernel.netlink.codec import Message
 from dataplane.kernel.netns import correct_sysctls, run_in_namespace, write_sysctl
-from dataplane.kernel.nftables import Nft
+from dataplane.kernel.rules import ingress_rules
+from dataplane.kernel.rules.nftables import Nft
 from dataplane.state import Base
 
 SYSCTLS = (
@@ -59,7 +61,7 @@ _GONE = (errno.ENODEV, errno.ENOENT, errno.ESRCH, errno.EADDRNOTAVAIL)
 def make_base(directory: Path, base: Base, *, has_egress_hook: bool) -> None:
     """Perform `MakeBase`; keeps devices that are as wanted, with what they carry."""
     with Channel() as channel:
-        links = {link.name: link for link in inventory.read_links(channel.dump(rt.list_links()))}
+        links = {link.name: link for link in dumps.read_links(channel.dump(rt.list_links()))}
         if GATEWAY_DEVICE not in links:
             # A bridge without ports: every kernel that we can run on has that.
             channel.request(rt.make_bridge(GATEWAY_DEVICE, mtu=base.mtu))
@@ -106,7 +108,7 @@ def prepare_for_edge() -> None:
     write_sysctl("net/ipv4/tcp_early_demux", "0")
 
 
-def is_ingress_device(link: inventory.Link, base: Base) -> bool:
+def is_ingress_device(link: dumps.Link, base: Base) -> bool:
     """Return whether the device is the ingress tunnel that `base` asks for."""
     return (
         link.kind == "vxlan"
@@ -123,7 +125,7 @@ def remove_base(nft: Nft) -> None:
     """Perform `RemoveBase`."""
     nft.run(ingress_rules.remove())
     with Channel() as channel:
-        rules = inventory.read_rules(channel.dump(rt.list_rules()))
+        rules = dumps.read_rules(channel.dump(rt.list_rules()))
         channel.request(
             *(
                 rt.remove_rule(mark=r.mark, mask=r.mask, table=r.table, priority=r.priority)
@@ -141,7 +143,7 @@ def remove_base(nft: Nft) -> None:
 
 def _remove_throw_routes(channel: Channel, keep: IPv4Network | None = None) -> None:
     """Remove the routes that hang on no device, and so don't go with one."""
-    routes = inventory.read_routes(channel.dump(rt.list_routes()))
+    routes = dumps.read_routes(channel.dump(rt.list_routes()))
     stale = [
         rt.remove_route(route.destination, table=route.table)
         for route in routes
@@ -184,7 +186,7 @@ def _set_addresses(channel: Channel, gateway: int, device: int, base: Base) -> N
     }
     found = {
         (address.index, address.address, address.prefix_length)
-        for address in inventory.read_addresses(channel.dump(rt.list_addresses()))
+        for address in dumps.read_addresses(channel.dump(rt.list_addresses()))
         if address.index in (gateway, device)
     }
     channel.request(*(rt.remove_address(*address) for address in found - wanted), ignore=_GONE)

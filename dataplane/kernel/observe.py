@@ -25,17 +25,19 @@ from dataplane.addressing import (
     is_sealed,
     return_address,
 )
-from dataplane.kernel import ingress_rules, inventory, names, nft, seal_rules, vip_rules
-from dataplane.kernel import rtnetlink as rt
-from dataplane.kernel.channel import NETLINK_NETFILTER, Channel
-from dataplane.kernel.ingress_rules import Abilities
+from dataplane.kernel import names
+from dataplane.kernel.encryption import SYSCTLS as SEALED_SYSCTLS
+from dataplane.kernel.netlink import dumps
+from dataplane.kernel.netlink import rtnetlink as rt
+from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.netns import correct_sysctls, is_namespace, run_in_namespace
 from dataplane.kernel.networks import SYSCTLS as NETWORK_SYSCTLS
 from dataplane.kernel.node import SYSCTLS as NODE_SYSCTLS
 from dataplane.kernel.node import is_ingress_device
+from dataplane.kernel.rules import encryption_rules, ingress_rules, nft, vip_rules
+from dataplane.kernel.rules.ingress_rules import Abilities
 from dataplane.kernel.sandboxes import SYSCTLS as SANDBOX_SYSCTLS
 from dataplane.kernel.sandboxes import uplink_sysctls
-from dataplane.kernel.seal import SYSCTLS as SEALED_SYSCTLS
 from dataplane.plan import Peer, RemoteEndpoint, VirtualService
 from dataplane.state import (
     Base,
@@ -61,14 +63,14 @@ _BROKEN_SEAL = SealState(_NOWHERE, 0, 0, 0, frozenset(), frozenset())
 class _View:
     """One namespace's dumps."""
 
-    links: dict[str, inventory.Link]
-    addresses: list[inventory.LinkAddress]
-    routes: list[inventory.Route]
-    rules: list[inventory.Rule]
-    neighbours: list[inventory.Entry]
+    links: dict[str, dumps.Link]
+    addresses: list[dumps.LinkAddress]
+    routes: list[dumps.Route]
+    rules: list[dumps.Rule]
+    neighbours: list[dumps.Entry]
     permanent: frozenset[tuple[int, Address | None, str]]
     """Device, address and MAC of the neighbours that were made, not found."""
-    forwarding: list[inventory.Entry]
+    forwarding: list[dumps.Entry]
     located: frozenset[tuple[int, str]]
     """Device and MAC of the same."""
     chains: list[tuple[int, str]]
@@ -147,16 +149,16 @@ def observe(
 def _look(path: Path | None, sysctls: Sysctls) -> _View:
     def look() -> _View:
         with Channel() as channel:
-            links = inventory.read_links(channel.dump(rt.list_links()))
-            addresses = inventory.read_addresses(channel.dump(rt.list_addresses()))
-            routes = inventory.read_routes(channel.dump(rt.list_routes()))
-            rules = inventory.read_rules(channel.dump(rt.list_rules()))
+            links = dumps.read_links(channel.dump(rt.list_links()))
+            addresses = dumps.read_addresses(channel.dump(rt.list_addresses()))
+            routes = dumps.read_routes(channel.dump(rt.list_routes()))
+            rules = dumps.read_rules(channel.dump(rt.list_rules()))
             neighbours, forwarding = (
-                inventory.read_entries(channel.dump(rt.list_neighbours(family)))
+                dumps.read_entries(channel.dump(rt.list_neighbours(family)))
                 for family in (socket.AF_INET, socket.AF_BRIDGE)
             )
         with Channel(NETLINK_NETFILTER) as channel:
-            chains = inventory.read_chains(channel.dump(inventory.list_chains()), names.TABLE)
+            chains = dumps.read_chains(channel.dump(dumps.list_chains()), names.TABLE)
         return _View(
             links={link.name: link for link in links},
             addresses=addresses,
@@ -258,7 +260,7 @@ def _seal(view: _View, wanted: SealState | None) -> SealState:
     is_whole = (
         wanted is not None
         and _is_usable(view, names.SEALED_DEVICE)
-        and view.has_generation(seal_rules.digest(wanted))
+        and view.has_generation(encryption_rules.digest(wanted))
     )
     return wanted if wanted is not None and is_whole else _BROKEN_SEAL
 
@@ -321,7 +323,7 @@ def _services(
     return services if services is not None and view.has_generation(digests[services]) else None
 
 
-def _interface(view: _View, link: inventory.Link, far: str, views: _Views) -> Port | Uplink:
+def _interface(view: _View, link: dumps.Link, far: str, views: _Views) -> Port | Uplink:
     address = next((a for a in view.addresses if a.index == link.index), None)
     if address is None or not link.is_up:
         return _BROKEN
@@ -333,7 +335,7 @@ def _interface(view: _View, link: inventory.Link, far: str, views: _Views) -> Po
 
 
 def _uplink(
-    view: _View, link: inventory.Link, address: Address, far_name: str, node: _View
+    view: _View, link: dumps.Link, address: Address, far_name: str, node: _View
 ) -> Port | Uplink:
     far = node.links.get(far_name)
     if far is None or far.peer != link.index or not far.is_up or far.group != names.INSIDE_GROUP:
@@ -351,7 +353,7 @@ def _uplink(
     return _BROKEN
 
 
-def _is_connected(view: _View, far: str, near: inventory.Link) -> bool:
+def _is_connected(view: _View, far: str, near: dumps.Link) -> bool:
     link, master = view.links.get(far), view.links.get(names.NETWORK_BRIDGE)
     return (
         link is not None

@@ -18,11 +18,16 @@ from ipaddress import IPv4Network
 
 from dataplane.addressing import Address
 from dataplane.diff import Flow
-from dataplane.kernel import conntrack
-from dataplane.kernel.channel import NETLINK_NETFILTER, NETLINK_SOCK_DIAG, Channel, NetlinkError
-from dataplane.kernel.conntrack import Connection
 from dataplane.kernel.names import REFUSER
-from dataplane.kernel.netlink import Message, Received
+from dataplane.kernel.netlink import conntrack
+from dataplane.kernel.netlink.channel import (
+    NETLINK_NETFILTER,
+    NETLINK_SOCK_DIAG,
+    Channel,
+    NetlinkError,
+)
+from dataplane.kernel.netlink.codec import Message, Received
+from dataplane.kernel.netlink.conntrack import Connection
 
 _SOCK_DIAG_BY_FAMILY, _SOCK_DESTROY = 20, 21
 _SOCKET_ID = struct.Struct("!BB6xHH16s16s4x")

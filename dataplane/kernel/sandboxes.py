@@ -15,8 +15,6 @@ from pathlib import Path
 
 from dataplane.addressing import endpoint_mac
 from dataplane.diff import Plug, RemoveSandboxes, Unplug
-from dataplane.kernel import rtnetlink as rt
-from dataplane.kernel.channel import Channel
 from dataplane.kernel.names import (
     INSIDE_GROUP,
     NETWORK_BRIDGE,
@@ -27,6 +25,8 @@ from dataplane.kernel.names import (
     port_name,
     sandbox_path,
 )
+from dataplane.kernel.netlink import rtnetlink as rt
+from dataplane.kernel.netlink.channel import Channel
 from dataplane.kernel.netns import (
     correct_sysctls,
     delete_namespace,

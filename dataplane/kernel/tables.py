@@ -13,8 +13,8 @@ import socket
 import struct
 from pathlib import Path
 
-from dataplane.kernel.channel import Channel
-from dataplane.kernel.netlink import Message, number, unpack_attributes
+from dataplane.kernel.netlink.channel import Channel
+from dataplane.kernel.netlink.codec import Message, number, unpack_attributes
 
 CONNTRACK_LIMIT = "net.netfilter.nf_conntrack_max"
 NEIGHBOR_LIMIT = "net.ipv4.neigh.default.gc_thresh3"

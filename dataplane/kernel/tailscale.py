@@ -13,11 +13,12 @@ from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Network
 
 from dataplane.addressing import SHARED_SPACE
-from dataplane.kernel import firewalls, inventory
-from dataplane.kernel.channel import NETLINK_NETFILTER, Channel
+from dataplane.kernel import firewalls
 from dataplane.kernel.firewalls import TAILSCALE_CHAIN
-from dataplane.kernel.inventory import Chain, FilterRule
 from dataplane.kernel.names import INGRESS_DEVICE, PORT_PREFIX
+from dataplane.kernel.netlink import dumps
+from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
+from dataplane.kernel.netlink.dumps import Chain, FilterRule
 
 _DEVICE = "tailscale0"
 _IPTABLES_RULE = f"-A {TAILSCALE_CHAIN} -s {SHARED_SPACE} ! -i {_DEVICE} -j DROP"
@@ -33,7 +34,7 @@ def dropping(pool: IPv4Network) -> list[str]:
         return []
     try:
         with Channel(NETLINK_NETFILTER) as channel:
-            rules = inventory.read_filter_rules(channel.dump(inventory.list_rules()))
+            rules = dumps.read_filter_rules(channel.dump(dumps.list_rules()))
     except OSError:
         rules = []
     found = [_explain(chain, pool) for chain in _blocking_chains(rules)]

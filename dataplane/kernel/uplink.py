@@ -10,10 +10,10 @@ from collections.abc import AsyncGenerator
 from ipaddress import IPv4Network, collapse_addresses
 
 from dataplane.addressing import Address
-from dataplane.kernel import inventory
-from dataplane.kernel import rtnetlink as rt
-from dataplane.kernel.channel import NETLINK_ROUTE, Channel
 from dataplane.kernel.names import GATEWAY_DEVICE, INGRESS_DEVICE, is_port_name
+from dataplane.kernel.netlink import dumps
+from dataplane.kernel.netlink import rtnetlink as rt
+from dataplane.kernel.netlink.channel import NETLINK_ROUTE, Channel
 
 _RTMGRP_IPV4_IFADDR = 0x10
 """Notifications of IPv4 addresses that come and go (rtnetlink(7))."""
@@ -44,8 +44,8 @@ def own_networks() -> tuple[IPv4Network, ...]:
         OSError: the kernel does not tell.
     """
     with Channel() as channel:
-        links = inventory.read_links(channel.dump(rt.list_links()))
-        routes = inventory.read_routes(channel.dump(rt.list_routes()))
+        links = dumps.read_links(channel.dump(rt.list_links()))
+        routes = dumps.read_routes(channel.dump(rt.list_routes()))
     others = {
         link.index
         for link in links
@@ -90,7 +90,7 @@ def device_mtu(address: Address) -> int | None:
     return held.get(address, min(held.values(), default=None))
 
 
-def _read() -> tuple[list[inventory.Link], list[inventory.LinkAddress]]:
+def _read() -> tuple[list[dumps.Link], list[dumps.LinkAddress]]:
     with Channel() as channel:
-        links = inventory.read_links(channel.dump(rt.list_links()))
-        return links, inventory.read_addresses(channel.dump(rt.list_addresses()))
+        links = dumps.read_links(channel.dump(rt.list_links()))
+        return links, dumps.read_addresses(channel.dump(rt.list_addresses()))

@@ -22,10 +22,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from dataplane.kernel import notices
-from dataplane.kernel import rtnetlink as rt
-from dataplane.kernel.channel import NETLINK_NETFILTER, NETLINK_ROUTE, Channel
-from dataplane.kernel.netlink import Received, unpack_messages
+from dataplane.kernel.netlink import events
+from dataplane.kernel.netlink import rtnetlink as rt
+from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, NETLINK_ROUTE, Channel
+from dataplane.kernel.netlink.codec import Received, unpack_messages
 from dataplane.kernel.netns import is_namespace, open_namespace
 
 _SOL_NETLINK = 270
@@ -119,15 +119,13 @@ class Watch:
                 damage.is_routing = True
             elif number is None or number in self._places:
                 names = _device_name if number is None else None
-                damage.is_routing |= notices.is_routing_change(received, names)
+                damage.is_routing |= events.is_routing_change(received, names)
                 if names is not None:
-                    damage.has_foreign_links |= notices.is_foreign_link(received, names)
+                    damage.has_foreign_links |= events.is_foreign_link(received, names)
         for number, received in _receive(self._firewall):
             if received is None:
                 damage.tables |= {None, *self._places.values()}
-            elif notices.is_firewall_change(received) and (
-                number is None or number in self._places
-            ):
+            elif events.is_firewall_change(received) and (number is None or number in self._places):
                 damage.tables.add(None if number is None else self._places[number])
         return damage
 

@@ -3,7 +3,7 @@
 Nothing that serves real nodes imports this.
 
 Modules:
-    hosts: time, hosts, faults of links, and keys that cost little
-    network: the machines, and the links between them
-    scenarios: clusters that have met, and what `hivewire sim` runs by name
+    hosts: What simulated networks are made of: time, hosts, faults of links, cheap keys (pure).
+    network: Gossip machines of many nodes in virtual time, and the network between them (pure).
+    scenarios: What can be run by name: a cluster, what happens to it, and figures (pure).
 """

@@ -12,9 +12,9 @@ from random import Random
 from typing import Any
 
 from gossip.keys import Cipher, InvalidTag
-from gossip.machine import Machine
 from gossip.members import Listed
-from gossip.wire import Address
+from gossip.messages import Address
+from gossip.protocol import Machine
 
 NEVER = float("inf")
 _TAG_BYTES = 16

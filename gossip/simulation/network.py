@@ -19,12 +19,12 @@ from functools import partial
 from random import Random
 
 from gossip.core import GossipConfig
-from gossip.machine import Machine
 from gossip.members import Listed
+from gossip.messages import Address, State
 from gossip.outbox import StreamPush
+from gossip.protocol import Machine
 from gossip.simulation.hosts import NEVER, Clock, Faults, MemoryKeys, Node
 from gossip.views import Event
-from gossip.wire import Address, State
 
 UNIX_S = 1_700_000_000.0
 """Unix time when a simulation begins."""

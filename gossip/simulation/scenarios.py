@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from gossip.core import GossipConfig
+from gossip.messages import NODES, State
 from gossip.packets import encode, pack
 from gossip.simulation.hosts import Node
 from gossip.simulation.network import SimNetwork
 from gossip.views import Event, MemberChanged
-from gossip.wire import NODES, State
 
 NET = "net"
 """The scope that simulated nodes share."""

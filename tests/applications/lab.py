@@ -24,7 +24,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from cluster import syscalls
+from cluster.linux import syscalls
 from cluster.local.client import Api
 from cluster.runtime.cgroups import Cgroups
 from tests.applications.images import Image

@@ -13,8 +13,8 @@ from pathlib import Path
 from dataplane.kernel.netns import open_socket_in
 from tests.applications.lab import CONVERGENCE_TIMEOUT_S, Lab
 from tests.e2e.lab import wait_until
-from tests.unit.ingress.authority import authority
-from tests.unit.ingress.site import client_context
+from tests.unit.dataplane.ingress.authority import authority
+from tests.unit.dataplane.ingress.site import client_context
 
 _SERVER = r'read line; printf "HTTP/1.1 101 $NODE\r\n\r\n"; exec cat >/dev/null'
 """Accepts a WebSocket upgrade, names its node, and stays silent."""

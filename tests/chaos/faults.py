@@ -17,7 +17,7 @@ from cluster.ca.certificates import BACKDATE_S
 from cluster.local.control import Request, ask
 from cluster.local.layout import Layout, LocalNode
 from cluster.local.lifecycle import kill_supervisor, spawn_supervisor
-from dataplane.kernel.nft import chain_block, replace_table
+from dataplane.kernel.rules.nft import chain_block, replace_table
 from tests.chaos.clocks import set_clock
 from tests.chaos.disks import Disk
 from tests.e2e.lab import daemon_of, fill, supervisor_of

@@ -9,8 +9,8 @@ import pytest
 
 from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.local.layout import Layout
+from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import local_cluster, short_directory
-from tests.e2e.test_docker_cli import Docker
 from tests.registry.server import Registry, running_registry, write_registries_conf
 
 

@@ -31,8 +31,8 @@ from cluster.ca.files import CertificateDirectory
 from cluster.ca.tls import node_of_untrusted, tls_contexts
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import TaskId
-from cluster.node import gossip_keys, state_file
-from cluster.node.vault import Vault
+from cluster.node.storage import gossip_keys, state_file
+from cluster.node.storage.keystore import Vault
 from dataplane.plan import Protocol
 from gossip.core import GossipConfig
 from gossip.peer import Peer

@@ -9,6 +9,7 @@ import pytest
 
 from cluster.ca.certificates import new_root_ca
 from cluster.local.control import Request, ask
+from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import (
     api_of,
     asking,
@@ -18,7 +19,6 @@ from tests.e2e.lab import (
     short_directory,
     wait_until,
 )
-from tests.e2e.test_docker_cli import Docker
 from tests.prerequisites import LOCAL_CLUSTER, requires
 
 pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]

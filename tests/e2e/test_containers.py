@@ -12,8 +12,8 @@ import pytest
 from docker import DockerClient
 
 from cluster.local.layout import Layout
+from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import wait_until
-from tests.e2e.test_docker_cli import Docker
 from tests.images import libraries_of
 from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 

@@ -9,8 +9,8 @@ import pytest
 from docker import DockerClient, errors
 
 from cluster.local.layout import Layout
+from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import wait_until
-from tests.e2e.test_docker_cli import Docker
 from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 from tests.registry.server import (
     PASSWORD,

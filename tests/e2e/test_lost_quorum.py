@@ -11,6 +11,7 @@ import pytest
 from cluster.local.client import Api
 from cluster.local.control import Request, ask
 from cluster.local.layout import Layout
+from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import (
     api_of,
     asking,
@@ -20,7 +21,6 @@ from tests.e2e.lab import (
     short_directory,
     wait_until,
 )
-from tests.e2e.test_docker_cli import Docker
 from tests.prerequisites import LOCAL_CLUSTER, requires
 
 pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]

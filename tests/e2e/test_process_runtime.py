@@ -27,15 +27,15 @@ import pytest
 from cluster.runtime.base import Execution, Exit, RuntimeFailure, TaskFile
 from cluster.runtime.capabilities import DEFAULT, mask_of
 from cluster.runtime.cgroups import Cgroups
-from cluster.runtime.launch import Launch, encode
 from cluster.runtime.launcher import Launcher
+from cluster.runtime.shim.config import Launch, encode
 from cluster.runtime.supervised import SupervisedRuntime
 from dataplane.dns.names import names_of
 from dataplane.dns.server import DnsServer, open_listening_sockets
-from dataplane.kernel import vip_rules
 from dataplane.kernel.names import RESOLVER_LISTENER
 from dataplane.kernel.netns import create_namespace, delete_namespace, run_in_namespace
-from dataplane.kernel.nftables import LibraryNft
+from dataplane.kernel.rules import vip_rules
+from dataplane.kernel.rules.nftables import LibraryNft
 from dataplane.plan import Interface, Name, Network, NodePlan, Sandbox
 from tests.images import DirectoryImages, copy_programs
 from tests.prerequisites import CGROUPS, NAMESPACES, OTHER_USERS, require, requires
@@ -85,7 +85,7 @@ for name, number in {**numbers, "io_uring_setup": 425}.items():
 """
 JOIN_KEYRING = """
 import ctypes, os
-from cluster import syscalls
+from cluster.linux import syscalls
 keyctl = {"x86_64": 250, "aarch64": 219}[os.uname().machine]
 session = lambda: syscalls._libc.syscall(keyctl, 0, -3, 0)
 before = session()
@@ -572,9 +572,7 @@ def test_a_start_that_was_given_up_does_not_happen_later(tmp_path: Path) -> None
     ours, theirs = socket.socketpair()
     ours.sendall(encode(launch))
     ours.shutdown(socket.SHUT_WR)  # all that can be seen of a daemon that hung up
-    program = (
-        "import socket; from cluster.runtime.zygote import serve; serve(socket.socket(fileno=0))"
-    )
+    program = "import socket; from cluster.runtime.shim.zygote import serve; serve(socket.socket(fileno=0))"
     control, zygotes = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with zygotes:
         zygote = subprocess.Popen([sys.executable, "-c", program], stdin=zygotes.fileno(), cwd=ROOT)

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from cluster.local.layout import Layout
+from tests.e2e.clients.test_docker_cli import FAST, Docker
 from tests.e2e.lab import wait_until
-from tests.e2e.test_docker_cli import FAST, Docker
 from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, LOCAL_CLUSTER, requires
 
 pytestmark = [requires(LOCAL_CLUSTER, DOCKER), pytest.mark.timeout(180)]

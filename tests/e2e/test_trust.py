@@ -17,11 +17,11 @@ from cluster.ca.certificates import new_request, new_root_ca, read_identity_untr
 from cluster.ca.files import CertificateDirectory
 from cluster.ca.tls import ALPN_RAFT, identity_of, pinning_context
 from cluster.ca.tokens import TOKEN_LENGTH
-from cluster.dispatch.calls import NotThatManager, call, http_session
 from cluster.dispatch.channel import Channel, ChannelClosed, CloseCode
+from cluster.dispatch.http_client import NotThatManager, call, http_session
 from cluster.dispatch.join import join
+from cluster.dispatch.manager_client import Peers
 from cluster.dispatch.messages import ManagerAddress, Registration
-from cluster.dispatch.peers import Peers
 from cluster.dispatch.requests import JOIN_PATH, LogQuery, RenewRequest, SightingReport
 from cluster.model.errors import Conflict, Forbidden, Invalid, Unavailable
 from cluster.model.ids import ClusterId, NodeId

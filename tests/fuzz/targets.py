@@ -19,17 +19,17 @@ from types import MappingProxyType
 import msgpack
 import msgspec
 
-from cluster.agent.applied import decode_applied_untrusted, encode_applied
+from cluster.agent.drain_acks import decode_applied_untrusted, encode_applied
 from cluster.allocation import records
+from cluster.api.dashboard import reports
+from cluster.api.dashboard.merge import measured_tables
 from cluster.api.docker_json.cluster import read_cluster_spec, read_init, read_join
 from cluster.api.docker_json.fields import decode_object_untrusted
 from cluster.api.docker_json.network import read_network_spec
 from cluster.api.docker_json.service_spec import read_service_spec
 from cluster.api.docker_json.service_view import spec_view
-from cluster.api.filters import read_filters_untrusted
-from cluster.api.logs import read_options_untrusted
-from cluster.api.ui import reports
-from cluster.api.ui.merge import measured_tables
+from cluster.api.http.filters import read_filters_untrusted
+from cluster.api.swarm.logs import read_options_untrusted
 from cluster.ca.certificates import (
     canonical_pem_untrusted,
     new_request,
@@ -40,10 +40,10 @@ from cluster.ca.certificates import (
 )
 from cluster.ca.errors import CertificateError
 from cluster.ca.tokens import format_token, new_token, parse_token_untrusted
-from cluster.consensus import frames
 from cluster.consensus import messages as raft
 from cluster.consensus.errors import MalformedMessageError, StorageFailure
-from cluster.consensus.snapshots import decode_image_untrusted
+from cluster.consensus.storage import frames
+from cluster.consensus.storage.snapshots import decode_image_untrusted
 from cluster.dispatch import messages as session
 from cluster.dispatch import requests
 from cluster.model.cluster import ClusterSpec
@@ -52,17 +52,17 @@ from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.state.snapshot import Snapshot
 from dataplane.dns import codec as dns
 from dataplane.dns.zone import Forward, Zone
-from dataplane.ingress.answers import read_plain_untrusted
-from dataplane.ingress.heads import MalformedRequest
-from dataplane.ingress.hello import MalformedHello, read_hello_untrusted
+from dataplane.ingress.client_hello import MalformedHello, read_hello_untrusted
+from dataplane.ingress.http1 import MalformedRequest
 from dataplane.ingress.proxy_protocol import write_proxy_header
-from dataplane.kernel import inventory, netlink
+from dataplane.ingress.responses import read_plain_untrusted
+from dataplane.kernel.netlink import codec, dumps
 from dataplane.plan import Protocol
-from dataplane.speaker.macs import Stamper
+from dataplane.wireguard.macs import Stamper
 from gossip import packets as gossip
 from gossip.core import GossipConfig
 from gossip.keys import SEAL_OVERHEAD_BYTES, read_envelope_untrusted
-from gossip.wire import (
+from gossip.messages import (
     Accusation,
     Ack,
     Delta,
@@ -81,16 +81,16 @@ from gossip.wire import (
     Update,
 )
 from tests.unit.consensus.test_messages import EXAMPLES as RAFT_MESSAGES
+from tests.unit.dataplane.ingress import test_http1 as web
+from tests.unit.dataplane.ingress.test_client_hello import hello_of, in_records
+from tests.unit.dataplane.ingress.test_proxy_protocol import V4, V6, check_any_cut
+from tests.unit.dataplane.wireguard import known as wireguard
+from tests.unit.dataplane.wireguard.link import Link, inner
+from tests.unit.dataplane.wireguard.link import packet as ip_packet
 from tests.unit.dispatch.test_messages import FROM_MANAGER, FROM_NODE
 from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import address, make_machine, meet, run
 from tests.unit.gossip.pair import records as seen
-from tests.unit.ingress import test_heads as web
-from tests.unit.ingress.test_hello import hello_of, in_records
-from tests.unit.ingress.test_proxy_protocol import V4, V6, check_any_cut
-from tests.unit.speaker import known as wireguard
-from tests.unit.speaker.link import Link, inner
-from tests.unit.speaker.link import packet as ip_packet
 
 FOUND = Path(__file__).parent / "found"
 _NOW = 1_800_000_000.0
@@ -305,11 +305,11 @@ def _dns_query(data: bytes) -> None:
 
 
 def _netlink(data: bytes) -> None:
-    with contextlib.suppress(netlink.MalformedNetlinkError):
-        for message in netlink.unpack_messages(data):
-            netlink.unpack_attributes(message.body)
-            inventory.read_elements([message])
-            inventory.read_operands([message])
+    with contextlib.suppress(codec.MalformedNetlinkError):
+        for message in codec.unpack_messages(data):
+            codec.unpack_attributes(message.body)
+            dumps.read_elements([message])
+            dumps.read_operands([message])
 
 
 def _node_report(data: bytes) -> None:
@@ -412,8 +412,8 @@ _SWARM = (
 _QUERY = (
     bytes.fromhex("000701000001000000000001") + b"\3web\0" + bytes.fromhex("0001000100002904d000")
 )
-_ROUTE = netlink.pack_message(
-    netlink.Message(16, 0, b"\0" * 16 + netlink.attribute_text(3, "eth0")), 1, 0
+_ROUTE = codec.pack_message(
+    codec.Message(16, 0, b"\0" * 16 + codec.attribute_text(3, "eth0")), 1, 0
 )
 
 _SAID: tuple[Message, ...] = (

@@ -16,7 +16,7 @@ from cluster.model.version import VERSION
 from tests import previous_release
 from tests.e2e.lab import wait_until
 from tests.machines.hosts import DEPLOY, PACKAGES, Host, Site
-from tests.unit.ingress.authority import authority
+from tests.unit.dataplane.ingress.authority import authority
 
 pytestmark = pytest.mark.timeout(600)
 PASSWORD = "it's a $ecret"  # noqa: S105

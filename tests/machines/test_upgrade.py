@@ -38,9 +38,9 @@ from cluster.model.errors import ClusterError
 from cluster.model.version import VERSION
 from tests import previous_release
 from tests.e2e import lab
-from tests.e2e.test_encryption import encrypted_ingress
+from tests.e2e.networking.test_encryption import encrypted_ingress
 from tests.prerequisites import LOCAL_CLUSTER, TUN, requires
-from tests.unit.ingress.authority import authority
+from tests.unit.dataplane.ingress.authority import authority
 
 logger = logging.getLogger(__name__)
 pytestmark = [requires(LOCAL_CLUSTER, TUN), pytest.mark.timeout(600)]

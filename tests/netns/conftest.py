@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from dataplane.kernel.seal import can_seal
+from dataplane.kernel.encryption import can_seal
 from tests.netns.lab import Lab, lab
 from tests.prerequisites import KERNEL_NETWORKING, TUN, Prerequisite, requires
 
 _ALL_USERS = ["0", "0", "4294967295"]
 _IS_ROOT = Path("/proc/self/uid_map").read_text().split() == _ALL_USERS
-collect_ignore = ["test_way_out.py"] if _IS_ROOT else []
+collect_ignore = ["test_egress.py"] if _IS_ROOT else []
 """pasta gives up root's rights: `test_rootless` runs it in a user namespace."""
 ON_ANY_KERNEL = pytest.mark.parametrize(
     "three", [(), ("bare-kernel",)], indirect=True, ids=["able", "bare"]

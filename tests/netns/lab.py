@@ -25,8 +25,8 @@ from typing import cast
 import msgspec
 
 from dataplane.kernel import netns
-from dataplane.kernel import rtnetlink as rt
-from dataplane.kernel.channel import Channel
+from dataplane.kernel.netlink import rtnetlink as rt
+from dataplane.kernel.netlink.channel import Channel
 from dataplane.plan import NodePlan
 from tests.netns.wire import Answer, encode_plan
 from tests.netns.world import CLIENT, TCP_PORT, UDP_PORT, Replica, World, underlay

@@ -15,8 +15,8 @@ import msgspec
 
 from dataplane.driver import DriverError
 from dataplane.kernel.driver import KernelDriver
-from dataplane.kernel.ingress_rules import LEAST_ABILITIES, Abilities
 from dataplane.kernel.netns import CLONE_NEWNET, open_namespace
+from dataplane.kernel.rules.ingress_rules import LEAST_ABILITIES, Abilities
 from tests.netns.wire import Answer, decode_plan
 
 

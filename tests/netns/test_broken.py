@@ -13,8 +13,8 @@ import pytest
 
 from dataplane.addressing import Address
 from dataplane.driver import Outcome
-from dataplane.memory import MemoryDriver
 from dataplane.plan import NodePlan
+from tests.fakes.dataplane import MemoryDriver
 from tests.netns.lab import Lab, lab, tcp_ask
 from tests.netns.wire import encode_plan
 from tests.netns.world import TCP_PORT, VIP, Replica, World

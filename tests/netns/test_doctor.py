@@ -8,8 +8,8 @@ from click.testing import CliRunner
 
 from cluster.cli.main import main
 from cluster.model.finding import Verdict
-from cluster.node.machine_checks import check_without_daemon
-from cluster.node.state_file import FILE_NAME
+from cluster.node.doctor.host_checks import check_without_daemon
+from cluster.node.storage.state_file import FILE_NAME
 
 
 def test_a_machine_that_has_joined_misses_its_daemon(tmp_path: Path) -> None:

@@ -26,8 +26,8 @@ import pytest
 
 from dataplane.addressing import INGRESS_VNI, ingress_mac
 from dataplane.kernel import firewalls, netns
-from dataplane.kernel.nftables import LibraryNft
-from dataplane.kernel.rtnetlink import mac_bytes
+from dataplane.kernel.netlink.rtnetlink import mac_bytes
+from dataplane.kernel.rules.nftables import LibraryNft
 from dataplane.plan import VXLAN_PORT, IngressBackend, NodePlan, Protocol, PublishedPort
 from tests.netns.lab import Lab, lab
 from tests.netns.test_hostile import PORT, datagram, send, send_raw

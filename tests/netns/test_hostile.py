@@ -14,7 +14,7 @@ import pytest
 
 from dataplane.addressing import INGRESS_VNI, endpoint_mac, ingress_mac
 from dataplane.kernel import netns
-from dataplane.kernel.rtnetlink import mac_bytes
+from dataplane.kernel.netlink.rtnetlink import mac_bytes
 from dataplane.plan import VXLAN_PORT
 from tests.netns.lab import Lab
 from tests.netns.world import CLIENT, VNI, Replica, World, underlay

@@ -13,11 +13,18 @@ from pathlib import Path
 
 import pytest
 
-from dataplane.kernel import firewalls, inventory, netns, preflight, uplink
-from dataplane.kernel.channel import NETLINK_NETFILTER, Channel, NetlinkError
+from dataplane.kernel import firewalls, netns, preflight, uplink
 from dataplane.kernel.listeners import listening_programs, open_ports
-from dataplane.kernel.nftables import CommandNft, LibraryNft, Nft, NftError
-from dataplane.kernel.rtnetlink import list_links, make_bridge, set_address, set_link, set_route
+from dataplane.kernel.netlink import dumps
+from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel, NetlinkError
+from dataplane.kernel.netlink.rtnetlink import (
+    list_links,
+    make_bridge,
+    set_address,
+    set_link,
+    set_route,
+)
+from dataplane.kernel.rules.nftables import CommandNft, LibraryNft, Nft, NftError
 
 
 @pytest.fixture
@@ -92,7 +99,7 @@ def test_nft_commands_are_one_transaction(place: Path, kind: type[Nft]) -> None:
 
     def chains() -> list[tuple[int, str]]:
         with Channel(NETLINK_NETFILTER) as channel:
-            return inventory.read_chains(channel.dump(inventory.list_chains()), "t")
+            return dumps.read_chains(channel.dump(dumps.list_chains()), "t")
 
     def run(commands: str, *, is_check: bool = False) -> list[tuple[int, str]]:
         netns.run_in_namespace(place, lambda: nft.run(commands, is_check=is_check))
@@ -167,7 +174,7 @@ def test_all_addresses_of_a_device_are_its_own(place: Path) -> None:
         with Channel() as channel:
             channel.request(make_bridge("own", mtu=1234))
             (link,) = [
-                link for link in inventory.read_links(channel.dump(list_links()))
+                link for link in dumps.read_links(channel.dump(list_links()))
                 if link.name == "own"
             ]  # fmt: skip
             for address in ("198.18.9.1", "198.18.9.2", "192.0.2.1"):

@@ -15,7 +15,7 @@ from dataplane.ingress.routes import EdgeBackend, EdgePort, EdgeRoute, Speech
 from dataplane.kernel.netns import open_socket_in
 from dataplane.kernel.networks import drop_remotes
 from tests.netns.lab import Lab, connection, tcp_ask, udp_client, udp_say
-from tests.netns.test_edge import HTTPS, NODES, edge
+from tests.netns.test_https_proxy import HTTPS, NODES, edge
 from tests.netns.world import NETWORK, PUBLISHED, TCP_PORT, UDP_PORT, VIP, Replica, World, underlay
 from tests.prerequisites import SOCKET_DESTROY, require
 

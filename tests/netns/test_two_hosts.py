@@ -9,7 +9,7 @@ from pathlib import Path
 
 from bench.lab import inside
 from tests.netns.conftest import NEEDS_TUNNELS
-from tests.netns.sealed import two_sealed_nodes
+from tests.netns.encrypted import two_sealed_nodes
 from tests.prerequisites import program, requires
 
 pytestmark = [requires(program("iperf3")), NEEDS_TUNNELS]

@@ -11,10 +11,10 @@ from dataclasses import dataclass, field, replace
 from random import Random
 from typing import assert_never
 
-from cluster.agent import local_restart, overlap
-from cluster.agent import task_machine as steps
-from cluster.agent.local_restart import Cause
-from cluster.agent.local_task import LocalTask
+from cluster.agent.tasks import local_restart, overlap
+from cluster.agent.tasks import state_machine as steps
+from cluster.agent.tasks.local_restart import Cause
+from cluster.agent.tasks.local_task import LocalTask
 from cluster.dispatch.messages import is_reportable
 from cluster.model.assignment import Assignment
 from cluster.model.ids import NodeId, TaskId

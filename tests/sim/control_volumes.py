@@ -1,6 +1,6 @@
 """The operator's volume commands in the control-loop simulator.
 
-`move` follows the steps of `cluster.api.volume_moves`, with the real checks and transitions.
+`move` follows the steps of `cluster.api.admin.volume_moves`, with the real checks and transitions.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from itertools import repeat
 
-from cluster.api.volume_bindings import release_changes
+from cluster.api.swarm.volume_bindings import release_changes
 from cluster.control.volume_moves import LEASE_S, check_move, volume_group
 from cluster.control.volume_removal import VolumeRemoval, decide_removal
 from cluster.model.errors import Conflict, FailedPrecondition

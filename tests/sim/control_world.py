@@ -14,11 +14,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from random import Random
 
+from cluster.aio.reconcile import RESYNC_AFTER_S
 from cluster.allocation.issue import Issuer
 from cluster.control.incremental import IncrementalBatch
 from cluster.control.liveness import Evidence, LivenessMonitor, Sighting
 from cluster.control.volume_moves import Leases
-from cluster.dispatch.session import Sources, assignment_of, is_same, sources_of, view_of
+from cluster.dispatch.assignments import Sources, assignment_of, is_same, sources_of, view_of
 from cluster.model.assignment import Assignment
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
 from cluster.model.ids import ClusterId, NodeId, TaskId
@@ -26,7 +27,6 @@ from cluster.model.meta import Meta
 from cluster.model.node import Feature, Node, NodeDescription, NodeSpec, NodeState, Role
 from cluster.model.task import Task, TaskStatus, slot_name
 from cluster.model.volume import is_at_most_one, mounted_volumes
-from cluster.reconcile import RESYNC_AFTER_S
 from cluster.state.apply import apply
 from cluster.state.changes import Change, DescribeNode, PutCluster, PutNode, ReportStatus
 from cluster.state.snapshot import Snapshot
@@ -258,7 +258,7 @@ class World:
             self.commit([DescribeNode(machine.id, new, "", 0, "", "")])
 
     def _lead(self, leader: _Leader) -> None:
-        """Run the loops of `cluster.node.leader`."""
+        """Run the loops of `cluster.node.manager.leader`."""
         changes = leader.liveness.decide(self.snapshot, self._evidence(), self.now)
         if changes := changes + leader.leases.expire(self.snapshot, self.now):
             self.commit(changes)

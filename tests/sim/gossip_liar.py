@@ -9,11 +9,7 @@ from collections import deque
 from dataclasses import replace
 from random import Random
 
-from gossip.machine import Machine
-from gossip.signatures import head_of
-from gossip.simulation.hosts import MemoryKeys
-from gossip.simulation.network import UNIX_S
-from gossip.wire import (
+from gossip.messages import (
     LEFT_KEY,
     NODES,
     Accusation,
@@ -32,6 +28,10 @@ from gossip.wire import (
     Stamp,
     Update,
 )
+from gossip.protocol import Machine
+from gossip.signatures import head_of
+from gossip.simulation.hosts import MemoryKeys
+from gossip.simulation.network import UNIX_S
 from tests.sim.gossip_network import Node, SimNetwork, opened
 
 NAME, SCOPE = "liar", "net"

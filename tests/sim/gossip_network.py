@@ -6,10 +6,10 @@ import os
 from random import Random
 
 from gossip.keys import Sealer, node_tag, read_envelope_untrusted
+from gossip.messages import Message
 from gossip.packets import unpack_untrusted
 from gossip.simulation.hosts import MemoryKeys, Node
 from gossip.simulation.network import SimNetwork
-from gossip.wire import Message
 
 __all__ = ["SEEDS", "Node", "SimNetwork", "opened", "size"]
 

@@ -18,6 +18,7 @@ from cluster.consensus.bootstrap import Bootstrap, InitialState, Join, found, lo
 from cluster.consensus.config import RaftConfig
 from cluster.consensus.core import RaftCore
 from cluster.consensus.errors import StorageFailure
+from cluster.consensus.interfaces import Fate, SubmitDone
 from cluster.consensus.members import (
     OPEN_SESSION,
     CommandEntry,
@@ -41,10 +42,9 @@ from cluster.consensus.messages import (
     decode_untrusted,
     encode,
 )
-from cluster.consensus.ports import Fate, SubmitDone
 from cluster.consensus.sessions import Outcome, Sessions
-from cluster.consensus.snapshots import SnapshotStore
-from cluster.consensus.wal import Wal
+from cluster.consensus.storage.snapshots import SnapshotStore
+from cluster.consensus.storage.wal import Wal
 from tests.sim.raft_disk import PowerCut, SimDirectory
 
 KEY = bytes(32)

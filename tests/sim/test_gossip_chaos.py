@@ -7,9 +7,9 @@ from random import Random
 import pytest
 
 from gossip.core import GossipConfig
-from gossip.machine import Machine
+from gossip.messages import NODES, DigestEntry, State
+from gossip.protocol import Machine
 from gossip.views import Event, SecretShared
-from gossip.wire import NODES, DigestEntry, State
 from tests.sim.gossip_network import SEEDS, Node, SimNetwork
 
 _FAULTS_S = 50.0

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from gossip.messages import Address
 from gossip.views import Event, MemberChanged, PathChanged
-from gossip.wire import Address
 from tests.sim.gossip_network import SEEDS, Node, SimNetwork, size
 
 Happened = list[tuple[str, Event]]

@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
+from gossip.messages import NODES, Accusation, State
 from gossip.views import Event, MemberChanged
-from gossip.wire import NODES, Accusation, State
 from tests.sim.gossip_liar import NAME, SCOPE, Liar, LiarNetwork
 from tests.sim.gossip_network import SEEDS, Node, size
 

@@ -7,9 +7,9 @@ import statistics
 import pytest
 
 from gossip.core import GossipConfig
+from gossip.messages import State
 from gossip.simulation.scenarios import cluster
 from gossip.views import Event, MemberChanged, SecretShared
-from gossip.wire import State
 from tests.sim.gossip_network import SEEDS, Node, SimNetwork, size
 
 LOCAL = GossipConfig.local()

@@ -11,10 +11,10 @@ from random import Random
 import pytest
 
 from gossip.core import GossipConfig
+from gossip.messages import NODES, Digest, DigestEntry, Stage, State
 from gossip.queues import QUEUE_MAX
 from gossip.simulation.scenarios import cluster
 from gossip.views import Event, RecordsChanged, RecordView
-from gossip.wire import NODES, Digest, DigestEntry, Stage, State
 from tests.sim.gossip_network import SEEDS, Node, SimNetwork, opened, size
 
 Truth = dict[tuple[str, str], bytes]

@@ -6,8 +6,8 @@ from functools import partial
 
 import pytest
 
+from gossip.messages import NODES, State
 from gossip.simulation.scenarios import cluster
-from gossip.wire import NODES, State
 from tests.sim.gossip_network import SEEDS, Node
 
 GONE, SCOPE = "n5", "net"

@@ -7,9 +7,9 @@ from random import Random
 import pytest
 
 from gossip.core import GossipConfig
+from gossip.messages import Accusation
 from gossip.simulation.network import SimNetwork
 from gossip.simulation.scenarios import cluster
-from gossip.wire import Accusation
 from tests.sim.gossip_liar import NAME
 from tests.sim.test_gossip_malicious import World
 

@@ -12,10 +12,7 @@ from typing import assert_never
 
 import pytest
 
-from gossip.simulation.hosts import Node
-from gossip.simulation.network import SimNetwork
-from gossip.views import Event, MemberChanged, RecordsChanged
-from gossip.wire import (
+from gossip.messages import (
     Accusation,
     Ack,
     Address,
@@ -28,6 +25,9 @@ from gossip.wire import (
     PingRequest,
     Update,
 )
+from gossip.simulation.hosts import Node
+from gossip.simulation.network import SimNetwork
+from gossip.views import Event, MemberChanged, RecordsChanged
 from tests.datadriven import run_file
 from tests.sim.gossip_network import opened
 

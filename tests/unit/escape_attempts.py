@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from dataplane import privileges
+from dataplane.sidecar import privileges
 
 
 def main(profile: str, directory: Path) -> None:

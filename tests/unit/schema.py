@@ -10,13 +10,13 @@ from typing import Any, get_args, get_type_hints
 import msgspec
 
 MODULES = (
-    "cluster.agent.applied", "cluster.agent.state_file", "cluster.allocation.records:_Wire",
+    "cluster.agent.drain_acks", "cluster.agent.state_file", "cluster.allocation.records:_Wire",
     "cluster.allocation.records:_Body", "cluster.consensus.members:MemberChange",
     "cluster.consensus.messages", "cluster.consensus.sessions:_Dump",
-    "cluster.consensus.snapshots:Snapshot", "cluster.consensus.wal:_Record",
+    "cluster.consensus.storage.snapshots:Snapshot", "cluster.consensus.storage.wal:_Record",
     "cluster.dispatch.messages", "cluster.dispatch.requests", "cluster.images.catalog:Entry",
-    "cluster.node.backup", "cluster.state.changes", "cluster.state.snapshot",
-    "cluster.volumes.catalogue:_File",
+    "cluster.node.storage.backup", "cluster.state.changes", "cluster.state.snapshot",
+    "cluster.volumes.catalog:_File",
 )  # fmt: skip
 """Where the types are: one name, or all classes that a module defines."""
 TAGS = (

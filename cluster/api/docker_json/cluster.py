@@ -9,12 +9,12 @@ from ipaddress import IPv4Network
 
 import msgspec
 
-from cluster.api.backend import InitRequest, JoinRequest, LocalState, Membership
+from cluster.api.backend.interfaces import InitRequest, JoinRequest, LocalState, Membership
 from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.fields import INT64_MAX, Fields, Json, as_object
+from cluster.api.docker_json.formats import nanoseconds
 from cluster.api.docker_json.service_view import meta_view
-from cluster.api.docker_json.text import nanoseconds
-from cluster.control.tls_nodes import validate_tls_constraints
+from cluster.control.certificates.tls_nodes import validate_tls_constraints
 from cluster.model.cluster import (
     DEFAULT_ADDRESS_POOL,
     DEFAULT_SUBNET_SIZE,

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from enum import StrEnum
 from ipaddress import IPv4Network, ip_address, ip_network
 
-from cluster.allocation.compose import gateway_address
+from cluster.allocation.build import gateway_address
 from cluster.api.docker_json.fields import Json
+from cluster.api.docker_json.formats import duration, timestamp
 from cluster.api.docker_json.health import health_view
-from cluster.api.docker_json.text import duration, timestamp
 from cluster.images.image import Image, ImageConfig
 from cluster.model.assignment import Assignment
 from cluster.model.container import Mount, MountKind, NodeNetwork, is_container_image

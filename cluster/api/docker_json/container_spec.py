@@ -13,15 +13,15 @@ import msgspec
 from cluster.api.docker_json.container_options import read_options
 from cluster.api.docker_json.fields import Fields, as_list, as_object
 from cluster.api.docker_json.file_reference import read_references
+from cluster.api.docker_json.formats import check_dns_name, signal_name
 from cluster.api.docker_json.health import read_health_check
 from cluster.api.docker_json.mounts import read_mounts
 from cluster.api.docker_json.node_network import read_dns_options, read_hosts
-from cluster.api.docker_json.text import check_dns_name, signal_name
 from cluster.images.reference import parse_reference
 from cluster.model.container import HOST_IMAGE, is_container_image
 from cluster.model.errors import Invalid
-from cluster.model.file import FileKind
 from cluster.model.labels import check_container_labels
+from cluster.model.secret_config import FileKind
 from cluster.model.service import TaskSpec
 from cluster.model.templates import HOSTNAME_TEMPLATE_LENGTH_MAX, check, is_template
 

@@ -7,11 +7,11 @@ from dataclasses import replace
 import msgspec
 
 from cluster.api.docker_json.fields import Fields, Json, as_list, as_object
-from cluster.api.docker_json.text import whole_number
+from cluster.api.docker_json.formats import whole_number
 from cluster.model.container import FileReference
 from cluster.model.errors import Invalid, Unimplemented
-from cluster.model.file import FileKind
 from cluster.model.ids import FileId
+from cluster.model.secret_config import FileKind
 from cluster.model.service import ServiceSpec
 
 ID_MAX = 2**32 - 2

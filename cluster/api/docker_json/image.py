@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 
 from cluster.api.docker_json.fields import Json
+from cluster.api.docker_json.formats import timestamp
 from cluster.api.docker_json.health import health_check_view
-from cluster.api.docker_json.text import timestamp
 from cluster.images.image import ImageConfig
 from cluster.images.inventory import StoredImage, shared_bytes
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 
 from cluster.api.docker_json.fields import INT64_MAX, Fields
-from cluster.api.docker_json.text import whole_number
+from cluster.api.docker_json.formats import whole_number
 from cluster.model.container import LogDriver
 from cluster.model.errors import Invalid, Unimplemented
 

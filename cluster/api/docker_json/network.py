@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import msgspec
 
-from cluster.api.backend import LocalTunnels
+from cluster.api.backend.interfaces import LocalTunnels
 from cluster.api.docker_json.canonical import canonical, unknown_warnings
 from cluster.api.docker_json.fields import Fields, Json, as_object
+from cluster.api.docker_json.formats import check_network_name, timestamp, whole_number
 from cluster.api.docker_json.service_view import meta_view, with_prefix
-from cluster.api.docker_json.text import check_network_name, timestamp, whole_number
 from cluster.model.errors import Forbidden, Invalid, Unimplemented
 from cluster.model.ids import NetworkId, NodeId
 from cluster.model.network import ENCRYPTED_OPTION, MTU_OPTION, Network, NetworkSpec, SubnetSpec

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from ipaddress import ip_address
 
 from cluster.api.docker_json.fields import Fields, Json
-from cluster.api.docker_json.text import timestamp
+from cluster.api.docker_json.formats import timestamp
 from cluster.model.container import HOST_GATEWAY, DnsOptions, NodeNetwork
 from cluster.model.errors import Invalid
 from cluster.model.service import NetworkAttachmentSpec, PortSpec

@@ -16,9 +16,9 @@ import msgspec
 from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.container_spec import read_container_spec
 from cluster.api.docker_json.fields import Fields, Json, as_list, as_object
+from cluster.api.docker_json.formats import check_dns_name
 from cluster.api.docker_json.node_network import split_networks
 from cluster.api.docker_json.service_view import task_spec_view
-from cluster.api.docker_json.text import check_dns_name
 from cluster.control.standalone import MakeContainer
 from cluster.model.errors import Invalid, Unimplemented
 from cluster.model.ids import NetworkId

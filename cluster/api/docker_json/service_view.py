@@ -9,16 +9,17 @@ import msgspec
 from cluster.api.docker_json.container_options import options_view
 from cluster.api.docker_json.fields import Json, as_object
 from cluster.api.docker_json.file_reference import references_view
+from cluster.api.docker_json.formats import nanoseconds, timestamp
 from cluster.api.docker_json.health import health_check_view
 from cluster.api.docker_json.mounts import mount_view
 from cluster.api.docker_json.node_network import dns_options_view
-from cluster.api.docker_json.text import nanoseconds, timestamp
 from cluster.api.docker_json.updates import update_config_view, update_status_view
-from cluster.model.file import FileKind
+from cluster.model.acme_certificate import certificate_key
 from cluster.model.https import Https
 from cluster.model.ids import NetworkId, ServiceId
 from cluster.model.meta import Meta
 from cluster.model.node import NodeState
+from cluster.model.secret_config import FileKind
 from cluster.model.service import (
     EndpointMode,
     PortSpec,
@@ -30,7 +31,6 @@ from cluster.model.service import (
     TaskSpec,
 )
 from cluster.model.task import TaskState, is_ended
-from cluster.model.web_certificate import certificate_key
 from cluster.state.https import missing_secret, secrets_by_name
 from cluster.state.snapshot import Snapshot
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from cluster.api.docker_json.fields import Json
+from cluster.api.docker_json.formats import timestamp
 from cluster.api.docker_json.network import attached_network_view
 from cluster.api.docker_json.service_view import (
     meta_view,
@@ -12,7 +13,6 @@ from cluster.api.docker_json.service_view import (
     task_spec_view,
     with_prefix,
 )
-from cluster.api.docker_json.text import timestamp
 from cluster.model.ids import NetworkId, ServiceId
 from cluster.model.service import PublishMode, TaskSpec
 from cluster.model.task import Attachment, Task, TaskState, container_id, is_ended, sanitized_status

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cluster.api.docker_json.fields import UINT64_MAX, Fields, Json
-from cluster.api.docker_json.text import nanoseconds, timestamp
+from cluster.api.docker_json.formats import nanoseconds, timestamp
 from cluster.model.errors import Invalid
 from cluster.model.service import FailureAction, UpdateConfig, UpdateOrder, UpdateStatus
 

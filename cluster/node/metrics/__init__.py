@@ -1,12 +1,12 @@
 """A daemon's metrics for Prometheus, each read from one component's `stats()`.
 
 Modules:
-    agent: session, tasks, data plane and DNS of any node
-    catalogue: all of them together
-    conditions: disk and kernel tables
-    edge: names on the web
-    gossip: membership and tables
-    manager: Raft, port 2377, sessions, and the cluster's objects
-    process: the daemon's process
-    tunnels: the tunnels of encrypted networks
+    agent: Metrics of what every node does (pure).
+    catalog: All metrics of a daemon, and their values now.
+    conditions: Metrics of a node's conditions, and of the resources behind them (pure).
+    gossip: Metrics of the gossip layer (pure).
+    https_proxy: Metrics of names on the web, as this node's edge serves them (pure).
+    manager: Metrics of a manager (pure).
+    process: Metrics of the daemon's process, by the names that all Prometheus clients give them.
+    tunnels: Metrics of the tunnels of encrypted networks (pure).
 """

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cluster.agent.worker import WorkerStats
-from cluster.api.exposition import Kind, Metric
+from cluster.api.backend.exposition import Kind, Metric
 from cluster.dispatch.client import ClientStats
 from cluster.model.task import TaskState
 from dataplane.dns.server import DnsStats

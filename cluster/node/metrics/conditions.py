@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from cluster.api.exposition import Kind, Metric
+from cluster.api.backend.exposition import Kind, Metric
 from cluster.model.conditions import Condition
-from cluster.node.conditions import ConditionStats
+from cluster.node.member.conditions import ConditionStats
 
 CONDITIONS: tuple[Metric[ConditionStats], ...] = (
     Metric(

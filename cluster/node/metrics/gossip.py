@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cluster.api.exposition import Histogram, Kind, Metric
+from cluster.api.backend.exposition import Histogram, Kind, Metric
 from gossip.peer import PeerStats
 from gossip.views import LAG_BOUNDS_S, Counters, Lags
 

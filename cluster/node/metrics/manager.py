@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 
-from cluster.api.exposition import Kind, Metric
+from cluster.api.backend.exposition import Kind, Metric
 from cluster.consensus.node import NodeStats
-from cluster.dispatch.port import PortStats
+from cluster.dispatch.listener import PortStats
 from cluster.dispatch.server import ServerStats
 from cluster.model.conditions import Condition
 from cluster.model.node import NodeState, current_conditions

@@ -7,7 +7,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from cluster.api.exposition import Kind, Metric
+from cluster.api.backend.exposition import Kind, Metric
 from cluster.model.version import VERSION
 
 _PROC = Path("/proc")

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from itertools import islice
 
-from cluster.api.backend import LocalTunnels
-from cluster.api.exposition import Kind, Metric
+from cluster.api.backend.exposition import Kind, Metric
+from cluster.api.backend.interfaces import LocalTunnels
 from dataplane.driver import Tunnel
 
 NODES_MAX = 200

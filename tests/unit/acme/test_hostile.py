@@ -21,20 +21,20 @@ from cluster.acme import probe
 from cluster.acme.client import AcmeClient
 from cluster.acme.crypto import base64url, new_key, self_signed, signing_request
 from cluster.acme.steps import Answer, Refused, collect, place
-from cluster.control import web_certificates as control
+from cluster.control.certificates import acme_certificates as control
+from cluster.model.acme_certificate import Challenge, ChallengeType, WebCertificate
 from cluster.model.cluster import Acme, Cluster, ClusterSpec, JoinTokens
 from cluster.model.https import Https
 from cluster.model.ids import ClusterId, FileId, ServiceId
 from cluster.model.service import Service, ServiceSpec, TaskSpec
-from cluster.model.web_certificate import Challenge, ChallengeType, WebCertificate
-from cluster.node.web_certificates import WebCertificates
+from cluster.node.manager.acme_certificates import WebCertificates
 from cluster.state.changes import PutCertificate, PutCluster, PutService
 from cluster.state.codec import decode_changes, encode_changes
-from cluster.store.local import LocalConsensus
 from cluster.store.proposer import Proposer
 from cluster.store.replica import Replica
-from dataplane.ingress.contexts import server_context
 from dataplane.ingress.routes import Credential, Speech
+from dataplane.ingress.tls_contexts import server_context
+from tests.fakes.consensus import LocalConsensus
 from tests.unit.acme.directory import EXPIRES_AT, ISSUED_AT, Directory, issue
 
 NAMES = ("a.org",)

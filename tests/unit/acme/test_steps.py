@@ -9,11 +9,11 @@ from cryptography import x509
 
 from cluster.acme.crypto import key_authorization, new_key, public_jwk
 from cluster.acme.steps import Refused, answer, collect, place
-from cluster.model.web_certificate import ChallengeType, Order, WebCertificate
+from cluster.model.acme_certificate import ChallengeType, Order, WebCertificate
 from cluster.state.changes import PutCertificate
 from cluster.state.codec import decode_changes, encode_changes
-from dataplane.ingress.contexts import server_context
 from dataplane.ingress.routes import Credential, Speech
+from dataplane.ingress.tls_contexts import server_context
 from tests.unit.acme.directory import EXPIRES_AT, ISSUED_AT, Directory
 
 NAMES = ("a.org", "b.org")

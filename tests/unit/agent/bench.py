@@ -7,15 +7,15 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from cluster.agent.edges import Edges
-from cluster.agent.task_files import Contents
+from cluster.agent.https_routes import Edges
+from cluster.agent.tasks.files import Contents
 from cluster.agent.worker import Worker
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.task import TaskState, TaskStatus
-from cluster.runtime.memory import MemoryRuntime
 from dataplane.driver import Driver, DriverError, Outcome
-from dataplane.memory import MemoryDriver
 from dataplane.plan import NodePlan
+from tests.fakes.dataplane import MemoryDriver
+from tests.fakes.runtime import MemoryRuntime
 from tests.unit.agent.ether import Ether, EtherPeer
 from tests.unit.agent.objects import A
 

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 
 from cluster.agent.publisher import Gossip
 from cluster.model.ids import NodeId
+from gossip.messages import InvalidError, State
 from gossip.views import LogView, MemberView, RecordView
-from gossip.wire import InvalidError, State
 
 
 class Ether:

@@ -6,7 +6,7 @@ from dataclasses import replace
 from ipaddress import IPv4Address
 
 from cluster.agent.gossip_view import Endpoint
-from cluster.allocation.compose import compose
+from cluster.allocation.build import compose
 from cluster.allocation.records import (
     INGRESS_SCOPE,
     EndpointRecord,

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.agent.applied import APPLIED_KEY, encode_applied, task_hash
 from cluster.agent.drain import unacknowledged
+from cluster.agent.drain_acks import APPLIED_KEY, encode_applied, task_hash
 from cluster.agent.gossip_view import (
     Endpoint,
     GossipView,

@@ -8,18 +8,18 @@ from random import Random
 
 import pytest
 
-from cluster.agent.claims import resolve_conflicts
+from cluster.agent.conflicts import resolve_conflicts
 from cluster.agent.gossip_view import Endpoint
 from cluster.agent.network_plan import plan_network
 from cluster.allocation.records import EndpointRecord, Phase
 from cluster.model.ids import ServiceId
 from cluster.model.service import EndpointMode
-from dataplane.companion.messages import decode_names, encode_names
 from dataplane.dns.codec import Type
 from dataplane.dns.names import names_in
+from dataplane.dns.sidecar.messages import decode_names, encode_names
 from dataplane.dns.zone import Names, Reply, View, Zone
 from tests.unit.agent.objects import B, network, record
-from tests.unit.dns.test_zone import question
+from tests.unit.dataplane.dns.test_zone import question
 
 SERVICE = replace(record(1), aliases=("shop",))
 NAMES = ("web", "tasks.web", "shop", "tasks.shop", SERVICE.task_name)

@@ -20,7 +20,7 @@ from cluster.model.node import NodeState
 from cluster.model.service import EndpointMode
 from cluster.model.task import Task, TaskState, is_ended
 from dataplane.plan import Protocol
-from gossip.wire import State
+from gossip.messages import State
 from tests.unit.agent.bench import Bench, wait_until
 from tests.unit.agent.ether import Ether
 from tests.unit.agent.objects import (

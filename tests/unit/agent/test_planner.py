@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cluster.agent.gossip_view import Endpoint, Reading
-from cluster.agent.memo import Memo
+from cluster.agent.plan_cache import Memo
 from cluster.agent.planner import View, plan
 from cluster.allocation.records import INGRESS_SCOPE, Phase
 from cluster.model.assignment import ClusterInfo

@@ -10,20 +10,20 @@ import pytest
 
 from cluster.agent.gossip_view import Endpoint, Reading
 from cluster.agent.planner import View, plan
-from cluster.agent.stack_start import DELAY_S_MAX, QUIET_S, STACK_LABEL, StackStart
+from cluster.agent.tasks.stack_start import DELAY_S_MAX, QUIET_S, STACK_LABEL, StackStart
 from cluster.allocation.records import EndpointRecord, Phase
 from cluster.model.assignment import Assignment, DirectoryEntry
 from cluster.model.ids import ServiceId
 from cluster.model.meta import Meta
 from cluster.model.task import Task
-from dataplane.companion.messages import decode_names, encode_names
 from dataplane.dns.codec import Rcode, Type
 from dataplane.dns.names import names_of
+from dataplane.dns.sidecar.messages import decode_names, encode_names
 from dataplane.dns.zone import Forward, Reply, Zone
 from dataplane.plan import NodePlan, VirtualService
 from tests.unit.agent.objects import NET, VIP, WEB, A, B, assignment, info, record, task
 from tests.unit.agent.test_name_precedence import container, resolve
-from tests.unit.dns.test_zone import question
+from tests.unit.dataplane.dns.test_zone import question
 
 DB_VIP = IPv4Address("10.0.1.3")
 DB = DirectoryEntry("DB", str(DB_VIP), ("store",), ("db-1",), allocation=5000)

@@ -12,24 +12,24 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cluster.agent.applied import APPLIED_KEY, encode_applied
-from cluster.agent.listener import JOIN_S
+from cluster.agent.drain_acks import APPLIED_KEY, encode_applied
+from cluster.agent.gossip_watcher import JOIN_S
+from cluster.agent.port_conflicts import FREE_AFTER_S, LOOK_S
 from cluster.agent.state_file import StateFile, WorkerState
-from cluster.agent.taken_ports import FREE_AFTER_S, LOOK_S
-from cluster.agent.task_runner import AWAITS_FILES
+from cluster.agent.tasks.runner import AWAITS_FILES
 from cluster.allocation.records import INGRESS_SCOPE, Phase, decode_untrusted
+from cluster.linux.atomic_file import next_of
 from cluster.model.assignment import Assignment, FileContent
 from cluster.model.container import ContainerOptions, FileReference, NodeNetwork
 from cluster.model.ids import FileId
 from cluster.model.labels import AT_MOST_ONE_LABEL
 from cluster.model.service import EndpointMode, PublishMode
 from cluster.model.task import TaskState, TaskStatus
-from cluster.private_file import next_of
 from cluster.runtime.base import Execution, ignore
-from cluster.runtime.memory import MemoryRuntime
 from dataplane.addressing import Address
 from dataplane.plan import NodePlan, Protocol
-from gossip.wire import State
+from gossip.messages import State
+from tests.fakes.runtime import MemoryRuntime
 from tests.unit.agent.bench import Bench, wait_until
 from tests.unit.agent.objects import (
     NET,

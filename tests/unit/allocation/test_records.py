@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.agent.applied import encode_applied
+from cluster.agent.drain_acks import encode_applied
 from cluster.allocation.records import (
     BODY_BYTES_MAX,
     PORTS_MAX,
@@ -30,7 +30,7 @@ from cluster.allocation.tokens import TOKEN_BYTES
 from cluster.model.ids import ServiceId, TaskId
 from cluster.model.service import EndpointMode
 from dataplane.plan import Protocol
-from gossip.wire import VALUE_BYTES_MAX
+from gossip.messages import VALUE_BYTES_MAX
 from tests.unit.agent.objects import B, ingress_record, record, signed
 
 GOLDEN = bytes.fromhex(

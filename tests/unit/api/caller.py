@@ -12,11 +12,11 @@ from typing import Any
 import msgspec
 from aiohttp.test_utils import TestClient, TestServer
 
-from cluster.api.events import Events
-from cluster.api.metrics import Requests
+from cluster.api.admin.metrics import Requests
+from cluster.api.engine.events import Events
 from cluster.api.server import make_app
+from tests.fakes.backend import MemoryBackend
 from tests.registry.server import PASSWORD, USER
-from tests.unit.api.memory_backend import MemoryBackend
 
 HOST_IMAGE = "host"
 

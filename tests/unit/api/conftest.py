@@ -6,8 +6,8 @@ from collections.abc import AsyncGenerator
 
 import pytest
 
+from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller, serving
-from tests.unit.api.memory_backend import MemoryBackend
 
 
 @pytest.fixture

@@ -12,11 +12,11 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from cluster.api.errors import NotAllowed, status_of
+from cluster.api.http.errors import NotAllowed, status_of
 from cluster.api.server import serve
-from cluster.dispatch.calls import NotThatManager
+from cluster.dispatch.http_client import NotThatManager
 from cluster.model.errors import ClusterError
-from tests.unit.api.memory_backend import MemoryBackend
+from tests.fakes.backend import MemoryBackend
 
 
 async def ping(path: Path) -> int:

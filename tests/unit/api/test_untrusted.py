@@ -14,23 +14,23 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.api.backend import InitRequest
+from cluster.api.backend.interfaces import InitRequest
 from cluster.api.docker_json import canonical as canonical_json
 from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.cluster import read_init, read_join
 from cluster.api.docker_json.fields import Fields, decode_object_untrusted
+from cluster.api.docker_json.formats import check_dns_name, check_service_name, whole_number
 from cluster.api.docker_json.network import read_network_spec
 from cluster.api.docker_json.node import read_node_spec
 from cluster.api.docker_json.service_spec import read_service_spec
 from cluster.api.docker_json.service_view import spec_view
-from cluster.api.docker_json.text import check_dns_name, check_service_name, whole_number
-from cluster.api.exchange import BODY_BYTES_MAX
-from cluster.api.filters import read_filters_untrusted
+from cluster.api.http.filters import read_filters_untrusted
+from cluster.api.http.request import BODY_BYTES_MAX
 from cluster.api.server import serve
 from cluster.model.errors import ClusterError, Invalid
 from cluster.model.node import NodeSpec, Role
+from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller
-from tests.unit.api.memory_backend import MemoryBackend
 
 POSTS = ("/services/create", "/networks/create", "/swarm/update?version=1", "/swarm/join",
          "/secrets/create")  # fmt: skip

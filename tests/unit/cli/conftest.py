@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from cluster.api.server import serve
 from cluster.cli.main import main
-from tests.unit.api.memory_backend import MemoryBackend
+from tests.fakes.backend import MemoryBackend
 
 
 class Shell:

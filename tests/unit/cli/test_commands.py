@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from cluster.api.backend import LocalState
-from cluster.cli.failure import EXIT_UNREACHABLE
+from cluster.api.backend.interfaces import LocalState
 from cluster.cli.main import main
+from cluster.client.errors import EXIT_UNREACHABLE
 from cluster.model.cluster import Acme
 from cluster.model.container import Mount, MountKind
 from cluster.model.finding import Finding, Verdict
@@ -20,7 +20,7 @@ from cluster.model.node import Role
 from cluster.model.service import PublishMode, ServiceMode
 from cluster.state.changes import PutNode
 from cluster.volumes.store import VolumeStore
-from tests.unit.api.memory_backend import make_node
+from tests.fakes.backend import make_node
 from tests.unit.cli.conftest import Shell
 
 

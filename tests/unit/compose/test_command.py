@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster.cli import stack_progress
-from cluster.cli.client import Client
-from cluster.cli.failure import Failure
+from cluster.cli.stack import progress
+from cluster.client.api import Client
+from cluster.client.errors import Failure
 from cluster.model.service import UpdateState, UpdateStatus
 from cluster.state.changes import PutService
 from tests.unit.cli.conftest import Shell
@@ -44,8 +44,8 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     directory = tmp_path / "My Shop"
     directory.mkdir()
     monkeypatch.chdir(directory)
-    monkeypatch.setattr(stack_progress, "MONITOR_S", 0.0)
-    monkeypatch.setattr(stack_progress, "FAILURES_MAX", 1)
+    monkeypatch.setattr(progress, "MONITOR_S", 0.0)
+    monkeypatch.setattr(progress, "FAILURES_MAX", 1)
     return directory
 
 
@@ -144,9 +144,7 @@ async def test_a_release_that_was_rolled_back_is_no_success(shell: Shell, here: 
 
     daemon = Client(f"unix://{shell.socket}")
     with pytest.raises(Failure, match=r"x_a does not come up.*the update was rolled back"):
-        await asyncio.to_thread(
-            stack_progress.wait_until_up, daemon, "x", frozenset[str](), quiet=True
-        )
+        await asyncio.to_thread(progress.wait_until_up, daemon, "x", frozenset[str](), quiet=True)
     assert "running" in await shell.run("stack", "deploy", "x")  # that was an earlier deployment
 
 

@@ -11,8 +11,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from cluster.consensus.identity import ROLE_MANAGER_OU
-from cluster.consensus.transport import ALPN
+from cluster.consensus.network.identity import ROLE_MANAGER_OU
+from cluster.consensus.network.transport import ALPN
 
 CLUSTER = "cluster-1"
 _NOW = datetime.datetime.now(datetime.UTC)

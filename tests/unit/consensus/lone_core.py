@@ -9,9 +9,9 @@ from typing import TypeVar
 import pysyncobj.syncobj
 import pytest
 
-from cluster.consensus import wal as wal_module
 from cluster.consensus.config import RaftConfig
 from cluster.consensus.core import RaftCore
+from cluster.consensus.interfaces import Fate
 from cluster.consensus.members import NO_OP, Entry, Member
 from cluster.consensus.messages import (
     AppendEntries,
@@ -22,10 +22,10 @@ from cluster.consensus.messages import (
     VoteGranted,
     VoteRequest,
 )
-from cluster.consensus.ports import Fate
 from cluster.consensus.sessions import Outcome, Sessions
-from cluster.consensus.snapshots import Snapshot, SnapshotStore
-from cluster.consensus.wal import FOUNDER_LOG, Identity, Wal
+from cluster.consensus.storage import wal as wal_module
+from cluster.consensus.storage.snapshots import Snapshot, SnapshotStore
+from cluster.consensus.storage.wal import FOUNDER_LOG, Identity, Wal
 from tests.sim.raft_disk import SimDirectory
 
 KEY = bytes(32)

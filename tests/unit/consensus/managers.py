@@ -14,9 +14,9 @@ from pathlib import Path
 from cluster.consensus.bootstrap import Bootstrap, InitialState, Join
 from cluster.consensus.config import RaftConfig
 from cluster.consensus.errors import VoteTakenBack
-from cluster.consensus.files import Directory
 from cluster.consensus.members import Address
 from cluster.consensus.node import RaftNode
+from cluster.consensus.storage.files import Directory
 from tests.unit.consensus.certificates import CLUSTER, Authority, client_context, server_context
 
 KEY = bytes(range(32))

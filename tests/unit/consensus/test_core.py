@@ -6,6 +6,7 @@ import pytest
 
 from cluster.consensus.config import RaftConfig
 from cluster.consensus.errors import SafetyViolation
+from cluster.consensus.interfaces import Fate
 from cluster.consensus.members import NO_OP, OPEN_SESSION, Member, MemberChange, encode_change
 from cluster.consensus.messages import (
     AppendEntries,
@@ -21,10 +22,9 @@ from cluster.consensus.messages import (
     VoteGranted,
     VoteRequest,
 )
-from cluster.consensus.ports import Fate
 from cluster.consensus.raft import majority_index
 from cluster.consensus.sessions import Outcome, Sessions
-from cluster.consensus.snapshots import Snapshot, encode_image
+from cluster.consensus.storage.snapshots import Snapshot, encode_image
 from tests.unit.consensus.lone_core import MEMBERS, Echo, LoneCore, no_ops
 
 N3 = Member("n3", "host3", 2377, "disk3")

@@ -21,7 +21,7 @@ from cluster.consensus.members import (
     is_forwardable,
     is_membership,
 )
-from cluster.consensus.roster import Roster
+from cluster.consensus.voters import Roster
 
 A, B, C = (Member(name, f"host-{name}", 2377, f"disk-{name}") for name in "abc")
 NUMBERS = st.integers(0, 2**64 - 1)

@@ -9,12 +9,12 @@ from random import Random
 import msgspec
 import pytest
 
+from cluster.aio.task_group import TaskGroup
 from cluster.consensus.driver import Driver
 from cluster.consensus.members import Member, MemberChange, encode_change
 from cluster.consensus.membership import Membership
 from cluster.consensus.messages import AnswerStatus, PeerMessage, RefusalReason, RequestKind
-from cluster.consensus.transport import Mesh
-from cluster.task_group import TaskGroup
+from cluster.consensus.network.transport import Mesh
 from tests.unit.consensus.lone_core import LoneCore
 
 N3 = Member("n3", "host3", 2377, "disk3")

@@ -12,8 +12,8 @@ import pytest
 from cluster.consensus.bootstrap import Bootstrap, Join
 from cluster.consensus.config import COMMAND_BYTES_MAX, RaftConfig
 from cluster.consensus.errors import StorageFailure
-from cluster.consensus.files import AppendFile, DiskDirectory
 from cluster.consensus.messages import RefusalReason
+from cluster.consensus.storage.files import AppendFile, DiskDirectory
 from cluster.model.errors import FailedPrecondition, Invalid, Unavailable
 from tests.unit.consensus.managers import Cluster, Manager, running, until
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from cluster.consensus.errors import StorageFailure
-from cluster.consensus.files import DiskDirectory
 from cluster.consensus.recovery import STRIDE, revive, salvage
+from cluster.consensus.storage.files import DiskDirectory
 from tests.unit.consensus.certificates import CLUSTER
 from tests.unit.consensus.managers import KEY, Register, running, until
 

@@ -7,9 +7,9 @@ from random import Random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.control.address_usage import UsageIndex
 from cluster.control.batch import decide_all
 from cluster.control.incremental import SOON_S, IncrementalBatch
+from cluster.control.ipam.address_usage import UsageIndex
 from cluster.control.rollout import is_updating
 from tests.unit.control.test_properties import NODES, perform, steps
 from tests.unit.control.world import ROUNDS_MAX, World

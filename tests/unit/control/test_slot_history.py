@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from cluster.agent.local_restart import Cause, is_allowed, restart_delay_s, restarted
+from cluster.agent.tasks.local_restart import Cause, is_allowed, restart_delay_s, restarted
 from cluster.allocation.issue import Issuer
 from cluster.control.slots import is_live
-from cluster.dispatch.session import assignment_of, view_of
+from cluster.dispatch.assignments import assignment_of, view_of
 from cluster.model.ids import NodeId
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.state.changes import ReportStatus

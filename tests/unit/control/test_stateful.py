@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from cluster.api.volume_bindings import release_changes
+from cluster.api.swarm.volume_bindings import release_changes
 from cluster.control.batch import decide_all
 from cluster.control.incremental import IncrementalBatch
 from cluster.model.container import Mount, MountKind
@@ -19,7 +19,7 @@ from cluster.model.node import NodeState
 from cluster.model.service import TaskSpec
 from cluster.model.task import TaskState, TaskStatus, slot_name
 from cluster.model.volume import is_node_bound
-from cluster.node.recovery import pause_if_volumes_are_missing
+from cluster.node.storage.recovery import pause_if_volumes_are_missing
 from cluster.state import changes as c
 from cluster.state.codec import decode_changes, decode_snapshot, encode_changes, encode_snapshot
 from cluster.state.volumes import all_bindings, may_be_running

@@ -31,8 +31,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from random import Random
 
-from cluster.control import allocator, batch, orchestrator, reaper, scheduler
+from cluster.control import batch, orchestrator, reaper, scheduler
 from cluster.control.incremental import IncrementalBatch
+from cluster.control.ipam import allocator
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
 from cluster.model.conditions import Condition
 from cluster.model.container import Mount, MountKind

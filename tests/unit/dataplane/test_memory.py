@@ -6,8 +6,8 @@ from collections import Counter
 from dataclasses import replace
 from ipaddress import IPv4Address
 
-from dataplane.memory import MemoryDriver
 from dataplane.plan import NodePlan, Protocol
+from tests.fakes.dataplane import MemoryDriver
 from tests.netns.world import PUBLISHED, TCP_PORT, VIP, Replica, World
 
 WEB = (Replica("a", 1, 11), Replica("b", 2, 12), Replica("c", 3, 13))

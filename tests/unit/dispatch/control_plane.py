@@ -18,15 +18,15 @@ from cluster.ca.certificates import PeerIdentity, new_request, new_root_ca
 from cluster.ca.files import CertificateDirectory, Credentials
 from cluster.ca.tls import TlsContexts, tls_contexts
 from cluster.dispatch.admission import Admission
-from cluster.dispatch.calls import http_session
 from cluster.dispatch.connections import PortLimits
-from cluster.dispatch.dial_back import DialBacks
-from cluster.dispatch.endpoints import Endpoints
+from cluster.dispatch.handlers import Endpoints
+from cluster.dispatch.http_client import http_session
 from cluster.dispatch.join import Joined, join
+from cluster.dispatch.listener import ControlPort
+from cluster.dispatch.manager_client import Peers
 from cluster.dispatch.messages import LogRecord, ManagerAddress, Registration
-from cluster.dispatch.peers import Peers
-from cluster.dispatch.port import ControlPort
 from cluster.dispatch.requests import SightingReport
+from cluster.dispatch.reverse_tunnel import DialBacks
 from cluster.dispatch.server import SessionServer
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.cluster import Cluster, ClusterSpec, RootCa
@@ -36,9 +36,9 @@ from cluster.model.logs import LogOptions
 from cluster.model.node import Node, NodeDescription, NodeSpec, Role
 from cluster.state.changes import Change, PutCluster, PutNode
 from cluster.state.snapshot import Snapshot
-from cluster.store.local import LocalConsensus
 from cluster.store.proposer import Proposer
 from cluster.store.replica import Replica
+from tests.fakes.consensus import LocalConsensus
 
 NOW = 1_800_000_000.0
 """Unix time at which the tests begin; TLS clients check times by the real clock, see `CLOCK`."""

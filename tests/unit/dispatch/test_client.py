@@ -13,7 +13,7 @@ from random import Random
 
 from cluster.dispatch.channel import ChannelClosed, CloseCode
 from cluster.dispatch.client import ClientTiming, SessionClient
-from cluster.dispatch.conversation import SessionTiming
+from cluster.dispatch.client_session import SessionTiming
 from cluster.dispatch.messages import (
     FullAssignment,
     Heartbeat,
@@ -34,8 +34,8 @@ from cluster.model.errors import Unavailable
 from cluster.model.ids import ClusterId, NodeId, TaskId
 from cluster.model.node import NodeState, Role
 from cluster.model.task import TaskState, TaskStatus
+from tests.fakes.channel import MemoryChannel, channel_pair
 from tests.unit.dispatch.control_plane import REGISTRATION, RecordingAgent, wait_until
-from tests.unit.dispatch.memory_channel import MemoryChannel, channel_pair
 from tests.unit.virtual_time import virtual
 
 FAST = ClientTiming(

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.allocation.issue import Issuer
-from cluster.dispatch import session
+from cluster.dispatch import assignments
 from cluster.dispatch.inbox import AssignmentInbox
 from cluster.dispatch.messages import AssignmentDiff, decode_from_manager_untrusted, encode
 from cluster.model.assignment import Assignment, DirectoryEntry
@@ -23,10 +23,10 @@ from cluster.model.service import (
     VirtualAddress,
 )
 from cluster.model.templates import slot_hostnames
-from tests.unit.dispatch.test_session import N1, N2, snapshot_of, task
+from tests.unit.dispatch.test_assignments import N1, N2, snapshot_of, task
 
 W1, W2 = NetworkId("w1"), NetworkId("w2")
-EMPTY = session.view_of(snapshot_of([task(1), task(2, N2)]))
+EMPTY = assignments.view_of(snapshot_of([task(1), task(2, N2)]))
 """N1 has a task on W1, and N2 one on W2."""
 
 
@@ -40,14 +40,14 @@ def service(name: str, network: NetworkId = W1, hostname: str = "", replicas: in
     )
 
 
-def with_services(before: session.View, *services: Service) -> session.View:
-    return session.view_of(
+def with_services(before: assignments.View, *services: Service) -> assignments.View:
+    return assignments.view_of(
         replace(before.snapshot, services={it.id: it for it in services}), before
     )
 
 
-def assigned(view: session.View) -> Assignment:
-    return session.assignment_of(view, N1, Issuer())
+def assigned(view: assignments.View) -> Assignment:
+    return assignments.assignment_of(view, N1, Issuer())
 
 
 def test_node_learns_only_of_services_on_its_own_networks() -> None:
@@ -59,9 +59,11 @@ def test_node_learns_only_of_services_on_its_own_networks() -> None:
 def test_new_service_sends_one_entry_to_the_nodes_of_its_network() -> None:
     before = with_services(EMPTY, service("db"))
     view = with_services(before, service("db"), service("cache"))
-    assert list(session.concerned(view, before)) == [N1]
-    assert not session.is_same(session.sources_of(view, N1), session.sources_of(before, N1))
-    change = session.difference(assigned(before), assigned(view))
+    assert list(assignments.concerned(view, before)) == [N1]
+    assert not assignments.is_same(
+        assignments.sources_of(view, N1), assignments.sources_of(before, N1)
+    )
+    change = assignments.difference(assigned(before), assigned(view))
     assert change
     assert list(change.changed.directory[W1]) == ["cache"]
 
@@ -75,8 +77,8 @@ def test_large_directory_is_sent_in_pages() -> None:
     whole = assigned(with_services(EMPTY, *(service(f"db{n}") for n in range(250))))
     inbox = AssignmentInbox()
     inbox.begin_session()
-    for message in session.full_pages(1, whole):
-        assert len(message.page.directory[W1]) <= session.PAGE_OBJECTS
+    for message in assignments.full_pages(1, whole):
+        assert len(message.page.directory[W1]) <= assignments.PAGE_OBJECTS
         inbox.receive(message)
     assert inbox.assignment == whole
 
@@ -93,12 +95,14 @@ def test_differences_lead_to_the_same_directory_as_a_new_session(
     view, received = EMPTY, assigned(EMPTY)
     for services in history:
         before, view = view, with_services(view, *services)
-        change = session.difference(assigned(before), assigned(view))
-        for page in session.diff_pages(1, 2, change) if change else ():
+        change = assignments.difference(assigned(before), assigned(view))
+        for page in assignments.diff_pages(1, 2, change) if change else ():
             message = decode_from_manager_untrusted(encode(page))
             assert isinstance(message, AssignmentDiff)
-            received = session.patch(received, session.Difference(message.changed, message.removed))
-        assert received == assigned(session.view_of(view.snapshot))
+            received = assignments.patch(
+                received, assignments.Difference(message.changed, message.removed)
+            )
+        assert received == assigned(assignments.view_of(view.snapshot))
 
 
 @pytest.mark.parametrize(

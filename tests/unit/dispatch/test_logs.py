@@ -8,6 +8,7 @@ from contextlib import aclosing, asynccontextmanager
 
 import pytest
 
+from cluster.aio.task_group import TaskGroup
 from cluster.dispatch.channel import ChannelClosed
 from cluster.dispatch.log_sender import LINE_BYTES_MAX, LogSender
 from cluster.dispatch.logs import LogBroker, LogPages, NodeLogs
@@ -27,7 +28,6 @@ from cluster.dispatch.messages import (
 from cluster.model.errors import Unavailable
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.logs import LogOptions, LogStream
-from cluster.task_group import TaskGroup
 from tests.unit.dispatch.control_plane import RecordingAgent, wait_until
 
 N1, N2 = NodeId("n1"), NodeId("n2")

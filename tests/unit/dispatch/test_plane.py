@@ -43,7 +43,7 @@ from tests.unit.dispatch.control_plane import (
     running_managers,
     wait_until,
 )
-from tests.unit.strangers import FIVE_HOSTS, half_open_connections
+from tests.unit.untrusted_clients import FIVE_HOSTS, half_open_connections
 
 T1 = TaskId("t1")
 

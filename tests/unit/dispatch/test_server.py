@@ -13,6 +13,7 @@ import pytest
 
 from cluster.ca.certificates import PeerIdentity
 from cluster.dispatch.channel import ChannelClosed, CloseCode
+from cluster.dispatch.liveness import REPORT_AFTER_S
 from cluster.dispatch.messages import (
     AssignmentDiff,
     FullAssignment,
@@ -32,7 +33,6 @@ from cluster.dispatch.messages import (
 )
 from cluster.dispatch.requests import ReportedSighting, SightingReport
 from cluster.dispatch.server import DESCRIPTIONS, OUT_OF_TOUCH_S, SessionServer
-from cluster.dispatch.sightings import REPORT_AFTER_S
 from cluster.dispatch.write_budget import BURST_BYTES, BYTES_PER_S
 from cluster.model.assignment import ClusterInfo
 from cluster.model.conditions import Condition
@@ -52,8 +52,8 @@ from cluster.state.changes import (
     ReportStatus,
     SetDesiredState,
 )
+from tests.fakes.channel import MemoryChannel, channel_pair
 from tests.unit.dispatch.control_plane import LOCALHOST, REGISTRATION, World, wait_until
-from tests.unit.dispatch.memory_channel import MemoryChannel, channel_pair
 from tests.unit.virtual_time import virtual
 
 DESCRIPTION = REGISTRATION.description

@@ -26,29 +26,30 @@ from aiohttp import web
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cluster.aio.fault_barrier import FaultBarrier
 from cluster.allocation.issue import Issuer
 from cluster.allocation.records import Phase, decode_body_untrusted
-from cluster.api.backend import TaskLogLine
+from cluster.api.backend.exposition import collect, render
+from cluster.api.backend.interfaces import TaskLogLine
+from cluster.api.dashboard import merge, reports
+from cluster.api.dashboard.state import ServiceRows, node_row
 from cluster.api.docker_json.fields import as_list, as_object
 from cluster.api.docker_json.run_spec import read_run, validate_container
-from cluster.api.event_diff import event_view, events_between
-from cluster.api.exposition import collect, render
-from cluster.api.logs import frame
-from cluster.api.ui import merge, reports
-from cluster.api.ui.state import ServiceRows, node_row
+from cluster.api.engine.event_diff import event_view, events_between
+from cluster.api.swarm.logs import frame
 from cluster.ca.authority import authority_of, node_id_of_request_untrusted
 from cluster.ca.certificates import new_request
-from cluster.cli import top
-from cluster.control import allocation_key, standalone
+from cluster.cli.commands import top
+from cluster.control import standalone
 from cluster.control.batch import decide_all
+from cluster.control.certificates import allocation_key
 from cluster.control.standalone import MakeContainer, RemoveContainer, StartContainer
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval, decide_removal
 from cluster.dispatch import messages as m
 from cluster.dispatch import requests as r
 from cluster.dispatch.admission import check_networks, described, new_node
-from cluster.dispatch.endpoints import Endpoints
-from cluster.dispatch.session import assignment_of, full_pages, view_of
-from cluster.fault_barrier import FaultBarrier
+from cluster.dispatch.assignments import assignment_of, full_pages, view_of
+from cluster.dispatch.handlers import Endpoints
 from cluster.model.assignment import Assignment
 from cluster.model.container import FileReference
 from cluster.model.errors import ClusterError, Invalid
@@ -66,8 +67,8 @@ from cluster.state.apply import apply
 from cluster.state.snapshot import Snapshot
 from dataplane.addressing import GATEWAY_POOL
 from dataplane.driver import port_target
+from tests.fakes.backend import START, MemoryBackend, make_node
 from tests.unit.api.caller import serving
-from tests.unit.api.memory_backend import START, MemoryBackend, make_node
 from tests.unit.dispatch.control_plane import World
 
 WORKER, SERVICE, NETWORK = NodeId("w" * 25), ServiceId("s" * 25), NetworkId("n" * 25)

@@ -8,15 +8,15 @@ import pytest
 
 from gossip.core import Core, GossipConfig
 from gossip.keys import Sealer, read_envelope_untrusted
+from gossip.messages import Ack, Address, Message, Ping, PingRequest, State
 from gossip.outbox import Outbox
 from gossip.packets import unpack_untrusted
-from gossip.probing import Prober, Reachability
 from gossip.queues import Queues
 from gossip.scopes import Scopes
 from gossip.simulation.hosts import MemoryKeys
-from gossip.suspicion import Suspicions
+from gossip.swim.probing import Prober, Reachability
+from gossip.swim.suspicion import Suspicions
 from gossip.timers import HybridClock
-from gossip.wire import Ack, Address, Message, Ping, PingRequest, State
 from tests.unit.gossip.pair import address, listed
 
 CONFIG = GossipConfig.lan()

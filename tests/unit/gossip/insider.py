@@ -6,12 +6,12 @@ from random import Random
 
 from gossip.core import Core, GossipConfig
 from gossip.keys import Sealer, node_tag, read_envelope_untrusted
-from gossip.machine import Machine
+from gossip.messages import NODES, Address, Hello, Message, Record, Stamp, Update
 from gossip.packets import encode, pack, unpack_untrusted
+from gossip.protocol import Machine
 from gossip.signatures import Signatures
 from gossip.simulation.hosts import MemoryKeys
 from gossip.timers import HybridClock
-from gossip.wire import NODES, Address, Hello, Message, Record, Stamp, Update
 from tests.unit.gossip.pair import address, name_of
 
 

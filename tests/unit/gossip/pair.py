@@ -6,11 +6,11 @@ from collections.abc import Iterable
 from random import Random
 
 from gossip.core import GossipConfig
-from gossip.machine import Machine
 from gossip.members import Listed
+from gossip.messages import Address
+from gossip.protocol import Machine
 from gossip.simulation.hosts import MemoryKeys
 from gossip.views import MemberView, RecordView
-from gossip.wire import Address
 
 
 def address(name: str) -> Address:

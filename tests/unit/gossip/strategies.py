@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 
-from gossip.wire import (
+from gossip.messages import (
     Accusation,
     Ack,
     Delta,

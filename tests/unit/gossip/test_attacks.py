@@ -9,8 +9,8 @@ import pytest
 
 from gossip.core import GossipConfig
 from gossip.keys import SecretKeys, node_tag, read_envelope_untrusted
-from gossip.machine import Machine
 from gossip.members import Listed
+from gossip.protocol import Machine
 from tests.unit.gossip.pair import address, exchange, member, name_of, records, run
 
 KEYS = {name: SecretKeys(name.encode() * 32) for name in "abz"}

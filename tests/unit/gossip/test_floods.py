@@ -4,11 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from gossip.logs import Log
-from gossip.machine import Machine
-from gossip.queues import QUEUE_MAX
-from gossip.signatures import head_of
-from gossip.wire import (
+from gossip.messages import (
     LOG_BYTES_MAX,
     NODES,
     RECORDS_PER_LOG_MAX,
@@ -22,6 +18,10 @@ from gossip.wire import (
     Stamp,
     Update,
 )
+from gossip.protocol import Machine
+from gossip.queues import QUEUE_MAX
+from gossip.record_log import Log
+from gossip.signatures import head_of
 from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import exchange, listed, make_machine, meet, run
 

@@ -6,8 +6,8 @@ from itertools import pairwise
 
 import pytest
 
-from gossip.machine import Machine
-from gossip.wire import Ack, Digest, Hello, Ping, PingRequest, Stage, State
+from gossip.messages import Ack, Digest, Hello, Ping, PingRequest, Stage, State
+from gossip.protocol import Machine
 from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import (
     address,

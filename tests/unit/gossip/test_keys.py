@@ -16,7 +16,7 @@ from gossip.keys import (
     node_tag,
     read_envelope_untrusted,
 )
-from gossip.wire import MalformedPacketError
+from gossip.messages import MalformedPacketError
 
 A, B, C = (SecretKeys(name * 32) for name in (b"a", b"b", b"c"))
 SALT = b"saltsalt"

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossip.members import WINDOWS_MAX, Member, Members
-from gossip.wire import State
+from gossip.messages import State
 from tests.unit.gossip.pair import address, listed
 
 HOME = address("b")

@@ -9,8 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossip.packets import encode, pack, unpack_untrusted
-from gossip.wire import (
+from gossip.messages import (
     Accusation,
     Ack,
     Delta,
@@ -27,6 +26,7 @@ from gossip.wire import (
     Stamp,
     Update,
 )
+from gossip.packets import encode, pack, unpack_untrusted
 from tests.unit.gossip.strategies import messages
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from gossip.messages import Delta, Stamp
 from gossip.packets import encode, pack
-from gossip.wire import Delta, Stamp
 from tests.unit.gossip.peers import (
     LOOPBACK,
     MANY,
@@ -26,7 +26,7 @@ from tests.unit.gossip.peers import (
     send_stream,
     wait_until,
 )
-from tests.unit.strangers import FIVE_HOSTS, half_open_connections
+from tests.unit.untrusted_clients import FIVE_HOSTS, half_open_connections
 
 _BODY = pack([encode(Delta("net", B, Stamp(1, 1), 0, 0, 0, ()))])
 FRAME = len(_BODY).to_bytes(4, "big") + _BODY

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from gossip.machine import Machine
+from gossip.messages import NODES
+from gossip.protocol import Machine
 from gossip.views import LogView, StoredView
-from gossip.wire import NODES
 from tests.unit.gossip.pair import make_machine, meet, run
 
 

@@ -7,10 +7,10 @@ from dataclasses import replace
 
 import pytest
 
-from gossip.digests import Digests, Lead, compare
-from gossip.logs import Verdict
+from gossip.messages import LEFT_KEY, NODES, DigestEntry, Record, Stamp, State, Update
+from gossip.record_log import Verdict
+from gossip.replication.digests import Digests, Lead, compare
 from gossip.scopes import Scopes
-from gossip.wire import LEFT_KEY, NODES, DigestEntry, Record, Stamp, State, Update
 from tests.unit.gossip.detecting import CONFIG, make_core
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+from gossip.messages import Delta
 from gossip.packets import encode, pack
 from gossip.transport import Sockets, Transport
 from gossip.views import Event, RecordsChanged
-from gossip.wire import Delta
 from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import make_machine
 from tests.unit.gossip.peers import LOOPBACK, A, Z, contexts_of, send_stream

@@ -18,10 +18,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cluster import syscalls
-from cluster.images.collector import Collector
+from cluster.images.gc import Collector
 from cluster.images.image import Image, ImageFailure
 from cluster.images.store import ImageStore
+from cluster.linux import syscalls
 from tests.prerequisites import IMAGES, requires
 from tests.registry.packing import Blob, Entry, Layer, archive, directory, layer, pack, symlink
 from tests.registry.server import Registry

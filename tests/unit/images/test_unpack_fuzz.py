@@ -12,9 +12,9 @@ from pathlib import Path
 from hypothesis import event, given, settings
 from hypothesis import strategies as st
 
-from cluster.file_tree import walk
 from cluster.images.image import ImageFailure
 from cluster.images.layers import Layers, Source
+from cluster.linux.file_tree import walk
 from tests.registry.packing import Blob, Entry, archive, symlink
 
 PARTS = st.sampled_from(["a", "up", "root", "canary", "file", "..", "lower"])

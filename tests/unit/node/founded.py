@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from random import Random
 
-from cluster.api.backend import InitRequest
+from cluster.api.backend.interfaces import InitRequest
 from cluster.model.node import NodeDescription
-from cluster.node.bootstrap import new_cluster
+from cluster.node.storage.bootstrap import new_cluster
 
 MADE = new_cluster(
     InitRequest(),

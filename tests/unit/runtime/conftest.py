@@ -10,8 +10,8 @@ import pytest
 
 from cluster.model.container import ContainerOptions
 from cluster.runtime.base import Execution, Runtime, ignore
-from cluster.runtime.memory import MemoryRuntime
 from cluster.runtime.supervised import SupervisedRuntime
+from tests.fakes.runtime import MemoryRuntime
 from tests.images import DirectoryImages, copy_programs, directory_image
 from tests.prerequisites import CONTAINERS, NAMESPACES, require
 from tests.unit.runtime.harness import Harness

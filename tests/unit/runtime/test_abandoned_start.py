@@ -7,8 +7,8 @@ import socket
 import pytest
 
 from cluster.runtime.base import RuntimeFailure
-from cluster.runtime.launch import Launch, encode
 from cluster.runtime.launcher import Launcher
+from cluster.runtime.shim.config import Launch, encode
 from tests.unit.virtual_time import virtual
 
 

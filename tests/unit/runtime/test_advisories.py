@@ -14,9 +14,9 @@ from cluster.images.image import ImageConfig
 from cluster.model.container import ContainerOptions, Mount, MountKind
 from cluster.runtime import launcher
 from cluster.runtime.base import RuntimeFailure
-from cluster.runtime.launch import Launch
-from cluster.runtime.mount_points import MountPoints
-from cluster.runtime.processes import processes_of
+from cluster.runtime.shim.config import Launch
+from cluster.runtime.shim.mount_points import MountPoints
+from cluster.runtime.stats import processes_of
 from tests.prerequisites import OTHER_USERS, requires
 from tests.unit.runtime.harness import KINDS, Harness
 
@@ -212,7 +212,7 @@ async def test_sys_and_cgroups_are_read_only(harness: Harness, kind: str) -> Non
 IMPORT_BEFORE_DROPPING_PRIVILEGES = """
 import contextlib, sys
 sys.path.insert(0, sys.argv[1])
-from cluster.runtime import isolation, zygote
+from cluster.runtime.shim import isolation, zygote
 def find_user(*arguments, original=isolation.find_user):
     with contextlib.suppress(ImportError):
         import canary

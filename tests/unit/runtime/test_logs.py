@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 
 from cluster.model.logs import LogStream
 from cluster.runtime.base import LogLine
-from cluster.runtime.framing import (
+from cluster.runtime.logs import LogReader, read_logs, split_records
+from cluster.runtime.shim.log_format import (
     CURRENT,
     FILE_BYTES_MAX,
     FILE_BYTES_MIN,
@@ -23,7 +24,6 @@ from cluster.runtime.framing import (
     LogWriter,
     file_bytes_max,
 )
-from cluster.runtime.logs import LogReader, read_logs, split_records
 
 
 def read_directory(directory: Path) -> list[LogLine]:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 OPEN_SOCKETS = """
 import ctypes, socket, sys
-from cluster import syscalls
+from cluster.linux import syscalls
 from cluster.runtime.seccomp import LIBRARY, compile_filter
 number = ctypes.CDLL(LIBRARY).seccomp_syscall_resolve_name(b"socket")
 libc = ctypes.CDLL(None, use_errno=True)

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from cluster import syscalls
 from cluster.images.image import ImageConfig
+from cluster.linux import syscalls
+from cluster.linux.syscalls import MNT_DETACH
 from cluster.model.container import ContainerOptions, Mount, MountKind
 from cluster.runtime.base import Execution, RuntimeFailure, TaskFile
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.supervised import SupervisedRuntime
-from cluster.syscalls import MNT_DETACH
 from cluster.volumes.mounts import TaskMounts
 from cluster.volumes.store import VolumeStore
 from tests.images import DirectoryImages, copy_programs, directory_image

@@ -9,10 +9,10 @@ from random import Random
 import pytest
 
 from cluster.model.errors import ClusterError
-from cluster.model.file import ClusterFile, FileKind
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import Node, NodeDescription, NodeSpec, NodeState, Role
+from cluster.model.secret_config import ClusterFile, FileKind
 from cluster.model.service import NetworkAttachmentSpec, Service, ServiceSpec, TaskSpec
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.state.apply import apply

@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from cluster.confinement import helper_command
+from cluster.linux.confinement import helper_command
 from cluster.volumes.archive import Record
 from tests.prerequisites import OTHER_USERS, USER_NAMESPACES, requires
 

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from cluster.confinement import helper_command
+from cluster.linux.confinement import helper_command
 from cluster.model.container import Mount, MountKind
 from cluster.model.errors import FailedPrecondition
-from cluster.volumes.catalogue import Catalogue, Wanted
+from cluster.volumes.catalog import Catalogue, Wanted
 from cluster.volumes.mounts import ImageFiles, TaskMounts
 from cluster.volumes.store import VolumeStore
 from tests.prerequisites import NAMESPACES, OTHER_USERS, USER_NAMESPACES, requires

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster.confinement import helper_command
+from cluster.linux.confinement import helper_command
 from cluster.model.errors import FailedPrecondition
-from cluster.volumes.catalogue import Wanted
+from cluster.volumes.catalog import Wanted
 from cluster.volumes.store import Attached, VolumeStore
 from tests.prerequisites import NAMESPACES, OTHER_USERS, requires
 from tests.unit.trees import nest

@@ -1,0 +1,297 @@
+"""Listens to gossip, and keeps the records that the managers have signed.
+
+Driven by gossip, by `listen` (where) and by `trust` (whom). Proofs are checked a few at a time, so
+that the daemon goes on meanwhile.
+
+Invariants: a look counts as a whole; until it is done, what was heard before it counts, and of a
+scope that is new nothing is known (`is_ready`). After a start, what is remembered of an owner
+stands in until all that it has said is known.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable
+from dataclasses import replace
+
+from cluster.agent.gossip_view import (
+    GossipView,
+    RawRecord,
+    Reader,
+    Reading,
+    Restarts,
+    is_repeated,
+    only_lost,
+    recall,
+    restrict,
+    with_absent,
+    with_lost,
+)
+from cluster.agent.host_probe import DeadMember, HostProbe, Hosts
+from cluster.agent.publisher import Gossip
+from cluster.aio.task_group import TaskGroup
+from cluster.allocation.tokens import Verifier
+from cluster.model.assignment import ClusterInfo
+from cluster.model.ids import ClusterId, NodeId
+from cluster.model.node import RESTART_GRACE_S
+from gossip.messages import State
+
+logger = logging.getLogger(__name__)
+
+COALESCE_S = 0.005
+"""What comes through gossip within this time shares one look."""
+READ_AT_ONCE = 20
+"""Records that are verified before others may run: 5 ms."""
+READ_PER_LOOK_MAX = 2000
+"""Records that one look verifies: 0.5 s; the rest is the next look's."""
+WARN_AGAIN_S = 600.0
+"""A node that publishes what is not its own is named no more often."""
+RECALL_UNKNOWN_S = 30.0
+"""After a start: how long members that gossip has not found yet count as live."""
+RECALL_SILENT_S = 3.0
+"""After a start, ours or theirs: how long records of live members may still be on their way."""
+JOIN_S = 0.7
+"""After it began to listen to a scope, a node has heard what the others say there: gossip compares
+notes within a probe's interval. Who has said nothing by then has nothing to say."""
+RECALL_FIRST_S = 2.0
+"""After a start: how long the others may take to be heard at all."""
+
+
+class Listener:
+    """Hears and reads."""
+
+    def __init__(
+        self,
+        node: NodeId,
+        gossip: Gossip,
+        *,
+        remembered: GossipView,
+        host_answers: HostProbe,
+        on_heard: Callable[[], None],
+    ) -> None:
+        """Get ready; nothing happens before `run`.
+
+        remembered: what gossip said before this start. host_answers: see `hosts`. on_heard:
+        called after every look.
+        """
+        self._node = node
+        self._gossip = gossip
+        self._remembered = remembered
+        self._on_heard = on_heard
+        self._reader = Reader(node, Verifier(ClusterId(""), ()))
+        """Believes nobody until it is told whom to believe."""
+        self._scopes: frozenset[str] = frozenset()
+        self._read_scopes: frozenset[str] = frozenset()
+        """Scopes of the last look."""
+        self._joined_at: dict[str, float] = {}
+        """Since when each scope has been listened to."""
+        self._heard_at: dict[str, float] = {}
+        """When another node's records were first read in a scope."""
+        self._due = asyncio.Event()
+        """Another look is."""
+        self._restarts = Restarts(RECALL_SILENT_S)
+        self._hosts = Hosts(host_answers, self._look_again)
+        self._started_at = 0.0
+        self._restart_deadlines: dict[NodeId, float] = {}
+        """When each planned restart expires, even if no manager is left to say so."""
+        self._warned_at: dict[NodeId, float] = {}
+        self.gossip_view = remembered
+        """What gossip said last, with what is remembered."""
+        self.last_known = remembered
+        """The same, plus the dead members whose hosts respond. Their tasks still have connections,
+        which a gap in their records would reset when their daemon returns or this one restarts."""
+        self.reading = Reading()
+        """`gossip_view`, decoded and verified."""
+        self._heard = Reading()
+        """The same with the last words of all dead members, be their hosts gone or not."""
+        self.is_up_to_date = False
+        """The others have been heard since the start, or waited for: what is remembered is at least
+        as old as what the kernel holds."""
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether all scopes have been looked at."""
+        return self._scopes <= self._read_scopes
+
+    @property
+    def _is_alone(self) -> bool:
+        """Whether no other member lives."""
+        return not self.gossip_view.live.keys() - {self._node}
+
+    def trust(self, info: ClusterInfo) -> None:
+        """Believe the managers of this cluster, including their list of planned restarts."""
+        self._note_restarts(info.restarting_nodes)
+        verifier = Verifier(info.cluster, info.allocation_keys)
+        if verifier != self._reader.verifier:
+            self._reader = Reader(self._node, verifier)
+            self._due.set()
+
+    def listen(self, scopes: frozenset[str]) -> None:
+        """Listen to these scopes, which gossip is attached to."""
+        loop = asyncio.get_running_loop()
+        if scopes - self._scopes:
+            self._due.set()
+            loop.call_later(JOIN_S, self._on_heard)
+        self._scopes = scopes
+        self._joined_at = {scope: self._joined_at.get(scope, loop.time()) for scope in scopes}
+        self._heard_at = {scope: at for scope, at in self._heard_at.items() if scope in scopes}
+
+    def has_heard_since(self, moment: float) -> bool:
+        """Return whether somebody was first heard in a scope after a moment of the loop's clock."""
+        return any(at > moment for at in self._heard_at.values())
+
+    def has_heard(self, scope: str, before: float) -> bool:
+        """Return whether what the others say in a scope was known at a moment of the loop's clock.
+
+        Else a task would look names up that are there, and find nothing.
+        """
+        now = asyncio.get_running_loop().time()
+        if self._is_alone:
+            return True
+        is_late = now >= self._joined_at.get(scope, now) + JOIN_S
+        return is_late or self._heard_at.get(scope, math.inf) <= before
+
+    async def run(self) -> None:
+        """Listen until cancelled."""
+        self._started_at = asyncio.get_running_loop().time()
+        with self._gossip.watch() as self._due:
+            async with TaskGroup() as group:
+                group.create_task(self._forget())
+                group.create_task(self._hosts.run())
+                while True:
+                    self._due.clear()
+                    await self._look()
+                    await self._due.wait()
+                    await asyncio.sleep(COALESCE_S)
+
+    def _note_restarts(self, nodes: frozenset[NodeId]) -> None:
+        known = self._restart_deadlines
+        if nodes != frozenset(known):
+            deadline = asyncio.get_running_loop().time() + RESTART_GRACE_S
+            self._restart_deadlines = {node: known.get(node, deadline) for node in nodes}
+            asyncio.get_running_loop().call_at(deadline, self._look_again)
+            self._look_again()
+
+    def _look_again(self) -> None:
+        self._due.set()
+
+    async def _forget(self) -> None:
+        """Look again when what is remembered no longer counts."""
+        passed_s = 0.0
+        for at_s in (RECALL_FIRST_S, RECALL_SILENT_S, RECALL_UNKNOWN_S):
+            await asyncio.sleep(at_s - passed_s)
+            passed_s = at_s
+            self._due.set()
+
+    async def _look(self) -> None:
+        """Take in what gossip says now."""
+        now = asyncio.get_running_loop().time()
+        scopes, reader = self._scopes, self._reader
+        is_recent = now - self._started_at < RECALL_SILENT_S
+        restarting = frozenset(node for node, at in self._restart_deadlines.items() if now < at)
+        if now - self._started_at >= RECALL_UNKNOWN_S:
+            self._remembered = restrict(self._remembered, restarting)
+        if self._restarts.look(_lives(self._gossip), self.last_known, now):
+            asyncio.get_running_loop().call_later(RECALL_SILENT_S, self._look_again)
+        stand_ins = self._remembered if is_recent else self._restarts.last_words
+        said = _gossip_view(self._gossip, scopes, stand_ins)
+        is_heard = bool(scopes) and is_repeated(said, self._remembered, scopes, self._node)
+        self.gossip_view = recall(
+            self._restarts.complete(said),
+            self._remembered,
+            unknown_live=True,
+            silent_live=is_recent,
+        )
+        dead = _dead(self._gossip)
+        self._hosts.take(dead, is_alone=self._is_alone)
+        self.last_known = with_absent(self.gossip_view, self.last_known, self._hosts.living)
+        unresponsive = {NodeId(it.node_id) for it in self._gossip.members() if it.is_unresponsive}
+        if not is_recent and said.live.keys() - {self._node}:
+            # Gossip works, but these remembered nodes have been silent since the start.
+            unresponsive |= self.gossip_view.live.keys() - said.live.keys()
+        unread = reader.unread(self.gossip_view, scopes)
+        for start in range(0, min(len(unread), READ_PER_LOOK_MAX), READ_AT_ONCE):
+            for heard in unread[start : start + READ_AT_ONCE]:
+                reader.examine(heard)
+            await asyncio.sleep(0)
+        if reader is not self._reader:
+            return  # whom to believe has changed meanwhile: another look is due
+        if len(unread) > READ_PER_LOOK_MAX:
+            self._due.set()
+        reading = reader.reading(self.gossip_view, scopes)
+        reading = replace(reading, unresponsive=frozenset(unresponsive), restarting=restarting)
+        self._heard = with_lost(reading, {n: m.data_address for n, m in dead.items()}, self._heard)
+        self.reading = only_lost(self._heard, self._hosts.living)
+        self._read_scopes = scopes
+        for scope in scopes - self._heard_at.keys():
+            if any(record.owner != self._node for record in said.records[scope]):
+                self._heard_at[scope] = asyncio.get_running_loop().time()
+        is_late = now - self._started_at >= RECALL_FIRST_S
+        self.is_up_to_date = self.is_up_to_date or is_heard or is_late
+        self._warn(now)
+        self._on_heard()
+
+    def _warn(self, now: float) -> None:
+        """Name those who publish what the managers have not allocated to them, now and then."""
+        self._warned_at = {n: at for n, at in self._warned_at.items() if now - at < WARN_AGAIN_S}
+        for owner, count in self.reading.unsigned.items():
+            if owner not in self._warned_at:
+                self._warned_at[owner] = now
+                logger.warning(
+                    "ignoring records that the managers have not allocated: owner=%s records=%d",
+                    owner,
+                    count,
+                )
+
+
+def _lives(gossip: Gossip) -> dict[NodeId, int]:
+    """Return which life each live member is in."""
+    return {NodeId(m.node_id): m.life for m in gossip.members() if m.state <= State.SUSPECT}
+
+
+def _dead(gossip: Gossip) -> dict[NodeId, DeadMember]:
+    return {
+        NodeId(m.node_id): DeadMember(m.address, m.port, m.data_address)
+        for m in gossip.members()
+        if m.state is State.DEAD
+    }
+
+
+def _gossip_view(gossip: Gossip, scopes: frozenset[str], stand_ins: GossipView) -> GossipView:
+    """Return what gossip says; of an owner with stand-ins nothing until all before it is known.
+
+    After a start the newest records come first: half of what an owner has would cut off the rest.
+    """
+    members = gossip.members()
+    is_live = {member.node_id: member.state <= State.SUSPECT for member in members}
+    partial = _partial(gossip, stand_ins)
+    return GossipView(
+        live={NodeId(m.node_id): m.data_address for m in members if is_live[m.node_id]},
+        dead=frozenset(NodeId(m.node_id) for m in members if not is_live[m.node_id]),
+        suspects=frozenset(NodeId(m.node_id) for m in members if m.state is State.SUSPECT),
+        records={
+            scope: tuple(
+                RawRecord(NodeId(record.owner), record.key, record.value)
+                for record in gossip.records(scope)
+                if (scope, record.owner) not in partial
+            )
+            for scope in sorted(scopes)
+        },
+    )
+
+
+def _partial(gossip: Gossip, stand_ins: GossipView) -> frozenset[tuple[str, str]]:
+    """Return the scopes and owners of stand-ins whose logs are known in part."""
+    if not stand_ins.records:
+        return frozenset()  # as nearly always: a view of all logs takes long
+    known = {(log.scope, log.owner): log.version for log in gossip.logs()}
+    remembered = {(s, str(r.owner)) for s, found in stand_ins.records.items() for r in found}
+    return frozenset(
+        (scope, record.owner)
+        for scope in stand_ins.records
+        for record in gossip.records(scope)
+        if (scope, record.owner) in remembered
+        and record.version > known.get((scope, record.owner), record.version)
+    )

@@ -1,0 +1,91 @@
+"""Makes the files of a task from its secrets and configs (pure)."""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Callable, Iterable, Mapping
+
+from cluster.agent.tasks.run_spec import NodeFacts
+from cluster.model.assignment import FileContent
+from cluster.model.container import FileReference
+from cluster.model.errors import Invalid
+from cluster.model.ids import FileId
+from cluster.model.secret_config import template_data, template_text
+from cluster.model.service import TaskSpec
+from cluster.model.task import Task
+from cluster.model.templates import Functions, expand, values_of
+from cluster.runtime.base import TaskFile
+from cluster.runtime.shim.secret_mounts import SECRETS
+
+TASK_FILES_BYTES_MAX = 32 * 1024 * 1024
+"""All files of one task, placeholders filled."""
+
+Contents = Mapping[FileId, FileContent]
+
+
+def has_contents(spec: TaskSpec, contents: Contents) -> bool:
+    """Return whether everything is here that the task reads."""
+    return all(reference.id in contents for reference in (*spec.secrets, *spec.configs))
+
+
+def task_files(task: Task, node: NodeFacts, contents: Contents) -> tuple[TaskFile, ...]:
+    """Return the files that `task` reads on `node`; all of its `contents` must be there.
+
+    Raises:
+        Invalid: a template asks for what the task does not have, or they are too large.
+    """
+    left = TASK_FILES_BYTES_MAX
+
+    def take(data: bytes) -> bytes:
+        nonlocal left
+        left -= len(data)
+        if left < 0:
+            limit = f"{TASK_FILES_BYTES_MAX >> 20} MiB"
+            raise Invalid(f"the task's secrets and configs have more than {limit}")
+        return data
+
+    def finder(kind: str, references: tuple[FileReference, ...]) -> Callable[[str], str]:
+        def find(name: str) -> str:
+            found = _find(kind, references, name)
+            return template_text(take(contents[found.id].data))
+
+        return find
+
+    spec = task.spec
+    values = values_of(task, node.hostname, node.architecture)
+    functions: Functions = {
+        "secret": finder("secret", spec.secrets),
+        "config": finder("config", spec.configs),
+        "env": lambda name: dict(spec.environment).get(name, ""),
+    }
+    files: list[TaskFile] = []
+    for path, reference in _paths(spec):
+        content = contents[reference.id]
+        data = content.data
+        if content.is_template:
+            data = template_data(expand(template_text(data), values, functions))
+        files.append(TaskFile(path, take(data), reference.uid, reference.gid, reference.mode))
+    return tuple(files)
+
+
+def _paths(spec: TaskSpec) -> Iterable[tuple[str, FileReference]]:
+    """Yield the absolute path of each file: Docker's places for relative ones."""
+    for directory, references in ((SECRETS, spec.secrets), ("/", spec.configs)):
+        for reference in references:
+            path = posixpath.normpath(posixpath.join(directory, reference.target))
+            yield f"/{path.lstrip('/')}", reference
+
+
+def _find(kind: str, references: tuple[FileReference, ...], name: str) -> FileReference:
+    """Return the secret or config that a template means: by its target, as in Swarm, or its name.
+
+    Raises:
+        Invalid: the task has none of them.
+    """
+    for reference in references:
+        if name == reference.target:
+            return reference
+    for reference in references:
+        if name == reference.name:
+            return reference
+    raise Invalid(f"a template reads {kind} {name!r}, which the service does not have")

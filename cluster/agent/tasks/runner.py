@@ -1,0 +1,483 @@
+"""Takes one task through its life: the shell around `task_machine`.
+
+One coroutine per task asks for the next step and performs it; a second one waits for the task's
+process. Everything that both know is in `LocalTask`, which the worker reads to plan and publish.
+
+Invariants: a process that ended is known to the worker before anything else happens; a failing
+runtime hinders no other task.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from dataclasses import replace
+from signal import SIGKILL
+from typing import assert_never
+
+from cluster.agent.drain import Row
+from cluster.agent.state_file import WITHHELD_LOGIN
+from cluster.agent.tasks import state_machine as machine
+from cluster.agent.tasks.files import has_contents, task_files
+from cluster.agent.tasks.health import Probe, probe_of, trouble
+from cluster.agent.tasks.local_restart import Cause, restart_delay_s, restarted
+from cluster.agent.tasks.local_task import Host, LocalTask
+from cluster.agent.tasks.run_spec import execution
+from cluster.allocation.records import Phase
+from cluster.model.container import HealthCheck
+from cluster.model.errors import ClusterError, Invalid
+from cluster.model.health import Health, HealthReport
+from cluster.model.task import NODE_SHUT_DOWN, TaskState, TaskStatus, is_ended
+from cluster.runtime.base import Exec, ExecSpec, Execution, Exit, RuntimeFailure
+
+logger = logging.getLogger(__name__)
+
+DRAIN_TIMEOUT_S = 2.0
+"""Longest wait for the other nodes; what Swarm always waits."""
+DRAIN_SUSPECT_S = 6.0
+"""The same where a node is suspected: its daemon may be on its way back (2.5 s, see `node.agent`),
+and its kernel still forwards to the task."""
+DRAIN_SHUTDOWN_S = 20.0
+"""The same during a shutdown, when the other nodes are busy starting the replacements."""
+DRAIN_GRACE_S = 0.1
+"""After the last node has obeyed: connections made just before reach the process."""
+ADOPT_PROBE_S = 0.05
+"""How long an adopted task's process may take to turn out not to run."""
+OPENING_TIMEOUT_S = 30.0
+"""Longest that a running task is kept from traffic because it listens nowhere yet."""
+OTHER_PORTS_S = 1.0
+"""The same once it listens somewhere: other ports of its service may never be opened."""
+UNDECLARED_S = 1.0
+"""The same where its service declares no port: it may listen nowhere, ever."""
+OPENING_POLL_S = (0.02, 0.5)
+"""First and longest pause between two looks at what a task listens on."""
+PROGRESS_S = 2.0
+"""Least time between two messages about a pull."""
+RETRY_AFTER_S = 1.0
+"""After a failure of the runtime that is not the task's fault."""
+AWAITS_FILES = "waiting for a manager to send secrets and configs"
+_LOST = 128 + SIGKILL
+
+
+class TaskRunner:
+    """Runs one task."""
+
+    def __init__(self, host: Host, local: LocalTask) -> None:
+        """Begin with what is known; `local` is shared with the worker."""
+        self.local = local
+        self._host = host
+        self._wake = asyncio.Event()
+        self._probed = asyncio.Event()
+        self._checks: asyncio.Task[None] | None = None
+        self._manager_wait: asyncio.Task[None] | None = None
+        self._is_restart_due = False
+        self._is_exit_final = False
+        """The task will not restart in place."""
+
+    def wake(self) -> None:
+        """Say that something may have changed."""
+        self._wake.set()
+
+    async def adopt(self) -> None:
+        """Find out whether its process, started by an earlier daemon, still runs."""
+        local = self.local
+        local.is_started = True
+        probe = self._probe()
+        is_restarting = local.status.restarts > 0 and local.status.is_opening
+        is_well = local.status.state is TaskState.RUNNING and not is_restarting
+        if probe is not None:
+            local.health = HealthReport(Health.HEALTHY if is_well else Health.STARTING)
+        self._host.spawn(self._watch())
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(ADOPT_PROBE_S):
+                await self._probed.wait()
+        local.is_adopting = False
+        if not local.has_process:
+            self._is_exit_final = local.is_started and not self._host.was_down_briefly
+            return
+        self._begin_checks(probe)
+        self._host.spawn(self._renew_socket())
+        local.status = replace(local.status, pid=self._host.runtime.pid(local.task.id))
+        if local.status.is_opening:
+            self._host.spawn(self._await_open_ports())
+
+    async def _renew_socket(self) -> None:
+        try:
+            await self._host.runtime.renew_socket(self._execution())
+        except RuntimeFailure as error:
+            logger.warning("task=%s cannot use the API: %s", self.local.task.id, error)
+
+    async def run(self) -> None:
+        """Take the task through its life; return when nothing of it is left."""
+        while True:
+            self._wake.clear()
+            step = machine.next_step(self._view())
+            try:
+                await self._perform(step)
+            except Exception as error:
+                logger.exception("task=%s step=%r failed, will retry", self.local.task.id, step)
+                self._note(f"{type(error).__name__}: {error}")
+                await asyncio.sleep(RETRY_AFTER_S)
+                continue
+            if isinstance(step, machine.Remove):
+                return
+
+    async def _watch(self) -> None:
+        """Wait for the end of the process, and make it known at once."""
+        local = self.local
+        while local.has_process:
+            try:
+                end = await self._host.runtime.wait(local.task.id)
+            except RuntimeFailure as error:
+                self._lost(str(error))
+            except Exception:
+                logger.exception("task=%s cannot be waited for, will retry", local.task.id)
+                await asyncio.sleep(RETRY_AFTER_S)
+            else:
+                local.exit = end
+        if self._checks is not None:
+            self._checks.cancel()
+        self._probed.set()
+        self._host.changed(local.task.id)
+        self._wake.set()
+
+    def _lost(self, reason: str) -> None:
+        local = self.local
+        if local.status.state >= TaskState.RUNNING:
+            local.exit = Exit(_LOST, f"the task's process is gone: {reason}")
+        else:
+            local.is_started = False  # it was only prepared
+            local.interruption = NODE_SHUT_DOWN if self._host.is_shutting_down() else ""
+
+    def _view(self) -> machine.TaskView:
+        local = self.local
+        return machine.TaskView(
+            state=local.status.state,
+            desired=local.task.desired_state,
+            is_deleted=local.is_deleted,
+            is_prepared=local.is_prepared,
+            is_started=local.is_started,
+            exit=local.exit,
+            health=local.health.health,
+            failure=local.failure,
+            interruption=local.interruption,
+            has_sandbox=local.is_on_host or self._host.network.sandbox(local.task.id) is not None,
+            has_names=local.is_on_host or self._host.network.has_names(local.task),
+            may_restart=self._restart_delay_s() is not None and self._host.may_restart(local.task),
+            is_restart_due=self._is_restart_due and not self._host.is_shutting_down(),
+            is_drained=local.is_drained,
+            is_remembered=self._host.memory.holds(local.task.id),
+            may_overlap=not local.is_started and self._host.may_overlap(local.task),
+            has_login=local.task.spec.registry_auth != WITHHELD_LOGIN,
+            has_files=has_contents(local.task.spec, self._host.contents()),
+        )
+
+    async def _perform(self, step: machine.Step) -> None:  # noqa: C901  (one case per step)
+        match step:
+            case machine.Report():
+                await self._report(step)
+            case machine.Prepare():
+                await self._prepare()
+            case machine.AwaitSandbox():
+                await self._await_sandbox()
+            case machine.AwaitRecord() | machine.AwaitFiles():
+                self._explain(step)
+                await self._wake.wait()
+            case machine.Start():
+                await self._start()
+            case machine.AwaitManagers():
+                self._manager_wait = self._manager_wait or self._host.spawn(self._await_managers())
+                await self._wake.wait()
+            case machine.Restart():
+                await self._restart()
+            case machine.Drain():
+                await self._drain()
+            case machine.Stop():
+                await self._stop()
+            case machine.Remove():
+                await self._host.runtime.remove(self.local.task.id)
+            case machine.Rest():
+                await self._wake.wait()
+            case _:
+                assert_never(step)
+
+    def _explain(self, step: machine.AwaitRecord | machine.AwaitFiles) -> None:
+        """Tell the managers what a task waits for that could run."""
+        if isinstance(step, machine.AwaitFiles):
+            self._tell(AWAITS_FILES)
+            return
+        trouble = self._host.memory.last_error
+        self._note(f"cannot remember the task: {trouble}" if trouble else "")
+
+    async def _await_sandbox(self) -> None:
+        local, network = self.local, self._host.network
+        local.failure = network.fatal_error(local.task.id)
+        if not local.failure:
+            self._note(network.last_error(local.task.id))
+            await self._wake.wait()
+
+    async def _report(self, step: machine.Report) -> None:
+        local = self.local
+        if is_ended(step.state):
+            await self._host.runtime.retire(local.task.id)
+        is_running = step.state is TaskState.RUNNING
+        local.status = TaskStatus(
+            state=step.state,
+            timestamp=self._host.now(),
+            message=step.message,
+            error=step.error,
+            exit_code=step.exit_code,
+            pid=local.status.pid if is_running else 0,
+            is_opening=is_running and self._may_listen(),
+            restarts=local.status.restarts,
+            attempts=local.status.attempts,
+        )
+        if local.status.is_opening:
+            self._host.spawn(self._await_open_ports())
+        level = logging.WARNING if step.error else logging.INFO
+        logger.log(level, "task=%s state=%s error=%s", local.task.id, step.state.name, step.error)
+        self._host.changed(local.task.id)
+
+    def _may_listen(self) -> bool:
+        """Return whether others might connect to the task before it listens."""
+        task = self.local.task
+        return bool(task.attachments or self._host.declared_ports(task.id))
+
+    def _note(self, error: str) -> None:
+        """Tell the managers why the task does not get on; its state stays."""
+        local = self.local
+        if local.status.error != error and not is_ended(local.status.state):
+            local.status = replace(local.status, error=error, timestamp=self._host.now())
+            self._host.changed(local.task.id)
+
+    async def _prepare(self) -> None:
+        local = self.local
+        local.failure = self._host.network.port_conflict(local.task)
+        if local.failure:
+            return
+        try:
+            await self._host.runtime.prepare(self._execution(), self._tell_progress)
+        except (RuntimeFailure, ClusterError) as error:
+            local.failure = str(error)
+        else:
+            local.is_prepared = True
+
+    def _tell_progress(self, message: str) -> None:
+        """Say how preparing gets on, now and then: the managers write down each word."""
+        status = self.local.status
+        if status.state is TaskState.PREPARING and self._host.now() > status.timestamp + PROGRESS_S:
+            self._tell(message)
+
+    def _tell(self, message: str) -> None:
+        local = self.local
+        if local.status.message != message:
+            local.status = replace(local.status, message=message, timestamp=self._host.now())
+            self._host.changed(local.task.id)
+
+    async def _start(self) -> None:
+        local = self.local
+        async with self._host.starts:
+            sandbox = self._host.network.sandbox(local.task.id)
+            if self._host.is_shutting_down() or (sandbox is None and not local.is_on_host):
+                return
+            local.is_launching = True
+            try:
+                files = task_files(local.task, self._host.node(), self._host.contents())
+                pid = await self._host.runtime.start(
+                    replace(self._execution(), files=files), sandbox
+                )
+            except (RuntimeFailure, Invalid) as error:
+                local.failure = str(error)
+                return
+            finally:
+                local.is_launching = False
+        probe = self._probe()
+        local.health = HealthReport(Health.NONE if probe is None else Health.STARTING)
+        local.is_started, local.exit = True, None
+        local.status = replace(local.status, pid=pid)
+        self._begin_checks(probe)
+        self._host.spawn(self._watch())
+
+    def _exit_cause(self) -> Cause:
+        local = self.local
+        if local.interruption:
+            return Cause.REBOOT
+        return Cause.FAILURE if local.failure or (local.exit and local.exit.code) else Cause.SUCCESS
+
+    def _restart_delay_s(self) -> float | None:
+        local = self.local
+        if local.exit is None or self._is_exit_final or is_ended(local.status.state):
+            return None
+        return restart_delay_s(local.task, local.status, self._exit_cause(), self._host.now())
+
+    async def _await_managers(self) -> None:
+        """Report that the task is not serving. If the managers commit that, leave it to them."""
+        local, host = self.local, self._host
+        if (delay_s := self._restart_delay_s()) is None:
+            return
+        is_running = local.status.state is TaskState.RUNNING
+        local.status = replace(
+            local.status, timestamp=host.now(), message="exited", pid=0, is_opening=is_running
+        )
+        host.changed(local.task.id)
+        try:
+            async with asyncio.timeout(delay_s):
+                await host.wait_until_committed(local.task.id)
+        except TimeoutError:
+            self._is_restart_due = True
+            self._wake.set()
+            await host.wait_until_committed(local.task.id)
+        self._is_exit_final = True
+        self._wake.set()
+
+    async def _restart(self) -> None:
+        local, host, cause = self.local, self._host, self._exit_cause()
+        if host.is_superseded(local.task):
+            self._is_exit_final = True
+            return
+        try:
+            await host.runtime.reset(self._execution())
+        except RuntimeFailure as error:
+            logger.warning("task not restarted: task=%s error=%s", local.task.id, error)
+            self._is_exit_final = True
+        if machine.next_step(self._view()) != machine.Restart():
+            return
+        if self._manager_wait is not None:
+            self._manager_wait.cancel()
+        self._manager_wait, self._is_restart_due = None, False
+        await self._start()
+        if not local.has_process:
+            self._is_exit_final = True
+            return
+        logger.info("task restarted without a manager: task=%s cause=%s", local.task.id, cause.name)
+        local.failure, local.is_draining, local.is_drained = "", False, False
+        if not host.is_shutting_down():
+            local.interruption = ""
+        local.status = restarted(local.task, local.status, cause, host.now())
+        if local.status.is_opening:
+            host.spawn(self._await_open_ports())
+        host.changed(local.task.id)
+
+    def _probe(self) -> Probe | None:
+        task = self.local.task
+        image = self._host.runtime.image(task.id)
+        return probe_of(task.spec.health, HealthCheck() if image is None else image.config.health)
+
+    async def execute(self, spec: ExecSpec) -> Exec:
+        """Start a further command in the running task; see `Runtime.execute`."""
+        return await self._host.runtime.execute(self._execution(), spec)
+
+    def _execution(self) -> Execution:
+        return execution(self.local.task, self._host.node())
+
+    def _begin_checks(self, probe: Probe | None) -> None:
+        if probe is not None:
+            self._checks = self._host.spawn(self._check(probe))
+
+    async def _check(self, probe: Probe) -> None:
+        """Follow the task's health, until it is unhealthy or its process ends."""
+        local = self.local
+        while local.health.health is not Health.UNHEALTHY:
+            try:
+                async for report in self._host.health.monitor(self.execute, probe, local.health):
+                    self._take_health(report)
+            except Exception:
+                logger.exception("task=%s cannot be checked, will retry", local.task.id)
+                await asyncio.sleep(RETRY_AFTER_S)
+
+    def _take_health(self, report: HealthReport) -> None:
+        local = self.local
+        local.health = report
+        if is_ended(local.task.desired_state):
+            return  # what it says while it stops is nobody's trouble
+        if report.health is Health.UNHEALTHY:
+            local.failure = trouble(report)
+        self._note(trouble(report))
+        self._wake.set()
+
+    async def _await_open_ports(self) -> None:
+        """Let traffic come once the task listens: a process runs before it can be reached."""
+        local, clock = self.local, asyncio.get_running_loop().time
+        missing = declared = self._host.declared_ports(local.task.id)
+        pause_s, pause_s_max = OPENING_POLL_S
+        # A task that restarted in place is RUNNING before its first health check.
+        while local.has_process and local.health.health not in (Health.NONE, Health.HEALTHY):  # noqa: ASYNC110
+            await asyncio.sleep(pause_s_max)
+        deadline = clock() + (OPENING_TIMEOUT_S if declared else UNDECLARED_S)
+        while local.has_process and clock() < deadline:
+            found = await self._host.open_ports(local.task.id)
+            if found is None:
+                missing = set[tuple[str, int]]()
+                break
+            missing = declared - found
+            listens = any(port in declared or port[0] == "tcp" for port in found)
+            if not missing and (declared or listens):
+                break
+            if listens:
+                deadline = min(deadline, clock() + OTHER_PORTS_S)
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, pause_s_max)
+        if local.has_process:
+            closed = ", ".join(f"{number}/{protocol}" for protocol, number in sorted(missing))
+            message = f"started, but nothing listens on {closed}" if closed else "started"
+            local.status = replace(local.status, is_opening=False, message=message)
+            self._host.changed(local.task.id)
+
+    async def _drain(self) -> None:
+        local = self.local
+        was_serving = local.phase is Phase.SERVING
+        local.is_draining = True  # nor does one that did not listen yet begin to serve
+        self._host.changed(local.task.id)
+        if was_serving:
+            in_time = await self._wait_until_acknowledged()
+            if local.has_process:
+                self._host.drained(in_time)
+                await asyncio.sleep(DRAIN_GRACE_S)
+                await self._delay_stop()
+        local.is_drained = True
+
+    async def _delay_stop(self) -> None:
+        """Give proxies that poll the API the time to notice that the task is to stop."""
+        local = self.local
+        clock = asyncio.get_running_loop().time
+        begun = clock()
+        while local.has_process and is_ended(local.task.desired_state) and not local.is_deleted:
+            deadline = begun + self._host.stop_delay_s(local.task.service)
+            if clock() >= deadline:
+                return
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(deadline):
+                    await self._wake.wait()
+            self._wake.clear()
+
+    async def _wait_until_acknowledged(self) -> bool:
+        local, network = self.local, self._host.network
+        clock = asyncio.get_running_loop().time
+        begun = clock()
+        pending: frozenset[Row] = frozenset()
+        while local.has_process and not network.is_drained(local.task.id, pending):
+            pending |= network.suspects(local.task.id)
+            limit_s = DRAIN_SUSPECT_S if pending else DRAIN_TIMEOUT_S
+            if self._host.is_shutdown_near():
+                limit_s = DRAIN_SHUTDOWN_S
+            if clock() >= begun + limit_s:
+                logger.warning("task=%s stopped, though other nodes still use it", local.task.id)
+                return False
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(begun + limit_s):
+                    await self._wake.wait()
+            self._wake.clear()
+        return True
+
+    async def _stop(self) -> None:
+        local, runtime = self.local, self._host.runtime
+        spec = local.task.spec
+        try:
+            await runtime.stop(local.task.id, signal=spec.stop_signal, grace_s=spec.stop_grace_s)
+        except RuntimeFailure as error:
+            logger.warning("task=%s killed, for it cannot be stopped: %s", local.task.id, error)
+            await runtime.stop(local.task.id, signal="SIGKILL", grace_s=0.0)
+        while local.has_process:
+            await self._wake.wait()
+            self._wake.clear()

@@ -1,0 +1,74 @@
+"""`/hivewire/backup`: all of a cluster in one sealed file, and back; hivewire's own calls."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from aiohttp import web
+
+from cluster.api.backend.interfaces import Backend, LocalState, RestoreRequest
+from cluster.api.http.errors import ALREADY_IN_SWARM, NotAllowed, TooLarge
+from cluster.api.http.request import (
+    Route,
+    answer,
+    fresh_snapshot,
+    require_cluster,
+    require_manager,
+    require_same_release,
+)
+from cluster.model.cluster import BACKUP_KEY_BYTES
+from cluster.state.changes import PutCluster
+
+BACKUP_BYTES_MAX = 256 * 1024 * 1024
+KEY_HEADER = "Hivewire-Backup-Key"
+"""Of a request to restore: the key, which must not be in a path that servers log."""
+
+
+class Backups:
+    """Makes backups, and takes them back."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    def routes(self) -> list[Route]:
+        """Return the calls that this object answers."""
+        return [
+            Route("GET", "/hivewire/backup", self.make),
+            Route("GET", "/hivewire/backup/key", self.key),
+            Route("POST", "/hivewire/backup/key/rotate", self.rotate_key),
+            Route("POST", "/hivewire/restore", self.restore),
+        ]
+
+    async def make(self, _request: web.Request) -> web.Response:
+        """Answer with a backup."""
+        require_manager(self._backend.membership())
+        sealed = await self._backend.backup()
+        return web.Response(body=sealed, content_type="application/octet-stream")
+
+    async def key(self, _request: web.Request) -> web.Response:
+        """Answer with what this cluster's backups open with."""
+        require_manager(self._backend.membership())
+        return answer({"Key": self._backend.backup_key()})
+
+    async def rotate_key(self, request: web.Request) -> web.Response:
+        """Replace the backup key, and return the new one."""
+        snapshot = await fresh_snapshot(self._backend)
+        require_same_release(snapshot)
+        cluster = require_cluster(snapshot)
+        changed = replace(cluster, backup_key=self._backend.rng.randbytes(BACKUP_KEY_BYTES))
+        await self._backend.propose([PutCluster(changed, expect=cluster.meta.version)])
+        await fresh_snapshot(self._backend)  # a follower must not return the previous key
+        return await self.key(request)
+
+    async def restore(self, request: web.Request) -> web.Response:
+        """Make this node the manager that a backup was made of."""
+        if self._backend.membership().state is not LocalState.INACTIVE:
+            raise NotAllowed(ALREADY_IN_SWARM)
+        data = bytearray()
+        async for chunk in request.content.iter_any():
+            data += chunk
+            if len(data) > BACKUP_BYTES_MAX:
+                raise TooLarge(f"a backup has at most {BACKUP_BYTES_MAX} bytes")
+        advertised = request.query.get("advertiseAddr", "")
+        key = request.headers.get(KEY_HEADER, "")
+        return answer(await self._backend.restore(RestoreRequest(bytes(data), key, advertised)))

@@ -1,0 +1,41 @@
+"""`/hivewire/challenges`: lets `hivewire machine` verify which node a machine is.
+
+The client sends a nonce through a manager to the node's session, which the node's key
+authenticates, and then asks the machine for it over SSH. Another worker never sees the nonce.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+
+from aiohttp import web
+
+from cluster.api.http.request import Route, answer
+from cluster.model.errors import Invalid
+
+PATH = "/hivewire/challenges"
+NONCES_MAX = 16
+NONCE_LENGTH_MAX = 64
+
+
+class Challenges:
+    """Keeps the latest nonces in memory. Only administrators may add or read them."""
+
+    def __init__(self) -> None:
+        self._nonces: deque[str] = deque(maxlen=NONCES_MAX)
+
+    def routes(self) -> list[Route]:
+        """Return the routes of this endpoint."""
+        return [Route("POST", PATH, self.add), Route("GET", PATH, self.latest)]
+
+    async def add(self, request: web.Request) -> web.Response:
+        """Store the query parameter `nonce`."""
+        nonce = request.query.get("nonce", "")
+        if not nonce.isalnum() or len(nonce) > NONCE_LENGTH_MAX:
+            raise Invalid(f"invalid nonce: expected 1 to {NONCE_LENGTH_MAX} letters and digits")
+        self._nonces.append(nonce)
+        return answer({})
+
+    async def latest(self, _request: web.Request) -> web.Response:
+        """Return the stored nonces, oldest first."""
+        return answer([{"Nonce": nonce} for nonce in self._nonces])

@@ -1,0 +1,108 @@
+"""A manager's client for the `volume_transfers` routes of one untrusted node."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import asynccontextmanager
+from http import HTTPStatus
+from typing import TYPE_CHECKING, TypeVar
+
+import msgspec
+
+from cluster.aio.task_group import TaskGroup
+from cluster.api.backend.interfaces import Backend
+from cluster.model.errors import Conflict, Unavailable
+from cluster.model.node import Node, node_name
+from cluster.model.text import loggable
+
+if TYPE_CHECKING:
+    from cluster.api.http.node_client import NodeCall
+
+RESPONSE_BYTES_MAX = 8 * 1024 * 1024
+_T = TypeVar("_T")
+
+
+class _Refusal(msgspec.Struct):
+    message: str
+
+
+class _Named(msgspec.Struct, rename="pascal"):
+    name: str
+
+
+class _Listing(msgspec.Struct, rename="pascal"):
+    volumes: list[_Named]
+
+
+class VolumePeer:
+    """The source or the target of a move. Methods raise ClusterError, possibly in a group."""
+
+    def __init__(self, backend: Backend, node: Node) -> None:
+        self.id = node.id
+        self.name = node_name(node)
+        self._backend = backend
+
+    async def volumes(self) -> set[str]:
+        """Return the names of the node's volumes."""
+        return {it.name for it in (await self.get("/volumes", _Listing)).volumes}
+
+    async def get(self, path: str, kind: type[_T]) -> _T:
+        """Return a JSON response of the given type."""
+        async with self.request("GET", path) as body:
+            return await self.decode_untrusted(body, kind)
+
+    async def post(self, path: str, value: object) -> None:
+        """Send a value as JSON."""
+
+        async def body() -> AsyncIterator[bytes]:
+            yield msgspec.json.encode(value)
+
+        async with self.request("POST", path, body(), "application/json"):
+            pass
+
+    @asynccontextmanager
+    async def request(
+        self,
+        method: str,
+        path: str,
+        body: AsyncIterator[bytes] | None = None,
+        content_type: str = "application/octet-stream",
+    ) -> AsyncGenerator[AsyncIterator[bytes]]:
+        """Yield the body of a successful response."""
+        from cluster.api.http.node_client import calling  # noqa: PLC0415  (only managers need it)
+
+        headers = {"Transfer-Encoding": "chunked", "Content-Type": content_type} if body else {}
+        async with calling(self._backend, self.id) as call:
+            async with TaskGroup() as group:  # a node whose disk is full responds during the upload
+                sending = group.create_task(call.send(method, path, headers, body))
+                try:
+                    status, _ = await call.read_head_untrusted()
+                except Unavailable as error:
+                    raise self._disconnected() from error
+                sending.cancel()
+            if status != HTTPStatus.OK:
+                refusal = await self.decode_untrusted(self._body(call), _Refusal)
+                raise Conflict(f"node {self.name}: {loggable(refusal.message)}")
+            yield self._body(call)
+
+    async def decode_untrusted(self, body: AsyncIterator[bytes], kind: type[_T]) -> _T:
+        """Read and decode a JSON body of at most `RESPONSE_BYTES_MAX`."""
+        data = bytearray()
+        async for piece in body:
+            data += piece
+            if len(data) > RESPONSE_BYTES_MAX:
+                raise Unavailable(f"node {self.name} sent an oversized response")
+        try:
+            return msgspec.json.decode(data, type=kind)
+        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+            raise Unavailable(f"node {self.name} sent an invalid response") from error
+
+    async def _body(self, call: NodeCall) -> AsyncIterator[bytes]:
+        try:
+            async for piece in call.body_untrusted():
+                yield piece
+        except Unavailable as error:
+            raise self._disconnected() from error
+
+    def _disconnected(self) -> Unavailable:
+        return Unavailable(f"lost the connection to node {self.name} (see its log)")

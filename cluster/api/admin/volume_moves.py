@@ -1,0 +1,314 @@
+"""`/hivewire/volume-moves`: the manager that receives the request relays volumes between nodes.
+
+The response is a stream of `Progress` lines. The move is aborted if the client disconnects, and
+its lease expires if this manager fails. See `docs/decisions/0024-volume-moves.md`.
+
+Invariants: the source is only read. The bindings change last, after all copies are verified and
+durable on the target.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+import msgspec
+from aiohttp import web
+
+from cluster.aio.task_group import TaskGroup, causes
+from cluster.api.admin.volume_client import VolumePeer
+from cluster.api.admin.volume_transfers import EXPORT_PATH, IMAGE_PATH, STAGING_PATH, ImageRequest
+from cluster.api.backend.interfaces import Backend
+from cluster.api.http.lookup import find_node
+from cluster.api.http.request import Route, fresh_snapshot, require_same_release
+from cluster.api.http.streaming import Write, stream_written
+from cluster.control.slots import is_live, is_wanted
+from cluster.control.volume_moves import LEASE_S, check_move, volume_group
+from cluster.model.container import is_container_image
+from cluster.model.errors import ClusterError, Conflict, Invalid, Unavailable
+from cluster.model.ids import new_id
+from cluster.model.node import Availability, Node, NodeState
+from cluster.model.task import Task, TaskState, slot_name
+from cluster.model.volume import VolumeMove
+from cluster.state.changes import AdvanceMove, BeginMove, MoveStep
+from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS
+from cluster.state.volume_moves import running_users
+from cluster.volumes.catalog import Volume
+from cluster.volumes.driver import check_name
+
+logger = logging.getLogger(__name__)
+
+PROGRESS_PERIOD_S = 0.25
+RENEW_PERIOD_S = LEASE_S / 10
+RETRY_S = 0.5
+STOP_MARGIN_S = 60.0
+"""Time for the users to stop, in addition to their longest grace period."""
+START_TIMEOUT_S = 120.0
+VOLUME_BYTES_MAX = 2**60
+
+
+class Progress(msgspec.Struct, rename="pascal", omit_defaults=True):
+    """One line of the response. The last one has `done` or `error`."""
+
+    status: str = ""
+    current_bytes: int = 0
+    total_bytes: int = 0
+    done: bool = False
+    error: str = ""
+
+
+class VolumeMoves:
+    """Moves volumes."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    def routes(self) -> list[Route]:
+        """Return the routes of this resource."""
+        return [Route("POST", "/hivewire/volume-moves", self.move)]
+
+    async def move(self, request: web.Request) -> web.StreamResponse:
+        """Run the move given by the query parameters `volume`, `from` and `to`."""
+        snapshot = await fresh_snapshot(self._backend)
+        require_same_release(snapshot)
+        name = request.query.get("volume", "")
+        check_name(name)
+        source, target = (find_node(snapshot, request.query.get(it, "")) for it in ("from", "to"))
+        if source.id == target.id:
+            raise Invalid(f"volume {name} is already on that node")
+        return await stream_written(
+            request,
+            {"Content-Type": "application/x-ndjson"},
+            lambda write: _Mover(self._backend, name, source, target, write).run(),
+        )
+
+
+class _Mover:
+    """Runs one move."""
+
+    def __init__(
+        self, backend: Backend, name: str, source: Node, target: Node, write: Write
+    ) -> None:
+        self._backend = backend
+        self._name = name
+        self._source, self._target = VolumePeer(backend, source), VolumePeer(backend, target)
+        self._write = write
+        self._move = VolumeMove(
+            new_id(backend.rng), (name,), source.id, target.id, self._target.name
+        )
+        self._staging = f"{STAGING_PATH}/{self._move.id}"
+        self._users: Sequence[Task] = ()
+        self._holds_lease = False
+        self._outcome = f"The volume remains on node {self._source.name}"
+
+    async def run(self) -> None:
+        """Move the volumes, and report the result to the client."""
+        try:
+            await self._transfer()
+        except* ClusterError as errors:
+            cause = causes(errors)[0]
+            logger.warning("volume move failed: volume=%s error=%s", self._name, cause)
+            text = f"failed to move volume {self._name}: {cause}\n{self._outcome}."
+            await self._report(Progress(error=text))
+        else:
+            logger.info("volume moved: volume=%s node=%s", self._name, self._target.id)
+            await self._await_users()
+
+    async def _transfer(self) -> None:
+        self._check_nodes()
+        try:
+            async with TaskGroup() as group:
+                supervisor = group.create_task(self._supervise())
+                sizes = await self._plan()
+                staging = f"{self._staging}?size={sum(sizes.values())}"
+                async with self._target.request("POST", staging):
+                    await self._pull_images()
+                    await self._stop_users()
+                    for name, size_bytes in sizes.items():
+                        await self._copy(name, size_bytes)
+                    for name in sizes:
+                        await self._verify(name)
+                    await self._install()
+                supervisor.cancel()
+            await self._complete()
+        finally:
+            if self._holds_lease:
+                with suppress(ClusterError):  # the lease then expires
+                    await self._backend.propose([AdvanceMove(self._move.id, MoveStep.ABORT)])
+
+    async def _supervise(self) -> None:
+        """Renew the lease, and fail as soon as the move cannot succeed."""
+        while True:
+            await asyncio.sleep(RENEW_PERIOD_S)
+            self._check_nodes()
+            if self._holds_lease:
+                await self._advance(MoveStep.RENEW)
+                if self._move.id not in self._backend.snapshot().moves:
+                    raise Conflict("the move's lease has expired")
+
+    def _check_nodes(self) -> None:
+        nodes = self._backend.snapshot().nodes
+        for peer in (self._source, self._target):
+            if peer.id not in nodes or nodes[peer.id].state is NodeState.DOWN:
+                raise Conflict(f"node {peer.name} is down")
+        if (availability := nodes[self._target.id].spec.availability) is not Availability.ACTIVE:
+            raise Conflict(f"node {self._target.name} has availability {availability}. Activate it")
+
+    async def _plan(self) -> dict[str, int]:
+        """Check the move without stopping anything, and return each volume's size in bytes."""
+        present, taken = await self._source.volumes(), await self._target.volumes()
+        names = volume_group(self._backend.snapshot(), self._name, self._source.id, present - taken)
+        self._move = replace(self._move, volumes=names)
+        self._check_target(taken)
+        sizes: dict[str, int] = {}
+        for name in names:
+            if name.startswith("/") or "{{" in name:
+                raise Conflict(f"its users also need {name}, which is specific to the node")
+            size_bytes = await self._source.get(f"{EXPORT_PATH}/{name}/size", int)
+            sizes[name] = min(max(1, size_bytes), VOLUME_BYTES_MAX)
+        if others := ", ".join(names[1:]):
+            await self._report(Progress(f"Also moving {others}, which the same tasks use"))
+        return sizes
+
+    def _check_target(self, taken: set[str]) -> None:
+        self._check_nodes()
+        snapshot, target = self._backend.snapshot(), self._target
+        check_move(snapshot, self._move, self._backend.now())
+        if names := sorted(taken.intersection(self._move.volumes)):
+            is_stale = all(target.id in snapshot.stale_copies.get(it, {}) for it in names)
+            raise Conflict(
+                f"node {target.name} already has {'a stale copy of' if is_stale else 'a volume'} "
+                f"{', '.join(names)}. If you no longer need it, run "
+                f"`hivewire volume rm --node {target.name} {' '.join(names)}`"
+            )
+
+    async def _pull_images(self) -> None:
+        """Make sure that the target has the images of the running users, before they stop."""
+        snapshot = self._backend.snapshot()
+        logins = {
+            service.spec.task.image: service.spec.task.registry_auth
+            for user in filter(is_live, running_users(snapshot, self._move))
+            if (service := snapshot.services.get(user.service))
+        }
+        for image in filter(is_container_image, sorted(logins)):
+            await self._report(Progress(f"Pulling {image.partition('@')[0]}"))
+            await self._target.post(IMAGE_PATH, ImageRequest(image, logins[image]))
+
+    async def _stop_users(self) -> None:
+        move = self._move
+        users = running_users(self._backend.snapshot(), move)
+        self._users = list(filter(is_live, users))
+        try:
+            await self._backend.propose([BeginMove(move)])
+        finally:
+            self._holds_lease = True  # an interrupted proposal may have been committed
+        if users:
+            await self._report(Progress(f"Stopping {_slots(users)}"))
+        timeout_s = STOP_MARGIN_S + max((it.spec.stop_grace_s for it in users), default=0)
+        if not await self._wait(lambda it: it.moves.get(move.id, move).is_stopped, timeout_s):
+            raise Conflict(f"its users did not stop within {timeout_s:g} s")
+
+    async def _copy(self, name: str, size_bytes: int) -> None:
+        status, clock = f"Copying {name}", asyncio.get_running_loop().time
+
+        async def counted(pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+            copied_bytes, due_at = 0, clock()
+            async for piece in pieces:
+                if clock() >= due_at:
+                    await self._report(Progress(status, min(copied_bytes, size_bytes), size_bytes))
+                    due_at = clock() + PROGRESS_PERIOD_S
+                copied_bytes += len(piece)
+                yield piece
+
+        async with (
+            self._source.request("GET", f"{EXPORT_PATH}/{name}/data") as data,
+            self._target.request("PUT", f"{self._staging}/{name}/data", counted(data)),
+        ):
+            await self._report(Progress(status, size_bytes, size_bytes))
+
+    async def _verify(self, name: str) -> None:
+        """Read both volumes again, which also detects writes to the source during the copy."""
+        await self._report(Progress(f"Verifying {name}"))
+        async with TaskGroup() as group:
+            original = group.create_task(self._source.get(f"{EXPORT_PATH}/{name}/digest", str))
+            copy = group.create_task(self._target.get(f"{self._staging}/{name}/digest", str))
+        if original.result() != copy.result():
+            raise Conflict(
+                f"the copy of {name} differs from the original. Check that no other process "
+                "writes to it, and that the target's file system supports its metadata"
+            )
+
+    async def _install(self) -> None:
+        names = self._move.volumes
+        entries = {it: await self._source.get(f"{EXPORT_PATH}/{it}", Volume) for it in names}
+        self._check_target(await self._target.volumes())
+        await self._advance(MoveStep.INSTALL)
+        for name, entry in entries.items():
+            await self._target.post(f"{self._staging}/{name}", entry)
+
+    async def _complete(self) -> None:
+        self._outcome = "No data was lost: `hivewire volume ls` shows which copy is current"
+        try:
+            await self._advance(MoveStep.COMPLETE)
+        except Conflict:  # an attempt that timed out may have been committed
+            stale = (await self._backend.fresh_snapshot()).stale_copies.get(self._name, {})
+            if stale.get(self._source.id) != self._target.id:
+                raise
+        self._holds_lease = False
+
+    async def _await_users(self) -> None:
+        users, source, names = self._users, self._source.name, self._move.volumes
+        result = (
+            f"Moved {', '.join(names)} to node {self._target.name}. To delete the stale copy on "
+            f"node {source}, run `hivewire volume rm --node {source} {' '.join(names)}`"
+        )
+        if users:
+            await self._report(Progress(f"Starting {_slots(users)}"))
+        if await self._wait(lambda it: not _starting(it, users), START_TIMEOUT_S):
+            await self._report(Progress(result, done=True))
+        else:
+            late = _slots(_starting(self._backend.snapshot(), users))
+            text = f"{result}\nNot running yet: {late}. See `hivewire service ps --no-trunc`"
+            await self._report(Progress(error=text))
+
+    async def _advance(self, step: MoveStep) -> None:
+        """Commit a step, retrying during an election."""
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + LEASE_S
+        while clock() < deadline:
+            with suppress(Unavailable):
+                await self._backend.propose([AdvanceMove(self._move.id, step)])
+                return
+            await asyncio.sleep(RETRY_S)
+        raise Unavailable("the cluster has no leader")
+
+    async def _wait(self, condition: Callable[[Snapshot], bool], timeout_s: float) -> bool:
+        with self._backend.watch() as changed, suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while not condition(self._backend.snapshot()):
+                    await changed.wait()
+                    changed.clear()
+        return condition(self._backend.snapshot())
+
+    async def _report(self, progress: Progress) -> None:
+        await self._write(msgspec.json.encode(progress) + b"\n")
+
+
+def _slots(tasks: Sequence[Task]) -> str:
+    return ", ".join(sorted(set(map(slot_name, tasks))))
+
+
+def _starting(snapshot: Snapshot, users: Sequence[Task]) -> list[Task]:
+    """Return the replacements of the stopped users that do not run yet."""
+    return [
+        task
+        for user in users
+        for task in snapshot.tasks.by_service.get(user.service, NO_TASKS).values()
+        if task.slot == user.slot
+        and is_wanted(task)
+        and task.status.state not in (TaskState.RUNNING, TaskState.COMPLETE)
+    ]

@@ -1,0 +1,207 @@
+"""The source's and the target's side of a volume move. Managers call these routes.
+
+A staging area on the target exists only while the request that opened it is connected, so a lost
+manager leaves no partial copy. Tasks see a copy only after it was installed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from asyncio.subprocess import PIPE, Process
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import cast
+
+import msgspec
+from aiohttp import web
+
+from cluster.api.backend.interfaces import Backend
+from cluster.api.docker_json.fields import UINT64_MAX
+from cluster.api.docker_json.formats import whole_number
+from cluster.api.engine.volumes import ended_tasks
+from cluster.api.http.request import Handler, Route, answer, read_body_untrusted
+from cluster.api.http.streaming import (
+    cut_off_on_error,
+    pieces_of,
+    stream,
+    stream_written,
+    while_connected,
+)
+from cluster.images.image import ImageFailure
+from cluster.linux.confinement import helper_command
+from cluster.model.errors import Conflict, Invalid
+from cluster.volumes.catalog import Volume
+
+EXPORT_PATH = "/hivewire/volume-exports"
+STAGING_PATH = "/hivewire/volume-staging"
+IMAGE_PATH = "/hivewire/volume-images"
+HELPERS_MAX = 8
+"""Concurrent helper processes. More are refused: two nodes that wait could deadlock."""
+RELEASE_ATTEMPTS_MAX, RELEASE_RETRY_S = 50, 0.2
+"""How long to wait until the agent has cleaned up after a task that the managers have deleted."""
+
+
+class ImageRequest(msgspec.Struct):
+    """An image reference, and its X-Registry-Auth value or an empty string."""
+
+    image: str
+    auth: str
+
+
+class VolumeTransfers:
+    """Exports this node's volumes, and imports those of other nodes."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._helpers = asyncio.Semaphore(HELPERS_MAX)
+
+    def routes(self) -> list[Route]:
+        """Return the routes of this resource."""
+        routes: list[tuple[str, str, Handler]] = [
+            ("GET", EXPORT_PATH + "/{name}", self.describe),
+            ("GET", EXPORT_PATH + "/{name}/size", self.measure),
+            ("GET", EXPORT_PATH + "/{name}/data", self.export),
+            ("GET", EXPORT_PATH + "/{name}/digest", self.digest),
+            ("POST", IMAGE_PATH, self.ensure_image),
+            ("POST", STAGING_PATH + "/{move}", self.open_staging),
+            ("PUT", STAGING_PATH + "/{move}/{name}/data", self.receive),
+            ("GET", STAGING_PATH + "/{move}/{name}/digest", self.digest),
+            ("POST", STAGING_PATH + "/{move}/{name}", self.install),
+        ]
+        return [Route(method, path, _reporting_disk_errors(it)) for method, path, it in routes]
+
+    async def describe(self, request: web.Request) -> web.Response:
+        """Return a volume's catalog entry."""
+        return answer(await self._find(request))
+
+    async def measure(self, request: web.Request) -> web.Response:
+        """Return the bytes to copy, or refuse a volume that cannot be moved."""
+        directory = self._backend.volumes.mount_point(await self._find(request))
+        return await self._query(request, "measure", directory)
+
+    async def digest(self, request: web.Request) -> web.Response:
+        """Return the SHA-256 of the data and metadata of an unused volume, or of a staged copy."""
+        locate = self._staged if "move" in request.match_info else self._unused
+        return await self._query(request, "digest", await locate(request))
+
+    async def export(self, request: web.Request) -> web.StreamResponse:
+        """Stream an unused volume."""
+
+        async def read(process: Process) -> AsyncIterator[bytes]:
+            async for piece in pieces_of(cast("asyncio.StreamReader", process.stdout)):
+                yield piece
+            await _finish(process)
+
+        async with self._helper("pack", await self._unused(request)) as process:
+            pieces = cut_off_on_error(request, read(process))
+            return await stream(request, "application/octet-stream", pieces)
+
+    async def ensure_image(self, request: web.Request) -> web.Response:
+        """Pull the image of an `ImageRequest`, unless this node already has it."""
+        try:
+            wanted = msgspec.convert(await read_body_untrusted(request), ImageRequest)
+            pull = self._backend.images.ensure(wanted.image, wanted.auth, is_restart=True)
+            await while_connected(request, pull)
+        except msgspec.ValidationError as error:
+            raise Invalid(f"invalid image request: {error}") from error
+        except ImageFailure as error:
+            raise Conflict(f"failed to pull the image: {error}") from error
+        return answer(None)
+
+    async def open_staging(self, request: web.Request) -> web.StreamResponse:
+        """Keep a staging area for `size` bytes until the caller disconnects."""
+        size_bytes = whole_number(request.query.get("size", ""), UINT64_MAX) or 0
+        async with self._backend.volumes.staging(request.match_info["move"], size_bytes):
+            return await stream_written(request, {}, lambda _: asyncio.Future[None]())
+
+    async def receive(self, request: web.Request) -> web.Response:
+        """Unpack an exported volume into the staging area, and flush it to disk."""
+
+        async def write(process: Process) -> None:
+            pipe = cast("asyncio.StreamWriter", process.stdin)
+            with suppress(ConnectionError):  # the helper reports the cause
+                async for piece in request.content.iter_any():
+                    pipe.write(piece)
+                    await pipe.drain()
+            pipe.close()
+            await _finish(process)
+
+        directory = await self._staged(request)
+        await asyncio.to_thread(directory.mkdir, parents=True)
+        async with self._helper("unpack", directory) as process:
+            await while_connected(request, write(process))
+        return answer(None)
+
+    async def install(self, request: web.Request) -> web.Response:
+        """Turn a staged copy into a volume. The body is the source's catalog entry."""
+        try:
+            volume = msgspec.convert(await read_body_untrusted(request), Volume)
+        except msgspec.ValidationError as error:
+            raise Invalid(f"invalid volume: {error}") from error
+        # The source is untrusted: driver options would let it mount this node's directories.
+        safe = Volume(
+            request.match_info["name"],
+            self._backend.now(),
+            volume.labels,
+            is_being_filled=volume.is_being_filled,
+        )
+        await self._backend.volumes.install(request.match_info["move"], safe)
+        return answer(None)
+
+    async def _find(self, request: web.Request) -> Volume:
+        volume = await self._backend.volumes.find(request.match_info["name"])
+        if volume.options:
+            raise Conflict(f"volume {volume.name} has driver options, so its data is external")
+        return volume
+
+    async def _unused(self, request: web.Request) -> Path:
+        """Return a volume's directory, unless a task uses it that the managers may not know."""
+        store, volume = self._backend.volumes, await self._find(request)
+        for _ in range(RELEASE_ATTEMPTS_MAX):
+            users = set(await store.users(volume.name))
+            if users <= {task.id for task in ended_tasks(self._backend)}:
+                return store.mount_point(volume)
+            await asyncio.sleep(RELEASE_RETRY_S)
+        raise Conflict(f"volume {volume.name} is still in use")
+
+    async def _staged(self, request: web.Request) -> Path:
+        match = request.match_info
+        return await self._backend.volumes.staged(match["move"], match["name"])
+
+    async def _query(self, request: web.Request, verb: str, directory: Path) -> web.Response:
+        async with self._helper(verb, directory) as process:
+            return answer(msgspec.Raw(await while_connected(request, _finish(process))))
+
+    @asynccontextmanager
+    async def _helper(self, verb: str, directory: Path) -> AsyncGenerator[Process]:
+        if self._helpers.locked():
+            raise Conflict(f"{HELPERS_MAX} volumes are already being moved")
+        command = helper_command("cluster.volumes.archive", verb, str(directory))
+        async with self._helpers:
+            process = await asyncio.create_subprocess_exec(
+                *command, stdin=PIPE, stdout=PIPE, stderr=PIPE, env={}
+            )
+            try:
+                yield process
+            finally:
+                with suppress(ProcessLookupError):
+                    process.kill()
+                await process.communicate()
+
+
+async def _finish(process: Process) -> bytes:
+    output, errors = await process.communicate()
+    if process.returncode:
+        raise Conflict(errors.decode(errors="replace").strip() or "the helper process was killed")
+    return output
+
+
+def _reporting_disk_errors(handler: Handler) -> Handler:
+    async def reporting(request: web.Request) -> web.StreamResponse:
+        try:
+            return await handler(request)
+        except OSError as error:
+            raise Conflict(str(error)) from error
+
+    return reporting

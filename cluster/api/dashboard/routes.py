@@ -1,0 +1,151 @@
+"""`/hivewire/ui/`: the page's files, streams and actions; `/hivewire/report`: this node's reports.
+
+A stream is server-sent events. Each event is `{"now": UNIX_TIME, "changes": {TABLE: {KEY: ROW}}}`:
+all rows at first, then those that changed, and null for those that are gone. The page names only
+relative addresses, so it works under any path.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+
+import msgspec
+from aiohttp import web
+
+from cluster.api.backend.interfaces import Backend
+from cluster.api.dashboard.actions import perform_untrusted
+from cluster.api.dashboard.collector import CONNECTIONS_MAX
+from cluster.api.dashboard.detail import watch_service
+from cluster.api.dashboard.overview import REPORT_PATH, Overview
+from cluster.api.dashboard.rows import Tables, Viewer, changes
+from cluster.api.dashboard.sampling import report_node, report_service
+from cluster.api.engine.events import Events
+from cluster.api.http.access import is_read_only
+from cluster.api.http.request import Route, answer, read_body_untrusted
+from cluster.api.http.streaming import Write, stream_written
+from cluster.model.errors import NotFound, Unavailable
+from cluster.model.ids import ServiceId
+
+PREFIX = "/hivewire/ui"
+HEARTBEAT_S = 2.0
+"""An event without changes comes after this long, so that both ends notice a dead connection."""
+STREAMS_MAX = {"cluster": 32, "service": 8, "report": 32}
+"""Open at one time, by kind. Each stream of a service has its own connection to every node."""
+ADMIN_STREAMS = 2
+"""The last of each kind, which read-only users cannot take."""
+_STATIC = Path(__file__).with_name("static")
+_FILES = {
+    "": "text/html",
+    "app.js": "text/javascript",
+    "app.css": "text/css",
+    "icon.svg": "image/svg+xml",
+}
+_HEADERS = {
+    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
+    "img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; "
+    "frame-ancestors 'none'; require-trusted-types-for 'script'",
+    "X-Content-Type-Options": "nosniff",
+    "Referrer-Policy": "no-referrer",
+    "Cache-Control": "no-store",
+    "X-Accel-Buffering": "no",  # nginx would hold events back
+}
+
+
+class Ui:
+    """Serves the page and the read model."""
+
+    def __init__(self, backend: Backend, events: Events) -> None:
+        self._backend = backend
+        self._places = asyncio.Semaphore(CONNECTIONS_MAX)
+        self._overview = Overview(backend, events, self._places)
+        self._streams = Counter[str]()
+
+    def routes(self) -> list[Route]:
+        """Return the calls that this object answers."""
+        return [
+            *(Route("GET", f"{PREFIX}/{name}", partial(_file, name)) for name in _FILES),
+            Route("GET", f"{PREFIX}/live", self.cluster),
+            Route("GET", f"{PREFIX}/live/{{id}}", self.service),
+            Route("POST", f"{PREFIX}/actions", self.act),
+            Route("GET", REPORT_PATH, self.report),
+            Route("GET", f"{REPORT_PATH}/{{id}}", self.report),
+        ]
+
+    async def cluster(self, request: web.Request) -> web.StreamResponse:
+        """Stream the tables of the cluster."""
+        may_act = self._backend.facts().allows_ui_actions and not is_read_only(request)
+        viewer = {"viewer": {"self": Viewer(may_act)}}
+
+        async def run(write: Write) -> None:
+            send = self._sender(write)
+            await self._overview.watch(lambda tables: send({**tables, **viewer}))
+
+        return await self._stream(request, "cluster", run)
+
+    async def service(self, request: web.Request) -> web.StreamResponse:
+        """Stream the tables of the service with this full id."""
+        service = ServiceId(request.match_info["id"])
+        if not (service.isascii() and service.isalnum()):  # it becomes a path on other nodes
+            raise NotFound(f"service {service} not found")
+        watch = partial(watch_service, self._backend, self._places, service)
+        return await self._stream(request, "service", lambda write: watch(self._sender(write)))
+
+    async def act(self, request: web.Request) -> web.Response:
+        """Perform an action. Its body is JSON, which no other site can make a browser send."""
+        await perform_untrusted(self._backend, await read_body_untrusted(request))
+        return answer({})
+
+    async def report(self, request: web.Request) -> web.StreamResponse:
+        """Stream this node's reports of itself, or of one service."""
+
+        async def run(write: Write) -> None:
+            async def send(report: object) -> None:
+                await write(msgspec.json.encode(report) + b"\n")
+
+            if service := request.match_info.get("id"):
+                await report_service(self._backend, service, send)
+            else:
+                await report_node(self._backend, send)
+
+        return await self._stream(request, "report", run, "application/x-ndjson")
+
+    async def _stream(
+        self,
+        request: web.Request,
+        kind: str,
+        run: Callable[[Write], Awaitable[None]],
+        content_type: str = "text/event-stream",
+    ) -> web.StreamResponse:
+        limit = STREAMS_MAX[kind] - (ADMIN_STREAMS if is_read_only(request) else 0)
+        if self._streams[kind] >= limit:
+            raise Unavailable(f"{self._streams[kind]} such views are open on this node; close one")
+        self._streams[kind] += 1
+        try:
+            return await stream_written(request, _HEADERS | {"Content-Type": content_type}, run)
+        finally:
+            self._streams[kind] -= 1
+
+    def _sender(self, write: Write) -> Callable[[Tables], Awaitable[None]]:
+        """Return a function that writes what has changed since its last call."""
+        clock = asyncio.get_running_loop().time
+        sent: Tables = {}
+        due_at = 0.0
+
+        async def send(tables: Tables) -> None:
+            nonlocal sent, due_at
+            found, sent = changes(sent, tables), tables
+            if found or clock() >= due_at:
+                due_at = clock() + HEARTBEAT_S
+                event = msgspec.json.encode({"now": self._backend.now(), "changes": found})
+                await write(b"data: " + event + b"\n\n")
+
+        return send
+
+
+async def _file(name: str, _request: web.Request) -> web.Response:
+    body = await asyncio.to_thread((_STATIC / (name or "index.html")).read_bytes)
+    return web.Response(body=body, content_type=_FILES[name], charset="utf-8", headers=_HEADERS)

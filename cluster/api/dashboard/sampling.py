@@ -1,0 +1,274 @@
+"""Measures this node for as long as a report is being read.
+
+`report_node` and `report_service` run until they are cancelled. A report that is slow to make comes
+less often, so that watching never takes more than a small share of a node's time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from cluster.aio.task_group import TaskGroup
+from cluster.api.backend.agent_view import AgentView
+from cluster.api.backend.interfaces import Backend, LocalTasks
+from cluster.api.dashboard.merge import targets_of
+from cluster.api.dashboard.reports import (
+    LINES_MAX,
+    TEXT_LENGTH_MAX,
+    Line,
+    Link,
+    Load,
+    NodeReport,
+    Replica,
+    ServiceReport,
+    Traffic,
+)
+from cluster.api.swarm.log_follow import has_output
+from cluster.model.errors import Unavailable
+from cluster.model.ids import TaskId
+from cluster.runtime.base import RuntimeFailure
+from dataplane.driver import NamespaceCounters, port_target, vip_target
+
+PERIOD_S = 3.0
+"""Between two reports of a node."""
+FIRST_PERIOD_S = 0.5
+SERVICE_PERIOD_S = 1.0
+PERIOD_S_MAX = 5.0
+PAUSE_FACTOR = 30
+"""A pause is at least this many times as long as the measuring before it, up to `PERIOD_S_MAX`."""
+TAIL_LINES = 20
+
+Totals = dict[tuple[str, str, str], float]
+"""(what is counted, by whom, for what) -> a count that only grows, until it is reset."""
+
+
+@dataclass(frozen=True, slots=True)
+class Owners:
+    """The services that counters belong to."""
+
+    of_task: Mapping[str, str]
+    of_target: Mapping[str, str]
+    """By virtual IP, published port and name on the web."""
+
+
+async def report_node(backend: Backend, send: Callable[[NodeReport], Awaitable[None]]) -> None:
+    """Send this node's rates and beliefs again and again.
+
+    Raises:
+        Unavailable: it is in no cluster. OSError: its counters cannot be read.
+    """
+    clock = asyncio.get_running_loop().time
+    before, before_at = await _totals(backend), clock()
+    pause_s = FIRST_PERIOD_S
+    while True:
+        await asyncio.sleep(pause_s)
+        began = clock()
+        after, at = await _totals(backend), clock()
+        found = rates(before, after, at - before_at)
+        traffic = traffic_by_service(found, _owners(*_local(backend)))
+        report = NodeReport(_load(found, traffic), traffic, _links(backend, found))
+        before, before_at, pause_s = after, at, _pause_s(PERIOD_S, clock() - began)
+        await send(report)
+
+
+def rates(before: Totals, after: Totals, seconds: float) -> Totals:
+    """Return each counter's growth per second; one that was reset began at 0.
+
+    So did a new counter of connections, if its owner was read before: the kernel makes it at the
+    first one. Any other new counter may only have been missed by the last reading: it has no rate.
+    """
+    owners = {owner for _, owner, _ in before}
+    found: Totals = {}
+    for key, count in after.items():
+        old = before.get(
+            key, 0 if key[0] in ("connections", "errors") and key[1] in owners else count
+        )
+        found[key] = round((count - old if count >= old else count) / seconds, 1)
+    return found
+
+
+def traffic_by_service(found: Totals, owners: Owners) -> dict[str, Traffic]:
+    """Return the rates of the services that are not idle."""
+    traffic = defaultdict[str, Traffic](Traffic)
+    for (kind, task, subject), rate in found.items():
+        own, called = owners.of_task.get(task), owners.of_target.get(subject)
+        if not rate:
+            continue
+        if own and kind in ("received", "sent"):
+            row = traffic[own]
+            row.networks[subject] = row.networks.get(subject, 0) + rate
+            row.received_bytes += rate if kind == "received" else 0
+            row.sent_bytes += rate if kind == "sent" else 0
+        elif called and kind == "connections":
+            traffic[called].connections += rate
+            if own:
+                traffic[own].calls[called] = traffic[own].calls.get(called, 0) + rate
+        elif called and kind == "requests":
+            traffic[called].requests += rate
+        elif called and kind == "errors":
+            traffic[called].errors += rate
+    return dict(traffic)
+
+
+async def report_service(
+    backend: Backend, service: str, send: Callable[[ServiceReport], Awaitable[None]]
+) -> None:
+    """Send what this node has of a service: when it changes, and every `PERIOD_S_MAX`.
+
+    Raises as `report_node` does, in an exception group.
+    """
+    clock = asyncio.get_running_loop().time
+    async with TaskGroup() as group:
+        output = _Output(group)
+        sent, sent_at, meter, read_at = None, 0.0, None, 0.0
+        backends: Mapping[str, set[frozenset[str]]] = {}
+        while True:
+            began = clock()
+            agent, local = _local(backend)
+            tasks = local.assignment.tasks.values()
+            own = [task.id for task in tasks if task.service == service and has_output(task)]
+            output.follow(local, own)
+            targets = [t for t, s in _owners(agent, local).of_target.items() if s == service]
+            if agent.meter != meter or began > read_at + PERIOD_S_MAX:
+                meter, read_at = agent.meter, began
+                backends = await meter.backends([t for t in targets if "/" in t])
+            report = ServiceReport(
+                {target: sorted(map(sorted, sets)) for target, sets in backends.items()},
+                {task: _replica(local, task, output.last[task]) for task in own},
+                output.take(),
+                min((agent.expiries[t] for t in targets if t in agent.expiries), default=None),
+            )
+            pause_s = _pause_s(SERVICE_PERIOD_S, clock() - began)
+            if report != sent or clock() + pause_s > sent_at + PERIOD_S_MAX:
+                sent, sent_at = report, clock()
+                await send(report)
+            await asyncio.sleep(pause_s)
+
+
+class _Output:
+    """Follows the logs of some tasks of this node."""
+
+    def __init__(self, group: TaskGroup) -> None:
+        self._group = group
+        self._lines = deque[Line](maxlen=LINES_MAX)
+        self.last: dict[TaskId, str] = {}
+
+    def follow(self, local: LocalTasks, tasks: list[TaskId]) -> None:
+        for task in set(tasks) - self.last.keys():
+            self._group.create_task(self._read(local, task))
+        self.last = {task: self.last.get(task, "") for task in tasks}
+
+    def take(self) -> list[Line]:
+        lines = list(self._lines)
+        self._lines.clear()
+        return lines
+
+    async def _read(self, local: LocalTasks, task: TaskId) -> None:
+        with contextlib.suppress(RuntimeFailure):  # it was removed meanwhile, or never started
+            lines = local.runtime.logs(task, follow=True, tail=TAIL_LINES, since_ns=0)
+            async with contextlib.aclosing(lines):
+                async for line in lines:
+                    text = line.data[:TEXT_LENGTH_MAX].decode(errors="replace").rstrip()
+                    self.last[task] = text
+                    self._lines.append(Line(task, line.written_at_ns / 1e9, text))
+
+
+def _replica(local: LocalTasks, task: TaskId, last_line: str) -> Replica:
+    report = local.health(task)
+    output = report.results[-1].output.strip() if report.results else ""
+    return Replica(report.health.value, output[:TEXT_LENGTH_MAX], last_line)
+
+
+def _pause_s(period_s: float, took_s: float) -> float:
+    return min(max(period_s, took_s * PAUSE_FACTOR), PERIOD_S_MAX)
+
+
+def _local(backend: Backend) -> tuple[AgentView, LocalTasks]:
+    agent, local = backend.agent_view(), backend.local_tasks()
+    if agent is None or local is None:
+        raise Unavailable("this node is in no cluster, or has just started")
+    return agent, local
+
+
+def _owners(agent: AgentView, local: LocalTasks) -> Owners:
+    targets: dict[str, str] = {n: https.service for https in agent.info.https for n in https.names}
+    records = {(scope, r.service, r.ports): r for scope, _, r in agent.endpoints()}
+    for (scope, service, ports), record in records.items():
+        if record.vip is not None:
+            targets[vip_target(scope, str(record.vip))] = service
+        targets |= {port_target(p.protocol, p.published): service for p in ports if p.published}
+    for info in local.assignment.services.values():
+        targets |= dict.fromkeys(targets_of(info.endpoint), info.id)
+    tasks = local.assignment.tasks.values()
+    for task in tasks:
+        for port in task.host_ports or ():
+            targets.setdefault(port_target(port.protocol, port.published_port), task.service)
+    return Owners({task.id: task.service for task in tasks}, targets)
+
+
+async def _totals(backend: Backend) -> Totals:
+    agent, _ = _local(backend)
+    counters = await agent.meter.counters()
+    totals = _processor_ticks() | _flattened("", counters.node)
+    for task, sandbox in counters.sandboxes.items():
+        totals |= _flattened(task, sandbox)
+    for route in await agent.routes():
+        # Without root the edge also answers at published ports, as routes named `:8080/tcp`.
+        is_port = route.name.startswith(":")
+        target = port_target(route.name.partition("/")[2], route.port) if is_port else route.name
+        edge = f"edge:{route.port}"
+        totals["connections", edge, target] = route.connections
+        totals["requests", edge, target] = route.requests
+        totals["errors", edge, target] = sum(route.failures.values())
+    if (tunnels := await backend.tunnels()) is not None:
+        totals |= {("encrypted", "", peer): t.sent_bytes for peer, t in tunnels.by_node.items()}
+    return totals
+
+
+def _flattened(task: str, counters: NamespaceCounters) -> Totals:
+    return {
+        **{("received", task, n): t.received_bytes for n, t in counters.transfers.items()},
+        **{("sent", task, n): t.sent_bytes for n, t in counters.transfers.items()},
+        **{("connections", task, target): n for target, n in counters.balanced.items()},
+        **{("errors", task, target): n for target, n in counters.refused.items()},
+    }
+
+
+def _processor_ticks() -> Totals:
+    """Return the machine's busy and idle time (proc_stat(5))."""
+    with Path("/proc/stat").open() as file:
+        user, nice, system, idle, waiting, *interrupts = map(int, file.readline().split()[1:9])
+    busy = user + nice + system + sum(interrupts)
+    return {("busy", "", ""): busy, ("idle", "", ""): idle + waiting}
+
+
+def _load(found: Totals, traffic: Mapping[str, Traffic]) -> Load:
+    busy, idle = found["busy", "", ""], found["idle", "", ""]
+    lines = map(str.split, Path("/proc/meminfo").read_text().splitlines())
+    memory = {words[0]: int(words[1]) for words in lines}
+    return Load(
+        cpu=round(busy / (busy + idle or 1), 2),
+        memory=round(max(0, 1 - memory["MemAvailable:"] / memory["MemTotal:"]), 2),
+        received_bytes=round(sum(each.received_bytes for each in traffic.values())),
+        sent_bytes=round(sum(each.sent_bytes for each in traffic.values())),
+        tunnels={key[2]: rate for key, rate in found.items() if key[:2] == ("sent", "") and rate},
+    )
+
+
+def _links(backend: Backend, found: Totals) -> dict[str, Link]:
+    gossip = backend.gossip()
+    return {
+        member.node_id: Link(
+            "relayed"
+            if member.is_relay_only and member.state.name == "ALIVE"
+            else member.state.name.lower(),
+            None if member.round_trip_s is None else round(member.round_trip_s * 1e3, 1),
+            found.get(("encrypted", "", member.node_id)),
+        )
+        for member in (() if gossip is None else gossip.peer.members()[1:])
+    }

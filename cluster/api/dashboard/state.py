@@ -1,0 +1,288 @@
+"""Turns a snapshot into rows, and decides what is wrong with each (pure).
+
+Page and terminal only show `level` and `problem`, so they always agree.
+
+Invariant: `ServiceRows` returns the same as a new one would; it only saves time.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from ipaddress import IPv4Network
+
+from cluster.api.dashboard.rows import (
+    EventRow,
+    Level,
+    NetworkRow,
+    NodeRow,
+    ServiceRow,
+    TaskRow,
+    Update,
+)
+from cluster.api.dashboard.timeline import failures, has_failed, replica_name
+from cluster.control.slot_updates import EligibleNodes
+from cluster.control.slots import SlotKey, slot_key
+from cluster.model.acme_certificate import certificate_key
+from cluster.model.conditions import describe_conditions
+from cluster.model.ids import NodeId, ServiceId
+from cluster.model.network import Network
+from cluster.model.node import Node, NodeState, node_name
+from cluster.model.service import PublishMode, RestartCondition, Service, ServiceMode, UpdateState
+from cluster.model.task import Task, TaskState, is_ended
+from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS
+
+RECENT_S = 120.0
+"""How long a restart or a rollback stays a warning: a crash loop looks fine between two crashes."""
+_RESERVED_ADDRESSES = 3
+"""Network, gateway and broadcast."""
+_FAILED = ("failed", "rejected")
+_UPDATES: Mapping[UpdateState, Level] = {
+    UpdateState.UPDATING: "warning",
+    UpdateState.PAUSED: "critical",
+    UpdateState.ROLLBACK_STARTED: "warning",
+    UpdateState.ROLLBACK_PAUSED: "critical",
+}
+
+
+def node_row(node: Node, leader: NodeId | None, belief: str) -> NodeRow:
+    """Return a node's row; belief: its state in this node's gossip, which knows first."""
+    state, problem = node.state.value, ""
+    level: Level = "ok"
+    if node.state is NodeState.DOWN:
+        level, problem = "critical", f"is down: {node.message}".removesuffix(": ")
+    elif node.state is NodeState.DISCONNECTED:
+        level, problem = "warning", "is restarting its daemon"
+    elif belief in ("dead", "left"):
+        state, level, problem = "unreachable", "critical", "does not answer gossip"
+    elif belief == "suspect":
+        state, level, problem = belief, "warning", "has missed a gossip probe"
+    elif node.state is not NodeState.READY:
+        level, problem = "warning", "has no session with a manager"
+    elif node.description.conditions:
+        level, problem = "warning", describe_conditions(node.description.conditions)
+    return NodeRow(
+        name=node_name(node),
+        role="leader" if node.id == leader else node.spec.role.value,
+        state=state,
+        availability=node.spec.availability.value,
+        level=level,
+        problem=problem,
+        address=node.address,
+        version=node.description.engine_version,
+        cpus=node.description.nano_cpus / 1e9,
+        memory_bytes=node.description.memory_bytes,
+    )
+
+
+def network_row(network: Network) -> NetworkRow:
+    """Return a network's row."""
+    spec = network.spec
+    ranges = [subnet.ip_range for subnet in spec.subnets if subnet.ip_range]
+    size = IPv4Network(network.subnet).num_addresses - _RESERVED_ADDRESSES if network.subnet else 0
+    capacity = min([size, *(IPv4Network(each, strict=False).num_addresses for each in ranges)])
+    return NetworkRow(spec.name, network.subnet, capacity, network.vni, spec.is_encrypted)
+
+
+def task_rows(tasks: Collection[Task], lost: Collection[str], now: float) -> dict[str, TaskRow]:
+    """Return the rows of one service's tasks; lost: ids of nodes that are down or unreachable."""
+    rows: dict[str, TaskRow] = {}
+    latest: dict[SlotKey, Task] = {}
+    for task in sorted(tasks, key=lambda task: task.meta.created_at):
+        slot = slot_key(task)
+        state, level, problem = _diagnose(task, latest.get(slot), lost, now)
+        latest[slot] = task
+        is_open = task.status.state is TaskState.RUNNING and not task.status.is_opening
+        rows[task.id] = TaskRow(
+            name=replica_name(task),
+            service=task.service,
+            node=task.node or "",
+            state=state,
+            level=level,
+            problem=problem,
+            since=task.status.timestamp,
+            is_serving=is_open and level != "ended" and task.node not in lost,
+            addresses={a.network: a.address for a in task.attachments},
+        )
+    return rows
+
+
+def _diagnose(
+    task: Task, previous: Task | None, lost: Collection[str], now: float
+) -> tuple[str, Level, str]:
+    """Return a task's state, level and problem; previous: the task before it in its slot."""
+    status = task.status
+    state = "starting" if status.is_opening else status.state.name.lower()
+    if is_ended(status.state):
+        return status.state.name.lower(), "ended", status.error
+    if is_ended(task.desired_state):
+        return "lost" if task.node in lost else "stopping", "ended", status.error
+    level: Level = "warning"
+    crash = previous.status if previous is not None and has_failed(previous) else None
+    if task.node in lost:
+        state, level, problem = "lost", "critical", "its node does not answer"
+    elif status.error and status.state is TaskState.RUNNING:
+        state, level, problem = "unhealthy", "critical", status.error
+    elif crash is not None and state != "running":
+        state, level, problem = "restarting", "critical", status.error or crash.error
+    elif state != "running":
+        problem = status.error
+    elif crash is not None and now < crash.timestamp + RECENT_S:
+        problem = f"restarted after {crash.error}"
+    else:
+        level, problem = "ok", ""
+    return state, level, problem
+
+
+@dataclass(frozen=True, slots=True)
+class _Entry:
+    """The rows of one service, and what they were made of."""
+
+    inputs: tuple[object, ...]
+    valid_until: float
+    service: ServiceRow | None
+    """None: its tasks are standalone containers, or it was removed."""
+    tasks: dict[str, TaskRow]
+    failures: dict[str, EventRow]
+
+
+class ServiceRows:
+    """The rows of services, tasks and failures; only those of changed services are made again."""
+
+    def __init__(self) -> None:
+        self._entries: dict[ServiceId, _Entry] = {}
+        self.services: dict[str, ServiceRow] = {}
+        self.tasks: dict[str, TaskRow] = {}
+        self.failures: dict[str, EventRow] = {}
+
+    def update(self, snapshot: Snapshot, lost: frozenset[str], now: float) -> None:
+        """Replace the tables if anything has changed; see `task_rows`."""
+        entries: dict[ServiceId, _Entry] = {}
+        for key in snapshot.services.keys() | snapshot.tasks.by_service.keys():
+            service = snapshot.services.get(key)
+            group = snapshot.tasks.by_service.get(key, NO_TASKS)
+            nodes = snapshot.nodes if service and service.spec.mode.is_global else None
+            inputs = (service, group, lost, snapshot.certificates, nodes)
+            entry = self._entries.get(key)
+            if entry is None or entry.inputs != inputs or now >= entry.valid_until:
+                tasks = task_rows(group.values(), lost, now)
+                row = _service_row(service, snapshot, tasks, now) if service else None
+                failed = failures(group.values())
+                entry = _Entry(inputs, _valid_until(service, failed, now), row, tasks, failed)
+            entries[key] = entry
+        if entries != self._entries:
+            self._entries = entries
+            self.services = {key: e.service for key, e in entries.items() if e.service}
+            self.tasks, self.failures = {}, {}
+            for entry in entries.values():
+                self.tasks |= entry.tasks
+                self.failures |= entry.failures
+
+
+def _valid_until(service: Service | None, failed: Mapping[str, EventRow], now: float) -> float:
+    """Return when the next warning expires."""
+    times = [event.at for event in failed.values()]
+    if service is not None and service.update_status is not None:
+        times.append(service.update_status.completed_at)
+    return min((at + RECENT_S for at in times if at + RECENT_S > now), default=math.inf)
+
+
+def _service_row(
+    service: Service, snapshot: Snapshot, tasks: Mapping[str, TaskRow], now: float
+) -> ServiceRow:
+    spec, status, endpoint = service.spec, service.update_status, service.endpoint
+    group = snapshot.tasks.by_service.get(service.id, NO_TASKS)
+    current = [tasks[t.id] for t in group.values() if t.spec_version == service.spec_version]
+    completed = [row for row in current if spec.mode.is_job and row.state == "complete"]
+    live = [row for row in tasks.values() if row.level != "ended"]
+    ready = len(completed) if spec.mode.is_job else sum(row.state == "running" for row in live)
+    judged, desired = list(tasks.values()), spec.replicas
+    if spec.mode.is_global:  # on a node that is drained or excluded, nothing replaces a failed task
+        usable = EligibleNodes(snapshot).usable(spec.task.placement)
+        judged = [row for row in judged if row.level != "ended" or row.node in usable]
+        wanted = {row.node for row in judged if row.level != "ended" or row.state in _FAILED}
+        desired = len(wanted | {row.node for row in completed})
+    certificate, certificate_error = _certificate(service, snapshot)
+    found = [*_update_problems(service, now), *_task_problems(service, judged, snapshot)]
+    if certificate_error:
+        found.append(("warning", f"certificate: {certificate_error}"))
+    level, problem = min(found, key=lambda each: each[0] != "critical", default=_FINE)
+    vips = {v.network: v.address for v in endpoint.virtual_addresses} if endpoint else {}
+    done = sum(row.is_serving for row in current)
+    update = Update(status.state.value, status.message, status.started_at, done) if status else None
+    return ServiceRow(
+        name=spec.name,
+        image=spec.task.image.partition("@")[0],
+        mode=spec.mode.value,
+        version=service.meta.version,
+        ready=ready,
+        desired=desired,
+        level=level,
+        problem=problem,
+        networks={a.target: vips.get(a.target, "") for a in spec.task.networks},
+        aliases=sorted({alias for a in spec.task.networks for alias in a.aliases}),
+        ports=[
+            f"{p.published_port}:{p.target_port}/{p.protocol}"
+            + (" (host)" if p.mode is PublishMode.HOST else "")
+            for p in (endpoint.ports if endpoint else ())
+        ],
+        web_names=spec.https.names if spec.https else (),
+        certificate=certificate,
+        update=update,
+        can_roll_back=service.previous_spec is not None,
+    )
+
+
+_Problem = tuple[Level, str]
+_FINE: _Problem = ("ok", "")
+
+
+def _update_problems(service: Service, now: float) -> list[_Problem]:
+    status = service.update_status
+    if status is None:
+        return []
+    if status.state is UpdateState.ROLLBACK_COMPLETED and now < status.completed_at + RECENT_S:
+        return [("warning", "the last update was rolled back")]
+    return [(_UPDATES[status.state], status.message)] if status.state in _UPDATES else []
+
+
+def _task_problems(
+    service: Service, tasks: Collection[TaskRow], snapshot: Snapshot
+) -> list[_Problem]:
+    """Return the problems of a service's tasks, which are oldest first."""
+
+    def describe(row: TaskRow) -> str:
+        node = snapshot.nodes.get(NodeId(row.node))
+        place = f" on {node_name(node)}" if node else ""
+        verb = "has" if row.state == "failed" else "is"
+        return f"{row.name}{place} {verb} {row.state}: {row.problem}".removesuffix(": ")
+
+    found: list[_Problem] = [
+        (row.level, describe(row)) for row in tasks if row.level in ("warning", "critical")
+    ]
+    # A slot has no live task during the restart delay, and once the restart policy has given up.
+    spec = service.spec
+    ordered = sorted(tasks, key=lambda row: row.level != "ended")
+    last = {row.node if spec.mode.is_global else row.name: row for row in ordered}.values()
+    may_end = spec.mode.is_job or spec.task.restart.condition is not RestartCondition.ANY
+    alive = sum(row.level != "ended" or (may_end and row.state == "complete") for row in last)
+    if spec.mode.is_global or alive < spec.replicas:
+        found.extend(("critical", describe(r)) for r in last if r.state in _FAILED)
+    if spec.mode is ServiceMode.REPLICATED and alive < spec.replicas:
+        found.append(("warning", f"{spec.replicas - alive} of its replicas are missing"))
+    return found
+
+
+def _certificate(service: Service, snapshot: Snapshot) -> tuple[str, str]:
+    """Return where a service's certificate comes from, and why the last order failed."""
+    https = service.spec.https
+    if https is None:
+        return "", ""
+    if not https.is_automatic:
+        return f"from secret {https.secret}" if https.secret else "", ""
+    found = snapshot.certificates.get(certificate_key(https.names))
+    if found is None:
+        return "ordered", ""
+    return "issued" if found.credential else "failed" if found.error else "ordered", found.error

@@ -1,0 +1,81 @@
+"""Turns the daemon's events and the failed tasks into the rows of one timeline (pure).
+
+Both are kept anyway, so the timeline also shows what happened before anybody looked.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterable, Mapping
+
+from cluster.api.dashboard.rows import EventRow
+from cluster.api.engine.event_diff import CONTAINER, Event
+from cluster.model.task import Task, TaskState
+
+EVENTS_MAX = 500
+_UPDATES = {
+    "updating": "update started",
+    "paused": "update failed and is paused",
+    "completed": "update completed",
+    "rollback_started": "rollback started",
+    "rollback_paused": "rollback failed and is paused",
+    "rollback_completed": "rollback completed",
+}
+
+
+def replica_name(task: Task) -> str:
+    """Return `web.3`; without a slot, the service's name."""
+    return f"{task.service_name}.{task.slot}" if task.slot else task.service_name
+
+
+def has_failed(task: Task) -> bool:
+    """Return whether a task ended with an error, or could not start."""
+    return task.status.state in (TaskState.FAILED, TaskState.REJECTED)
+
+
+def failures(tasks: Iterable[Task]) -> dict[str, EventRow]:
+    """Return a row for each task that has failed, or runs and fails its health check."""
+    return {
+        f"{task.id} {task.status.state}": EventRow(
+            task.status.timestamp,
+            "fault",
+            replica_name(task),
+            f"failed: {task.status.error}" if has_failed(task) else task.status.error,
+        )
+        for task in tasks
+        if has_failed(task) or (task.status.state is TaskState.RUNNING and task.status.error)
+    }
+
+
+def event_row(event: Event) -> EventRow | None:
+    """Return an event in words; None: it is of no interest."""
+    details = event.attributes
+    at, subject = event.time_ns / 1e9, details.get("name", "")
+    if event.kind == CONTAINER:
+        return None
+    if event.action != "update":
+        return EventRow(at, "change", subject, f"{event.kind} {event.action}d")
+    parts = [
+        f"{name} {details[f'{name}.old']} → {details[f'{name}.new']}"
+        for name in ("state", "role", "availability", "conditions", "replicas", "image")
+        if f"{name}.new" in details
+    ]
+    if update := details.get("updatestate.new", ""):
+        parts.append(_UPDATES.get(update, update))
+    if certificate := details.get("certificate"):
+        parts.append(f"certificate {certificate} {details.get('certificate.error', '')}".strip())
+    if not parts:
+        return None
+    is_fault = details.get("state.new") == "down" or certificate == "failed" or "paused" in update
+    if is_fault or details.get("conditions.new", "none") != "none":
+        return EventRow(at, "fault", subject, ", ".join(parts))
+    return EventRow(
+        at, "update" if event.kind == "service" else "change", subject, ", ".join(parts)
+    )
+
+
+def extended(rows: dict[str, EventRow], more: Mapping[str, EventRow]) -> dict[str, EventRow]:
+    """Return the newest `EVENTS_MAX` rows of both."""
+    if more.keys() <= rows.keys():
+        return rows
+    return dict(heapq.nlargest(EVENTS_MAX, {**rows, **more}.items(), key=lambda item: item[1].at))

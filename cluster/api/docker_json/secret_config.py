@@ -1,0 +1,86 @@
+"""Secrets and configs <-> Docker's JSON (pure).
+
+A secret's data goes in and never out.
+"""
+
+from __future__ import annotations
+
+import binascii
+import re
+from base64 import b64encode, urlsafe_b64decode
+from dataclasses import dataclass, field
+
+from cluster.api.docker_json.canonical import canonical
+from cluster.api.docker_json.fields import Fields, Json
+from cluster.api.docker_json.service_view import meta_view
+from cluster.model.errors import Invalid, Unimplemented
+from cluster.model.secret_config import ClusterFile, FileKind
+
+NAME_LENGTH_MAX = 64
+TEMPLATE_DRIVER = "golang"
+_NAME = re.compile(r"[a-zA-Z0-9](?:[-_.]*[A-Za-z0-9])*")
+_INVALID = "rpc error: code = InvalidArgument desc = "
+
+
+@dataclass(frozen=True, slots=True)
+class FileSpec:
+    """What a client writes of a secret or config."""
+
+    name: str
+    labels: dict[str, str]
+    data: bytes = field(repr=False)
+    is_template: bool = False
+
+
+def read_file_spec(kind: FileKind, body: Json) -> FileSpec:
+    """Return the spec in a create or update request; an update may lack the data.
+
+    Raises:
+        Invalid, Unimplemented: with Swarm's words, where it has some.
+    """
+    spec = Fields(canonical(body))
+    if spec.fields("Driver").text("Name"):
+        raise Unimplemented(
+            f"{kind} drivers are plugins, which are not offered: give the {kind}'s data"
+        )
+    templating = spec.fields("Templating").text("Name")
+    if templating not in ("", TEMPLATE_DRIVER):
+        raise Invalid(f"template driver {templating!r} is not offered: use {TEMPLATE_DRIVER!r}")
+    return FileSpec(
+        spec.text("Name"), spec.text_map("Labels"), _data(spec.text("Data")), bool(templating)
+    )
+
+
+def check_file_name(name: str) -> None:
+    """Raise Invalid, in Swarm's words, for a name that no secret or config can have."""
+    if len(name) > NAME_LENGTH_MAX or not _NAME.fullmatch(name):
+        raise Invalid(
+            f"{_INVALID}invalid name, only {NAME_LENGTH_MAX} [a-zA-Z0-9-_.] characters allowed, "
+            "and the start and end character must be [a-zA-Z0-9]"
+        )
+
+
+def check_file_size(kind: FileKind, data: bytes) -> None:
+    """Raise Invalid, in Swarm's words, for data that has no right size."""
+    if not 0 < len(data) < kind.bytes_max:
+        raise Invalid(
+            f"{_INVALID}{kind} data must be larger than 0 and less than {kind.bytes_max} bytes"
+        )
+
+
+def file_view(file: ClusterFile) -> Json:
+    """Return a secret or config as `GET /secrets/{id}` shows it."""
+    spec: Json = {"Name": file.name, "Labels": file.labels}
+    if file.kind is FileKind.CONFIG:
+        spec["Data"] = b64encode(file.data).decode()
+    if file.is_template:
+        spec["Templating"] = {"Name": TEMPLATE_DRIVER}
+    return {"ID": file.id, **meta_view(file.meta), "Spec": spec}
+
+
+def _data(text: str) -> bytes:
+    """Return what base64 in either alphabet stands for, with padding or without."""
+    try:
+        return urlsafe_b64decode(text.translate({43: "-", 47: "_"}).rstrip("=") + "==")
+    except (binascii.Error, ValueError):
+        raise Invalid("Data is no base64") from None

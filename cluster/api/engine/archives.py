@@ -1,0 +1,118 @@
+"""`docker cp`: files into and out of the running containers of this node, as tar streams."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import errno
+from asyncio.subprocess import PIPE
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import TYPE_CHECKING, cast
+
+from aiohttp import web
+
+from cluster.api.backend.interfaces import Backend
+from cluster.api.engine.containers import find_container
+from cluster.api.engine.stats import first_pid
+from cluster.api.http.request import Route, query_flag
+from cluster.api.http.streaming import cut_off_on_error, pieces_of, stream, while_connected
+from cluster.model.errors import Forbidden, Invalid, NotFound
+
+if TYPE_CHECKING:
+    from cluster.runtime.archiver import Verb
+
+PATH = "/containers/{id}/archive"
+STAT_HEADER = "X-Docker-Container-Path-Stat"
+COPIES_MAX = 16
+"""Under way, each a process; more wait."""
+_ERRORS = {errno.ENOENT: NotFound, errno.EROFS: Forbidden, errno.EACCES: Forbidden}
+
+
+class _Archiver:
+    """A running `cluster.runtime.archiver`."""
+
+    def __init__(self, process: asyncio.subprocess.Process) -> None:
+        self._process = process
+        self._input = cast("asyncio.StreamWriter", process.stdin)
+        self._output = cast("asyncio.StreamReader", process.stdout)
+
+    async def headers(self) -> dict[str, str]:
+        line = await self._output.readline()
+        if not line:
+            await self.finish()
+        return {STAT_HEADER: base64.b64encode(line.strip()).decode()}
+
+    async def read(self) -> AsyncIterator[bytes]:
+        async for piece in pieces_of(self._output):
+            yield piece
+        await self.finish()
+
+    async def write(self, pieces: AsyncIterator[bytes]) -> None:
+        with suppress(ConnectionError):  # it has read the archive's end, or failed
+            async for piece in pieces:
+                self._input.write(piece)
+                await self._input.drain()
+        await self.finish()
+
+    async def finish(self) -> None:
+        self._input.close()
+        _, why = await self._process.communicate()
+        if code := self._process.returncode:
+            raise _ERRORS.get(code, Invalid)(f"in the container, {why.decode(errors='replace')}")
+
+
+class Archives:
+    """Reads and writes the files of containers."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._turns = asyncio.Semaphore(COPIES_MAX)
+
+    def routes(self) -> list[Route]:
+        """Return the calls that this object answers."""
+        return [
+            Route("HEAD", PATH, self.stat),
+            Route("GET", PATH, self.download),
+            Route("PUT", PATH, self.upload),
+        ]
+
+    async def stat(self, request: web.Request) -> web.Response:
+        """Answer with a header that describes a path."""
+        async with self._archiver(request, "stat") as archiver:
+            headers = await while_connected(request, archiver.headers())
+            await archiver.finish()
+        return web.Response(headers=headers)
+
+    async def download(self, request: web.Request) -> web.StreamResponse:
+        """Answer with a file or a tree."""
+        async with self._archiver(request, "pack") as archiver:
+            headers = await while_connected(request, archiver.headers())
+            pieces = cut_off_on_error(request, archiver.read())
+            return await stream(request, "application/x-tar", pieces, headers=headers)
+
+    async def upload(self, request: web.Request) -> web.Response:
+        """Unpack the body into a directory; a directory never replaces a file, nor the reverse."""
+        verb: Verb = "unpack-as-task" if query_flag(request, "copyUIDGID") else "unpack"
+        async with self._archiver(request, verb) as archiver:
+            await while_connected(request, archiver.write(request.content.iter_any()))
+        return web.Response()
+
+    @asynccontextmanager
+    async def _archiver(self, request: web.Request, verb: Verb) -> AsyncGenerator[_Archiver]:
+        from cluster.runtime.archiver import command  # noqa: PLC0415  (needed once in a while)
+
+        name, path = request.match_info["id"], request.query.get("path", "")
+        if not path or "\0" in path:
+            raise Invalid(f"invalid path {path!r}")
+        async with self._turns:
+            pid = await first_pid(*find_container(self._backend, name))
+            process = await asyncio.create_subprocess_exec(
+                *command(pid, verb, path), stdin=PIPE, stdout=PIPE, stderr=PIPE, env={}
+            )
+            try:
+                yield _Archiver(process)
+            finally:
+                if process.returncode is None:
+                    process.kill()
+                await process.communicate()

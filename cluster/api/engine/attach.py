@@ -1,0 +1,138 @@
+"""`docker attach`: what a container writes, and types for its terminal or open input.
+
+A client may come before the container starts, as `docker run` does, and then misses nothing. Where
+a container has neither terminal nor open input, clients see its log from then on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator
+
+from aiohttp import web
+
+from cluster.api.backend.interfaces import Backend, LocalTasks
+from cluster.api.docker_json.container import ContainerState, container_state
+from cluster.api.engine.containers import find_container, wait_for_start
+from cluster.api.engine.execs import read_window
+from cluster.api.engine.hijack import converse, is_upgrade
+from cluster.api.http.request import Route, query_flag
+from cluster.model.errors import Conflict
+from cluster.model.ids import TaskId
+from cluster.model.logs import LogStream
+from cluster.runtime.base import RuntimeFailure, Streams
+
+
+class Attachments:
+    """Connects clients with the containers of this node."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    def routes(self) -> list[Route]:
+        """Return the calls that this object answers."""
+        return [
+            Route("POST", "/containers/{id}/attach", self.attach),
+            Route("POST", "/containers/{id}/resize", self.resize),
+        ]
+
+    async def attach(self, request: web.Request) -> web.StreamResponse:
+        """Connect a client with a container until that ends or the client goes."""
+        local, task = find_container(self._backend, request.match_info["id"])
+        options = task.spec.options
+        since_ns = 0
+        if container_state(task) is ContainerState.CREATED:
+            local.runtime.announce_client(task.id)
+        elif not query_flag(request, "logs"):
+            since_ns = int(self._backend.now() * 1e9)
+        attached = _Attached(
+            self._backend,
+            local,
+            task.id,
+            since_ns=since_ns,
+            has_input=query_flag(request, "stdin") and is_upgrade(request),
+        )
+        try:
+            return await converse(request, attached, is_raw=options.has_tty, ended=attached.ended)
+        finally:
+            await attached.close()
+
+    async def resize(self, request: web.Request) -> web.Response:
+        """Set the size of a container's terminal."""
+        local, task = find_container(self._backend, request.match_info["id"])
+        rows, columns = read_window(request)
+        if container_state(task) is not ContainerState.RUNNING:
+            raise Conflict(f"container {request.match_info['id']} is not running")
+        with contextlib.suppress(RuntimeFailure):  # it has no terminal, or has just ended
+            console = await local.runtime.attach(task.id, is_watching=False)
+            console.resize(rows, columns)
+            await console.close()
+        return web.Response(status=200)
+
+
+class _Attached:
+    """A container's streams (see `runtime.base.Streams`), from before its start if need be."""
+
+    def __init__(
+        self,
+        backend: Backend,
+        local: LocalTasks,
+        task: TaskId,
+        *,
+        since_ns: int,
+        has_input: bool,
+    ) -> None:
+        self._backend = backend
+        self._local = local
+        self._task = task
+        self._since_ns = since_ns
+        self._has_input = has_input
+        self._console: Streams | None = None
+        self._is_open = asyncio.Event()
+
+    async def output(self) -> AsyncGenerator[tuple[LogStream, bytes]]:
+        """Yield what the container writes, until it has ended."""
+        await wait_for_start(self._backend, self._task)
+        with contextlib.suppress(RuntimeFailure):  # it has no console, or none any more
+            self._console = await self._local.runtime.attach(self._task)
+        self._is_open.set()
+        if self._console is not None:
+            async for piece in self._console.output():
+                yield piece
+            return
+        lines = self._local.runtime.logs(
+            self._task, follow=True, tail=None, since_ns=self._since_ns
+        )
+        async for line in lines:
+            yield line.stream, line.data
+
+    async def write(self, data: bytes) -> None:
+        """Type this, once it runs."""
+        if self._has_input:
+            await self._is_open.wait()
+            if self._console is not None:
+                await self._console.write(data)
+
+    async def close_input(self) -> None:
+        """End the input, once it runs."""
+        if self._has_input:
+            await self._is_open.wait()
+            if self._console is not None:
+                await self._console.close_input()
+
+    def resize(self, rows: int, columns: int) -> None:
+        """Set its terminal's size, if it has one."""
+        if self._console is not None:
+            self._console.resize(rows, columns)
+
+    async def close(self) -> None:
+        """Detach."""
+        if self._console is not None:
+            await self._console.close()
+
+    async def ended(self) -> None:
+        """Return once the container has ended."""
+        await wait_for_start(self._backend, self._task)
+        with contextlib.suppress(RuntimeFailure):
+            await self._local.runtime.wait(self._task)

@@ -1,0 +1,290 @@
+"""`/containers`: the tasks of this node as Docker's clients see containers.
+
+Every node answers for its own, manager or not, without asking anybody. Whatever is done to a
+service's task here, its service starts another one in its place.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+
+import msgspec
+from aiohttp import web
+
+from cluster.api.backend.interfaces import Backend, LocalTasks, TaskLogLine
+from cluster.api.docker_json.container import (
+    Container,
+    ContainerState,
+    container_state,
+    container_summary,
+    container_view,
+    labels_of,
+)
+from cluster.api.docker_json.formats import read_time_ns_untrusted, signal_name
+from cluster.api.http.filters import Filters, read_filters_untrusted
+from cluster.api.http.request import Handler, Route, answer, query_flag, query_integer
+from cluster.api.http.streaming import stream
+from cluster.api.swarm.logs import FRAME_HEADER_BYTES, content_type, frame, read_options_untrusted
+from cluster.control.standalone import RemoveContainer
+from cluster.model.container import NodeNetwork
+from cluster.model.errors import Conflict, Invalid, NotFound, Unimplemented
+from cluster.model.ids import NodeId, ServiceId, TaskId
+from cluster.model.task import Task, container_id, is_standalone, slot_name, task_name
+from cluster.runtime.base import RuntimeFailure
+
+_FILTERS = frozenset({
+    "ancestor", "exited", "health", "id", "is-task", "label", "name", "network", "status",
+})  # fmt: skip
+GRACE_S_MAX = 24 * 3600
+"""Longest that `docker stop` may let a task go on."""
+KILL_GRACE_S = 10.0
+GONE_S = 10.0
+POLL_S = 0.02
+"""Between two looks at a container that changes."""
+_NOT_OFFERED = {
+    ("GET", "changes"): "`docker diff` is not offered",
+    ("GET", "export"): "`docker export` is not offered",
+    ("POST", "pause"): "`docker pause` is not offered",
+    ("POST", "unpause"): "`docker unpause` is not offered",
+    ("POST", "rename"): "`docker rename` is not offered",
+    ("POST", "update"): "`docker update` is not offered: use `docker service update`",
+}
+
+
+class Containers:
+    """Lists, shows and ends the tasks of this node."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    def routes(self) -> list[Route]:
+        """Return the calls that this object answers."""
+        return [
+            Route("GET", "/containers/json", self.list),
+            Route("GET", "/containers/{id}/json", self.inspect),
+            Route("GET", "/containers/{id}/logs", self.logs),
+            Route("POST", "/containers/{id}/wait", self.wait),
+            Route("POST", "/containers/{id}/stop", self.stop),
+            Route("POST", "/containers/{id}/restart", self.stop),
+            Route("POST", "/containers/{id}/kill", self.kill),
+            Route("DELETE", "/containers/{id}", self.remove),
+            *(
+                Route(method, f"/containers/{{id}}/{verb}", _refusing(message))
+                for (method, verb), message in _NOT_OFFERED.items()
+            ),
+        ]
+
+    async def list(self, request: web.Request) -> web.Response:
+        """Answer with the containers that the filters let through, the newest first."""
+        filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
+        limit = query_integer(request, "limit")
+        local = self._backend.local_tasks()
+        if local is None:
+            return answer([])
+        is_all = query_flag(request, "all") or limit > 0 or bool(filters.values("status"))
+        tasks = [
+            task for task in local.assignment.tasks.values() if _is_listed(task, is_all=is_all)
+        ]
+        tasks.sort(key=lambda task: task.meta.created_at, reverse=True)
+        found = [it for it in (_seen(local, task) for task in tasks) if _matches(it, filters)]
+        now = self._backend.now()
+        return answer([container_summary(it, now) for it in found[: limit if limit > 0 else None]])
+
+    async def inspect(self, request: web.Request) -> web.Response:
+        """Answer with one container."""
+        local, task = self._find(request)
+        return answer(container_view(_seen(local, task)))
+
+    async def logs(self, request: web.Request) -> web.StreamResponse:
+        """Stream what a container wrote."""
+        local, task = self._find(request)
+        options = read_options_untrusted(request.query)
+        until_ns = read_time_ns_untrusted(request.query.get("until", ""))
+        timestamps, is_raw = query_flag(request, "timestamps"), task.spec.options.has_tty
+
+        async def frames() -> AsyncIterator[bytes]:
+            lines = local.runtime.logs(
+                task.id, follow=options.follow, tail=options.tail, since_ns=options.since_ns
+            )
+            async for line in lines:
+                if until_ns and line.written_at_ns > until_ns:
+                    return
+                if options.has(line.stream):
+                    shown = TaskLogLine(task.id, NodeId(""), line)
+                    framed = frame(shown, ServiceId(""), timestamps=timestamps)
+                    yield framed[FRAME_HEADER_BYTES:] if is_raw else framed
+
+        return await stream(request, content_type(request, is_raw=is_raw), frames())
+
+    async def wait(self, request: web.Request) -> web.StreamResponse:
+        """Answer at once that it will answer, and with the exit code when the container ends."""
+        local, task = self._find(request)
+
+        async def outcome() -> AsyncIterator[bytes]:
+            code = task.status.exit_code
+            await wait_for_start(self._backend, task.id)
+            if container_state(task) is not ContainerState.EXITED:
+                try:
+                    code = (await local.runtime.wait(task.id)).code
+                except RuntimeFailure as error:
+                    seen = local_task(self._backend, task.id)
+                    code = 0 if seen is None else seen.status.exit_code
+                    if not code:
+                        message = {"StatusCode": 125, "Error": {"Message": str(error)}}
+                        yield msgspec.json.encode(message)
+                        return
+            if request.query.get("condition") == "removed":
+                await wait_until_gone(self._backend, task.id)
+            yield msgspec.json.encode({"StatusCode": code})
+
+        return await stream(request, "application/json", outcome())
+
+    async def stop(self, request: web.Request) -> web.Response:
+        """Stop a container as its service would; `restart` too, for its service starts another."""
+        local, task = self._find(request)
+        if request.path.endswith("/restart") and is_standalone(task):
+            raise Unimplemented("a container runs once: create another one, or a service")
+        if container_state(task) is not ContainerState.RUNNING:
+            return web.Response(status=304)
+        grace_s = query_integer(request, "t", int(task.spec.stop_grace_s))
+        name = request.query.get("signal", "")
+        signal = signal_name(name) if name else task.spec.stop_signal
+        grace = GRACE_S_MAX if grace_s < 0 else min(grace_s, GRACE_S_MAX)
+        await local.runtime.stop(task.id, signal=signal, grace_s=grace)
+        return web.Response(status=204)
+
+    async def kill(self, request: web.Request) -> web.Response:
+        """Kill a container, or send it another signal, which it may handle."""
+        local, task = self._find(request)
+        if container_state(task) is not ContainerState.RUNNING:
+            raise Conflict(f"cannot kill container: {request.match_info['id']}: container "
+                           f"{container_id(task.id)} is not running")  # fmt: skip
+        match signal_name(request.query.get("signal") or "SIGKILL"):
+            case "SIGKILL":
+                await local.runtime.stop(task.id, signal="SIGKILL", grace_s=KILL_GRACE_S)
+            case "SIGSTOP":
+                raise Unimplemented("SIGSTOP is not offered: a container cannot be paused")
+            case signal:
+                local.runtime.send_signal(task.id, signal)
+        return web.Response(status=204)
+
+    async def remove(self, request: web.Request) -> web.Response:
+        """Kill a container; what is left of it goes with its task."""
+        local, task = self._find(request)
+        is_running = container_state(task) is ContainerState.RUNNING
+        if not is_running and not is_standalone(task):
+            raise Conflict(
+                f"{task_name(task)} has ended and belongs to service {task.service_name}, which "
+                "keeps it for a while: see `docker swarm update --task-history-limit`"
+            )
+        if is_running and not query_flag(request, "force"):
+            raise Conflict(
+                f'cannot remove container "/{task_name(task)}": container is running: stop the '
+                "container before removing or force remove"
+            )
+        await local.runtime.stop(task.id, signal="SIGKILL", grace_s=KILL_GRACE_S)
+        if is_standalone(task):
+            await forget_container(self._backend, task.id)
+            await wait_until_gone(self._backend, task.id)
+        return web.Response(status=204)
+
+    def _find(self, request: web.Request) -> tuple[LocalTasks, Task]:
+        """Return what runs here, and the task whose container the request names."""
+        return find_container(self._backend, request.match_info["id"])
+
+
+def _refusing(message: str) -> Handler:
+    async def handler(_request: web.Request) -> web.Response:
+        raise Unimplemented(message)
+
+    return handler
+
+
+def find_container(backend: Backend, text: str) -> tuple[LocalTasks, Task]:
+    """Return what runs on this node, and its task with this container id, name or id's beginning.
+
+    `web.1` does as well for `web.1.<task id>`, as long as one of them runs.
+
+    Raises:
+        NotFound, Invalid: there is none; or several.
+    """
+    local = backend.local_tasks()
+    if local is None:
+        raise NotFound(f"No such container: {text}")
+    tasks = [task for task in local.assignment.tasks.values() if container_state(task)]
+    running = [task for task in tasks if container_state(task) is ContainerState.RUNNING]
+    name = text.removeprefix("/")
+    found = (
+        [task for task in tasks if container_id(task.id) == text]
+        or [task for task in tasks if task_name(task) == name]
+        or [task for task in running if slot_name(task) == name]
+        or [task for task in tasks if text and container_id(task.id).startswith(text)]
+    )
+    if not found:
+        raise NotFound(f"No such container: {text}")
+    if len(found) > 1:
+        raise Invalid(f"multiple IDs found with provided prefix: {text}")
+    return local, found[0]
+
+
+async def wait_for_start(backend: Backend, task_id: TaskId) -> None:
+    """Return once a container of this node runs, or has run, or will never run."""
+    while True:
+        task = local_task(backend, task_id)
+        if task is None or container_state(task) is not ContainerState.CREATED:
+            return
+        await asyncio.sleep(POLL_S)
+
+
+async def forget_container(backend: Backend, task_id: TaskId) -> None:
+    """Have the managers remove a container; one that went by itself (`--rm`) is as good."""
+    with contextlib.suppress(NotFound):
+        await backend.change_container(RemoveContainer(task_id))
+
+
+async def wait_until_gone(backend: Backend, task_id: TaskId) -> None:
+    """Return once the managers have forgotten a container, or after `GONE_S`."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(GONE_S):
+            while True:
+                if local_task(backend, task_id) is None:
+                    return
+                await asyncio.sleep(POLL_S)
+
+
+def local_task(backend: Backend, task_id: TaskId) -> Task | None:
+    """Return a task of this node as it is now; None: it is not here."""
+    local = backend.local_tasks()
+    return None if local is None else local.assignment.tasks.get(task_id)
+
+
+def _is_listed(task: Task, *, is_all: bool) -> bool:
+    state = container_state(task)
+    return state is ContainerState.RUNNING or (is_all and state is not None)
+
+
+def _seen(local: LocalTasks, task: Task) -> Container:
+    """Return a task of this node with all that is known of it here."""
+    image = local.runtime.image(task.id)
+    return Container(task, local.assignment, local.health(task.id), image, local.subnet)
+
+
+def _matches(container: Container, filters: Filters) -> bool:
+    task, assignment = container.task, container.assignment
+    networks = [assignment.networks.get(a.network) for a in task.attachments]
+    names = [name for network in networks if network for name in (network.id, network.spec.name)]
+    names = names or [str(task.spec.options.network or NodeNetwork.BRIDGE)]
+    exited = container.state is ContainerState.EXITED
+    return (
+        filters.prefix("id", container_id(task.id))
+        and filters.pattern("name", task_name(task), f"/{task_name(task)}")
+        and filters.labels("label", labels_of(container))
+        and filters.exact("status", container.state or "")
+        and filters.exact("ancestor", task.spec.image, task.spec.image.partition("@")[0])
+        and filters.exact("network", *names)
+        and filters.exact("health", container.health.health.value)
+        and filters.exact("exited", str(task.status.exit_code) if exited else "")
+        and filters.flag("is-task") in (None, not is_standalone(task))
+    )

@@ -1,0 +1,52 @@
+"""`/system/df`: what images and volumes take of this node's disk."""
+
+from __future__ import annotations
+
+import asyncio
+
+from aiohttp import web
+
+from cluster.api.backend.interfaces import Backend
+from cluster.api.docker_json.fields import Json
+from cluster.api.engine.images import summarize
+from cluster.api.engine.volumes import volume_view
+from cluster.api.http.request import Route, answer
+from cluster.images.inventory import total_bytes
+
+
+class DiskUsage:
+    """Measures what can be had back with `prune`."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    def routes(self) -> list[Route]:
+        """Return the calls that this object answers."""
+        return [Route("GET", "/system/df", self.usage)]
+
+    async def usage(self, request: web.Request) -> web.Response:
+        """Answer with everything, or the types that were asked for."""
+        types = request.query.getall("type", ["image", "volume"])
+        images = await asyncio.to_thread(self._backend.images.stored) if "image" in types else []
+        return answer(
+            {
+                "LayersSize": total_bytes(images),
+                "Images": await summarize(self._backend.images, images),
+                "Containers": [],
+                "Volumes": await self._volumes() if "volume" in types else [],
+                "BuildCache": [],
+            }
+        )
+
+    async def _volumes(self) -> list[Json]:
+        store = self._backend.volumes
+        return [
+            {
+                **volume_view(store, volume),
+                "UsageData": {
+                    "Size": await store.size_bytes(volume.name),
+                    "RefCount": len(await store.users(volume.name)),
+                },
+            }
+            for volume in await store.volumes()
+        ]

@@ -1,0 +1,197 @@
+"""`/events`: what happens in the cluster, as a stream of JSON objects.
+
+A manager derives the events from the snapshots that it sees; a worker has them from a manager,
+while anybody listens. Events of containers are of this node only; it looks for them while anybody
+listens. The last events are kept for `since`. Driven by the server: `run` for as long as it serves.
+Two changes in quick succession may become one event.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections import deque
+from collections.abc import AsyncIterator, Generator
+
+import msgspec
+from aiohttp import web
+
+from cluster.aio.fault_barrier import FaultBarrier
+from cluster.aio.task_group import TaskGroup
+from cluster.api.backend.interfaces import Backend
+from cluster.api.docker_json.formats import read_time_ns_untrusted
+from cluster.api.engine.container_events import container_events
+from cluster.api.engine.event_diff import (
+    CONTAINER,
+    FILTERS,
+    Event,
+    event_view,
+    events_between,
+    is_wanted,
+)
+from cluster.api.http.filters import Filters, read_filters_untrusted
+from cluster.api.http.forwarding import is_worker
+from cluster.api.http.request import Route
+from cluster.api.http.streaming import lines, stream
+from cluster.model.assignment import Assignment
+from cluster.model.errors import ClusterError
+
+logger = logging.getLogger(__name__)
+
+EVENTS_KEPT_MAX = 256
+"""As many as Docker keeps."""
+WATCH_PERIOD_S = 1.0
+"""How late the events of a cluster may begin that was joined right after another was left."""
+CONTAINERS_PERIOD_S = 0.5
+"""How late events of containers may come."""
+UNTIL_CHECK_PERIOD_S = 0.5
+"""How late a stream with `until` may end."""
+
+MANAGERS_RETRY_S = 1.0
+"""Before a worker asks for events again."""
+
+
+class Events:
+    """Remembers and streams events."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._barrier = FaultBarrier("events")
+        self._kept: deque[tuple[int, Event]] = deque(maxlen=EVENTS_KEPT_MAX)
+        self._count = 0
+        self._added = asyncio.Condition()
+        self._listeners = 0
+        self._heard = asyncio.Event()
+        """Somebody listens."""
+        self._unheard = asyncio.Event()
+
+    def routes(self) -> list[Route]:
+        """Return the calls that this object answers."""
+        return [Route("GET", "/events", self.stream)]
+
+    def after(self, number: int) -> list[tuple[int, Event]]:
+        """Return the kept events with a higher number, oldest first; numbers begin at 1."""
+        return [kept for kept in self._kept if kept[0] > number]
+
+    async def run(self) -> None:
+        """Find out what happens until cancelled."""
+        async with TaskGroup() as group:
+            group.create_task(self._watch_state())
+            group.create_task(self._ask_managers())
+            group.create_task(self._watch_containers())
+
+    async def _watch_state(self) -> None:
+        """Compare the snapshots.
+
+        The watch is renewed again and again, because a node may join and leave clusters meanwhile.
+        """
+        seen = self._backend.snapshot()
+        while True:
+            with self._backend.watch() as changed:
+                latest = self._backend.snapshot()
+                if seen.index and latest.index:  # else it has just joined, or left: no news
+                    with self._barrier("snapshot"):
+                        await self._add(events_between(seen, latest, self._backend.now()))
+                seen = latest
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(WATCH_PERIOD_S):
+                        await changed.wait()
+
+    async def _watch_containers(self) -> None:
+        """Compare what this node runs, as long as somebody listens."""
+        seen: Assignment | None = None
+        while True:
+            if not self._heard.is_set():
+                seen = None
+                await self._heard.wait()
+            local = self._backend.local_tasks()
+            latest = Assignment() if local is None else local.assignment
+            if seen is not None:
+                await self._add(container_events(seen, latest, self._backend.now()))
+            seen = latest
+            await asyncio.sleep(CONTAINERS_PERIOD_S)
+
+    async def _ask_managers(self) -> None:
+        while True:
+            await self._heard.wait()
+            async with TaskGroup() as group:
+                asking = group.create_task(self._follow_managers())
+                await self._unheard.wait()
+                asking.cancel()
+
+    async def _follow_managers(self) -> None:
+        """Take the events of the cluster from its managers, where this node is a worker."""
+        since_ns = int(self._backend.now() * 1e9)
+        while True:
+            if is_worker(self._backend.membership()):
+                path = f"/events?since={since_ns // 10**9}.{since_ns % 10**9:09}"
+                try:
+                    async with self._backend.ask_managers(path) as reply:
+                        async for line in lines(reply.pieces):
+                            event = msgspec.json.decode(line, type=Event)
+                            since_ns = event.time_ns + 1
+                            await self._add([event])
+                except (ClusterError, msgspec.DecodeError) as error:
+                    logger.debug("no events from managers: error=%s", error)
+            await asyncio.sleep(MANAGERS_RETRY_S)
+
+    async def _add(self, events: list[Event]) -> None:
+        async with self._added:
+            for event in events:
+                self._count += 1
+                self._kept.append((self._count, event))
+            self._added.notify_all()
+
+    async def stream(self, request: web.Request) -> web.StreamResponse:
+        """Stream the events that the filters let through, `since` and `until` the given times."""
+        filters = read_filters_untrusted(request.query.get("filters", ""), FILTERS)
+        since_ns = read_time_ns_untrusted(request.query.get("since", ""))
+        until_ns = read_time_ns_untrusted(request.query.get("until", ""))
+        wanted = self._events(filters, since_ns, until_ns)
+        views = (msgspec.json.encode(event_view(event)) + b"\n" async for event in wanted)
+        with self._listening():
+            return await stream(request, "application/json", views)
+
+    async def stream_to_worker(self, request: web.Request) -> web.StreamResponse:
+        """Stream all events, `since` the given time, as `_follow_managers` reads them."""
+        since_ns = read_time_ns_untrusted(request.query.get("since", ""))
+        events = self._events(Filters({}), since_ns, 0)
+        views = (
+            msgspec.json.encode(event) + b"\n" async for event in events if event.kind != CONTAINER
+        )
+        return await stream(request, "application/json", views)
+
+    @contextlib.contextmanager
+    def _listening(self) -> Generator[None]:
+        self._listeners += 1
+        self._heard.set()
+        self._unheard.clear()
+        try:
+            yield
+        finally:
+            self._listeners -= 1
+            if not self._listeners:
+                self._heard.clear()
+                self._unheard.set()
+
+    async def _events(self, filters: Filters, since_ns: int, until_ns: int) -> AsyncIterator[Event]:
+        seen = 0 if since_ns else self._count
+        while True:
+            fresh = [event for _, event in self.after(seen)]
+            seen = self._count  # wanted or not: else there would always be more
+            for event in fresh:
+                if until_ns and event.time_ns > until_ns:
+                    return
+                if event.time_ns >= since_ns and is_wanted(event, filters):
+                    yield event
+            if until_ns and self._backend.now() * 1e9 >= until_ns:
+                return
+            await self._wait_for_more(seen, UNTIL_CHECK_PERIOD_S if until_ns else None)
+
+    async def _wait_for_more(self, seen: int, timeout_s: float | None) -> None:
+        try:
+            async with asyncio.timeout(timeout_s), self._added:
+                await self._added.wait_for(lambda: self._count > seen)
+        except TimeoutError:
+            return

@@ -1,0 +1,184 @@
+"""`docker exec`: further commands in the containers of this node.
+
+A client creates an exec, starts it over a connection that it takes over (`hijack`), and asks for
+its exit code afterwards. Where Docker leaves a command running whose client has gone, here it ends:
+nobody would hear of it any more. What was started with `--detach` goes on.
+
+Invariant: at most `EXECS_MAX` are remembered; the oldest that does not run is forgotten first.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from hashlib import sha256
+
+from aiohttp import web
+
+from cluster.api.backend.interfaces import Backend, LocalTasks
+from cluster.api.docker_json.container import ContainerState, container_state
+from cluster.api.docker_json.exec_spec import TERMINAL_SIZE_MAX, ExecRequest, read_exec, read_size
+from cluster.api.docker_json.fields import Fields, Json
+from cluster.api.engine.containers import find_container
+from cluster.api.engine.hijack import converse, say
+from cluster.api.http.request import Route, answer, query_integer, read_body_untrusted
+from cluster.model.errors import Conflict, Invalid, NotFound, Unavailable
+from cluster.model.task import Task, container_id
+from cluster.runtime.base import Exec, RuntimeFailure
+
+EXECS_MAX = 256
+_NOT_FOUND, _CANNOT_RUN = 127, 126
+"""A shell's exit codes for commands that could not be started; Docker's, too."""
+
+_KILLED = 137
+
+
+@dataclass(slots=True)
+class _Started:
+    """One exec, from its creation on."""
+
+    id: str
+    local: LocalTasks
+    task: Task
+    request: ExecRequest
+    program: Exec | None = None
+    """While it runs."""
+    is_started: bool = False
+    pid: int = 0
+    code: int | None = None
+
+
+class Execs:
+    """Runs commands in the containers of this node."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._known: dict[str, _Started] = {}
+
+    def routes(self) -> list[Route]:
+        """Return the calls that this object answers."""
+        return [
+            Route("POST", "/containers/{id}/exec", self.create),
+            Route("POST", "/exec/{id}/start", self.start),
+            Route("POST", "/exec/{id}/resize", self.resize),
+            Route("GET", "/exec/{id}/json", self.inspect),
+        ]
+
+    async def create(self, request: web.Request) -> web.Response:
+        """Take a command that is to be started."""
+        local, task = find_container(self._backend, request.match_info["id"])
+        wanted = read_exec(await read_body_untrusted(request))
+        if container_state(task) is not ContainerState.RUNNING:
+            raise Conflict(f"container {container_id(task.id)} is not running")
+        self._make_room()
+        exec_id = exec_id_prefix(task.node or "") + self._backend.rng.randbytes(24).hex()
+        self._known[exec_id] = _Started(exec_id, local, task, wanted)
+        return answer({"Id": exec_id}, 201)
+
+    async def start(self, request: web.Request) -> web.StreamResponse:
+        """Run the command, and connect the client with it unless it goes its own way."""
+        started = self._find(request)
+        body = Fields(await read_body_untrusted(request))
+        if started.is_started:
+            raise Conflict(f"exec {started.id} was started already")
+        started.is_started = True
+        wanted, is_detached = started.request, body.flag("Detach")
+        try:
+            program = await started.local.execute(started.task.id, wanted.spec)
+        except RuntimeFailure as error:
+            started.code = _NOT_FOUND if "not found" in str(error) else _CANNOT_RUN
+            message = f"OCI runtime exec failed: {error}"
+            if is_detached:
+                raise Invalid(message) from error
+            return await say(request, f"{message}\r\n", is_raw=wanted.spec.has_tty)
+        started.program, started.pid = program, program.pid
+        try:
+            rows, columns = max(wanted.size, read_size(body))
+            if rows and columns:
+                program.resize(rows, columns)
+
+            async def ended() -> None:
+                started.code, started.program = await program.wait(), None
+
+            if is_detached:
+                response = await _leave_alone(request, program)
+                await ended()
+                return response
+            return await converse(request, program, is_raw=wanted.spec.has_tty, ended=ended)
+        finally:
+            await program.close()
+            started.program = None
+            if started.code is None:  # its client has gone
+                started.code = _KILLED
+
+    async def resize(self, request: web.Request) -> web.Response:
+        """Set the size of a command's terminal."""
+        program = self._find(request).program
+        if program is None:
+            raise Conflict(f"exec {request.match_info['id']} does not run")
+        program.resize(*read_window(request))
+        return web.Response(status=200)
+
+    async def inspect(self, request: web.Request) -> web.Response:
+        """Answer with how a command is, or how it ended."""
+        return answer(_view(self._find(request)))
+
+    def _find(self, request: web.Request) -> _Started:
+        exec_id = request.match_info["id"]
+        found = self._known.get(exec_id)
+        if found is None:
+            raise NotFound(f"No such exec instance: {exec_id}")
+        return found
+
+    def _make_room(self) -> None:
+        if len(self._known) >= EXECS_MAX:
+            idle = next((e for e in self._known.values() if e.program is None), None)
+            if idle is None:
+                raise Unavailable(f"{EXECS_MAX} commands run in containers already: end some")
+            del self._known[idle.id]
+
+
+def exec_id_prefix(node: str) -> str:
+    """Return the first 16 of the 64 hex digits of a node's exec ids: any manager can route them."""
+    return sha256(node.encode()).hexdigest()[:16]
+
+
+def read_window(request: web.Request) -> tuple[int, int]:
+    """Return the rows and columns of a client's terminal."""
+    rows, columns = query_integer(request, "h"), query_integer(request, "w")
+    return max(0, min(rows, TERMINAL_SIZE_MAX)), max(0, min(columns, TERMINAL_SIZE_MAX))
+
+
+async def _leave_alone(request: web.Request, program: Exec) -> web.StreamResponse:
+    """Answer, and read what nobody wants to see until the command ends."""
+    response = web.Response(status=200)
+    response.force_close()  # this connection would answer nothing else for long
+    await response.prepare(request)
+    await response.write_eof()
+    await program.close_input()
+    async for _ in program.output():
+        pass
+    return response
+
+
+def _view(started: _Started) -> Json:
+    wanted = started.request
+    entry_point, *arguments = wanted.spec.command
+    return {
+        "ID": started.id,
+        "Running": started.program is not None,
+        "ExitCode": started.code,
+        "ProcessConfig": {
+            "tty": wanted.spec.has_tty,
+            "entrypoint": entry_point,
+            "arguments": arguments,
+            "privileged": False,
+            "user": wanted.spec.user,
+        },
+        "OpenStdin": wanted.spec.has_input,
+        "OpenStderr": wanted.has_errors,
+        "OpenStdout": wanted.has_output,
+        "CanRemove": False,
+        "ContainerID": container_id(started.task.id),
+        "DetachKeys": "",
+        "Pid": started.pid,
+    }

@@ -1,0 +1,160 @@
+"""`/images`: what tasks of this node were made of; each node has its own, or one store with others.
+
+Nobody needs to pull or remove any: nodes pull what their tasks ask for, and remove what none has
+used for long (`cluster.images.gc`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Sequence
+from fnmatch import fnmatchcase
+
+from aiohttp import web
+
+from cluster.api.backend.interfaces import Backend
+from cluster.api.docker_json.fields import Json
+from cluster.api.docker_json.formats import read_moment_untrusted
+from cluster.api.docker_json.image import created_at, history_view, image_summaries, image_view
+from cluster.api.http.filters import Filters, read_filters_untrusted
+from cluster.api.http.request import Route, answer, query_flag
+from cluster.images.gc import Collector, Removed
+from cluster.images.inventory import StoredImage, find
+from cluster.images.reference import Reference, parse_reference
+from cluster.images.store import ImageStore
+from cluster.model.errors import Invalid
+
+_FILTERS = frozenset({"before", "dangling", "label", "reference", "since", "until"})
+_PRUNE_FILTERS = frozenset({"dangling", "label", "label!", "until"})
+
+
+class Images:
+    """Lists, names and removes images."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    def routes(self) -> list[Route]:
+        """Return the calls that this object answers."""
+        return [
+            Route("GET", "/images/json", self.list),
+            Route("POST", "/images/prune", self.prune),
+            Route("GET", "/images/{name:.+}/json", self.inspect),
+            Route("GET", "/images/{name:.+}/history", self.history),
+            Route("POST", "/images/{name:.+}/tag", self.tag),
+            Route("DELETE", "/images/{name:.+}", self.delete),
+        ]
+
+    async def list(self, request: web.Request) -> web.Response:
+        """Answer with all images that the filters let through, the newest first."""
+        filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
+        dangling = filters.flag("dangling")
+        images = await self._stored()
+        older, newer = (
+            [created_at(find(images, name)) for name in filters.values(key)]
+            for key in ("before", "since")
+        )
+        is_wanted = {
+            image.id: _matches(image, filters, self._backend.now())
+            and (dangling is None or dangling is not bool(image.tags))
+            and all(created_at(image) < at for at in older)
+            and all(created_at(image) > at for at in newer)
+            for image in images
+        }
+        summaries = await summarize(self._backend.images, images)
+        return answer([it for it in summaries if is_wanted[str(it["Id"])]])
+
+    async def inspect(self, request: web.Request) -> web.Response:
+        """Answer with one image."""
+        return answer(image_view(await self._find(request)))
+
+    async def history(self, request: web.Request) -> web.Response:
+        """Answer how an image was made."""
+        return answer(history_view(await self._find(request)))
+
+    async def tag(self, request: web.Request) -> web.Response:
+        """Give an image one more name."""
+        image = await self._find(request)
+        name = name_of(request.query.get("repo", ""), request.query.get("tag", ""))
+        if name.digest:
+            raise Invalid("refusing to create a tag with a digest reference")
+        await self._backend.images.tag(image, name)
+        return web.Response(status=201)
+
+    async def delete(self, request: web.Request) -> web.Response:
+        """Remove a name, and the image with its last one."""
+        collector, name = Collector(self._backend.images), request.match_info["name"]
+        is_forced = query_flag(request, "force")
+        return answer(
+            _removed_view(await asyncio.to_thread(collector.remove, name, is_forced=is_forced))
+        )
+
+    async def prune(self, request: web.Request) -> web.Response:
+        """Remove the images that no task uses: those without a tag, or all."""
+        filters = read_filters_untrusted(request.query.get("filters", ""), _PRUNE_FILTERS)
+        is_all = filters.flag("dangling") is False
+        now = self._backend.now()
+
+        def may_go(image: StoredImage) -> bool:
+            labels = dict(image.description.config.labels)
+            is_asked = (is_all or not image.tags) and filters.prunes(labels)
+            return is_asked and _matches(image, filters, now)
+
+        removed = await asyncio.to_thread(Collector(self._backend.images).prune, may_go)
+        return answer(
+            {
+                "ImagesDeleted": _removed_view(removed) or None,
+                "SpaceReclaimed": removed.freed_bytes,
+            }
+        )
+
+    async def _find(self, request: web.Request) -> StoredImage:
+        return find(await self._stored(), request.match_info["name"])
+
+    async def _stored(self) -> Sequence[StoredImage]:
+        return await asyncio.to_thread(self._backend.images.stored)
+
+
+async def summarize(store: ImageStore, images: Sequence[StoredImage]) -> Sequence[Json]:
+    """Return what lists show of images."""
+    uses = await asyncio.to_thread(store.uses.current)
+    return list(image_summaries(images, Counter(use.image.id for use in uses)).values())
+
+
+def name_of(repository: str, tag: str) -> Reference:
+    """Return the name that a repository and a tag or digest make, as clients send them.
+
+    Raises:
+        Invalid: they make none.
+    """
+    named = parse_reference(repository)
+    if named.digest or not tag:
+        return named
+    return parse_reference(f"{named.repository}{'@' if ':' in tag else ':'}{tag}")
+
+
+def _removed_view(removed: Removed) -> list[Json]:
+    untagged: list[Json] = [{"Untagged": name} for name in removed.names]
+    return untagged + [{"Deleted": image} for image in removed.ids]
+
+
+def _matches(image: StoredImage, filters: Filters, now: float) -> bool:
+    """Return whether the filters that mean the same to lists and `prune` let an image through."""
+    patterns = filters.values("reference")
+    return (
+        filters.labels("label", dict(image.description.config.labels))
+        and (not patterns or any(_is_named(it, p) for it in image.tags for p in patterns))
+        and all(
+            created_at(image) < read_moment_untrusted(it, now) for it in filters.values("until")
+        )
+    )
+
+
+def _is_named(name: Reference, pattern: str) -> bool:
+    """Whether a name is like `nginx`, `nginx:1.*` or `shop/*`; no star stands for a slash."""
+    return any(
+        text.count("/") == pattern.count("/")
+        and all(map(fnmatchcase, text.split("/"), pattern.split("/")))
+        for text in (name.familiar(), name.familiar_name)
+    )

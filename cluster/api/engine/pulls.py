@@ -1,0 +1,110 @@
+"""`/images/create`: `docker pull`, for images that are wanted here before a task is."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import msgspec
+from aiohttp import web
+
+from cluster.aio.task_group import TaskGroup
+from cluster.api.backend.interfaces import Backend
+from cluster.api.docker_json.fields import Json
+from cluster.api.engine.images import name_of
+from cluster.api.http.request import Route
+from cluster.api.http.streaming import stream
+from cluster.api.swarm.registries import refusal_of, registry_auth
+from cluster.images.image import ImageFailure, ImageNotFound, Progress
+from cluster.images.reference import Reference
+from cluster.model.errors import NotFound, Unimplemented
+from cluster.model.node import go_architecture
+
+_LAYER_CHARS = 12
+"""Of a layer's digest, for people."""
+
+_Lines = asyncio.Queue[Json | ImageFailure | None]
+"""What a pull says; a failure or None is the last."""
+
+
+class Pulls:
+    """Pulls images for clients, who see how far it is."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    def routes(self) -> list[Route]:
+        """Return the calls that this object answers."""
+        return [Route("POST", "/images/create", self.create)]
+
+    async def create(self, request: web.Request) -> web.StreamResponse:
+        """Pull an image; a client that goes away ends it."""
+        query = request.query
+        if "fromSrc" in query:
+            raise Unimplemented("'docker import' is not offered: push the image to a registry")
+        source = query.get("fromImage", "")
+        name = name_of(source, query.get("tag", ""))
+        if not query.get("tag") and ":" not in source.rpartition("/")[2]:
+            raise Unimplemented("'docker pull --all-tags' is not offered: name a tag")
+        self._check_platform(query.get("platform", ""))
+        auth, lines = registry_auth(request), _Lines()
+        async with TaskGroup() as group:
+            pulling = group.create_task(self._pull(name, auth, lines))
+            first = await lines.get()
+            if not isinstance(first, ImageFailure):
+                response = await stream(request, "application/json", _encoded(first, lines))
+                pulling.cancel()
+                return response
+        # Nothing was sent yet, so the status can say it. Who may not see an image is answered that
+        # there is none, as by Docker.
+        raise NotFound(str(first)) if isinstance(first, ImageNotFound) else refusal_of(first)
+
+    def _check_platform(self, platform: str) -> None:
+        own = f"linux/{go_architecture(self._backend.facts().architecture)}"
+        if platform and platform != own and not platform.startswith(f"{own}/"):
+            raise Unimplemented(f"this node runs images of {own}, not of {platform}")
+
+    async def _pull(self, name: Reference, auth: str, lines: _Lines) -> None:
+        images = self._backend.images
+        before = images.find(str(name))
+
+        def tell(progress: Progress) -> None:
+            lines.put_nowait(_progress_line(progress, name))
+
+        try:
+            image = await images.pull(name, auth, tell)
+        except ImageFailure as failure:
+            lines.put_nowait(failure)
+            return
+        is_new = before is None or before.digest != image.digest
+        status = "Downloaded newer image" if is_new else "Image is up to date"
+        lines.put_nowait({"status": f"Digest: {image.digest}"})
+        lines.put_nowait({"status": f"Status: {status} for {name.familiar()}"})
+        lines.put_nowait(None)
+
+
+def _progress_line(progress: Progress, name: Reference) -> Json:
+    """Return a line as Docker's clients show it."""
+    version = name.digest or name.tag
+    if progress.layer:
+        layer = progress.layer.partition(":")[2][:_LAYER_CHARS]
+        return {"status": progress.status, "progressDetail": {}, "id": layer}
+    if progress.received_bytes:
+        detail = {"current": progress.received_bytes}
+        return {"status": progress.status, "progressDetail": detail, "id": version}
+    return {"status": f"{progress.status} from {name.path}", "id": version}
+
+
+async def _encoded(first: Json | None, lines: _Lines) -> AsyncIterator[bytes]:
+    line: Json | ImageFailure | None = first
+    while line is not None:
+        if isinstance(line, ImageFailure):
+            text = str(line)
+            yield _line({"errorDetail": {"message": text}, "error": text})
+            return
+        yield _line(line)
+        line = await lines.get()
+
+
+def _line(value: Json) -> bytes:
+    return msgspec.json.encode(value) + b"\r\n"

@@ -1,0 +1,142 @@
+"""`/containers/{id}/top` and `/stats`: what runs in a container, and what it uses."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import pwd
+from collections.abc import AsyncIterator
+from datetime import UTC, datetime
+
+import msgspec
+from aiohttp import web
+
+from cluster.api.backend.interfaces import Backend, LocalTasks
+from cluster.api.docker_json.container import ContainerState, container_state
+from cluster.api.docker_json.fields import Json
+from cluster.api.docker_json.formats import timestamp
+from cluster.api.engine.containers import find_container
+from cluster.api.http.request import Route, answer, query_flag
+from cluster.api.http.streaming import stream
+from cluster.model.errors import Conflict, Invalid
+from cluster.model.task import Task, container_id, task_name
+from cluster.runtime.stats import Process, Usage, machine_s, processes_of, usage_of
+
+SAMPLE_PERIOD_S = 1.0
+_TITLES = ["UID", "PID", "PPID", "C", "STIME", "TTY", "TIME", "CMD"]
+_PS_ARGUMENTS = ("", "-ef", "ef")
+
+
+class Processes:
+    """Tells what runs in the containers of this node."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    def routes(self) -> list[Route]:
+        """Return the calls that this object answers."""
+        return [
+            Route("GET", "/containers/{id}/top", self.top),
+            Route("GET", "/containers/{id}/stats", self.stats),
+        ]
+
+    async def top(self, request: web.Request) -> web.Response:
+        """Answer with a container's processes, as `ps -ef` shows them."""
+        local, task = find_container(self._backend, request.match_info["id"])
+        if request.query.get("ps_args", "") not in _PS_ARGUMENTS:
+            raise Invalid("of the options of ps, only -ef is offered")
+        if container_state(task) is not ContainerState.RUNNING:
+            raise Conflict(f"container {container_id(task.id)} is not running")
+        found = await asyncio.to_thread(processes_of, local.runtime.pid(task.id))
+        now = self._backend.now()
+        return answer({"Titles": _TITLES, "Processes": [_row(process, now) for process in found]})
+
+    async def stats(self, request: web.Request) -> web.StreamResponse:
+        """Answer with what a container uses, again and again unless `stream` is off."""
+        local, task = find_container(self._backend, request.match_info["id"])
+        is_stream = query_flag(request, "stream") or "stream" not in request.query
+        samples = self._samples(local, task, is_stream=is_stream)
+        if query_flag(request, "one-shot") or container_state(task) is not ContainerState.RUNNING:
+            return answer(await anext(samples))
+        await anext(samples)  # whoever wants a rate needs two
+        views = (msgspec.json.encode(sample) + b"\n" async for sample in samples)
+        return await stream(request, "application/json", views)
+
+    async def _samples(
+        self, local: LocalTasks, task: Task, *, is_stream: bool
+    ) -> AsyncIterator[Json]:
+        """Yield a sample, and a second one; with `is_stream` go on until the container ends."""
+        memory_max = task.spec.limits.memory_bytes or self._backend.facts().memory_bytes
+        earlier: Json = {}
+        count = 0
+        while pid := local.runtime.pid(task.id):
+            usage = await asyncio.to_thread(usage_of, pid)
+            read_at = timestamp(self._backend.now())
+            processor = _processor(usage, machine_s(), self._backend.facts().cpus)
+            yield {
+                "id": container_id(task.id),
+                "name": f"/{task_name(task)}",
+                "read": read_at,
+                "preread": earlier.get("read", timestamp(0)),
+                "cpu_stats": processor,
+                "precpu_stats": earlier.get("cpu_stats", {}),
+                **_view(usage, memory_max),
+            }
+            count += 1
+            if count > 1 and not is_stream:
+                return
+            earlier = {"read": read_at, "cpu_stats": processor}
+            await asyncio.sleep(SAMPLE_PERIOD_S)
+        if not count:
+            yield {"id": container_id(task.id), "name": f"/{task_name(task)}", "read": timestamp(0)}
+
+
+async def first_pid(local: LocalTasks, task: Task) -> int:
+    """Return the pid, on this node, of the oldest process of a container. Raises Conflict."""
+    found = await asyncio.to_thread(processes_of, local.runtime.pid(task.id))
+    if not found or container_state(task) is not ContainerState.RUNNING:
+        raise Conflict(f"container {task_name(task)} is not running")
+    return min(found, key=lambda process: process.started_at).pid
+
+
+def _processor(usage: Usage, machine: float, processors: int) -> Json:
+    return {
+        "cpu_usage": {
+            "total_usage": int((usage.user_s + usage.system_s) * 1e9),
+            "usage_in_usermode": int(usage.user_s * 1e9),
+            "usage_in_kernelmode": int(usage.system_s * 1e9),
+        },
+        "system_cpu_usage": int(machine * 1e9),
+        "online_cpus": processors,
+    }
+
+
+def _view(usage: Usage, memory_max: int) -> Json:
+    return {
+        "num_procs": 0,
+        "pids_stats": {"current": usage.processes},
+        "memory_stats": {"usage": usage.memory_bytes, "limit": memory_max, "stats": {}},
+        "blkio_stats": {"io_service_bytes_recursive": None},
+        "networks": {
+            name: {
+                "rx_bytes": traffic.received_bytes,
+                "rx_packets": traffic.received_packets,
+                "tx_bytes": traffic.sent_bytes,
+                "tx_packets": traffic.sent_packets,
+            }
+            for name, traffic in usage.traffic.items()
+        },
+    }
+
+
+def _row(process: Process, now: float) -> list[str]:
+    user = str(process.uid)
+    with contextlib.suppress(KeyError):
+        user = pwd.getpwuid(process.uid).pw_name
+    used = process.user_s + process.system_s
+    share = int(100 * used / max(1.0, now - process.started_at))
+    minutes, seconds = divmod(int(used), 60)
+    started = datetime.fromtimestamp(process.started_at, UTC).strftime("%H:%M")
+    time = f"{minutes // 60:02}:{minutes % 60:02}:{seconds:02}"
+    return [user, str(process.pid), str(process.parent), str(share), started, "?", time,
+            process.command]  # fmt: skip

@@ -1,0 +1,196 @@
+"""`_ping`, `version` and `info`."""
+
+from __future__ import annotations
+
+import asyncio
+import platform
+from collections import Counter
+
+from aiohttp import web
+
+from cluster.api.backend.interfaces import Backend, LocalState
+from cluster.api.docker_json.cluster import cluster_view, membership_view
+from cluster.api.docker_json.container import ContainerState, container_state
+from cluster.api.docker_json.fields import Json
+from cluster.api.docker_json.formats import timestamp
+from cluster.api.http.request import API_VERSION, API_VERSION_MIN, Route, answer
+from cluster.api.swarm.tls_info import wanted_tls_info
+from cluster.model.node import Feature, Role, go_architecture
+
+OS_TYPE = "linux"
+TWO_MANAGERS = (
+    "WARNING: Running Swarm in a two-manager configuration. This configuration provides no fault "
+    "tolerance, and poses a high risk to lose control over the cluster. `docker node promote` "
+    "makes a third manager."
+)
+"""Swarm's words, and the mend."""
+_BUILD: Json = {
+    "GoVersion": f"none (Python {platform.python_version()})",
+    "GitCommit": "unknown",
+    "BuildTime": "unknown",
+}
+"""What clients expect of a program that was compiled."""
+
+_SECCOMP, _ROOTLESS = "name=seccomp,profile=builtin", "name=rootless"
+"""How Docker says that tasks may make the usual system calls only, and that there is no root."""
+
+
+class System:
+    """What a client asks first."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    def routes(self) -> list[Route]:
+        """Return the calls that this object answers."""
+        return [
+            Route("GET", "/_ping", self.ping),
+            Route("HEAD", "/_ping", self.ping),
+            Route("GET", "/version", self.version),
+            Route("GET", "/info", self.info),
+        ]
+
+    async def ping(self, request: web.Request) -> web.Response:
+        """Answer OK, with this node's standing in a header."""
+        return web.Response(
+            text="" if request.method == "HEAD" else "OK",
+            headers={
+                "Cache-Control": "no-cache, no-store, must-revalidate",
+                "Pragma": "no-cache",
+                "Builder-Version": "1",
+                "Swarm": self._swarm_header(),
+            },
+        )
+
+    def _swarm_header(self) -> str:
+        membership = self._backend.membership()
+        if membership.state is LocalState.ACTIVE:
+            return f"active/{'manager' if membership.is_manager else 'worker'}"
+        return membership.state.value
+
+    async def version(self, _request: web.Request) -> web.Response:
+        """Tell the versions, in Docker's form."""
+        facts = self._backend.facts()
+        architecture = go_architecture(facts.architecture)
+        details: Json = {
+            "ApiVersion": API_VERSION,
+            "MinAPIVersion": API_VERSION_MIN,
+            "Os": OS_TYPE,
+            "Arch": architecture,
+            "KernelVersion": facts.kernel_version,
+            "Experimental": "false",
+            **_BUILD,
+        }
+        return answer(
+            {
+                "Platform": {"Name": "hivewire"},
+                "Components": [{"Name": "Engine", "Version": facts.version, "Details": details}],
+                "Version": facts.version,
+                "ApiVersion": API_VERSION,
+                "MinAPIVersion": API_VERSION_MIN,
+                "Os": OS_TYPE,
+                "Arch": architecture,
+                "KernelVersion": facts.kernel_version,
+                **_BUILD,
+            }
+        )
+
+    async def info(self, _request: web.Request) -> web.Response:
+        """Tell what this node is; never waits for a quorum."""
+        facts = self._backend.facts()
+        labels = [f"{name}={value}" for name, value in facts.labels.items()]
+        warnings = list(await self._backend.warnings())
+        swarm = self._swarm()
+        if swarm.get("Managers") == 2:  # noqa: PLR2004
+            warnings.append(TWO_MANAGERS)
+        has_limits = Feature.LIMITS in facts.features
+        has_root = Feature.CLEAR_NETWORKS in facts.features
+        runtime = "crun" if Feature.IMAGES in facts.features else "process"
+        images = await asyncio.to_thread(self._backend.images.stored)
+        return answer(
+            {
+                **_same_everywhere(),
+                **self._containers(),
+                "Images": len(images),
+                "Runtimes": {runtime: {"path": runtime}},
+                "DefaultRuntime": runtime,
+                "CgroupDriver": "cgroupfs" if has_limits else "none",
+                "MemoryLimit": has_limits,
+                "CpuCfsPeriod": has_limits,
+                "CpuCfsQuota": has_limits,
+                "ID": facts.engine_id,
+                "Name": facts.hostname,
+                "ServerVersion": facts.version,
+                "OperatingSystem": facts.operating_system,
+                "OSType": OS_TYPE,
+                "Architecture": facts.architecture,
+                "KernelVersion": facts.kernel_version,
+                "NCPU": facts.cpus,
+                "MemTotal": facts.memory_bytes,
+                "DockerRootDir": facts.data_root,
+                "SecurityOptions": [_SECCOMP, *([] if has_root else [_ROOTLESS])],
+                "Labels": labels,
+                "APIListen": dict(zip(("Host", "Port"), facts.api_listen or (), strict=False)),
+                "SystemTime": timestamp(self._backend.now()),
+                "Swarm": swarm,
+                "Warnings": warnings or None,
+            }
+        )
+
+    def _containers(self) -> Json:
+        local = self._backend.local_tasks()
+        tasks = () if local is None else local.assignment.tasks.values()
+        counts = Counter(map(container_state, tasks))
+        running = counts[ContainerState.RUNNING]
+        stopped = counts[ContainerState.CREATED] + counts[ContainerState.EXITED]
+        return {
+            "Containers": running + stopped,
+            "ContainersRunning": running,
+            "ContainersPaused": 0,
+            "ContainersStopped": stopped,
+        }
+
+    def _swarm(self) -> Json:
+        membership = self._backend.membership()
+        view = membership_view(membership)
+        if not membership.is_manager:
+            return view
+        snapshot = self._backend.snapshot()
+        roles = [node.spec.role for node in snapshot.nodes.values()]
+        view |= {"Nodes": len(roles), "Managers": sum(r is Role.MANAGER for r in roles)}
+        if snapshot.cluster is not None:
+            tls = wanted_tls_info(snapshot.cluster)
+            view["Cluster"] = cluster_view(snapshot.cluster, tls)
+        return view
+
+
+def _same_everywhere() -> Json:
+    """Return what clients read of an engine, and what is the same of every node."""
+    return {
+        "Driver": "process",
+        "DriverStatus": [],
+        "Plugins": {"Volume": [], "Network": ["overlay"], "Authorization": None, "Log": []},
+        "SwapLimit": False,
+        "CPUShares": True,
+        "CPUSet": True,
+        "PidsLimit": True,
+        "IPv4Forwarding": True,
+        "Debug": False,
+        "NFd": 0,
+        "OomKillDisable": False,
+        "NGoroutines": 0,
+        "LoggingDriver": "file",
+        "NEventsListener": 0,
+        "RegistryConfig": None,
+        "GenericResources": None,
+        "HttpProxy": "",
+        "HttpsProxy": "",
+        "NoProxy": "",
+        "ExperimentalBuild": False,
+        "LiveRestoreEnabled": True,
+        "Isolation": "",
+        "InitBinary": "",
+        "ContainerdCommit": {"ID": ""},
+        "RuncCommit": {"ID": ""},
+        "InitCommit": {"ID": ""},
+    }

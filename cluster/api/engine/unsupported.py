@@ -1,0 +1,63 @@
+"""Answers for parts of a Docker engine that hivewire lacks: empty lists and clean refusals.
+
+`docker inspect X` asks containers, images, networks, volumes and plugins before services, and goes
+on only after a 404 of the right form.
+"""
+
+from __future__ import annotations
+
+from aiohttp import web
+
+from cluster.api.http.request import Handler, Route, answer
+from cluster.model.errors import NotFound, Unimplemented
+
+_MISSING = (("/plugins/{id:.+}/json", 'plugin "{}" not found'),)
+_EMPTY = ("/plugins",)
+_BUILD = "build images with `podman build` or `buildah`, which also push them to a registry"
+_ARCHIVE = "`skopeo copy` moves images between archives and registries"
+_REFUSED = (
+    ("POST", "/build", "build", _BUILD),
+    ("POST", "/commit", "commit", _BUILD),
+    ("POST", "/images/{name:.+}/push", "push", _BUILD),
+    ("POST", "/images/load", "load", _ARCHIVE),
+    ("GET", "/images/get", "save", _ARCHIVE),
+    ("GET", "/images/{name:.+}/get", "save", _ARCHIVE),
+)
+"""Method, path, what docker's client calls it, and what to do instead."""
+
+
+class Unsupported:
+    """Answers for kinds of objects that do not exist here."""
+
+    def routes(self) -> list[Route]:
+        """Return the calls that this object answers."""
+        routes = [Route("GET", path, self.empty_list) for path in _EMPTY]
+        routes += [Route("GET", path, _missing(text)) for path, text in _MISSING]
+        routes += [
+            Route(method, path, _refused(f"`docker {verb}` is not offered: {instead}"))
+            for method, path, verb, instead in _REFUSED
+        ]
+        routes.append(Route("POST", "/build/prune", self.nothing_pruned))
+        return routes
+
+    async def empty_list(self, _request: web.Request) -> web.Response:
+        """Answer that there is none."""
+        return answer([])
+
+    async def nothing_pruned(self, _request: web.Request) -> web.Response:
+        """Answer that there was no build cache: `docker system prune` empties that as well."""
+        return answer({"CachesDeleted": [], "SpaceReclaimed": 0})
+
+
+def _refused(text: str) -> Handler:
+    async def handler(_request: web.Request) -> web.Response:
+        raise Unimplemented(text)
+
+    return handler
+
+
+def _missing(text: str) -> Handler:
+    async def handler(request: web.Request) -> web.Response:
+        raise NotFound(text.format(request.match_info["id"]))
+
+    return handler

@@ -1,0 +1,152 @@
+"""`/volumes`: where tasks of this node keep what outlives them; each node has its own."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from aiohttp import web
+
+from cluster.api.backend.interfaces import Backend, LocalState
+from cluster.api.docker_json.canonical import canonical
+from cluster.api.docker_json.fields import Fields, Json
+from cluster.api.docker_json.formats import timestamp
+from cluster.api.http.filters import read_filters_untrusted
+from cluster.api.http.request import Route, answer, client_version, query_flag, read_body_untrusted
+from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
+from cluster.model.errors import ClusterError, Conflict, NotFound, Unavailable, Unimplemented
+from cluster.model.task import Task, is_ended, is_standalone
+from cluster.volumes.catalog import ANONYMOUS, Volume
+from cluster.volumes.driver import DRIVER, check_driver
+from cluster.volumes.store import VolumeStore
+
+_FILTERS = frozenset({"name", "label", "dangling", "driver"})
+_PRUNE_FILTERS = frozenset({"label", "label!", "all"})
+_NAMED_KEPT_SINCE = (1, 42)
+"""Older clients expect `prune` to delete volumes with names, too."""
+
+
+class Volumes:
+    """Lists, creates and deletes volumes."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    def routes(self) -> list[Route]:
+        """Return the calls that this object answers."""
+        return [
+            Route("GET", "/volumes", self.list),
+            Route("POST", "/volumes/create", self.create),
+            Route("POST", "/volumes/prune", self.prune),
+            Route("GET", "/volumes/{id}", self.inspect),
+            Route("DELETE", "/volumes/{id}", self.delete),
+        ]
+
+    async def list(self, request: web.Request) -> web.Response:
+        """Answer with all volumes that the filters let through."""
+        filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
+        dangling = filters.flag("dangling")
+        found = [
+            volume_view(self._backend.volumes, volume)
+            for volume in await self._backend.volumes.volumes()
+            if filters.pattern("name", volume.name)
+            and filters.exact("driver", DRIVER)
+            and filters.labels("label", volume.labels)
+            and (dangling is None or dangling is not await self._is_used(volume))
+        ]
+        return answer({"Volumes": found, "Warnings": None})
+
+    async def inspect(self, request: web.Request) -> web.Response:
+        """Answer with one volume."""
+        volume = await self._backend.volumes.find(request.match_info["id"])
+        return answer(volume_view(self._backend.volumes, volume))
+
+    async def create(self, request: web.Request) -> web.Response:
+        """Make a volume; one that there is stays as it is."""
+        body = Fields(canonical(await read_body_untrusted(request)))
+        if body.has("ClusterVolumeSpec"):
+            raise Unimplemented("cluster volumes (CSI) are not offered: a volume is on one node")
+        check_driver(body.text("Driver"))
+        volume = await self._backend.volumes.create(
+            body.text("Name"), body.text_map("Labels"), body.text_map("DriverOpts")
+        )
+        return answer(volume_view(self._backend.volumes, volume), 201)
+
+    async def delete(self, request: web.Request) -> web.Response:
+        """Delete a volume that no task or service needs; `offline` skips asking the managers."""
+        try:
+            await self._remove(request.match_info["id"], is_offline=query_flag(request, "offline"))
+        except NotFound:
+            if not query_flag(request, "force"):
+                raise
+        return web.Response(status=204)
+
+    async def prune(self, request: web.Request) -> web.Response:
+        """Delete the volumes that no task has: those without a name, or all."""
+        filters = read_filters_untrusted(request.query.get("filters", ""), _PRUNE_FILTERS)
+        is_all = filters.flag("all") or client_version(request) < _NAMED_KEPT_SINCE
+        wanted = [
+            volume
+            for volume in await self._backend.volumes.volumes()
+            if (is_all or ANONYMOUS in volume.labels) and filters.prunes(volume.labels)
+        ]
+        return answer(await self._delete_unused(wanted))
+
+    async def _delete_unused(self, wanted: Sequence[Volume]) -> Json:
+        deleted: list[str] = []
+        reclaimed = 0
+        for volume in wanted:
+            size = await self._backend.volumes.size_bytes(volume.name)
+            try:
+                await self._remove(volume.name)
+            except (Conflict, NotFound):
+                continue
+            deleted.append(volume.name)
+            reclaimed += size
+        return {"VolumesDeleted": deleted or None, "SpaceReclaimed": reclaimed}
+
+    async def _remove(self, name: str, *, is_offline: bool = False) -> None:
+        backend = self._backend
+        is_alone = is_offline or backend.membership().state is LocalState.INACTIVE
+        if is_alone or not (await self._permit(name)).is_stale:
+            await backend.volumes.remove(name)
+            return
+        # The tasks that the move stopped remain in the service's history.
+        history = {task.id for task in ended_tasks(backend) if not is_standalone(task)}
+        with suppress(NotFound):
+            await backend.volumes.remove(name, history)
+        await backend.request_removal(VolumeRemoval(name, is_done=True))
+
+    async def _permit(self, name: str) -> RemovalPermit:
+        try:
+            return await self._backend.request_removal(VolumeRemoval(name))
+        except Conflict:
+            raise
+        except ClusterError as error:
+            raise Unavailable(
+                f"failed to ask the managers whether a service needs volume {name}: {error}. "
+                f"To delete it regardless, run `hivewire volume rm --offline {name}`"
+            ) from error
+
+    async def _is_used(self, volume: Volume) -> bool:
+        return bool(await self._backend.volumes.users(volume.name))
+
+
+def ended_tasks(backend: Backend) -> list[Task]:
+    """Return this node's tasks and containers that are known to have ended."""
+    local = backend.local_tasks()
+    tasks = () if local is None else local.assignment.tasks.values()
+    return [task for task in tasks if is_ended(task.status.state)]
+
+
+def volume_view(store: VolumeStore, volume: Volume) -> Json:
+    """Return everything about a volume."""
+    return {
+        "CreatedAt": timestamp(volume.created_at),
+        "Driver": DRIVER,
+        "Labels": volume.labels or None,
+        "Mountpoint": str(store.mount_point(volume)),
+        "Name": volume.name,
+        "Options": volume.options or None,
+        "Scope": "local",
+    }

@@ -1,0 +1,68 @@
+"""Decides what a caller may do: everything, or only read.
+
+The unix socket's clients are administrators. `tcp_port` overwrites `ROLE_HEADER` with the role of
+the user's certificate, and `node_proxy` passes it on. A client of the socket that sends the header
+itself can only lose rights.
+
+Invariant: a read-only user gets the calls of `READ_ONLY` and no others, so a new call is closed
+to that role until somebody lists it. None of them shows tokens, keys, environments, the data of
+configs, or the files of tasks.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+
+from aiohttp import web
+
+from cluster.api.http.forwarding import READABLE, without_private
+from cluster.api.http.request import Route
+from cluster.model.errors import Forbidden
+from cluster.model.user import UserRole
+
+logger = logging.getLogger(__name__)
+
+ROLE_HEADER = "Hivewire-Role"
+USER_HEADER = "Hivewire-User"
+NODE_PATH = "/hivewire/nodes/{node}/{path:.+}"
+READ_ONLY = READABLE | {
+    "/_ping", "/version", "/info", "/events", "/metrics", "/plugins", "/plugins/{id:.+}/json",
+    "/services/{id}/logs", "/tasks/{id}/logs",
+    "/containers/json", "/containers/{id}/json", "/containers/{id}/logs", "/containers/{id}/stats",
+    "/containers/{id}/top",
+    "/images/json", "/images/{name:.+}/json", "/volumes", "/volumes/{id}", "/system/df",
+    "/hivewire/doctor", "/hivewire/gossip/members", "/hivewire/gossip/tables",
+    "/hivewire/gossip/tables/{scope}", "/hivewire/volume-bindings", "/hivewire/stale-volumes",
+    "/hivewire/ui/", "/hivewire/ui/app.js", "/hivewire/ui/app.css", "/hivewire/ui/icon.svg",
+    "/hivewire/ui/live", "/hivewire/ui/live/{id}",
+    NODE_PATH,
+}  # fmt: skip
+"""Paths that a read-only user may GET."""
+
+
+def is_read_only(request: web.Request) -> bool:
+    """Return whether the caller is no administrator."""
+    return request.headers.get(ROLE_HEADER, UserRole.ADMIN) != UserRole.ADMIN
+
+
+def authorized(route: Route) -> Route:
+    """Return `route`, answered only as far as the caller's role allows."""
+    redacted = without_private(route.handler)
+
+    async def handler(request: web.Request) -> web.StreamResponse:
+        user = request.headers.get(USER_HEADER, "")
+        is_reading = request.method in ("GET", "HEAD") and route.path in READ_ONLY
+        is_admin = not is_read_only(request)
+        if user and not is_reading:
+            logger.info(
+                "API call: user=%s method=%s path=%r allowed=%s",
+                *(user, request.method, request.path, is_admin),
+            )
+        if is_admin:
+            return await route.handler(request)
+        if not is_reading:
+            raise Forbidden(f"user {user} is read-only: this call needs the role admin")
+        return await redacted(request)
+
+    return replace(route, handler=handler)

@@ -1,0 +1,97 @@
+"""Finding an object by id, name or id prefix, as Docker's clients name them (pure)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import Protocol, TypeVar
+
+from cluster.model.container import NodeNetwork
+from cluster.model.errors import Forbidden, Invalid, NotFound
+from cluster.model.ids import NodeId, TaskId
+from cluster.model.network import Network
+from cluster.model.node import Node
+from cluster.model.secret_config import ClusterFile, FileKind
+from cluster.model.service import Service
+from cluster.model.task import Task, is_standalone, task_name
+from cluster.model.text import printable
+from cluster.state.snapshot import Snapshot
+
+_DISTINCT_PREFIX_LENGTH = 4
+"""Shorter hostnames, such as `w1`, too often match a random ID by chance."""
+
+
+class _Identified(Protocol):
+    @property
+    def id(self) -> str: ...
+
+
+_Object = TypeVar("_Object", bound=_Identified)
+
+
+def find_service(snapshot: Snapshot, text: str) -> Service:
+    """Return the service. Raises NotFound, or Invalid when it is ambiguous."""
+    return _find("service", text, snapshot.services.values(), lambda s: s.spec.name)
+
+
+def find_network(snapshot: Snapshot, text: str) -> Network:
+    """Return the cluster's network. Raises NotFound, or Invalid when it is ambiguous.
+
+    Raises:
+        Forbidden: it is one that every node has by itself.
+    """
+    if text in set(NodeNetwork):
+        raise Forbidden(f"{text} is a pre-defined network: every node has it as it is")
+    return _find("network", text, snapshot.networks.values(), lambda n: n.spec.name)
+
+
+def find_node(snapshot: Snapshot, text: str) -> Node:
+    """Return a node by ID, assigned name, hostname or ID prefix.
+
+    Workers choose their hostnames, so a hostname does not override another node's ID prefix.
+
+    Raises:
+        NotFound: If no node matches.
+        Invalid: If several nodes match.
+    """
+    if node := snapshot.nodes.get(NodeId(text)):
+        return node
+    nodes = snapshot.nodes.values()
+    named = [node for node in nodes if text and node.spec.name == text]
+    matching = {node.id: node for node in nodes if printable(node.description.hostname) == text}
+    if not matching or len(text) >= _DISTINCT_PREFIX_LENGTH:
+        matching |= {node.id: node for node in nodes if text and node.id.startswith(text)}
+    return _only("node", text, named or list(matching.values()))
+
+
+def find_task(snapshot: Snapshot, text: str) -> Task:
+    """Return the task. Raises NotFound, or Invalid when it is ambiguous."""
+    if task := snapshot.tasks.get(TaskId(text)):
+        return task
+    # Workers choose the names and IDs of standalone containers, and must not shadow other tasks.
+    replicas = [task for task in snapshot.tasks.values() if not is_standalone(task)]
+    return _find("task", text, replicas, task_name)
+
+
+def find_file(snapshot: Snapshot, kind: FileKind, text: str) -> ClusterFile:
+    """Return the secret or config. Raises NotFound, or Invalid when it is ambiguous."""
+    files = [file for file in snapshot.files.values() if file.kind is kind]
+    return _find(kind, text, files, lambda f: f.name)
+
+
+def _find(
+    kind: str, text: str, objects: Collection[_Object], name: Callable[[_Object], str]
+) -> _Object:
+    found = (
+        [o for o in objects if o.id == text]
+        or [o for o in objects if name(o) == text]
+        or [o for o in objects if text and o.id.startswith(text)]
+    )
+    return _only(kind, text, found)
+
+
+def _only(kind: str, text: str, found: list[_Object]) -> _Object:
+    if not found:
+        raise NotFound(f"{kind} {text} not found")
+    if len(found) > 1:
+        raise Invalid(f"{kind} {text} is ambiguous ({len(found)} matches found)")
+    return found[0]

@@ -1,0 +1,114 @@
+"""Warns of settings that some nodes cannot fulfil.
+
+Docker says the same of a kernel without memory limits: the task runs, the limit is discarded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from cluster.api.backend.interfaces import EngineFacts
+from cluster.control.constraints import meets, required_features
+from cluster.model.https import REDIRECT_PORT
+from cluster.model.node import Feature, Node, NodeState, node_name
+from cluster.model.service import PublishMode, Resources, ServiceSpec
+from cluster.state.snapshot import Snapshot
+
+NODES_SHOWN_MAX = 5
+
+
+def capability_warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineFacts) -> list[str]:
+    """Return a sentence for each such wish; facts: of the node that was asked."""
+    nodes = [
+        node
+        for node in snapshot.nodes.values()
+        if node.state is not NodeState.DOWN and meets(node, spec.task.placement.constraints)
+    ]
+    return [
+        *_limits(spec, nodes),
+        *_user(spec, nodes),
+        *_images(spec, nodes),
+        *_low_ports(spec, facts),
+        *_taken_ports(spec, snapshot),
+        *_gossip_ports(spec, snapshot),
+    ]
+
+
+def _limits(spec: ServiceSpec, nodes: Sequence[Node]) -> list[str]:
+    if spec.task.limits == Resources():
+        return []
+    without = [node_name(node) for node in nodes if Feature.LIMITS not in node.description.features]
+    if not without:
+        return []
+    shown = _some_of(without)
+    text = f"limits of memory, CPU and processes have no effect on {shown}: no control groups there"
+    return [f"{text}. Limitation discarded."]
+
+
+def _user(spec: ServiceSpec, nodes: Sequence[Node]) -> list[str]:
+    if _can_run(Feature.USERS, spec, nodes):
+        return []
+    text = f"no node can run tasks as user {spec.task.user}: their daemons have one user only"
+    advice = "install the package uidmap there and reboot, or start them as root"
+    return [f"{text} ({advice}). The tasks wait for a node that can"]
+
+
+def _images(spec: ServiceSpec, nodes: Sequence[Node]) -> list[str]:
+    if _can_run(Feature.IMAGES, spec, nodes):
+        return []
+    where = _some_of([node_name(node) for node in nodes])
+    text = "no node can run container images: install the packages crun and skopeo on"
+    return [f"{text} {where} and restart the daemon there. The tasks wait until then"]
+
+
+def _can_run(feature: Feature, spec: ServiceSpec, nodes: Sequence[Node]) -> bool:
+    """Whether a node has the feature, or the tasks do without."""
+    is_there = any(feature in node.description.features for node in nodes)
+    return is_there or not nodes or feature not in required_features(spec.task)
+
+
+def _taken_ports(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
+    """Name the nodes where a program of the machine listens on a port of the routing mesh."""
+    found: list[str] = []
+    has_edges = any(service.spec.https is not None for service in snapshot.services.values())
+    for port in spec.ports:
+        is_edges = has_edges and port.published_port == REDIRECT_PORT
+        if port.mode is not PublishMode.INGRESS or is_edges:  # it gives way
+            continue
+        takers = [
+            f"{node_name(node)}{taken.program and f' ({taken.program})'}"
+            for node in snapshot.nodes.values()
+            for taken in node.description.listening
+            if (taken.protocol, taken.port) == (port.protocol, port.published_port)
+        ]
+        if takers:
+            text = f"port {port.published_port}/{port.protocol} is in use on {_some_of(takers)}"
+            found.append(f"{text}: those nodes do not answer there until it is free")
+    return found
+
+
+def _gossip_ports(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
+    return [
+        f"port {port} is the gossip port of {_some_of(names)}, and publishing it can disrupt "
+        "gossip there: publish another port, or change `hivewire daemon --gossip-port`"
+        for port in sorted({port.published_port for port in spec.ports})
+        if (names := [node_name(it) for it in snapshot.nodes.values() if it.gossip_port == port])
+    ]
+
+
+def _some_of(nodes: list[str]) -> str:
+    more = len(nodes) - NODES_SHOWN_MAX
+    return ", ".join(sorted(nodes)[:NODES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
+
+
+def _low_ports(spec: ServiceSpec, facts: EngineFacts) -> list[str]:
+    low = [
+        f"{port.published_port}/{port.protocol}"
+        for port in spec.ports
+        if port.mode is PublishMode.INGRESS and 0 < port.published_port < facts.published_port_min
+    ]
+    if not low:
+        return []
+    text = f"port {', '.join(low)} does not answer at this machine's 127.0.x.y addresses"
+    why = f"ports below {facts.published_port_min} need root"
+    return [f"{text}, only inside the cluster: {why} (sysctl net.ipv4.ip_unprivileged_port_start)"]

@@ -1,0 +1,74 @@
+"""Commits changes to services and secrets so that simultaneous requests see each other.
+
+HTTPS conflicts involve several objects, so the version of one object does not detect them. These
+transactions also rewrite the cluster object unchanged, and its version serializes them across
+managers. Unlike a new rule in `state.apply`, this has the same result on older managers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from cluster.api.backend.interfaces import Backend
+from cluster.api.http.request import fresh_snapshot, require_cluster
+from cluster.api.swarm.hostnames import check_new_secret, check_web_names
+from cluster.model.errors import OutOfSequence, Unavailable
+from cluster.model.secret_config import ClusterFile, FileKind
+from cluster.state.changes import Change, PutCluster, PutService
+from cluster.state.snapshot import Snapshot
+
+ATTEMPTS_MAX = 100
+"""An attempt is repeated only after another request has succeeded."""
+
+
+async def commit_service(backend: Backend, snapshot: Snapshot, change: PutService) -> None:
+    """Commit a service that was validated against `snapshot`.
+
+    Raises:
+        ClusterError: If it conflicts with a later change, or cannot be committed.
+    """
+    service, known = change.service, snapshot.services.get(change.service.id)
+    if service.spec.https is None or (known and known.spec.https == service.spec.https):
+        await backend.propose([change])
+        return
+
+    def check(latest: Snapshot) -> None:
+        check_web_names(service.spec, service.id, latest, backend.now(), is_rehearsal=False)
+
+    await _serialize(backend, snapshot, [change], check)
+
+
+async def commit_file(
+    backend: Backend, snapshot: Snapshot, file: ClusterFile, changes: Sequence[Change]
+) -> None:
+    """Commit the changes that install `file`, which was validated against `snapshot`.
+
+    Raises:
+        ClusterError: If it conflicts with a later change, or cannot be committed.
+    """
+    if file.kind is not FileKind.SECRET or b"CERTIFICATE-----" not in file.data:
+        await backend.propose(changes)
+        return
+    await _serialize(
+        backend, snapshot, changes, lambda latest: check_new_secret(file, latest, backend.now())
+    )
+
+
+async def _serialize(
+    backend: Backend,
+    snapshot: Snapshot,
+    changes: Sequence[Change],
+    check: Callable[[Snapshot], None],
+) -> None:
+    for _ in range(ATTEMPTS_MAX):
+        cluster = require_cluster(snapshot)
+        try:
+            await backend.propose([*changes, PutCluster(cluster, expect=cluster.meta.version)])
+        except OutOfSequence:
+            snapshot = await fresh_snapshot(backend)
+            if require_cluster(snapshot).meta.version == cluster.meta.version:
+                raise  # one of `changes` is outdated
+            check(snapshot)
+        else:
+            return
+    raise Unavailable("failed to commit HTTPS settings: too many simultaneous changes; try again")

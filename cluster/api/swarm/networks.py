@@ -1,0 +1,282 @@
+"""`/networks`: overlay networks."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Sequence
+from dataclasses import replace
+
+from aiohttp import web
+
+from cluster.aio.fault_barrier import FaultBarrier
+from cluster.api.backend.interfaces import Backend
+from cluster.api.docker_json.network import network_view, network_warning, read_network_spec
+from cluster.api.docker_json.node_network import node_network_view
+from cluster.api.http.errors import NotAllowed
+from cluster.api.http.filters import Filters, read_filters_untrusted
+from cluster.api.http.lookup import find_network
+from cluster.api.http.request import (
+    DRY_RUN,
+    Route,
+    answer,
+    fresh_snapshot,
+    query_flag,
+    read_body_untrusted,
+    require_manager,
+)
+from cluster.control.admission import validate_network
+from cluster.model.container import NodeNetwork
+from cluster.model.errors import (
+    Conflict,
+    FailedPrecondition,
+    Forbidden,
+    Invalid,
+    NotFound,
+    Unimplemented,
+)
+from cluster.model.ids import NetworkId, is_same_name, new_id
+from cluster.model.meta import Meta
+from cluster.model.network import ENCRYPTED_OPTION, Network, NetworkSpec
+from cluster.model.node import ENCRYPTION_NEEDS, Feature, NodeState
+from cluster.model.task import Task, TaskState, is_standalone
+from cluster.state.changes import ABSENT, DeleteNetwork, PutNetwork
+from cluster.state.snapshot import Snapshot
+from cluster.state.volumes import is_legacy_manager
+
+ENDING_TASKS_TIMEOUT_S = 20.0
+"""Twice the default grace period of a task that is told to stop."""
+_FILTERS = frozenset({"driver", "id", "label", "name", "scope", "type", "dangling"})
+_PRUNE_FILTERS = frozenset({"label", "label!", "until"})
+
+
+class Networks:
+    """Lists, creates and deletes networks."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._barrier = FaultBarrier("networks")
+
+    def routes(self) -> list[Route]:
+        """Return the calls that this object answers."""
+        return [
+            Route("GET", "/networks", self.list),
+            Route("POST", "/networks/create", self.create),
+            Route("POST", "/networks/prune", self.prune),
+            Route("GET", "/networks/{id}", self.inspect),
+            Route("DELETE", "/networks/{id}", self.delete),
+            Route("POST", "/networks/{id}/connect", self.connect),
+            Route("POST", "/networks/{id}/disconnect", self.connect),
+        ]
+
+    async def list(self, request: web.Request) -> web.Response:
+        """Answer with the networks that the filters let through: the node's, and its cluster's."""
+        filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
+        filters.flag("dangling")
+        views = [
+            node_network_view(network)
+            for network in NodeNetwork
+            if _is_wanted_of_node(network, filters)
+        ]
+        if self._backend.membership().is_manager:
+            snapshot = await fresh_snapshot(self._backend)
+            views += self._barrier.map(
+                lambda network: network_view(network, snapshot),
+                (
+                    network
+                    for network in snapshot.networks.values()
+                    if _matches(network, snapshot, filters)
+                ),
+            )
+        return answer(views)
+
+    async def inspect(self, request: web.Request) -> web.Response:
+        """Answer with one network."""
+        name = request.match_info["id"]
+        if name in set(NodeNetwork):
+            return answer(node_network_view(NodeNetwork(name)))
+        if not self._backend.membership().is_manager:
+            raise NotFound(f"network {name} not found")
+        snapshot = await fresh_snapshot(self._backend)
+        network = find_network(snapshot, name)
+        if request.query.get("scope", "swarm") not in ("", "swarm", "global"):
+            raise NotFound(f"network {name} not found")
+        verbose = query_flag(request, "verbose")
+        tunnels = await self._backend.tunnels() if verbose and network.spec.is_encrypted else None
+        return answer(
+            network_view(network, snapshot, detail=True, verbose=verbose, tunnels=tunnels)
+        )
+
+    async def create(self, request: web.Request) -> web.Response:
+        """Create a network."""
+        body = await read_body_untrusted(request)
+        try:
+            require_manager(self._backend.membership())
+        except NotAllowed as error:
+            raise Forbidden(str(error)) from None  # Docker answers 403 here
+        snapshot = await fresh_snapshot(self._backend)
+        spec = _as_encrypted_as_all(read_network_spec(body), snapshot)
+        _check_network(spec, snapshot)
+        if query_flag(request, DRY_RUN):
+            return answer({"Warning": network_warning(spec)})
+        now = self._backend.now()
+        network = Network(
+            id=NetworkId(new_id(self._backend.rng)),
+            spec=spec,
+            meta=Meta(created_at=now, updated_at=now),
+        )
+        await self._backend.propose([PutNetwork(network, expect=ABSENT)])
+        return answer({"Id": network.id, "Warning": network_warning(spec)}, 201)
+
+    async def delete(self, request: web.Request) -> web.Response:
+        """Delete a network that nothing uses; waits for tasks that are just being stopped.
+
+        `docker stack rm` deletes the services, and then at once their networks.
+        """
+        snapshot = await fresh_snapshot(self._backend)
+        network = find_network(snapshot, request.match_info["id"])
+        await self._wait_for_ending_tasks([network.id])
+        await self._backend.propose([_deletion(self._backend.snapshot(), network.id)])
+        return web.Response(status=204)
+
+    async def _wait_for_ending_tasks(self, networks: Sequence[NetworkId]) -> None:
+        """Return once no network is kept by ending tasks alone, or after the timeout."""
+        with contextlib.suppress(TimeoutError), self._backend.watch() as changed:
+            async with asyncio.timeout(ENDING_TASKS_TIMEOUT_S):
+                while any(_is_kept_by_ending_tasks(self._backend.snapshot(), n) for n in networks):
+                    await changed.wait()
+                    changed.clear()
+
+    async def prune(self, request: web.Request) -> web.Response:
+        """Delete all networks that nothing uses, but ingress; waits as `delete` does."""
+        filters = read_filters_untrusted(request.query.get("filters", ""), _PRUNE_FILTERS)
+        if filters.values("until") or filters.values("label!"):
+            raise Unimplemented("network prune: only the label filter is offered")
+        if not self._backend.membership().is_manager:
+            return answer({"NetworksDeleted": None})
+        snapshot = await fresh_snapshot(self._backend)
+        wanted = [
+            network
+            for network in snapshot.networks.values()
+            if not network.spec.ingress and filters.labels("label", network.spec.labels)
+        ]
+        await self._wait_for_ending_tasks([network.id for network in wanted])
+        deleted = [n.spec.name for n in wanted if await self._delete_if_unused(n.id)]
+        return answer({"NetworksDeleted": deleted or None})
+
+    async def _delete_if_unused(self, network_id: NetworkId) -> bool:
+        try:
+            await self._backend.propose([_deletion(self._backend.snapshot(), network_id)])
+        except (FailedPrecondition, NotFound):
+            return False
+        return True
+
+    async def connect(self, request: web.Request) -> web.Response:
+        """Refuse: a container has its networks from its start."""
+        await read_body_untrusted(request)
+        find_network(await fresh_snapshot(self._backend), request.match_info["id"])
+        raise Unimplemented(
+            "a container's networks are those that it was made with: `docker run --network`"
+        )
+
+
+def _as_encrypted_as_all(spec: NetworkSpec, snapshot: Snapshot) -> NetworkSpec:
+    """Return the spec of an encrypted network if the cluster encrypts every one."""
+    if snapshot.cluster is None or not snapshot.cluster.encrypts_networks or spec.is_encrypted:
+        return spec
+    if ENCRYPTED_OPTION in spec.options:
+        raise Invalid(
+            f"network {spec.name} cannot be clear: this cluster encrypts every network "
+            "(`swarm init --encrypt`)"
+        )
+    return replace(spec, options={**spec.options, ENCRYPTED_OPTION: "true"})
+
+
+def _check_encryption(spec: NetworkSpec, snapshot: Snapshot) -> None:
+    nodes = snapshot.nodes.values()
+    if spec.is_encrypted and not any(Feature.ENCRYPTION in n.description.features for n in nodes):
+        raise FailedPrecondition(f"no node can encrypt networks: {ENCRYPTION_NEEDS}")
+
+
+def _check_network(spec: NetworkSpec, snapshot: Snapshot) -> None:
+    """Raise what the state has against a new network."""
+    for other in snapshot.networks.values():
+        if is_same_name(other.spec.name, spec.name):
+            raise Conflict(f"network with name {other.spec.name} already exists")
+        if other.spec.ingress and spec.ingress:
+            raise Conflict(
+                f"rpc error: code = AlreadyExists desc = ingress network ({other.id}) is already "
+                "present"
+            )
+    validate_network(spec, snapshot)
+    _check_encryption(spec, snapshot)
+
+
+def _deletion(snapshot: Snapshot, network_id: NetworkId) -> DeleteNetwork:
+    """Return the change that deletes a network in spite of stopping tasks on absent nodes."""
+    if any(map(is_legacy_manager, snapshot.nodes.values())):
+        return DeleteNetwork(network_id)  # it would refuse a change that the others apply
+    tasks = (it for it in _attached_tasks(snapshot, network_id) if _is_unreachable(snapshot, it))
+    return DeleteNetwork(network_id, tuple(it.id for it in tasks if _is_ending(snapshot, it)))
+
+
+def _is_kept_by_ending_tasks(snapshot: Snapshot, network_id: NetworkId) -> bool:
+    """Return whether only stopping tasks use a network, and a node can confirm one's stop."""
+    tasks = _attached_tasks(snapshot, network_id)
+    return (
+        not all(_is_unreachable(snapshot, task) for task in tasks)
+        and not _is_used(network_id, snapshot)
+        and all(_is_ending(snapshot, task) for task in tasks)
+    )
+
+
+def _attached_tasks(snapshot: Snapshot, network_id: NetworkId) -> list[Task]:
+    return [
+        task
+        for task in snapshot.tasks.values()
+        if task.status.state <= TaskState.RUNNING
+        and any(a.network == network_id for a in task.attachments)
+    ]
+
+
+def _is_ending(snapshot: Snapshot, task: Task) -> bool:
+    is_orphan = task.service not in snapshot.services and not is_standalone(task)
+    return is_orphan or task.desired_state > TaskState.RUNNING
+
+
+def _is_unreachable(snapshot: Snapshot, task: Task) -> bool:
+    node = snapshot.nodes.get(task.node) if task.node else None
+    return node is not None and node.state in (NodeState.DOWN, NodeState.DISCONNECTED)
+
+
+def _is_used(network_id: NetworkId, snapshot: Snapshot) -> bool:
+    return any(
+        attachment.target == network_id
+        for service in snapshot.services.values()
+        for attachment in service.spec.task.networks
+    )
+
+
+def _is_wanted_of_node(network: NodeNetwork, filters: Filters) -> bool:
+    return (
+        filters.flag("dangling") is None
+        and filters.prefix("id", network)
+        and filters.pattern("name", network)
+        and filters.exact("driver", str(node_network_view(network)["Driver"]))
+        and filters.exact("scope", "local")
+        and filters.exact("type", "builtin")
+        and filters.labels("label", {})
+    )
+
+
+def _matches(network: Network, snapshot: Snapshot, filters: Filters) -> bool:
+    dangling = filters.flag("dangling")
+    return (
+        filters.prefix("id", network.id)
+        and filters.pattern("name", network.spec.name)
+        and filters.exact("driver", network.spec.driver)
+        and filters.exact("scope", "swarm", "global")
+        and filters.exact("type", "builtin" if network.spec.ingress else "custom")
+        and filters.labels("label", network.spec.labels)
+        and (dangling is None or dangling is not _is_used(network.id, snapshot))
+    )

@@ -1,0 +1,172 @@
+"""`/nodes`: members of the cluster."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+
+from aiohttp import web
+
+from cluster.aio.fault_barrier import FaultBarrier
+from cluster.api.backend.interfaces import Backend, RaftView, Reachability
+from cluster.api.docker_json.node import node_view, read_node_spec
+from cluster.api.http.filters import Filters, read_filters_untrusted
+from cluster.api.http.lookup import find_node
+from cluster.api.http.request import (
+    Route,
+    answer,
+    check_version,
+    fresh_snapshot,
+    query_flag,
+    query_version,
+    read_body_untrusted,
+    require_cluster,
+)
+from cluster.api.swarm.tls_info import node_tls_info
+from cluster.api.swarm.tls_keys import check_tls_node_remains, node_removal_warnings
+from cluster.api.swarm.volume_bindings import bound_volume_warnings, check_unforced_removal
+from cluster.model.errors import FailedPrecondition
+from cluster.model.ids import NodeId
+from cluster.model.labels import VOLUMES_MISSING_LABEL
+from cluster.model.node import Availability, Node, NodeSpec, NodeState, Role, node_name
+from cluster.state.changes import Change, DeleteNode, PutCluster, PutNode
+from cluster.state.snapshot import Snapshot
+from cluster.state.volumes import check_manager_release
+
+logger = logging.getLogger(__name__)
+
+_FILTERS = frozenset({"id", "label", "node.label", "membership", "name", "role"})
+
+
+class Nodes:
+    """Lists and changes nodes."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._barrier = FaultBarrier("nodes")
+
+    def routes(self) -> list[Route]:
+        """Return the calls that this object answers."""
+        return [
+            Route("GET", "/nodes", self.list),
+            Route("GET", "/nodes/{id}", self.inspect),
+            Route("POST", "/nodes/{id}/update", self.update),
+            Route("DELETE", "/nodes/{id}", self.delete),
+        ]
+
+    async def list(self, request: web.Request) -> web.Response:
+        """Answer with all nodes that the filters let through."""
+        filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
+        snapshot = await fresh_snapshot(self._backend)
+        cluster = require_cluster(snapshot)
+        raft = self._backend.raft_view()
+        return answer(
+            self._barrier.map(
+                lambda node: node_view(node, raft, node_tls_info(cluster, node.description)),
+                (node for _, node in sorted(snapshot.nodes.items()) if _matches(node, filters)),
+            )
+        )
+
+    async def inspect(self, request: web.Request) -> web.Response:
+        """Answer with one node."""
+        snapshot = await fresh_snapshot(self._backend)
+        node = find_node(snapshot, request.match_info["id"])
+        tls = node_tls_info(require_cluster(snapshot), node.description)
+        return answer(node_view(node, self._backend.raft_view(), tls))
+
+    async def update(self, request: web.Request) -> web.Response:
+        """Change labels, availability or role."""
+        version = query_version(request, "node")
+        body = await read_body_untrusted(request)
+        snapshot = await fresh_snapshot(self._backend)
+        node = find_node(snapshot, request.match_info["id"])
+        check_version(node.meta, version)
+        changed = replace(
+            node,
+            spec=_with_restore_guard(read_node_spec(body, node.spec), node.spec),
+            meta=replace(node.meta, updated_at=self._backend.now()),
+        )
+        nodes = {**snapshot.nodes, node.id: changed}
+        check_tls_node_remains(snapshot, replace(snapshot, nodes=nodes))
+        changes: list[Change] = [PutNode(changed, expect=version)]
+        if changed.spec.role is not node.spec.role:
+            if changed.spec.role is Role.WORKER:
+                check_demotion(snapshot, self._backend.raft_view(), node.id)
+            check_manager_release(snapshot, changed)
+            cluster = require_cluster(snapshot)
+            # Two demotions at once must not end all managers: the second finds another version.
+            changes.append(PutCluster(cluster, expect=cluster.meta.version))
+        await self._backend.propose(changes)
+        if changed.spec.availability is not Availability.DRAIN:
+            return web.Response()
+        warnings = bound_volume_warnings(
+            snapshot, node, "a drain does not move or stop their tasks"
+        )
+        for warning in warnings:  # the Docker CLI ignores the response body
+            logger.warning("node drained: node=%s advice=%s", node.id, warning)
+        return answer({"Warnings": warnings}) if warnings else web.Response()
+
+    async def delete(self, request: web.Request) -> web.Response:
+        """Remove a node that is down (with `force`: any worker, or a dead manager)."""
+        snapshot = await fresh_snapshot(self._backend)
+        node = find_node(snapshot, request.match_info["id"])
+        raft = self._backend.raft_view()
+        if node.spec.role is Role.MANAGER and node.id in raft.reachability:
+            if node.state is not NodeState.DOWN or not query_flag(request, "force"):
+                raise FailedPrecondition(
+                    f"node {node.id} is a cluster manager and is a member of the raft cluster. It "
+                    "must be demoted to worker before removal"
+                )
+            check_demotion(snapshot, raft, node.id)
+        if node.state is not NodeState.DOWN and not query_flag(request, "force"):
+            raise FailedPrecondition(f"node {node.id} is not down and can't be removed")
+        if not query_flag(request, "force"):
+            check_unforced_removal(snapshot, node)
+        await self._backend.propose([DeleteNode(node.id, timestamp=self._backend.now())])
+        warnings = node_removal_warnings(snapshot) + bound_volume_warnings(
+            snapshot, node, "their tasks stay pending until you run `hivewire volume release`"
+        )
+        for warning in warnings:  # the Docker CLI ignores the response body
+            logger.warning("node removed: node=%s advice=%s", node.id, warning)
+        return answer({"Warnings": warnings}) if warnings else web.Response()
+
+
+def _with_restore_guard(new: NodeSpec, old: NodeSpec) -> NodeSpec:
+    """Keep a restored node's label until it is activated, even if a client replaces all labels."""
+    if VOLUMES_MISSING_LABEL not in old.labels:
+        return new
+    labels = {**new.labels, VOLUMES_MISSING_LABEL: "true"}
+    if new.availability is Availability.ACTIVE:
+        del labels[VOLUMES_MISSING_LABEL]
+    return replace(new, labels=labels)
+
+
+def check_demotion(snapshot: Snapshot, raft: RaftView, node: NodeId) -> None:
+    """Find out whether the cluster can do without a manager.
+
+    Raises:
+        FailedPrecondition: it is the last one, or the others are no majority; in Swarm's words.
+    """
+    others = {
+        i: reachability
+        for i, reachability in raft.reachability.items()
+        if i != node and i in snapshot.nodes and snapshot.nodes[i].spec.role is Role.MANAGER
+    }
+    if not others:
+        raise FailedPrecondition("attempting to demote the last manager of the swarm")
+    reachable = sum(r is Reachability.REACHABLE for r in others.values())
+    if reachable <= len(others) // 2:
+        raise FailedPrecondition(
+            "can't remove member from the raft: this would result in a loss of quorum"
+        )
+
+
+def _matches(node: Node, filters: Filters) -> bool:
+    return (
+        filters.prefix("id", node.id)
+        and filters.prefix("name", node_name(node))
+        and filters.exact("role", node.spec.role.value)
+        and filters.exact("membership", "accepted")
+        and filters.labels("label", node.description.engine_labels)
+        and filters.labels("node.label", node.spec.labels)
+    )

@@ -1,0 +1,63 @@
+"""`/hivewire/services/{id}/rebalance`: spreads a service's replicas evenly."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from aiohttp import web
+
+from cluster.api.backend.interfaces import Backend
+from cluster.api.http.lookup import find_service
+from cluster.api.http.request import (
+    DRY_RUN,
+    answer,
+    fresh_snapshot,
+    query_flag,
+    require_same_release,
+)
+from cluster.control import rebalance
+from cluster.control.rollout import is_paused, is_updating
+from cluster.model.errors import FailedPrecondition
+from cluster.model.labels import drain_timeout_s
+from cluster.model.node import node_name
+from cluster.model.service import Rebalance, Service, ServiceMode
+from cluster.state.changes import PutService
+
+TIMEOUT_S_MIN = 300.0
+"""A rebalance lasts for the service's drain timeout, but at least this long."""
+
+
+async def start_rebalance(backend: Backend, request: web.Request) -> web.Response:
+    """Plan a rebalance, start it unless this is a dry run, and return its moves and timeout."""
+    snapshot = await fresh_snapshot(backend)
+    service = find_service(snapshot, request.match_info["id"])
+    require_same_release(snapshot)
+    if problem := _problem(service):
+        raise FailedPrecondition(f"failed to rebalance service {service.spec.name}: {problem}")
+    targets = rebalance.plan(snapshot, service, backend.now())
+    timeout_s = max(TIMEOUT_S_MIN, drain_timeout_s(service.spec.labels))
+    plan = Rebalance(targets, backend.now() + timeout_s) if targets else None
+    if plan != service.rebalance and not query_flag(request, DRY_RUN):
+        changed = replace(service, rebalance=plan)
+        await backend.propose([PutService(changed, expect=service.meta.version)])
+    moves = [
+        {
+            "TaskID": task.id,
+            "Slot": task.slot,
+            "From": node_name(snapshot.nodes[task.node]),
+            "To": node_name(snapshot.nodes[targets[task.id]]),
+        }
+        for task in sorted((snapshot.tasks[it] for it in targets), key=lambda it: it.slot)
+        if task.node
+    ]
+    return answer({"Moves": moves, "Timeout": int(timeout_s * 1e9)})
+
+
+def _problem(service: Service) -> str | None:
+    if service.spec.mode is not ServiceMode.REPLICATED:
+        return f"its mode is {service.spec.mode}, expected replicated"
+    if rebalance.is_pinned(service):
+        return "its tasks stay with their volumes. Use `hivewire volume move`"
+    if is_updating(service) or is_paused(service):
+        return "its update has not completed. Wait for it, or roll it back"
+    return None

@@ -1,0 +1,179 @@
+"""`/secrets` and `/configs`: what tasks read as files.
+
+Swarm's clients change their labels only; hivewire's own calls give them new data, and the old back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from aiohttp import web
+
+from cluster.api.backend.interfaces import Backend
+from cluster.api.docker_json.secret_config import (
+    FileSpec,
+    check_file_name,
+    check_file_size,
+    file_view,
+    read_file_spec,
+)
+from cluster.api.http.filters import Filters, read_filters_untrusted
+from cluster.api.http.lookup import find_file
+from cluster.api.http.request import (
+    DRY_RUN,
+    Route,
+    answer,
+    check_version,
+    fresh_snapshot,
+    query_flag,
+    query_version,
+    read_body_untrusted,
+    require_manager,
+)
+from cluster.api.swarm import rotation
+from cluster.api.swarm.hostnames import check_new_secret
+from cluster.api.swarm.https_commit import commit_file
+from cluster.model.errors import Invalid
+from cluster.model.ids import FileId, new_id
+from cluster.model.meta import Meta
+from cluster.model.secret_config import ClusterFile, FileKind, check_template
+from cluster.model.service import Service
+from cluster.state.changes import DeleteFile, PutFile, RelabelFile
+from cluster.state.https import secrets_by_name
+from cluster.state.snapshot import Snapshot
+
+PREFIX = "/hivewire"
+_FILTERS = frozenset({"id", "label", "name", "names"})
+
+
+class Files:
+    """Lists, creates, relabels and deletes secrets, or configs."""
+
+    def __init__(self, backend: Backend, kind: FileKind) -> None:
+        self._backend = backend
+        self._kind = kind
+
+    def routes(self) -> list[Route]:
+        """Return the calls that this object answers."""
+        path = f"/{self._kind}s"
+        return [
+            Route("GET", path, self.list),
+            Route("POST", f"{path}/create", self.create),
+            Route("GET", f"{path}/{{id}}", self.inspect),
+            Route("DELETE", f"{path}/{{id}}", self.delete),
+            Route("POST", f"{path}/{{id}}/update", self.update),
+            Route("POST", f"{PREFIX}{path}/{{id}}/replace", self.replace),
+            Route("POST", f"{PREFIX}{path}/{{id}}/rollback", self.rollback),
+        ]
+
+    async def list(self, request: web.Request) -> web.Response:
+        """Answer with all that the filters let through."""
+        filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
+        files = (await fresh_snapshot(self._backend)).files.values()
+        wanted = [file for file in files if file.kind is self._kind and _matches(file, filters)]
+        return answer([file_view(file) for file in sorted(wanted, key=lambda file: file.name)])
+
+    async def inspect(self, request: web.Request) -> web.Response:
+        """Answer with one: a config with its data, a secret without."""
+        return answer(file_view(await self._find(request)))
+
+    async def create(self, request: web.Request) -> web.Response:
+        """Create one."""
+        require_manager(self._backend.membership())
+        spec = read_file_spec(self._kind, await read_body_untrusted(request))
+        check_file_name(spec.name)
+        snapshot = await fresh_snapshot(self._backend)
+        file = self._new(spec, snapshot)
+        if file.name not in secrets_by_name(snapshot):  # a duplicate is rejected as a conflict
+            check_new_secret(file, snapshot, self._backend.now())
+        if query_flag(request, DRY_RUN):
+            return answer({})
+        await commit_file(self._backend, snapshot, file, [PutFile(file)])
+        return answer({"ID": file.id}, 201)
+
+    async def update(self, request: web.Request) -> web.Response:
+        """Change the labels; Docker's clients may send the rest again."""
+        version = query_version(request, self._kind)
+        spec = read_file_spec(self._kind, await read_body_untrusted(request))
+        file = await self._find(request)
+        check_version(file.meta, version)
+        if spec.name != file.name or (spec.data and spec.data != file.data):
+            raise Invalid(
+                "rpc error: code = InvalidArgument desc = only updates to Labels are allowed"
+            )
+        if query_flag(request, DRY_RUN):
+            return answer({})
+        change = RelabelFile(
+            file.id, file.name, spec.labels, self._backend.now(), file.replaced, expect=version
+        )
+        await self._backend.propose([change])
+        return web.Response()
+
+    async def replace(self, request: web.Request) -> web.Response:
+        """Give all services that use one new data; answer with their ids."""
+        sent = read_file_spec(self._kind, await read_body_untrusted(request))
+        snapshot = await fresh_snapshot(self._backend)
+        old = find_file(snapshot, self._kind, request.match_info["id"])
+        _check_current(old)
+        is_template = sent.is_template or old.is_template
+        new = self._new(FileSpec(old.name, old.labels, sent.data, is_template), snapshot)
+        check_new_secret(new, snapshot, self._backend.now())
+        changes = rotation.update(snapshot, old, new, self._backend.now())
+        await commit_file(self._backend, snapshot, new, changes)
+        return _replaced(new, rotation.users(snapshot, old))
+
+    async def rollback(self, request: web.Request) -> web.Response:
+        """Give all services that use one the data before the last update; answer likewise."""
+        snapshot = await fresh_snapshot(self._backend)
+        current = find_file(snapshot, self._kind, request.match_info["id"])
+        _check_current(current)
+        last, changes = rotation.rollback(snapshot, current, self._backend.now())
+        restored = replace(last, name=current.name)
+        check_new_secret(restored, snapshot, self._backend.now())
+        await commit_file(self._backend, snapshot, restored, changes)
+        return _replaced(last, rotation.users(snapshot, current))
+
+    async def delete(self, request: web.Request) -> web.Response:
+        """Delete one that no service uses."""
+        await self._backend.propose([DeleteFile((await self._find(request)).id)])
+        return web.Response(status=204)
+
+    def _new(self, spec: FileSpec, snapshot: Snapshot) -> ClusterFile:
+        """Return a new object. Raises Invalid, Unimplemented: nobody can have such data."""
+        check_file_size(self._kind, spec.data)
+        if spec.is_template:
+            check_template(self._kind, spec.data)
+        now = self._backend.now()
+        return ClusterFile(
+            id=FileId(new_id(self._backend.rng)),
+            kind=self._kind,
+            name=spec.name,
+            data=spec.data,
+            labels=spec.labels,
+            is_template=spec.is_template,
+            revision=rotation.next_revision(snapshot, self._kind, spec.name),
+            meta=Meta(created_at=now, updated_at=now),
+        )
+
+    async def _find(self, request: web.Request) -> ClusterFile:
+        snapshot = await fresh_snapshot(self._backend)
+        return find_file(snapshot, self._kind, request.match_info["id"])
+
+
+def _check_current(file: ClusterFile) -> None:
+    if file.replaced:
+        raise Invalid(f"{file.name} is an earlier version: update {file.replaced} instead")
+
+
+def _replaced(file: ClusterFile, services: Sequence[Service]) -> web.Response:
+    return answer({"ID": file.id, "Services": [service.id for service in services]})
+
+
+def _matches(file: ClusterFile, filters: Filters) -> bool:
+    return (
+        filters.prefix("id", file.id)
+        and filters.contains("name", file.name)
+        and filters.exact("names", file.name)
+        and filters.labels("label", file.labels)
+    )

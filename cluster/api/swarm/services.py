@@ -1,0 +1,292 @@
+"""`/services`: what users ask to run."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+
+from aiohttp import web
+
+from cluster.aio.fault_barrier import FaultBarrier
+from cluster.api.backend.interfaces import Backend, EngineFacts
+from cluster.api.docker_json.fields import Json
+from cluster.api.docker_json.service_spec import (
+    read_service_spec,
+    warnings_of,
+    with_network_ids,
+)
+from cluster.api.docker_json.service_view import service_statuses, service_view, spec_view
+from cluster.api.http.filters import Filters, read_filters_untrusted
+from cluster.api.http.lookup import find_network, find_service
+from cluster.api.http.request import (
+    DRY_RUN,
+    Route,
+    answer,
+    check_version,
+    fresh_snapshot,
+    query_flag,
+    query_version,
+    read_body_untrusted,
+    require_manager,
+)
+from cluster.api.swarm.capability_warnings import capability_warnings
+from cluster.api.swarm.hostnames import certificate_warnings, check_web_names
+from cluster.api.swarm.https_commit import commit_service
+from cluster.api.swarm.rebalance import start_rebalance
+from cluster.api.swarm.registries import registry_auth
+from cluster.api.swarm.traefik import traefik_warnings
+from cluster.api.swarm.volume_bindings import (
+    second_writer_warnings,
+    shared_volume_warnings,
+    update_order_warnings,
+)
+from cluster.control.admission import check_ingress, check_ports
+from cluster.control.constraints import parse_constraints
+from cluster.images.reference import is_same_registry
+from cluster.model.errors import Conflict, FailedPrecondition, Invalid, Unimplemented
+from cluster.model.ids import ServiceId, is_same_name, new_id
+from cluster.model.meta import Meta
+from cluster.model.service import Service, ServiceSpec, UpdateState, UpdateStatus
+from cluster.state.changes import ABSENT, DeleteService, PutService
+from cluster.state.snapshot import Snapshot
+
+_FILTERS = frozenset({"id", "label", "mode", "name", "runtime"})
+
+
+class Services:
+    """Lists, creates, changes and deletes services."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._barrier = FaultBarrier("services")
+
+    def routes(self) -> list[Route]:
+        """Return the calls that this object answers."""
+        return [
+            Route("GET", "/services", self.list),
+            Route("POST", "/services/create", self.create),
+            Route("GET", "/services/{id}", self.inspect),
+            Route("POST", "/services/{id}/update", self.update),
+            Route("DELETE", "/services/{id}", self.delete),
+            Route(
+                "POST", "/hivewire/services/{id}/rebalance", partial(start_rebalance, self._backend)
+            ),
+        ]
+
+    async def list(self, request: web.Request) -> web.Response:
+        """Answer with all services that the filters let through."""
+        filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
+        snapshot = await fresh_snapshot(self._backend)
+        statuses = service_statuses(snapshot) if query_flag(request, "status") else {}
+        return answer(
+            self._barrier.map(
+                lambda service: service_view(service, snapshot, status=statuses.get(service.id)),
+                (
+                    service
+                    for _, service in sorted(snapshot.services.items())
+                    if _matches(service, filters)
+                ),
+            )
+        )
+
+    async def inspect(self, request: web.Request) -> web.Response:
+        """Answer with one service."""
+        insert_defaults = query_flag(request, "insertDefaults")
+        snapshot = await fresh_snapshot(self._backend)
+        service = find_service(snapshot, request.match_info["id"])
+        return answer(service_view(service, snapshot, insert_defaults=insert_defaults))
+
+    async def create(self, request: web.Request) -> web.Response:
+        """Create a service."""
+        require_manager(self._backend.membership())
+        body = await read_body_untrusted(request)
+        service_id = ServiceId(new_id(self._backend.rng))
+        name = next((key for key in body if key.lower() == "name"), "Name")
+        if not body.get(name):
+            body[name] = f"service-{service_id[:8]}"
+        spec = read_service_spec(body)
+        snapshot = await fresh_snapshot(self._backend)
+        spec = _with_auth(_resolve(spec, snapshot), registry_auth(request))
+        is_rehearsal = query_flag(request, DRY_RUN)
+        _check(spec, service_id, snapshot, self._backend.now(), is_rehearsal=is_rehearsal)
+        if is_rehearsal:
+            return self._rehearsed(spec, snapshot)
+        now = self._backend.now()
+        service = Service(id=service_id, spec=spec, meta=Meta(created_at=now, updated_at=now))
+        await commit_service(self._backend, snapshot, PutService(service, expect=ABSENT))
+        return answer(
+            {"ID": service_id, "Warnings": _warnings(spec, snapshot, self._backend.facts())}, 201
+        )
+
+    async def update(self, request: web.Request) -> web.Response:
+        """Replace a service's spec, or roll it back to the one before."""
+        require_manager(self._backend.membership())
+        version = query_version(request, "service")
+        rollback = request.query.get("rollback", "")
+        if rollback not in ("", "none", "previous"):  # Docker 29 says "none" for an update
+            raise Invalid('unrecognized rollback option "' + rollback + '"')
+        auth, auth_from = registry_auth(request), request.query.get("registryAuthFrom", "")
+        body = await read_body_untrusted(request)
+        snapshot = await fresh_snapshot(self._backend)
+        service = find_service(snapshot, request.match_info["id"])
+        check_version(service.meta, version)
+        is_rehearsal = query_flag(request, DRY_RUN)
+        change = update_change(
+            service,
+            None if rollback == "previous" else body,
+            snapshot,
+            self._backend.now(),
+            auth=auth,
+            auth_from=auth_from,
+            is_rehearsal=is_rehearsal,
+        )
+        spec = change.service.spec
+        if is_rehearsal:
+            return self._rehearsed(spec, snapshot)
+        await commit_service(self._backend, snapshot, change)
+        return answer({"Warnings": _warnings(spec, snapshot, self._backend.facts())})
+
+    def _rehearsed(self, spec: ServiceSpec, snapshot: Snapshot) -> web.Response:
+        """Answer with the spec as it would be stored, and its warnings; nothing was changed."""
+        warnings = _warnings(spec, snapshot, self._backend.facts())
+        return answer({"Spec": spec_view(spec), "Warnings": warnings})
+
+    async def delete(self, request: web.Request) -> web.Response:
+        """Delete a service; its tasks are then stopped."""
+        snapshot = await fresh_snapshot(self._backend)
+        service = find_service(snapshot, request.match_info["id"])
+        await self._backend.propose([DeleteService(service.id)])
+        return web.Response()
+
+
+def update_change(
+    service: Service,
+    body: Json | None,
+    snapshot: Snapshot,
+    now: float,
+    *,
+    auth: str = "",
+    auth_from: str = "",
+    is_rehearsal: bool = False,
+) -> PutService:
+    """Return the change that gives a service the spec in `body`; None: its previous one.
+
+    auth: a new X-Registry-Auth; without, that of the spec which `auth_from` names is kept.
+
+    Raises:
+        ClusterError: the spec is invalid, or conflicts with the state.
+    """
+    if body is None:
+        spec = _previous(service)
+    else:
+        spec = _resolve(read_service_spec(body), snapshot)
+        spec = _with_auth(spec, auth or _kept_auth(service, auth_from, spec.task.image))
+    _check_unchangeable(service.spec, spec)
+    _check(spec, service.id, snapshot, now, is_rehearsal=is_rehearsal)
+    changed = replace(
+        service,
+        spec=spec,
+        previous_spec=service.spec,
+        rebalance=None,
+        update_status=_requested_rollback(now) if body is None else None,
+        meta=replace(service.meta, updated_at=now),
+    )
+    return PutService(changed, expect=service.meta.version)
+
+
+def _warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineFacts) -> list[str] | None:
+    return [
+        *warnings_of(spec),
+        *update_order_warnings(spec),
+        *traefik_warnings(spec),
+        *shared_volume_warnings(spec),
+        *second_writer_warnings(spec, snapshot),
+        *capability_warnings(spec, snapshot, facts),
+        *certificate_warnings(spec, snapshot),
+    ] or None
+
+
+def _previous(service: Service) -> ServiceSpec:
+    if service.previous_spec is None:
+        raise FailedPrecondition(f"service {service.id} does not have a previous spec")
+    return service.previous_spec
+
+
+def _requested_rollback(now: float) -> UpdateStatus:
+    return UpdateStatus(UpdateState.ROLLBACK_STARTED, now, "manually requested rollback")
+
+
+def _with_auth(spec: ServiceSpec, auth: str) -> ServiceSpec:
+    """Return the spec with the X-Registry-Auth that nodes pull its image with."""
+    return replace(spec, task=replace(spec.task, registry_auth=auth))
+
+
+def _kept_auth(service: Service, source: str, image: str) -> str:
+    """Return the login of the spec that `source` names, unless `image` is in another registry."""
+    match source:
+        case "" | "spec":
+            kept = service.spec.task
+        case "previous-spec":
+            kept = _previous(service).task
+        case _:
+            raise Invalid(f"unsupported registryAuthFrom value {source!r}")
+    return kept.registry_auth if is_same_registry(kept.image, image) else ""
+
+
+def _resolve(spec: ServiceSpec, snapshot: Snapshot) -> ServiceSpec:
+    """Replace names of networks by their ids.
+
+    Raises:
+        Invalid, NotFound: a network that is not there, is named twice, or is the ingress network.
+    """
+    networks = {str(a.target): find_network(snapshot, a.target) for a in spec.task.networks}
+    for network in networks.values():
+        if network.spec.ingress:
+            raise Invalid(
+                "rpc error: code = InvalidArgument desc = Service cannot be explicitly attached "
+                f'to the ingress network "{network.spec.name}"'
+            )
+    targets = [networks[str(a.target)].id for a in spec.task.networks]
+    if len(targets) != len(set(targets)):
+        raise Invalid("a network is given more than once")
+    return with_network_ids(spec, {name: network.id for name, network in networks.items()})
+
+
+def _check(
+    spec: ServiceSpec, service_id: ServiceId, snapshot: Snapshot, now: float, *, is_rehearsal: bool
+) -> None:
+    """Raise what the state has against a spec."""
+    parse_constraints(spec.task.placement.constraints)
+    for other in snapshot.services.values():
+        if is_same_name(other.spec.name, spec.name) and other.id != service_id:
+            raise Conflict(
+                "rpc error: code = AlreadyExists desc = name conflicts with an existing object: "
+                f"service {other.spec.name} already exists"
+            )
+    check_ingress(spec, snapshot)
+    try:
+        check_ports(spec, snapshot, service_id)
+    except FailedPrecondition as error:
+        raise Invalid(f"rpc error: code = InvalidArgument desc = {error}") from None
+    check_web_names(spec, service_id, snapshot, now, is_rehearsal=is_rehearsal)
+
+
+def _check_unchangeable(old: ServiceSpec, new: ServiceSpec) -> None:
+    if old.name != new.name:
+        raise Unimplemented(
+            "rpc error: code = Unimplemented desc = renaming services is not supported"
+        )
+    if old.mode is not new.mode:
+        raise Unimplemented(
+            "rpc error: code = Unimplemented desc = service mode change is not allowed"
+        )
+
+
+def _matches(service: Service, filters: Filters) -> bool:
+    return (
+        filters.prefix("id", service.id)
+        and filters.prefix("name", service.spec.name)
+        and filters.exact("mode", service.spec.mode.value)
+        and filters.exact("runtime", "container")
+        and filters.labels("label", service.spec.labels)
+    )

@@ -1,0 +1,117 @@
+"""`/tasks`: attempts at running replicas."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from itertools import chain, filterfalse
+from operator import attrgetter
+
+import msgspec
+from aiohttp import web
+
+from cluster.aio.fault_barrier import FaultBarrier
+from cluster.api.backend.interfaces import Backend
+from cluster.api.docker_json.task import TaskViews, desired_state, state_name, task_view
+from cluster.api.http.filters import Filters, read_filters_untrusted
+from cluster.api.http.lookup import find_node, find_service, find_task
+from cluster.api.http.request import Route, answer, fresh_snapshot
+from cluster.control.slots import is_outdated
+from cluster.model.errors import Invalid, NotFound
+from cluster.model.ids import NodeId, ServiceId
+from cluster.model.node import Node
+from cluster.model.service import Service
+from cluster.model.task import Task, is_standalone, task_name
+from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS, Group
+
+TASKS_PER_TURN = 200
+"""Tasks that a list encodes before heartbeats and other requests get a turn."""
+_FILTERS = frozenset({
+    "_up-to-date", "desired-state", "id", "label", "name", "node", "runtime", "service",
+})  # fmt: skip
+_BARRIER = FaultBarrier("tasks")
+_DESIRED_STATES = frozenset({"running", "shutdown", "accepted", "ready", "complete", "remove"})
+
+
+class Tasks:
+    """Lists tasks."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    def routes(self) -> list[Route]:
+        """Return the calls that this object answers."""
+        return [
+            Route("GET", "/tasks", self.list),
+            Route("GET", "/tasks/{id}", self.inspect),
+        ]
+
+    async def list(self, request: web.Request) -> web.Response:
+        """Answer with all tasks that the filters let through."""
+        filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
+        for state in filters.values("desired-state"):
+            if state not in _DESIRED_STATES:
+                raise Invalid(f"invalid filter 'desired-state={state}'")
+        filters.flag("_up-to-date")
+        return await list_tasks(await fresh_snapshot(self._backend), filters)
+
+    async def inspect(self, request: web.Request) -> web.Response:
+        """Answer with one task."""
+        snapshot = await fresh_snapshot(self._backend)
+        return answer(task_view(find_task(snapshot, request.match_info["id"]), snapshot))
+
+
+async def list_tasks(snapshot: Snapshot, filters: Filters) -> web.Response:
+    """Answer with the tasks that pass the filters, by id. Raises Invalid: a name is ambiguous."""
+    tasks = sorted(_selected(snapshot, filters), key=attrgetter("id"))
+    views = TaskViews(snapshot)
+    encoded: list[msgspec.Raw] = []
+    for count, task in enumerate(tasks, 1):
+        with _BARRIER(task.id):
+            encoded.append(msgspec.Raw(msgspec.json.encode(views.of(task))))
+        if count % TASKS_PER_TURN == 0:
+            await asyncio.sleep(0)
+    return answer(encoded)
+
+
+def _selected(snapshot: Snapshot, filters: Filters) -> Iterable[Task]:
+    services = _ids(find_service, snapshot, filters.values("service"))
+    nodes = _ids(find_node, snapshot, filters.values("node"))
+    groups: Iterable[Group] = snapshot.tasks.by_service.values()
+    if services:
+        groups = [snapshot.tasks.by_service.get(ServiceId(i), NO_TASKS) for i in services]
+    elif nodes:  # a global service's task has its node while it still waits
+        groups = [snapshot.tasks.by_node.get(i, NO_TASKS) for i in (*map(NodeId, nodes), None)]
+    tasks: Iterable[Task] = chain.from_iterable(group.values() for group in groups)
+    tests: dict[str, Callable[[Task], bool]] = {
+        "node": lambda t: t.node in nodes,
+        "id": lambda t: filters.prefix("id", t.id),
+        "label": lambda t: filters.labels("label", t.service_labels),
+        "name": lambda t: filters.prefix("name", task_name(t)),
+        "desired-state": lambda t: filters.exact("desired-state", state_name(desired_state(t))),
+        "runtime": lambda _: filters.exact("runtime", "container"),
+        "_up-to-date": lambda t: filters.flag("_up-to-date") is _is_up_to_date(t, snapshot),
+    }
+    for key, test in tests.items():
+        if filters.values(key):
+            tasks = filter(test, tasks)
+    return filterfalse(is_standalone, tasks)
+
+
+def _ids(
+    find: Callable[[Snapshot, str], Service | Node], snapshot: Snapshot, names: Iterable[str]
+) -> set[str]:
+    """Return the ids of what is named; tasks may outlive a service, which then has its id only."""
+    ids: set[str] = set()
+    for name in names:
+        try:
+            ids.add(find(snapshot, name).id)
+        except NotFound:
+            ids.add(name)
+    return ids
+
+
+def _is_up_to_date(task: Task, snapshot: Snapshot) -> bool:
+    service = snapshot.services.get(task.service)
+    return service is not None and not is_outdated(service, task)

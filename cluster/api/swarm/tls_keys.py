@@ -1,0 +1,84 @@
+"""The private keys of HTTPS sites: rotation, and checks on the set of nodes that hold them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from aiohttp import web
+
+from cluster.api.backend.interfaces import Backend
+from cluster.api.http.request import Route, answer, fresh_snapshot
+from cluster.control.certificates.tls_nodes import terminates_tls
+from cluster.model.errors import FailedPrecondition
+from cluster.model.https import Https
+from cluster.model.node import Availability, NodeState
+from cluster.state.changes import PutCertificate
+from cluster.state.snapshot import Snapshot
+
+
+class TlsKeys:
+    """Handles `/hivewire/tls-keys`."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    def routes(self) -> list[Route]:
+        """Return the routes of this handler."""
+        return [Route("POST", "/hivewire/tls-keys/rotate", self.rotate)]
+
+    async def rotate(self, _request: web.Request) -> web.Response:
+        """Make every ACME certificate due for renewal; each order generates a new key.
+
+        Certificates that no service uses are renewed when a service uses them again.
+        """
+        snapshot = await fresh_snapshot(self._backend)
+        for key in sorted(snapshot.certificates):
+            if (current := self._backend.snapshot().certificates.get(key)) is not None:
+                due = replace(current, renew_at=0.0, retry_at=0.0, order=None)
+                await self._backend.propose([PutCertificate(due, expect=current.meta.version)])
+        sites = _sites(snapshot)
+        names = sorted(name for site in sites if site.is_automatic for name in site.names)
+        return answer({"Names": names, "Warnings": _secret_warnings(sites)})
+
+
+def check_tls_node_remains(before: Snapshot, after: Snapshot) -> None:
+    """Check that an update of a node or of the TLS constraints keeps the sites reachable.
+
+    Draining every node is allowed, because that stops the services anyway.
+
+    Raises:
+        FailedPrecondition: If the update excludes the last live node that terminates TLS.
+    """
+    can_run_tasks = any(
+        node.state is not NodeState.DOWN and node.spec.availability is not Availability.DRAIN
+        for node in after.nodes.values()
+    )
+    if _sites(after) and can_run_tasks and _has_tls_node(before) and not _has_tls_node(after):
+        raise FailedPrecondition(
+            "no node would be left to terminate TLS: first make another node meet the constraints "
+            "of `hivewire swarm update --tls-constraint`"
+        )
+
+
+def node_removal_warnings(snapshot: Snapshot) -> list[str]:
+    """Return advice on the keys that a removed node may know, including one drained earlier."""
+    sites = _sites(snapshot)
+    advice = _secret_warnings(sites)
+    if any(site.is_automatic for site in sites):
+        advice.append("run `hivewire swarm rotate-tls-keys` to replace the ACME keys")
+    return [f"if the node is untrusted and has ever held TLS keys, {text}" for text in advice]
+
+
+def _secret_warnings(sites: list[Https]) -> list[str]:
+    secrets = ", ".join(sorted({site.secret for site in sites if site.secret}))
+    return [f"replace the TLS keys in these secrets manually: {secrets}"] if secrets else []
+
+
+def _sites(snapshot: Snapshot) -> list[Https]:
+    found = (service.spec.https for service in snapshot.services.values())
+    return [https for https in found if https is not None and not https.is_passed]
+
+
+def _has_tls_node(snapshot: Snapshot) -> bool:
+    live = (node for node in snapshot.nodes.values() if node.state is not NodeState.DOWN)
+    return any(terminates_tls(node, snapshot) for node in live)

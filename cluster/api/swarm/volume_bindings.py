@@ -1,0 +1,175 @@
+"""`/hivewire/volume-bindings`, and the checks and warnings that protect stateful services."""
+
+from __future__ import annotations
+
+from aiohttp import web
+
+from cluster.api.backend.interfaces import Backend
+from cluster.api.docker_json.fields import Json
+from cluster.api.http.request import Route, answer, fresh_snapshot, require_same_release
+from cluster.control.replacement import down_node
+from cluster.control.slots import is_live
+from cluster.model.errors import FailedPrecondition, NotFound
+from cluster.model.ids import NodeId
+from cluster.model.labels import AT_MOST_ONE_LABEL
+from cluster.model.node import Node, node_name
+from cluster.model.service import ServiceSpec, UpdateOrder
+from cluster.model.task import TaskState, slot_name
+from cluster.model.volume import VolumeBinding, is_at_most_one, local_mounts, written_volumes
+from cluster.state.changes import Change, ForgetStaleCopy, ReleaseVolume, SetDesiredState
+from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS
+from cluster.state.volume_moves import locked_nodes
+from cluster.state.volumes import (
+    all_bindings,
+    bindings_of,
+    may_be_running,
+    needs_confirmed_stop,
+    service_labels,
+)
+
+
+class VolumeBindings:
+    """Lists and releases volume bindings."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    def routes(self) -> list[Route]:
+        """Return the routes of this resource."""
+        return [
+            Route("GET", "/hivewire/volume-bindings", self.list),
+            Route("DELETE", "/hivewire/volume-bindings", self.release),
+            Route("GET", "/hivewire/stale-volumes", self.list_stale),
+        ]
+
+    async def list(self, _: web.Request) -> web.Response:
+        """Return all bindings."""
+        snapshot = await fresh_snapshot(self._backend)
+        return answer([_view(snapshot, binding) for binding in all_bindings(snapshot)])
+
+    async def list_stale(self, _: web.Request) -> web.Response:
+        """Return the copies that moves have left behind."""
+        snapshot = await fresh_snapshot(self._backend)
+        copies = [
+            {"Name": volume, "NodeID": node, "Node": node_name(snapshot.nodes[node])}
+            for volume, nodes in snapshot.stale_copies.items()
+            for node in nodes
+            if node in snapshot.nodes
+        ]
+        return answer(copies)
+
+    async def release(self, request: web.Request) -> web.Response:
+        """Release the bindings that match the query parameters `volume` and `node` (an ID)."""
+        volume, node = request.query.get("volume", ""), NodeId(request.query.get("node", ""))
+        snapshot = await fresh_snapshot(self._backend)
+        require_same_release(snapshot)
+        if node in locked_nodes(snapshot, volume):
+            raise FailedPrecondition(f"failed to release volume {volume}: it is being moved")
+        is_stale = node in snapshot.stale_copies.get(volume, {})
+        if not is_stale and all(it.node != node for it in bindings_of(snapshot, volume)):
+            raise NotFound(f"volume {volume!r} is not bound to node {node!r}")
+        await self._backend.propose(release_changes(snapshot, volume, node))
+        return web.Response(status=204)
+
+
+def release_changes(snapshot: Snapshot, volume: str, node: NodeId) -> list[Change]:
+    """Return the transaction that releases a volume, and stops its writers if the node is down.
+
+    A writer that is kept until its node returns would bind the volume again.
+
+    Raises:
+        FailedPrecondition: If the node is up and a task writes to the volume.
+    """
+    stops: list[Change] = []
+    for task in filter(may_be_running, snapshot.tasks.by_node.get(node, NO_TASKS).values()):
+        if is_live(task) and volume in written_volumes(task, service_labels(snapshot, task)):
+            if down_node(snapshot, task) is None:
+                raise FailedPrecondition(
+                    f"failed to release volume {volume}: {slot_name(task)} is using it. "
+                    "Scale that service to 0 or remove it first"
+                )
+            stops.append(SetDesiredState(task.id, TaskState.SHUTDOWN))
+    return [*stops, ReleaseVolume(volume, node), ForgetStaleCopy(volume, node)]
+
+
+def update_order_warnings(spec: ServiceSpec) -> list[str]:
+    """Return a warning if the spec asks for start-first and gets stop-first."""
+    orders = (spec.update.order, spec.rollback.order)
+    if UpdateOrder.START_FIRST not in orders or not is_at_most_one(spec.task, spec.labels):
+        return []
+    warning = (
+        "stop-first is used instead of start-first, because two tasks of one slot could corrupt "
+        f"their data. If they can share it, set the service label {AT_MOST_ONE_LABEL}=false"
+    )
+    return [warning]
+
+
+def shared_volume_warnings(spec: ServiceSpec) -> list[str]:
+    """Return a warning for each volume that two replicas could write to at the same time."""
+    replicas = min(spec.replicas, spec.concurrency_max) if spec.mode.is_job else spec.replicas
+    is_one_per_node = spec.mode.is_global or spec.task.placement.replicas_max_per_node == 1
+    if replicas <= 1 or is_one_per_node or not is_at_most_one(spec.task, spec.labels):
+        return []
+    return [
+        f"replicas on the same node share the volume {mount.source}, which corrupts a database. "
+        "Use --replicas-max-per-node 1 or, if they can share it, set the service label "
+        f"{AT_MOST_ONE_LABEL}=false"
+        for mount in local_mounts(spec.task, spec.labels)
+        if not mount.is_read_only and ".Task.Slot" not in mount.source
+    ]
+
+
+def second_writer_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
+    """Return a warning for each writable volume that is bound to another existing service."""
+    if not is_at_most_one(spec.task, spec.labels):
+        return []
+    others = {service.spec.name for service in snapshot.services.values()} - {spec.name}
+    return [
+        f"service {owner} also writes to the volume {mount.source}, and two servers corrupt a "
+        "database. Remove one service, mount the volume read-only or, if they can share it, set "
+        f"the service label {AT_MOST_ONE_LABEL}=false"
+        for mount in local_mounts(spec.task, spec.labels)
+        if not mount.is_read_only
+        for owner in sorted(others & {it.service for it in bindings_of(snapshot, mount.source)})
+    ]
+
+
+def bound_volume_warnings(snapshot: Snapshot, node: Node, consequence: str) -> list[str]:
+    """Return a warning, ending in `consequence`, if replicas are bound to the node."""
+    volumes = sorted(
+        f"{it.volume} ({it.owner})"
+        for it in all_bindings(snapshot)
+        if it.node == node.id and it.slot
+    )
+    text = f"node {node_name(node)} holds the volumes {', '.join(volumes)}: {consequence}"
+    return [text] if volumes else []
+
+
+def check_unforced_removal(snapshot: Snapshot, node: Node) -> None:
+    """Check that a node can be removed without `--force`.
+
+    Raises:
+        FailedPrecondition: If it holds bound volumes, or may be running an at-most-one task.
+    """
+    remedy = "make sure that the machine is off, then use --force"
+    if warnings := bound_volume_warnings(snapshot, node, remedy):
+        raise FailedPrecondition(warnings[0])
+    for task in snapshot.tasks.by_node.get(node.id, NO_TASKS).values():
+        if task.slot and needs_confirmed_stop(snapshot, task):
+            raise FailedPrecondition(
+                f"node {node_name(node)} may still be running {slot_name(task)}: {remedy}"
+            )
+
+
+def _view(snapshot: Snapshot, binding: VolumeBinding) -> Json:
+    node = snapshot.nodes.get(binding.node)
+    return {
+        "Name": binding.volume,
+        "Owner": binding.owner,
+        "Slot": binding.slot,
+        "NodeID": binding.node,
+        "Node": binding.node_name if node is None else node_name(node),
+        "Moving": binding.node in locked_nodes(snapshot, binding.volume),
+        "NodeState": "removed" if node is None else node.state.value,
+    }

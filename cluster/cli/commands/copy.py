@@ -1,0 +1,127 @@
+"""`hivewire cp`: files between this machine and a task on any node, by the rules of `docker cp`."""
+
+from __future__ import annotations
+
+import os
+import posixpath
+import shutil
+import sys
+from base64 import b64decode
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from http import HTTPStatus
+from http.client import HTTPResponse
+from pathlib import Path
+from typing import IO
+
+import click
+
+from cluster.cli.terminal.options import client
+from cluster.cli.terminal.target import container_path
+from cluster.client.api import Client
+from cluster.client.errors import Failure, Refused
+from cluster.client.json_object import Document, decode
+from cluster.linux.tar_stream import PIECE_BYTES, Destination, pack, top_of, unpack_untrusted
+
+_GO_MODE_DIRECTORY = 1 << 31
+
+
+@click.command("cp")
+@click.argument("source")
+@click.argument("destination")
+def copy(*, source: str, destination: str) -> None:
+    """Copy a file or a tree from or to TASK:PATH, on any node.
+
+    TASK is a service (its first running replica), a slot like web.2, or a task's id. DIR/. copies
+    what is in DIR; - is a tar stream. What arrives in a task belongs to that task's user.
+    """
+    (from_task, source), (to_task, destination) = _split(source), _split(destination)
+    if bool(from_task) == bool(to_task) or not source or not destination:
+        raise click.UsageError("one side is TASK:PATH, and the other a local path")
+    daemon = client()
+    archive = f"{container_path(daemon, from_task or to_task)}/archive"
+    try:
+        (_download if from_task else _upload)(daemon, archive, source, destination)
+    except OSError as error:
+        raise Failure(f"{error.filename or source}: {error.strerror or error}") from error
+
+
+def _split(argument: str) -> tuple[str, str]:
+    """Return the task, empty for this machine, and the path."""
+    task, colon, path = argument.partition(":")
+    return (task, path) if colon and "/" not in task else ("", argument)
+
+
+def _download(daemon: Client, archive: str, source: str, destination: str) -> None:
+    with daemon.stream(archive, {"path": source}) as response:
+        if destination == "-":
+            shutil.copyfileobj(response, sys.stdout.buffer)
+            return
+        top, path = top_of(source), Path(destination).resolve()
+        if path.is_dir():
+            path /= top
+        elif Path(destination).exists() and not path.is_file():  # root would replace /dev/null
+            raise Failure(f"{destination} is neither a directory nor a regular file")
+        elif not path.parent.is_dir() or (
+            destination.endswith("/") and not _is_directory(_stat_in(response))
+        ):
+            raise Failure(f"{posixpath.dirname(destination)}: no such directory")
+        unpack_untrusted(response, Destination(path, top, boundary=path))
+        while response.read(PIECE_BYTES):  # fails if the node broke off between two entries
+            pass
+
+
+def _upload(daemon: Client, archive: str, source: str, destination: str) -> None:
+    if source == "-":
+        _put(daemon, archive, destination, sys.stdin.buffer)
+        return
+    os.lstat(source)
+    found = _stat(daemon, archive, destination)
+    if target := found.text("linkTarget"):
+        destination, found = target, _stat(daemon, archive, target)
+    directory, top = destination, top_of(source)
+    if not _is_directory(found) and (Path(source).is_dir() or not destination.endswith("/")):
+        directory, top = posixpath.split(posixpath.join("/", destination.rstrip("/")))
+    read_end, write_end = os.pipe()
+
+    def write() -> None:
+        with os.fdopen(write_end, "wb") as stream:
+            pack(source, top, stream)
+
+    with ThreadPoolExecutor(1) as thread:
+        writing = thread.submit(write)
+        try:
+            with os.fdopen(read_end, "rb") as stream:
+                _put(daemon, archive, directory, stream)
+        finally:  # a file that cannot be read says more than the daemon's "invalid archive"
+            if not isinstance(writing.exception(), BrokenPipeError):
+                writing.result()
+
+
+def _put(daemon: Client, archive: str, directory: str, stream: IO[bytes]) -> None:
+    pieces = iter(partial(stream.read, PIECE_BYTES), b"")
+    with daemon.stream(archive, {"path": directory, "copyUIDGID": "1"}, method="PUT", body=pieces):
+        pass
+
+
+def _stat(daemon: Client, archive: str, path: str) -> Document:
+    """Return Docker's description of a path in the task; empty: there is none."""
+    try:
+        with daemon.stream(archive, {"path": path}, method="HEAD") as response:
+            return _stat_in(response)
+    except Refused as error:
+        # An answer to HEAD has no text: the upload will say why it is forbidden.
+        if error.status not in (HTTPStatus.NOT_FOUND, HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN):
+            raise
+        return Document(None)
+
+
+def _stat_in(response: HTTPResponse) -> Document:
+    try:
+        return decode(b64decode(response.getheader("X-Docker-Container-Path-Stat", "")))
+    except ValueError as error:
+        raise Failure("the daemon did not describe the path") from error
+
+
+def _is_directory(stat: Document) -> bool:
+    return bool(stat.number("mode") & _GO_MODE_DIRECTORY)

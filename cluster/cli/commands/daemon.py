@@ -1,0 +1,225 @@
+"""`hivewire daemon`: run a node in the foreground."""
+
+from __future__ import annotations
+
+import importlib
+import logging
+import os
+import sys
+from pathlib import Path
+from typing import NoReturn
+
+import click
+
+from cluster.cli.terminal.values import duration_ns, host_and_port, key_values
+from cluster.linux.user_namespace import lowest_port
+from cluster.model.errors import ClusterError
+from cluster.model.node import GOSSIP_PORT
+from cluster.node.process import memory_tuning, rootless
+from cluster.node.storage.config import BackupPlan, NodeConfig, Profile
+
+logger = logging.getLogger(__name__)
+
+_LEVELS = ("debug", "info", "warning", "error")
+
+
+@click.command()
+@click.option(
+    "--data-root",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="Where the node's state lives.",
+)
+@click.option(
+    "--run-root",
+    "--exec-root",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="Where sockets and network namespaces live.",
+)
+@click.option(
+    "--listen",
+    "socket_path",
+    type=click.Path(path_type=Path),
+    metavar="PATH",
+    help="The API's unix socket. [hivewire.sock in the run root]",
+)
+@click.option("--socket-group", default="", help="Group that may use the API.")
+@click.option("--hostname", help="Name of this node. [the machine's]")
+@click.option(
+    "--profile",
+    type=click.Choice([p.value for p in Profile]),
+    default=Profile.LAN.value,
+    show_default=True,
+    help="Timing of failure detection.",
+)
+@click.option("--gossip-port", type=int, default=GOSSIP_PORT, show_default=True)
+@click.option(
+    "--metrics-listen",
+    type=host_and_port,
+    metavar="HOST:PORT",
+    help="Serve /metrics here too, to anybody. [only on the API's socket]",
+)
+@click.option(
+    "--api-listen",
+    type=host_and_port,
+    metavar="HOST:PORT",
+    envvar="HIVEWIRE_API_LISTEN",
+    show_envvar=True,
+    help="As a manager, serve the API here too, with mutual TLS (`hivewire user add`).",
+)
+@click.option(
+    "--api-name",
+    "api_names",
+    multiple=True,
+    metavar="NAME",
+    help="Another DNS name or address by which users call this manager.",
+)
+@click.option(
+    "--published-port-min",
+    type=int,
+    default=1,
+    show_default=True,
+    help="Warn of published ports below: they do not answer where the user is.",
+)
+@click.option(
+    "--share",
+    "shared",
+    type=click.Path(path_type=Path, file_okay=False, resolve_path=True),
+    multiple=True,
+    metavar="DIR",
+    help="Let tasks of image `host` read DIR, though it is below /home, /root, /mnt, /run or /tmp.",
+)
+@click.option(
+    "--hide",
+    "hidden",
+    type=click.Path(path_type=Path, resolve_path=True),
+    multiple=True,
+    metavar="PATH",
+    help="Let no task see PATH. The node's own files are always hidden.",
+)
+@click.option(
+    "--host-writable",
+    "is_host_writable",
+    is_flag=True,
+    help="Let tasks of image `host` see and change all files of this machine that their user may: "
+    "whoever can create services rules the machine then.",
+)
+@click.option(
+    "--ui-actions",
+    "allows_ui_actions",
+    is_flag=True,
+    envvar="HIVEWIRE_UI_ACTIONS",
+    show_envvar=True,
+    help="Let the page of `hivewire ui` scale, restart, roll back and drain.",
+)
+@click.option(
+    "--image-root",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="Where images are; nodes of one machine may share it. [images in the data root]",
+)
+@click.option(
+    "--registry-relay",
+    type=click.Path(path_type=Path),
+    metavar="PATH",
+    help="Socket of who asks registries for this node. [it asks them itself]",
+)
+@click.option(
+    "--backup-dir",
+    type=click.Path(path_type=Path, file_okay=False, exists=True),
+    metavar="DIR",
+    help="Write backups of the cluster here, while this node is a manager (`swarm backup`).",
+)
+@click.option(
+    "--backup-every", type=duration_ns, metavar="DURATION", default="24h", show_default=True
+)
+@click.option(
+    "--backup-keep", type=click.IntRange(min=1), metavar="N", default=7, show_default=True
+)
+@click.option("--node-namespace", type=click.Path(path_type=Path), hidden=True)
+@click.option("--label", "labels", multiple=True, metavar="KEY=VALUE", help="Engine label.")
+@click.option("--log-level", type=click.Choice(_LEVELS), default="info", show_default=True)
+def daemon(
+    *,
+    data_root: Path | None,
+    run_root: Path | None,
+    socket_path: Path | None,
+    socket_group: str,
+    hostname: str | None,
+    profile: str,
+    gossip_port: int,
+    metrics_listen: tuple[str, int] | None,
+    api_listen: tuple[str, int] | None,
+    api_names: tuple[str, ...],
+    published_port_min: int,
+    shared: tuple[Path, ...],
+    hidden: tuple[Path, ...],
+    is_host_writable: bool,
+    allows_ui_actions: bool,
+    image_root: Path | None,
+    registry_relay: Path | None,
+    backup_dir: Path | None,
+    backup_every: int,
+    backup_keep: int,
+    node_namespace: Path | None,
+    labels: tuple[str, ...],
+    log_level: str,
+) -> None:
+    """Run a node until it is told to stop (SIGTERM); its tasks go on running."""
+    logging.basicConfig(
+        level=log_level.upper(), format="%(asctime)s %(levelname)s %(name)s %(message)s"
+    )
+    if api_names and not api_listen:
+        raise click.UsageError("--api-name has no effect without --api-listen")
+    defaults = NodeConfig()
+    if not rootless.has_capabilities():
+        _enter_namespaces(
+            data_root or defaults.data_root,
+            run_root or defaults.run_root,
+            max(published_port_min, lowest_port()),
+        )
+    config = NodeConfig(
+        data_root=data_root or defaults.data_root,
+        run_root=run_root or defaults.run_root,
+        socket_path=_path(socket_path),
+        socket_group=socket_group,
+        hostname=hostname or defaults.hostname,
+        profile=Profile(profile),
+        gossip_port=gossip_port,
+        metrics_listen=metrics_listen,
+        api_listen=api_listen,
+        api_names=api_names,
+        published_port_min=published_port_min,
+        shared=shared,
+        hidden=hidden,
+        is_host_writable=is_host_writable,
+        allows_ui_actions=allows_ui_actions,
+        labels=tuple(key_values(labels).items()),
+        shared_images=image_root,
+        registry_relay=registry_relay,
+        backups=BackupPlan(backup_dir, backup_every / 1e9, backup_keep) if backup_dir else None,
+        node_namespace=node_namespace,
+    )
+    memory_tuning.before_imports()
+    with memory_tuning.without_public_authorities():
+        run_daemon = importlib.import_module("cluster.node.daemon").run_daemon
+    run_daemon(config)
+
+
+def _enter_namespaces(data_root: Path, run_root: Path, port_min: int) -> NoReturn:
+    """Begin again as root of namespaces of this user's, who has these places and ports."""
+    own = ["--data-root", str(data_root), "--run-root", str(run_root)]
+    own += ["--published-port-min", str(port_min)]
+    command = [sys.executable, "-P", "-m", "cluster.cli.main", *sys.argv[1:], *own]
+    try:
+        data_root.mkdir(mode=0o700, parents=True, exist_ok=True)  # the run root may be in there
+        rootless.enter(run_root, [*command, "--node-namespace"])
+    except (OSError, ClusterError) as error:
+        logger.critical("this node cannot run: %s", error)
+        sys.exit(os.EX_CONFIG)
+
+
+def _path(socket_path: Path | None) -> Path | None:
+    """Return the path in `unix:///path` or `/path`."""
+    if socket_path is None:
+        return None
+    text = str(socket_path)
+    return Path(text.removeprefix("unix:")) if text.startswith("unix:") else socket_path

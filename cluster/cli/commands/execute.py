@@ -1,0 +1,116 @@
+"""`hivewire exec`: a command in a task on any node."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import sys
+import termios
+import threading
+import tty
+from collections.abc import Generator
+from contextlib import ExitStack, contextmanager, suppress
+
+import click
+
+from cluster.cli.terminal.logs import read_frames
+from cluster.cli.terminal.options import client
+from cluster.cli.terminal.target import container_path
+from cluster.client.api import Client
+from cluster.client.errors import DaemonUnreachable, Failure
+
+_READ_BYTES_MAX = 64 * 1024
+
+
+@click.command("exec", context_settings={"allow_interspersed_args": False})
+@click.argument("name", metavar="TASK")
+@click.argument("command", nargs=-1, metavar="[--] [COMMAND]...")
+@click.option("-i", "--interactive", is_flag=True, help="Pass standard input on.")
+@click.option("-t", "--tty", "has_tty", is_flag=True, help="Give the command a terminal.")
+@click.option("-e", "--env", multiple=True, metavar="KEY[=VALUE]", help="Set a variable.")
+@click.option("-u", "--user", default="", help="NAME, UID or UID:GID. [the task's]")
+@click.option("-w", "--workdir", default="", metavar="DIR", help="[the task's]")
+def execute(
+    *,
+    name: str,
+    command: tuple[str, ...],
+    interactive: bool,
+    has_tty: bool,
+    env: tuple[str, ...],
+    user: str,
+    workdir: str,
+) -> None:
+    """Run a command in a task on any node, and exit with its code; without one, a shell.
+
+    TASK is a service (its first running replica), a slot like web.2, or a task's id.
+    """
+    command = command[1:] if command[:1] == ("--",) else command
+    if not command:
+        command, interactive, has_tty = ("sh",), True, has_tty or os.isatty(0)
+    if command[0].startswith("-"):
+        raise click.UsageError(f"options like {command[0]} come before the task")
+    if interactive and has_tty and not os.isatty(0):
+        raise Failure("the input is no terminal: leave out -t")
+    variables = [f"{it}={os.environ[it]}" if it in os.environ else it for it in env]
+    daemon = client()
+    made = daemon.post(f"{container_path(daemon, name)}/exec", body={
+        "Cmd": command, "User": user, "WorkingDir": workdir, "Tty": has_tty,
+        "Env": ["TERM=xterm", *variables] if has_tty else variables,
+        "AttachStdin": interactive, "AttachStdout": True, "AttachStderr": True,
+    })  # fmt: skip
+    path = f"/exec/{made.text('Id')}"
+    with ExitStack() as stack:
+        start = {"Tty": has_tty, "ConsoleSize": _size()}
+        connection = stack.enter_context(daemon.upgrade(f"{path}/start", body=start))
+        if has_tty:
+            signal.signal(signal.SIGWINCH, lambda _number, _frame: _resize(daemon, path))
+        if has_tty and interactive:
+            stack.enter_context(_raw_terminal())
+        if interactive:
+            threading.Thread(target=_pass_input, args=(connection,), daemon=True).start()
+        with suppress(ConnectionResetError):  # it has ended with input unread
+            _print_output(connection, is_raw=has_tty)
+    ended = daemon.get(f"{path}/json")
+    if ended.get("ExitCode") is None:
+        raise DaemonUnreachable(f"the connection to {name} broke off")
+    sys.exit(ended.number("ExitCode"))
+
+
+def _print_output(connection: socket.socket, *, is_raw: bool) -> None:
+    if is_raw:
+        while data := connection.recv(_READ_BYTES_MAX):
+            click.echo(data, nl=False)
+        return
+    with connection.makefile("rb") as output:
+        for is_stderr, data in read_frames(output):
+            click.echo(data, nl=False, err=is_stderr)
+
+
+def _pass_input(connection: socket.socket) -> None:
+    with suppress(OSError):
+        while data := os.read(0, _READ_BYTES_MAX):
+            connection.sendall(data)
+    with suppress(OSError):
+        connection.shutdown(socket.SHUT_WR)
+
+
+def _size() -> tuple[int, int]:
+    """Return rows and columns of the user's terminal; zeros: there is none."""
+    return termios.tcgetwinsize(1) if os.isatty(1) else (0, 0)
+
+
+def _resize(daemon: Client, path: str) -> None:
+    rows, columns = _size()
+    with suppress(Failure):  # the command has just ended
+        daemon.post(f"{path}/resize", {"h": str(rows), "w": str(columns)})
+
+
+@contextmanager
+def _raw_terminal() -> Generator[None]:
+    before = termios.tcgetattr(0)
+    tty.setraw(0, termios.TCSADRAIN)
+    try:
+        yield
+    finally:
+        termios.tcsetattr(0, termios.TCSADRAIN, before)

@@ -1,0 +1,128 @@
+"""`hivewire image`: what tasks of this node were made of."""
+
+from __future__ import annotations
+
+import sys
+from datetime import UTC, datetime
+
+import click
+
+from cluster.cli.terminal.options import client, format_option, list_options
+from cluster.cli.terminal.output import Table, moment, short, show, show_objects
+from cluster.cli.terminal.values import filters as parse_filters
+from cluster.client.api import segment
+from cluster.client.errors import Failure, for_each
+from cluster.client.json_object import Document, decode
+
+_HEADERS = {
+    "Repository": "REPOSITORY", "Tag": "TAG", "ImageID": "IMAGE ID", "Created": "CREATED",
+    "Size": "SIZE",
+}  # fmt: skip
+_NONE = "<none>"
+_ALGORITHM = "sha256:"
+_UNITS = (("GB", 1e9), ("MB", 1e6), ("kB", 1e3))
+
+
+@click.group()
+def image() -> None:
+    """Manage the images of this node.
+
+    Nodes pull what their tasks ask for, and remove what none has used for a week.
+    """
+
+
+@image.command("ls")
+@list_options
+def list_images(*, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool) -> None:
+    """List the images."""
+    images = client().get("/images/json", {"filters": parse_filters(filters)}).items()
+    rows = [row for item in images for row in _rows(item, is_full=no_trunc)]
+    show(Table(_HEADERS, rows), style, quiet=quiet)
+
+
+def _rows(item: Document, *, is_full: bool) -> list[dict[str, str]]:
+    """Return a row for each tag, or one of an image that has none."""
+    identifier = item.text("Id")
+    digests = dict(name.split("@", 1) for name in item.texts("RepoDigests"))
+    names = [name.rpartition(":") for name in item.texts("RepoTags")]
+    created = datetime.fromtimestamp(item.number("Created"), UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    return [
+        {
+            "ID": identifier if is_full else short(identifier.removeprefix(_ALGORITHM)),
+            "ImageID": identifier if is_full else short(identifier.removeprefix(_ALGORITHM)),
+            "Repository": repository,
+            "Tag": tag,
+            "Digest": digests.get(repository, _NONE),
+            **moment("Created", created),
+            "Size": size(item.number("Size")),
+        }
+        for repository, _, tag in names or [(next(iter(digests), _NONE), "", _NONE)]
+    ]
+
+
+def size(size_bytes: int) -> str:
+    """Return a size in Docker's words: `12.3MB`."""
+    for unit, factor in _UNITS:
+        if size_bytes >= factor:
+            return f"{size_bytes / factor:.3g}{unit}"
+    return f"{size_bytes}B"
+
+
+@image.command()
+@click.argument("name")
+def pull(*, name: str) -> None:
+    """Pull an image before a task needs it."""
+    is_tagged = ":" in name.rpartition("/")[2]
+    query = {"fromImage": name if is_tagged else f"{name}:latest"}
+    with client().stream("/images/create", query, method="POST") as response:
+        for text in response:
+            line = decode(text)
+            if error := line.text("error"):
+                raise Failure(error)
+            if not line.fields("progressDetail") or sys.stderr.isatty():
+                prefix = f"{line.text('id')}: " if line.text("id") else ""
+                click.echo(prefix + line.text("status"))
+
+
+@image.command()
+@click.argument("names", nargs=-1, required=True, metavar="IMAGE...")
+@format_option
+def inspect(*, names: tuple[str, ...], style: str) -> None:
+    """Show everything about images."""
+    daemon = client()
+    show_objects([daemon.get(f"/images/{segment(name)}/json") for name in names], style)
+
+
+@image.command("rm")
+@click.argument("names", nargs=-1, required=True, metavar="IMAGE...")
+@click.option("-f", "--force", is_flag=True, help="The name goes though tasks use the image.")
+def remove(*, names: tuple[str, ...], force: bool) -> None:
+    """Remove names of images, and each image with its last one."""
+    daemon = client()
+
+    def delete(name: str) -> None:
+        removed = daemon.delete(f"/images/{segment(name)}", {"force": "true"} if force else None)
+        _print_removed(removed.items())
+
+    for_each(names, delete)
+
+
+def _print_removed(removed: list[Document]) -> None:
+    for item in removed:
+        for word in ("Untagged", "Deleted"):
+            if name := item.text(word):
+                click.echo(f"{word}: {name}")
+
+
+@image.command()
+@click.option("-a", "--all", "is_all", is_flag=True, help="Those with a tag, too.")
+@click.option("-f", "--force", is_flag=True, help="Do not ask.")
+def prune(*, is_all: bool, force: bool) -> None:
+    """Remove the images that no task uses and no tag leads to."""
+    kind = "all images" if is_all else "all images without a tag"
+    if not force:
+        click.confirm(f"Delete {kind} that no task uses?", abort=True)
+    query = {"filters": {"dangling": ["false" if is_all else "true"]}}
+    pruned = client().post("/images/prune", query)
+    _print_removed(pruned.items("ImagesDeleted"))
+    click.echo(f"Total reclaimed space: {size(pruned.number('SpaceReclaimed'))}")

@@ -1,0 +1,189 @@
+"""`hivewire local`: a cluster of several real daemons on this machine, with or without root."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from pathlib import Path
+
+import click
+
+from cluster.client.api import Client
+from cluster.client.errors import Failure
+from cluster.local.control import Answer, Request, ask, ports_at
+from cluster.local.layout import Layout, LocalNode, command_for, default_directory, last_words, load
+from cluster.local.lifecycle import NOT_FORWARDED, is_forwarded, start, stop
+from cluster.model.errors import ClusterError
+
+ANSWER_S_MAX = 2.0
+"""For a daemon that is asked how it is; one that hangs is told of."""
+START_S_MAX = 20.0
+"""For a daemon that was started to answer."""
+PAUSE_S = 0.05
+directory_option = click.option(
+    "--dir", "directory", type=click.Path(path_type=Path, file_okay=False),
+    default=default_directory, show_default="/var/lib/hivewire-local or the user's state directory",
+    help="Where the cluster keeps everything.",
+)  # fmt: skip
+
+
+@click.group()
+def local() -> None:
+    """Run a cluster of several nodes on this machine."""
+
+
+@local.command()
+@click.option("--managers", default=3, show_default=True, help="Manager nodes.")
+@click.option("--workers", default=2, show_default=True, help="Worker nodes.")
+@click.option(
+    "--share",
+    "shared",
+    type=click.Path(path_type=Path, file_okay=False, exists=True, resolve_path=True),
+    multiple=True,
+    metavar="DIR",
+    help="Let tasks of image `host` read DIR, too. They see the current folder, if it is not the "
+    "home directory itself.",
+)
+@click.option(
+    "--host-writable",
+    "is_host_writable",
+    is_flag=True,
+    help="Let tasks of image `host` see and change all files of this machine that their user may.",
+)
+@directory_option
+def up(
+    *,
+    managers: int,
+    workers: int,
+    shared: tuple[Path, ...],
+    is_host_writable: bool,
+    directory: Path,
+) -> None:
+    """Start a local cluster and wait until all its nodes are ready."""
+    try:
+        layout = start(
+            directory,
+            managers,
+            workers,
+            progress=click.echo,
+            shared=shared,
+            is_host_writable=is_host_writable,
+        )
+    except ClusterError as error:
+        raise click.ClickException(str(error)) from error
+    except OSError as error:
+        raise click.ClickException(f"{directory}: {error.strerror}") from error
+    first = layout.nodes[0]
+    click.echo(f"\nTalk to it:\n  export DOCKER_HOST=unix://{layout.socket(first)}")
+    click.echo("  hivewire node ls     (or: docker node ls)")
+    click.echo(f"Published ports answer on {first.host_address} and the other nodes' addresses.")
+    if not is_host_writable:
+        user = "`nobody`, or who `--user` names," if os.geteuid() == 0 else "you"
+        click.echo(f"Tasks run as {user} and change no file of this machine (`--host-writable`).")
+
+
+@local.command()
+@directory_option
+def down(directory: Path) -> None:
+    """Stop the local cluster and delete everything it kept."""
+    try:
+        stop(load(directory))
+    except ClusterError as error:
+        raise click.ClickException(str(error)) from error
+    click.echo("The local cluster is gone.")
+
+
+@local.command()
+@directory_option
+@click.option("--format", "style", type=click.Choice(["table", "json"]), default="table")
+def status(directory: Path, style: str) -> None:
+    """Show the nodes of the local cluster, and the ports that answer at their host addresses."""
+    try:
+        layout = load(directory)
+        answer = ask(layout.control_socket, Request(do="status"))
+    except ClusterError as error:
+        raise click.ClickException(str(error)) from error
+    rows = [
+        (
+            n.name,
+            "running" if n.pid else "stopped",
+            n.address,
+            n.host_address,
+            n.socket,
+            ", ".join(f"{port}/{protocol}" for protocol, port in ports_at(answer, n.name)),
+        )
+        for n in answer.nodes
+    ]
+    for warning in _warnings(layout, answer):
+        click.echo(f"Warning: {warning}.", err=True)
+    names = ("node", "state", "address", "host_address", "socket", "ports")
+    if style == "json":
+        click.echo(json.dumps([dict(zip(names, row, strict=True)) for row in rows]))
+        return
+    width = max(len(n.socket) for n in answer.nodes) + 2
+    for row in [tuple(name.upper().replace("_", " ") for name in names), *rows]:
+        click.echo(f"{row[0]:6}{row[1]:9}{row[2]:14}{row[3]:14}{row[4]:{width}}{row[5]}".rstrip())
+
+
+def _warnings(layout: Layout, answer: Answer) -> list[str]:
+    found = [f"nothing listens for {failed}" for failed in answer.unheard]
+    running = [layout.node(node.name) for node in answer.nodes if node.pid]
+    found += [f"{node.name}: {why}" for node in running if (why := _trouble(layout, node))]
+    stopped = [layout.node(node.name) for node in answer.nodes if not node.pid]
+    found += [f"{node.name}: {why}" for node in stopped if (why := last_words(layout, node))]
+    if not answer.ready:
+        found.append("the cluster is not formed yet")
+    if not is_forwarded(layout):
+        down = command_for("down", layout.directory)
+        found.append(f"{NOT_FORWARDED}: {down}, then `local up` again")
+    return found
+
+
+def _trouble(layout: Layout, node: LocalNode) -> str:
+    """Return what a running daemon says is wrong with it; empty: nothing."""
+    daemon = Client(f"unix://{layout.socket(node)}", timeout_s=ANSWER_S_MAX)
+    try:
+        return daemon.get("/info").text("Swarm.Error")
+    except Failure as failure:
+        return str(failure)
+
+
+@local.command()
+@click.argument("node")
+@click.option("--tasks", is_flag=True, help="Kill every process of its tasks too.")
+@directory_option
+def kill(node: str, tasks: bool, directory: Path) -> None:
+    """Kill -9 a node's daemon."""
+    _command(directory, Request(do="kill", node=node, tasks=tasks))
+    click.echo(node)
+
+
+@local.command(name="start")
+@click.argument("node")
+@directory_option
+def start_node(node: str, directory: Path) -> None:
+    """Start the daemon of a node that was killed, and wait until it answers."""
+    layout = _command(directory, Request(do="start", node=node))
+    daemon = Client(f"unix://{layout.socket(layout.node(node))}", timeout_s=ANSWER_S_MAX)
+    deadline = time.monotonic() + START_S_MAX
+    while True:
+        try:
+            daemon.get("/version")
+        except Failure as failure:
+            if time.monotonic() > deadline:
+                log = layout.log(layout.node(node))
+                raise click.ClickException(f"{failure} Its log: {log}") from failure
+            time.sleep(PAUSE_S)
+        else:
+            break
+    click.echo(node)
+
+
+def _command(directory: Path, request: Request) -> Layout:
+    try:
+        layout = load(directory)
+        ask(layout.control_socket, request)
+    except ClusterError as error:
+        raise click.ClickException(str(error)) from error
+    return layout

@@ -1,0 +1,203 @@
+"""`hivewire node`: members of the cluster."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+
+import click
+
+from cluster.cli.commands.task import show_tasks
+from cluster.cli.terminal.options import client, format_option, list_options
+from cluster.cli.terminal.output import Table, show, show_objects
+from cluster.cli.terminal.values import duration_ns, key_values
+from cluster.cli.terminal.values import filters as parse_filters
+from cluster.client.api import Client, segment
+from cluster.client.errors import Failure, for_each
+from cluster.client.json_object import Document
+
+_HEADERS = {
+    "ID": "ID", "Hostname": "HOSTNAME", "Status": "STATUS", "Availability": "AVAILABILITY",
+    "ManagerStatus": "MANAGER STATUS", "EngineVersion": "ENGINE VERSION",
+}  # fmt: skip
+
+
+@click.group()
+def node() -> None:
+    """Manage nodes."""
+
+
+@node.command("ls")
+@list_options
+def list_nodes(*, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool) -> None:
+    """List the nodes of the cluster; `*` marks this one.
+
+    A CONDITIONS column appears while a node is short of disk space or room in a kernel table.
+    """
+    del no_trunc  # ids of nodes are always shown whole, as docker does
+    daemon = client()
+    nodes = daemon.get("/nodes", {"filters": parse_filters(filters)}).items()
+    own_id = daemon.get("/info").text("Swarm.NodeID") if not quiet else ""
+    rows = [_row(item, own_id) for item in sorted(nodes, key=_hostname)]
+    extra = {"Conditions": "CONDITIONS"} if any(row["Conditions"] for row in rows) else {}
+    show(Table(_HEADERS | extra, rows), style, quiet=quiet)
+
+
+def _hostname(item: Document) -> str:
+    return item.text("Description.Hostname")
+
+
+def _row(item: Document, own_id: str) -> dict[str, str]:
+    manager = item.at("ManagerStatus")
+    standing = "Leader" if manager.flag("Leader") else manager.text("Reachability").capitalize()
+    is_self = item.text("ID") == own_id
+    return {
+        "ID": item.text("ID") + (" *" if is_self else ""),
+        "Hostname": _hostname(item),
+        "Status": item.text("Status.State").capitalize(),
+        "Availability": item.text("Spec.Availability").capitalize(),
+        "ManagerStatus": standing,
+        "EngineVersion": item.text("Description.Engine.EngineVersion"),
+        "Conditions": ",".join(item.texts("Status.Conditions")),
+        "Self": str(is_self).lower(),
+    }
+
+
+@node.command()
+@click.argument("names", nargs=-1, required=True, metavar="NODE|self...")
+@format_option
+def inspect(names: tuple[str, ...], style: str) -> None:
+    """Show everything about nodes."""
+    daemon = client()
+    show_objects([_find(daemon, name) for name in names], style)
+
+
+@node.command()
+@click.argument("name", metavar="NODE")
+@click.option("--availability", type=click.Choice(["active", "pause", "drain"]))
+@click.option("--label-add", multiple=True, metavar="KEY=VALUE")
+@click.option("--label-rm", multiple=True, metavar="KEY")
+@click.option("--role", type=click.Choice(["worker", "manager"]))
+def update(
+    *,
+    name: str,
+    availability: str | None,
+    label_add: tuple[str, ...],
+    label_rm: tuple[str, ...],
+    role: str | None,
+) -> None:
+    """Change a node's availability, labels or role."""
+    daemon = client()
+    item = _find(daemon, name)
+    spec = item.fields("Spec")
+    labels = {**item.fields("Spec.Labels"), **key_values(label_add)}
+    for key in label_rm:
+        labels.pop(key, None)
+    spec["Labels"] = labels
+    if availability:
+        spec["Availability"] = availability
+    if role:
+        spec["Role"] = role
+    _put_spec(daemon, item, spec)
+    click.echo(name)
+
+
+@node.command()
+@click.argument("names", nargs=-1, required=True, metavar="NODE...")
+def promote(names: tuple[str, ...]) -> None:
+    """Make workers managers."""
+    _set_roles(names, "manager", "Node {} promoted to a manager in the swarm.")
+
+
+@node.command()
+@click.argument("names", nargs=-1, required=True, metavar="NODE...")
+def demote(names: tuple[str, ...]) -> None:
+    """Make managers workers; also one that is dead, if the others are a majority."""
+    _set_roles(names, "worker", "Manager {} demoted in the swarm.")
+
+
+def _set_roles(names: tuple[str, ...], role: str, done: str) -> None:
+    daemon = client()
+
+    def set_role(name: str) -> None:
+        item = _find(daemon, name)
+        if item.text("Spec.Role") == role:
+            click.echo(f"Node {name} is already a {role}.")
+            return
+        _put_spec(daemon, item, {**item.fields("Spec"), "Role": role})
+        click.echo(done.format(name))
+
+    for_each(names, set_role)
+
+
+def _put_spec(daemon: Client, item: Document, spec: Mapping[str, object]) -> None:
+    version = str(item.number("Version.Index"))
+    path = f"/nodes/{segment(item.text('ID'))}/update"
+    _print_warnings(daemon.post(path, {"version": version}, spec))
+
+
+@node.command("rm")
+@click.argument("names", nargs=-1, required=True, metavar="NODE...")
+@click.option("-f", "--force", is_flag=True, help="Also a worker that is up, or a dead manager.")
+def remove(*, names: tuple[str, ...], force: bool) -> None:
+    """Remove nodes that have left, or are dead for good."""
+    daemon = client()
+
+    def delete(name: str) -> None:
+        remove_node(daemon, name, force=force)
+        click.echo(name)
+
+    for_each(names, delete)
+
+
+def remove_node(daemon: Client, name: str, *, force: bool) -> None:
+    """Remove a node, and print the manager's warnings about its keys and volumes."""
+    _print_warnings(daemon.delete(f"/nodes/{segment(name)}", {"force": "1"} if force else None))
+
+
+def _print_warnings(result: Document) -> None:
+    for warning in result.texts("Warnings"):
+        click.echo(f"WARNING: {warning}", err=True)
+
+
+@node.command()
+@click.option(
+    "--move-timeout",
+    default="30s",
+    show_default=True,
+    metavar="DURATION",
+    help="How long the last serving replica of a service may take to move to another node.",
+)
+@click.option("--cancel", is_flag=True, help="Let this node run tasks again.")
+def shutdown(*, move_timeout: str, cancel: bool) -> None:
+    """Stop this node's tasks before its machine shuts down.
+
+    Withdraws their endpoints, stops them with their own signal and grace period, and hands over
+    leadership. It does not turn the machine off. The package runs it at every shutdown.
+    """
+    if cancel:
+        client().delete("/hivewire/shutdown")
+    else:
+        timeout_s = math.ceil(duration_ns(move_timeout) / 1e9)
+        client().post("/hivewire/shutdown", {"moveTimeout": str(timeout_s)})
+
+
+@node.command("ps")
+@click.argument("names", nargs=-1, metavar="[NODE|self...]")
+@list_options
+def tasks(
+    *, names: tuple[str, ...], filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool
+) -> None:
+    """List the tasks of nodes (of this one, when none is named)."""
+    daemon = client()
+    ids = [_find(daemon, name).text("ID") for name in names or ("self",)]
+    query = {**parse_filters(filters), "node": ids}
+    show_tasks(daemon, query, style, quiet=quiet, full=no_trunc)
+
+
+def _find(daemon: Client, name: str) -> Document:
+    if name == "self":
+        name = daemon.get("/info").text("Swarm.NodeID")
+        if not name:
+            raise Failure("this node is not part of a swarm")
+    return daemon.get(f"/nodes/{segment(name)}")

@@ -1,0 +1,125 @@
+"""`hivewire secret` and `hivewire config`: what tasks read as files.
+
+Both groups have the same commands.
+"""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from typing import BinaryIO
+
+import click
+
+from cluster.cli.terminal.options import client, detach_options, format_option, list_options
+from cluster.cli.terminal.output import Table, moment, short, show, show_objects
+from cluster.cli.terminal.progress import wait_until_converged
+from cluster.cli.terminal.values import filters as parse_filters
+from cluster.cli.terminal.values import key_values
+from cluster.client.api import segment
+from cluster.client.errors import for_each
+from cluster.client.json_object import Document
+
+_HEADERS = {"ID": "ID", "Name": "NAME", "Created": "CREATED", "Updated": "UPDATED"}
+
+
+def _path(*names: str) -> str:
+    """Return `/secrets/NAME` or `/configs/NAME`, by the group that the command was called in."""
+    group = click.get_current_context().parent
+    kind = "" if group is None else group.command.name
+    return "/".join([f"/{kind}s", *map(segment, names)])
+
+
+@click.command("ls")
+@list_options
+def list_files(*, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool) -> None:
+    """List them all; NAME@1 is an earlier version of NAME."""
+    found = client().get(_path(), {"filters": parse_filters(filters)}).items()
+    show(Table(_HEADERS, [_row(item, full=no_trunc) for item in found]), style, quiet=quiet)
+
+
+def _row(item: Document, *, full: bool) -> dict[str, str]:
+    labels = item.fields("Spec.Labels")
+    return {
+        "ID": short(item.text("ID"), full=full),
+        "Name": item.text("Spec.Name"),
+        "Labels": ",".join(f"{name}={value}" for name, value in labels.items()),
+        **moment("Created", item.text("CreatedAt")),
+        **moment("Updated", item.text("UpdatedAt")),
+    }
+
+
+@click.command()
+@click.option("-l", "--label", "labels", multiple=True, metavar="KEY=VALUE")
+@click.option(
+    "--template-driver", type=click.Choice(["golang"]),
+    help="Each task gets the data with {{.Node.Hostname}} and the like filled in.",
+)  # fmt: skip
+@click.argument("name")
+@click.argument("file", type=click.File("rb"))
+def create(
+    *, name: str, file: BinaryIO, labels: tuple[str, ...], template_driver: str | None
+) -> None:
+    """Create one with the data of FILE; `-` is the standard input."""
+    body = {"Name": name, "Labels": key_values(labels), "Data": _encoded(file)}
+    templating = {"Templating": {"Name": template_driver}} if template_driver else {}
+    click.echo(client().post(f"{_path()}/create", body={**body, **templating}).text("ID"))
+
+
+def _encoded(file: BinaryIO) -> str:
+    return b64encode(file.read()).decode()
+
+
+@click.command()
+@click.argument("names", nargs=-1, required=True, metavar="NAME...")
+@format_option
+def inspect(*, names: tuple[str, ...], style: str) -> None:
+    """Show everything about them; the data of configs only."""
+    daemon = client()
+    show_objects([daemon.get(_path(name)) for name in names], style)
+
+
+@click.command()
+@click.option("--rollback", is_flag=True, help="Go back to the data before the last update.")
+@click.argument("name")
+@click.argument("file", type=click.File("rb"), required=False)
+@detach_options
+def update(*, name: str, file: BinaryIO | None, rollback: bool, detach: bool, quiet: bool) -> None:
+    """Give one the data of FILE, and replace the tasks of all services that use it."""
+    if (file is None) is not rollback:
+        raise click.UsageError("give either a FILE with the new data or --rollback")
+    daemon = client()
+    path = f"/hivewire{_path(name)}"
+    if file is None:
+        answer = daemon.post(f"{path}/rollback", body={})
+    else:
+        answer = daemon.post(f"{path}/replace", body={"Data": _encoded(file)})
+    click.echo(answer.text("ID"))
+    if not detach:
+        for service in answer.texts("Services"):
+            wait_until_converged(daemon, service, quiet=quiet)
+
+
+@click.command("rm")
+@click.argument("names", nargs=-1, required=True, metavar="NAME...")
+def remove(*, names: tuple[str, ...]) -> None:
+    """Delete those that no service uses."""
+    daemon = client()
+
+    def delete(name: str) -> None:
+        daemon.delete(_path(name))
+        click.echo(name)
+
+    for_each(names, delete)
+
+
+_COMMANDS = (list_files, create, inspect, update, remove)
+secret = click.Group(
+    "secret",
+    {str(command.name): command for command in _COMMANDS},
+    help="Manage secrets: files that only tasks can read, and that no node keeps.",
+)
+config = click.Group(
+    "config",
+    {str(command.name): command for command in _COMMANDS},
+    help="Manage configs: files for tasks.",
+)

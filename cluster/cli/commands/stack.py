@@ -1,0 +1,238 @@
+"""`hivewire stack`: services, networks, secrets and configs that one file describes."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from cluster.cli.commands.service import show_services
+from cluster.cli.commands.task import show_tasks
+from cluster.cli.terminal.options import client, detach_options, format_option, list_options
+from cluster.cli.terminal.output import Table, show
+from cluster.cli.terminal.values import filters as parse_filters
+from cluster.client.api import Client, segment
+from cluster.client.errors import Failure, Refused
+from cluster.client.json_object import Document
+
+if TYPE_CHECKING:
+    from cluster.compose.project import Project
+
+STACK_LABEL = "com.docker.stack.namespace"
+_FILES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml",
+          "docker-stack.yml", "docker-stack.yaml", "stack.yml", "stack.yaml")  # fmt: skip
+"""What is deployed when no file is named: the first that the directory has."""
+_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_-]{0,39}")
+_HEADERS = {"Name": "NAME", "Services": "SERVICES"}
+_Function = TypeVar("_Function", bound=Callable[..., Any])
+_Result = TypeVar("_Result")
+
+
+@click.group()
+def stack() -> None:
+    """Deploy what Compose files describe."""
+
+
+def _file_options(function: _Function) -> _Function:
+    for option in (
+        click.option("--profile", "profiles", multiple=True, metavar="NAME",
+                     help="Also the services of this profile."),
+        click.option("-c", "--compose-file", "files", multiple=True, metavar="FILE",
+                     help="Compose file; later ones add to it. Else compose.yaml and the like."),
+    ):  # fmt: skip
+        function = option(function)
+    return function
+
+
+@stack.command()
+@_file_options
+@click.option("--prune", is_flag=True, help="Remove the stack's services that no file has.")
+@click.option("--dry-run", is_flag=True, help="Check everything, say what would change, and stop.")
+@click.option(
+    "--resolve-image",
+    type=click.Choice(["always", "changed", "never"]),
+    default="always",
+    show_default=True,
+    help="When to ask the registry which image a tag means now.",
+)
+@click.option("--with-registry-auth", is_flag=True, help="Give the nodes your registry login.")
+@detach_options
+@click.argument("name", required=False, default="")
+def deploy(
+    *,
+    files: tuple[str, ...],
+    profiles: tuple[str, ...],
+    name: str,
+    prune: bool,
+    dry_run: bool,
+    resolve_image: str,
+    with_registry_auth: bool,
+    detach: bool,
+    quiet: bool,
+) -> None:
+    """Create or update a stack, and wait until it runs.
+
+    NAME is the directory's unless it is given here, or in the file by `name:`. Whatever is refused
+    is said at once, before anything has changed.
+    """
+    from cluster.cli.stack.deploy import Deployment  # noqa: PLC0415  (YAML and the compose room)
+    from cluster.cli.stack.images import Images  # noqa: PLC0415
+    from cluster.cli.stack.progress import past_failures, wait_until_up  # noqa: PLC0415
+    from cluster.compose.stack import translate  # noqa: PLC0415
+
+    project = _load(files, profiles)
+    wanted = _checked(translate, project, _stack_name(name, project), _read)
+    for note in wanted.notes if not quiet else ():
+        click.echo(f"note: {note}", err=True)
+    if not wanted.services and not prune:
+        raise Failure("the file has no services, or only those of other profiles: nothing to do")
+    images = Images(client(), resolve_image, has_login=with_registry_auth)
+    deployment = Deployment(client(), wanted, images, is_pruned=prune)
+    deployment.rehearse()
+    if not quiet or dry_run:
+        click.echo("\n".join(deployment.lines()))
+    if dry_run:
+        return
+    past = past_failures(client(), wanted.name)
+    deployment.perform()
+    for warning in deployment.warnings:
+        click.echo(warning, err=True)
+    if not detach:
+        wait_until_up(client(), wanted.name, past, quiet=quiet)
+
+
+@stack.command()
+@_file_options
+def config(*, files: tuple[str, ...], profiles: tuple[str, ...]) -> None:
+    """Print what the files say together, with variables filled in."""
+    from cluster.compose.project import SECTIONS  # noqa: PLC0415
+    from cluster.compose.reader import write_yaml  # noqa: PLC0415
+    from cluster.compose.tree import plain  # noqa: PLC0415
+
+    project = _load(files, profiles)
+    found: dict[str, object] = {"name": project.name} if project.name else {}
+    for section in SECTIONS:
+        nodes: Mapping[str, Any] = getattr(project, section)
+        if nodes:
+            found[section] = {name: plain(node) for name, node in nodes.items()}
+    click.echo(write_yaml(found), nl=False)
+
+
+def _load(files: tuple[str, ...], profiles: tuple[str, ...]) -> Project:
+    from cluster.compose.project import load  # noqa: PLC0415
+
+    paths = files or next(((name,) for name in _FILES if Path(name).is_file()), ())
+    if not paths:
+        raise Failure(f"no Compose file here: name one with -c, or write {_FILES[0]}")
+    paths = tuple("/dev/stdin" if path == "-" else str(Path(path).absolute()) for path in paths)
+    chosen = [*profiles, *filter(None, os.environ.get("COMPOSE_PROFILES", "").split(","))]
+    return _checked(load, paths, dict(os.environ), _read, chosen)
+
+
+def _checked(function: Callable[..., _Result], *arguments: object) -> _Result:
+    """Call the compose room; its problems end the command, one line each."""
+    from cluster.cli.stack.deploy import from_here  # noqa: PLC0415
+    from cluster.compose.tree import ComposeError  # noqa: PLC0415
+
+    try:
+        return function(*arguments)
+    except ComposeError as error:
+        raise Failure("\n".join(map(from_here, error.problems))) from None
+
+
+def _read(path: str) -> bytes:
+    return Path(path).read_bytes()
+
+
+def _stack_name(name: str, project: Project) -> str:
+    """Return the stack's name: as given, as the file says, or after the directory."""
+    if not name and not project.name:
+        name = re.sub(r"[^a-z0-9_-]", "", Path.cwd().name.lower()).strip("-_")
+    name = name or project.name or os.environ.get("COMPOSE_PROJECT_NAME", "")
+    if not _NAME.fullmatch(name):
+        raise Failure(f"{name!r} is no name for a stack: use up to 40 letters, digits, - and _")
+    return name
+
+
+@stack.command("ls")
+@format_option
+def list_stacks(*, style: str) -> None:
+    """List the stacks, and how many services they have."""
+    counts: dict[str, int] = {}
+    for service in client().get("/services", {"filters": {"label": [STACK_LABEL]}}).items():
+        name = str(service.fields("Spec.Labels").get(STACK_LABEL, ""))
+        counts[name] = counts.get(name, 0) + 1
+    rows = [{"Name": name, "Services": str(count)} for name, count in sorted(counts.items())]
+    show(Table(_HEADERS, rows), style)
+
+
+@stack.command()
+@click.argument("name")
+@list_options
+def services(
+    *, name: str, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool
+) -> None:
+    """List the services of a stack, and how many of their tasks run."""
+    found = _members(client(), "/services", name, {**parse_filters(filters)}, {"status": "true"})
+    show_services(_known(name, found), style, quiet=quiet, full=no_trunc)
+
+
+@stack.command("ps")
+@click.argument("name")
+@list_options
+def tasks(*, name: str, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool) -> None:
+    """List the tasks of a stack, with those that ended before."""
+    daemon = client()
+    _known(name, _members(daemon, "/services", name))
+    query = {**parse_filters(filters), "label": [f"{STACK_LABEL}={name}"]}
+    show_tasks(daemon, query, style, quiet=quiet, full=no_trunc)
+
+
+@stack.command("rm")
+@click.argument("names", nargs=-1, required=True, metavar="STACK...")
+def remove(*, names: tuple[str, ...]) -> None:
+    """Remove stacks: services, secrets, configs and networks. Volumes stay."""
+    daemon = client()
+    failures: list[str] = []
+    for name in names:
+        found = [
+            (kind, item)
+            for kind in ("service", "secret", "config", "network")
+            for item in _members(daemon, f"/{kind}s", name)
+        ]
+        if not found:
+            failures.append(f"nothing found in stack: {name}")
+        for kind, item in found:
+            identifier = item.text("ID") or item.text("Id")
+            title = item.text("Spec.Name") or item.text("Name")
+            try:
+                daemon.delete(f"/{kind}s/{segment(identifier)}")
+                click.echo(f"Removed {kind} {title}")
+            except Refused as error:
+                failures.append(f"{kind} {title}: {error.reason}")
+    if failures:
+        raise Failure("\n".join(failures))
+
+
+def _members(
+    daemon: Client,
+    path: str,
+    name: str,
+    filters: Mapping[str, list[str]] | None = None,
+    query: Mapping[str, str] | None = None,
+) -> list[Document]:
+    """Return a stack's objects of one kind."""
+    labels = [*(filters or {}).get("label", []), f"{STACK_LABEL}={name}"]
+    return daemon.get(
+        path, {"filters": {**(filters or {}), "label": labels}, **(query or {})}
+    ).items()
+
+
+def _known(name: str, found: list[Document]) -> list[Document]:
+    if not found:
+        raise Failure(f"nothing found in stack: {name}")
+    return found

@@ -1,0 +1,218 @@
+"""`hivewire top`: the tables of the live page (`cluster.api.dashboard.rows`) in a terminal."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import select
+import shutil
+import signal
+import sys
+import termios
+import threading
+import time
+import tty
+from collections import Counter, defaultdict
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from typing import Any
+
+import click
+
+from cluster.cli.terminal.options import client
+from cluster.cli.terminal.output import duration
+from cluster.client.api import Client
+from cluster.client.errors import DaemonUnreachable, Failure
+from cluster.model.text import printable
+
+Row = dict[str, Any]
+Tables = defaultdict[str, dict[str, Row]]
+Line = tuple[str, str]
+"""Text, and its style: a level, or `header`."""
+
+REDRAW_S = 0.25
+RETRY_S = 1.0
+SILENCE_S_MAX = 10.0
+MEASURE_S_MAX = 4.0
+"""How long `--once` waits for the nodes' first reports."""
+NAME_LENGTH_MIN = 16
+_GAP = "  "
+_RANKS = {"critical": 0, "warning": 1}
+_STYLES = {"critical": "\x1b[1;31m", "warning": "\x1b[33m", "header": "\x1b[7m"}
+_ENTER, _LEAVE = "\x1b[?1049h\x1b[?25l\x1b[?7l", "\x1b[?7h\x1b[?25h\x1b[?1049l"
+"""To the alternate screen without a cursor or wrapping (some characters are wide), and back."""
+_THOUSAND = 1000
+
+
+@click.command()
+@click.option("--once", is_flag=True, help="Print everything once. [without a terminal]")
+def top(*, once: bool) -> None:
+    """Show nodes, services, traffic and updates, live; problems first. q quits."""
+    daemon = client()
+    if not once and sys.stdout.isatty() and sys.stdin.isatty():
+        daemon.get("/version")
+        _show(_Feed(daemon))
+        return
+    deadline = time.monotonic() + MEASURE_S_MAX
+    for tables, now in _follow(daemon):
+        up = sum(node["level"] != "critical" for node in tables["nodes"].values())
+        expected = up if tables["source"]["self"]["is_manager"] else min(up, 1)
+        if len(tables["loads"]) >= expected or time.monotonic() > deadline:
+            click.echo("\n".join(text.rstrip() for text, _ in render(tables, now)))
+            return
+
+
+def render(
+    tables: Tables, now: float, width: int = sys.maxsize, height: int = sys.maxsize
+) -> list[Line]:
+    """Return a screen of at most `height` lines, without control characters; now: Unix time."""
+    source = tables["source"]["self"]
+    tasks = Counter(t["node"] for t in tables["tasks"].values() if t["level"] != "ended")
+    counts = f"{len(tables['nodes'])} nodes, {len(tables['services'])} services"
+    head = [(f"hivewire on {source['name']}: {counts}, {tasks.total()} tasks", "ok")]
+    if since := source["stale_since"]:
+        age = duration(now - since).lower()
+        head.append((f"{source['notice']} This state is {age} old, or older.", "critical"))
+    elif source["notice"]:
+        head.append((source["notice"], "warning"))
+    nodes = _table(
+        ("NODE", "ROLE", "STATE", "TASKS", "CPU", "MEM", "IN B/S", "OUT B/S", "PROBLEM"),
+        ((r, _node(r, tasks[k], tables["loads"].get(k))) for k, r in tables["nodes"].items()),
+        width,
+    )
+    services = _table(
+        ("SERVICE", "READY", "CONN/S", "REQ/S", "ERR/S", "IN B/S", "OUT B/S", "UPDATE, PROBLEM"),
+        ((r, _service(r, tables["traffic"].get(k, {}))) for k, r in tables["services"].items()),
+        width,
+    )
+    room = height - len(head)
+    nodes = _cut(nodes, max(room // 3, room - len(services)))
+    lines = [*head, *nodes, *_cut(services, room - len(nodes))][:height]
+    return [(printable(text), style) for text, style in lines]
+
+
+def _node(row: Row, tasks: int, load: Row | None) -> list[str]:
+    state = row["state"] + ("" if row["availability"] == "active" else f",{row['availability']}")
+    shares = [f"{load[key]:.0%}" if load else "-" for key in ("cpu", "memory")]
+    rates = [_number(load[key]) if load else "-" for key in ("received_bytes", "sent_bytes")]
+    return [row["name"], row["role"], state, str(tasks), *shares, *rates, row["problem"]]
+
+
+def _service(row: Row, traffic: Row) -> list[str]:
+    keys = ("connections", "requests", "errors", "received_bytes", "sent_bytes")
+    note, update = row["problem"], row["update"]
+    if update and not update["state"].endswith("completed"):
+        note = f"[{update['done']}/{row['desired']} updated] {note}"
+    rates = (_number(traffic.get(key, 0)) for key in keys)
+    return [row["name"], f"{row['ready']}/{row['desired']}", *rates, note]
+
+
+def _number(value: float) -> str:
+    for prefix in ("", "k", "M"):
+        if round(value) < _THOUSAND:
+            return f"{value:.3g}{prefix}"
+        value /= _THOUSAND
+    return f"{value:.3g}G"
+
+
+def _table(
+    header: Sequence[str], rows: Iterable[tuple[Row, Sequence[str]]], width: int
+) -> list[Line]:
+    """Return aligned rows; names are shortened to fit, and a long problem gets its own line."""
+    ordered = sorted(rows, key=lambda r: (_RANKS.get(r[0]["level"], len(_RANKS)), r[0]["name"]))
+    table = [(header, "header"), *((cells, row["level"]) for row, cells in ordered)]
+    widths = [max(len(cells[i]) for cells, _ in table) for i in range(len(header) - 1)]
+    room = width - sum(len(_GAP) + each for each in widths[1:])
+    widths[0] = min(widths[0], max(room, NAME_LENGTH_MIN))
+    lines = [("", "ok")]
+    for (name, *cells, problem), style in table:
+        text = _GAP.join(map(str.ljust, (_shortened(name, widths[0]), *cells), widths))
+        if not problem or style == "header" or len(text + _GAP + problem) <= width:
+            lines.append((text + _GAP + problem, style))
+        else:
+            lines += [(text, style), (_GAP + _shortened(problem, width - len(_GAP)), style)]
+    return lines
+
+
+def _shortened(text: str, length: int) -> str:
+    """Return text without its middle: the names of a stack begin alike."""
+    half = length // 2
+    return text if len(text) <= length else f"{text[: length - half - 1]}~{text[-half:]}"
+
+
+def _cut(lines: list[Line], room: int) -> list[Line]:
+    if len(lines) <= room:
+        return lines
+    kept = max(room - 1, 0)
+    rows = sum(not text.startswith(_GAP) for text, _ in lines[kept:])
+    return [*lines[:kept], (f"{rows} more: `hivewire top --once` lists all", "ok")]
+
+
+def _follow(daemon: Client) -> Iterator[tuple[Tables, float]]:
+    """Yield new tables and the daemon's time after each event; it ends with a `Failure`."""
+    tables: Tables = defaultdict(dict)
+    with daemon.stream("/hivewire/ui/live") as response:
+        for line in response:
+            if line.startswith(b"data: ") and line.endswith(b"\n"):
+                event = json.loads(line.removeprefix(b"data: "))
+                for name, rows in event["changes"].items():
+                    tables[name] = {k: row for k, row in (tables[name] | rows).items() if row}
+                yield tables.copy(), event["now"]
+    raise DaemonUnreachable("the daemon has closed the connection")
+
+
+class _Feed:
+    """Follows the daemon in a thread, through its restarts, so that keys work meanwhile."""
+
+    def __init__(self, daemon: Client) -> None:
+        self._latest: tuple[Tables, float] | None = None
+        self._received_at = time.monotonic()
+        self._error = ""
+        threading.Thread(target=self._run, args=(daemon,), daemon=True).start()
+
+    def lines(self, width: int, height: int) -> list[Line]:
+        is_silent = time.monotonic() - self._received_at > SILENCE_S_MAX
+        error = self._error or ("the daemon does not answer" if is_silent else "")
+        head = [(printable(f"Not live: {error}"), "critical")] if error else []
+        return head + (render(*self._latest, width, height - len(head)) if self._latest else [])
+
+    def _run(self, daemon: Client) -> None:
+        while True:
+            try:
+                for latest in _follow(daemon):
+                    self._latest, self._received_at, self._error = latest, time.monotonic(), ""
+            except (Failure, OSError) as error:
+                self._error = str(error)
+            time.sleep(RETRY_S)
+
+
+def _show(feed: _Feed) -> None:
+    styles = {"header": _STYLES["header"]} if os.environ.get("NO_COLOR") else _STYLES
+    shown = ""
+    with _full_screen() as keys:
+        while True:
+            width, height = shutil.get_terminal_size()
+            screen = "\n".join(
+                f"{styles.get(style, '')}{text[: width - 1].ljust(width - 1)}\x1b[0m\x1b[K"
+                for text, style in feed.lines(width - 1, height)
+            )
+            if screen != shown:
+                click.echo(f"\x1b[H{screen}\x1b[J", nl=False)
+                shown = screen
+            if select.select([keys], [], [], REDRAW_S)[0] and os.read(keys, 1) in b"qQ":
+                return
+
+
+@contextlib.contextmanager
+def _full_screen() -> Generator[int]:
+    """Lend the descriptor of a keyboard that gives single keys."""
+    keys = sys.stdin.fileno()
+    settings = termios.tcgetattr(keys)
+    signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(128 + number))
+    try:
+        tty.setcbreak(keys)
+        click.echo(_ENTER, nl=False)
+        yield keys
+    finally:
+        click.echo(_LEAVE, nl=False)
+        termios.tcsetattr(keys, termios.TCSADRAIN, settings)

@@ -1,0 +1,174 @@
+"""`hivewire ui`: the daemon's live page on a loopback port, behind a one-time link.
+
+Every user of the machine, and every site open in the browser, can reach a loopback port. So only
+the page's own routes are passed on, and all but its static files need a session. The page gets one
+for the token in the link's fragment, and sends it in a header. A cookie would also go to other
+ports of the host, and with requests that other sites forge; a header does neither, and a site that
+rebinds its DNS name to this port has no session.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import secrets
+import threading
+from collections import deque
+from collections.abc import Callable
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from socket import socket
+from typing import ClassVar, cast
+
+import click
+
+from cluster.cli.terminal.options import client
+from cluster.client.api import Client
+from cluster.client.errors import Failure, Refused
+
+PREFIX = "/hivewire/ui"
+TOKEN_HEADER = "X-Hivewire-Token"  # noqa: S105  (a header's name)
+SESSIONS_MAX = 64
+CONNECTIONS_MAX = 128
+BODY_BYTES_MAX = 4096
+TIMEOUT_S = 30.0
+"""For a browser that neither sends nor reads."""
+_PUBLIC = re.compile(r"GET /(app\.js|app\.css|icon\.svg)?")
+_PRIVATE = re.compile(r"GET /live(/[a-z0-9]+)?|POST /actions")
+_OWN_HEADERS = frozenset({"connection", "date", "server", "transfer-encoding"})
+_Request = socket | tuple[bytes, socket]
+
+
+@click.command()
+@click.option("--port", type=click.IntRange(0, 65535), default=0, help="On 127.0.0.1. [a free one]")
+def ui(port: int) -> None:
+    """Serve a live page of the cluster on this machine, until Ctrl-C.
+
+    Each link signs one browser in; then the next is printed. From another machine, forward the
+    port: ssh -L PORT:127.0.0.1:PORT HOST.
+    """
+    daemon = client()
+    daemon.get("/version")
+    try:
+        server = PageServer(daemon, port, lambda link: click.echo(f"One-time link: {link}"))
+    except OSError as error:
+        raise Failure(f"cannot listen on 127.0.0.1:{port}: {error.strerror}") from error
+    with server:
+        server.serve_forever()
+
+
+class PageServer(ThreadingHTTPServer):
+    """Passes the page's requests on to the daemon."""
+
+    request_queue_size = CONNECTIONS_MAX
+
+    def __init__(self, daemon: Client, port: int, show_link: Callable[[str], None]) -> None:
+        """Listen, and call `show_link` with the first link.
+
+        Raises:
+            OSError: the port is taken.
+        """
+        super().__init__(("127.0.0.1", port), _Handler)
+        self.daemon = daemon
+        self._show_link = show_link
+        self._lock = threading.Lock()
+        self._places = threading.Semaphore(CONNECTIONS_MAX)
+        self._sessions = deque[str](maxlen=SESSIONS_MAX)
+        self._token = self._new_link()
+
+    def sign_in(self, token: str) -> str | None:
+        """Return a new session for the current link's token, which expires; None for any other."""
+        with self._lock:
+            if not _is_equal(token, self._token):
+                return None
+            self._sessions.append(secrets.token_urlsafe())
+            self._token = self._new_link()
+            return self._sessions[-1]
+
+    def has_session(self, token: str) -> bool:
+        """Return whether `sign_in` has returned this."""
+        with self._lock:
+            return any(_is_equal(token, session) for session in self._sessions)
+
+    def verify_request(self, request: _Request, client_address: object) -> bool:
+        """Admit a connection unless `CONNECTIONS_MAX` are open."""
+        del request, client_address
+        return self._places.acquire(blocking=False)
+
+    def finish_request(self, request: _Request, client_address: object) -> None:
+        """Answer one connection."""
+        try:
+            with contextlib.suppress(OSError):  # the browser has gone
+                super().finish_request(request, client_address)
+        finally:
+            self._places.release()
+
+    def _new_link(self) -> str:
+        token = secrets.token_urlsafe(16)
+        self._show_link(f"http://127.0.0.1:{self.server_port}/#token={token}")
+        return token
+
+
+class _Handler(BaseHTTPRequestHandler):
+    timeout: ClassVar[float | None] = TIMEOUT_S
+    disable_nagle_algorithm = True
+
+    def do_GET(self) -> None:
+        server = cast("PageServer", self.server)
+        path = self.path.partition("?")[0]
+        call, token = f"{self.command} {path}", str(self.headers.get(TOKEN_HEADER, ""))
+        if call == "POST /session" and (session := server.sign_in(token)):
+            self._answer(HTTPStatus.OK, session=session)
+        elif _PUBLIC.fullmatch(call) or (_PRIVATE.fullmatch(call) and server.has_session(token)):
+            self._forward(server.daemon, path)
+        elif _PRIVATE.fullmatch(call) or call == "POST /session":
+            self._answer(HTTPStatus.UNAUTHORIZED, message="open the last link of `hivewire ui`")
+        else:
+            self._answer(HTTPStatus.NOT_FOUND, message="page not found")
+
+    def do_POST(self) -> None:
+        self.do_GET()
+
+    def log_message(self, format: str, *args: object) -> None:  # noqa: A002  (the base's name)
+        """Log nothing: the terminal is for links."""
+
+    def _forward(self, daemon: Client, path: str) -> None:
+        has_begun = False
+        try:
+            with daemon.stream(PREFIX + path, method=self.command, body=self._body()) as response:
+                has_begun = True
+                self.send_response(response.status)
+                for name, value in response.getheaders():
+                    if name.lower() not in _OWN_HEADERS:
+                        self.send_header(name, value)
+                self.end_headers()
+                while piece := response.read1():
+                    self.wfile.write(piece)
+        except Refused as error:
+            self._answer(error.status, message=error.reason)
+        except Failure as error:
+            if not has_begun:
+                self._answer(HTTPStatus.BAD_GATEWAY, message=error.message)
+
+    def _body(self) -> object:
+        if self.command != "POST":
+            return None
+        with contextlib.suppress(ValueError, RecursionError):
+            length = int(self.headers.get("Content-Length", ""))
+            if 0 < length <= BODY_BYTES_MAX:
+                return json.loads(self.rfile.read(length))
+        raise Refused(HTTPStatus.BAD_REQUEST, f"expected JSON of at most {BODY_BYTES_MAX} bytes")
+
+    def _answer(self, status: int, **fields: str) -> None:
+        body = json.dumps(fields).encode()
+        self.send_response(status)
+        self.send_header("Content-Type", "application/json")
+        self.send_header("Content-Length", str(len(body)))
+        self.send_header("Cache-Control", "no-store")
+        self.end_headers()
+        self.wfile.write(body)
+
+
+def _is_equal(given: str, secret: str) -> bool:
+    return given.isascii() and secrets.compare_digest(given, secret)

@@ -1,0 +1,98 @@
+"""`hivewire user`: who may use the API over TCP."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+
+import click
+
+from cluster.cli.terminal.options import client, format_option
+from cluster.cli.terminal.output import Table, show
+from cluster.cli.terminal.values import duration_ns
+from cluster.client.api import segment
+from cluster.client.endpoint import CA_FILE, CERTIFICATE_FILE, KEY_FILE, TLS_PORT
+from cluster.client.errors import Failure, for_each
+from cluster.linux.atomic_file import write_private
+from cluster.model.user import UserRole
+
+_PATH = "/hivewire/users"
+_HEADERS = {"Name": "NAME", "Role": "ROLE", "ExpiresAt": "EXPIRES"}
+
+
+@click.group()
+def user() -> None:
+    """Manage who may use the API over TCP."""
+
+
+@user.command()
+@click.argument("name")
+@click.option(
+    "--role",
+    type=click.Choice([role.value for role in UserRole]),
+    default=UserRole.READ_ONLY.value,
+    show_default=True,
+    help="An admin is as good as root on every node.",
+)
+@click.option("--expiry", type=duration_ns, metavar="DURATION", default="8760h", show_default=True)
+@click.option(
+    "-o", "--output", type=Path, metavar="DIR", help="New directory for the files. [./NAME]"
+)
+def add(*, name: str, role: str, expiry: int, output: Path | None) -> None:
+    """Add a user, and write the key and certificates that Docker's clients need."""
+    from cluster.ca.certificates import new_request  # noqa: PLC0415  (slow to import)
+
+    daemon, request, directory = client(), new_request(), (output or Path(name)).absolute()
+    engine = daemon.get("/info")
+    wish = {"Name": name, "Role": role, "Expiry": expiry, "CSR": request.csr.decode()}
+    try:
+        directory.mkdir(mode=0o700)
+        try:
+            made = daemon.post(f"{_PATH}/create", body=wish)
+        except Failure:
+            directory.rmdir()
+            raise
+        write_private(directory / KEY_FILE, request.key)
+        write_private(directory / CERTIFICATE_FILE, made.text("Certificate").encode())
+        write_private(directory / CA_FILE, made.text("CACertificate").encode())
+    except OSError as error:
+        raise Failure(f"{directory}: {error.strerror}; --output names another place") from error
+    host, port = engine.text("APIListen.Host"), engine.number("APIListen.Port")
+    if host in ("", "0.0.0.0", "::"):  # noqa: S104
+        host = engine.text("Swarm.NodeAddr")
+    url = f"tcp://{f'[{host}]' if ':' in host else host}:{port or TLS_PORT}"
+    files = f"ca={CA_FILE},cert={CERTIFICATE_FILE},key={KEY_FILE}"
+    click.echo(
+        f"Added {name} ({role}) until {made.text('ExpiresAt')}. "
+        f"Hand over {shlex.quote(str(directory))}; in that directory, run:\n\n"
+        f'    export DOCKER_HOST={url} DOCKER_TLS_VERIFY=1 DOCKER_CERT_PATH="$PWD"\n\n'
+        "or, for `docker --context hive` and `hivewire --context hive`:\n\n"
+        f"    docker context create hive --docker host={url},{files}\n"
+    )
+    if not port:
+        click.echo(
+            "WARNING: this manager does not listen on TCP yet: start it with "
+            "`hivewire daemon --api-listen 0.0.0.0:2376`",
+            err=True,
+        )
+
+
+@user.command("ls")
+@format_option
+def list_users(*, style: str) -> None:
+    """List users."""
+    users = client().get(_PATH).items()
+    show(Table(_HEADERS, [{key: it.text(key) for key in it.fields()} for it in users]), style)
+
+
+@user.command("rm")
+@click.argument("names", nargs=-1, required=True, metavar="USER...")
+def remove(*, names: tuple[str, ...]) -> None:
+    """Remove users; their certificates and open connections end at once."""
+    daemon = client()
+
+    def delete(name: str) -> None:
+        daemon.delete(f"{_PATH}/{segment(name)}")
+        click.echo(name)
+
+    for_each(names, delete)

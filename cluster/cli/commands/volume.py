@@ -1,0 +1,257 @@
+"""`hivewire volume`: this node's volumes, and the cluster's volume bindings."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable
+
+import click
+
+from cluster.cli.commands.image import size
+from cluster.cli.terminal.options import client, format_option, list_options
+from cluster.cli.terminal.output import Table, show, show_objects
+from cluster.cli.terminal.values import filters as parse_filters
+from cluster.cli.terminal.values import key_values
+from cluster.client.api import Client, segment
+from cluster.client.errors import Failure, for_each
+from cluster.client.json_object import Document, decode
+from cluster.model.text import printable
+
+_HEADERS = {"Driver": "DRIVER", "Name": "VOLUME NAME"}
+_CLUSTER_HEADERS = {**_HEADERS, "Node": "NODE", "Owner": "OWNER", "Status": "STATUS"}
+BINDINGS_PATH = "/hivewire/volume-bindings"
+_STALE_PATH = "/hivewire/stale-volumes"
+_STALE = "stale copy"
+_BAR_WIDTH = 20
+
+
+@click.group()
+def volume() -> None:
+    """Manage volumes. Except for ls, move and release, commands act on this node."""
+
+
+@volume.command("ls")
+@click.option("--local", is_flag=True, help="List only this node's volumes; implied by --quiet.")
+@list_options
+def list_volumes(
+    *, local: bool, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool
+) -> None:
+    """List the cluster's volumes with node and owner; on a worker, only its own."""
+    del no_trunc  # names are shown whole
+    daemon = client()
+    volumes = daemon.get("/volumes", {"filters": parse_filters(filters)}).items("Volumes")
+    # Bare names are passed to `volume rm`, which acts on this node.
+    if local or quiet or not (swarm := daemon.get("/info").at("Swarm")).flag("ControlAvailable"):
+        show(Table(_HEADERS, [_row(item) for item in volumes]), style, quiet=quiet)
+    else:
+        rows = _cluster_rows(daemon, swarm.text("NodeID"), volumes, filters)
+        show(Table(_CLUSTER_HEADERS, rows), style)
+
+
+def _cluster_rows(
+    daemon: Client, own_id: str, own_volumes: list[Document], filters: tuple[str, ...]
+) -> list[dict[str, str]]:
+    """Join the volumes that the nodes report with the managers' bindings."""
+    rows: dict[tuple[str, str], dict[str, str]] = {}
+    for node in daemon.get("/nodes").items():
+        node_id = node.text("ID")
+        name = node.text("Spec.Name") or node.text("Description.Hostname")
+        for item in own_volumes if node_id == own_id else _remote_volumes(daemon, node, filters):
+            details = {"Node": name, "Owner": "", "Status": "not bound"}
+            rows[item.text("Name"), node_id] = _row(item) | details
+    for copy in daemon.get(_STALE_PATH).items():
+        key = (copy.text("Name"), copy.text("NodeID"))
+        if key in rows or not filters:
+            details = {"Driver": "local", "Node": copy.text("Node"), "Owner": ""}
+            rows.setdefault(key, _row(copy) | details)["Status"] = _STALE
+    for binding in daemon.get(BINDINGS_PATH).items():
+        key, state = (binding.text("Name"), binding.text("NodeID")), binding.text("NodeState")
+        if filters and key not in rows:  # only a volume's node can evaluate filters
+            continue
+        details = {"Driver": "local", "Node": binding.text("Node"), "Owner": ""}
+        row = rows.setdefault(key, _row(binding) | details)
+        row["Owner"] = ",".join(filter(None, (row["Owner"], binding.text("Owner"))))
+        row["Status"] = "bound" if state == "ready" else f"bound, node {state}"
+        if binding.flag("Moving"):
+            row["Status"] += ", moving"
+    for (_, node_id), row in rows.items():
+        row["NodeID"] = node_id
+    return sorted(rows.values(), key=lambda row: (row["Name"], row["Node"]))
+
+
+def _remote_volumes(daemon: Client, node: Document, filters: tuple[str, ...]) -> list[Document]:
+    """Return another node's volumes, or print a warning if it cannot be reached."""
+    state = node.text("Status.State")
+    cause = f"it is {state}"
+    if state == "ready":
+        path = f"/hivewire/nodes/{segment(node.text('ID'))}/volumes"
+        try:
+            return daemon.get(path, {"filters": parse_filters(filters)}).items("Volumes")
+        except Failure as error:
+            cause = str(error)
+    name = node.text("Description.Hostname")
+    click.echo(printable(f"WARNING: failed to list all volumes of node {name}: {cause}"), err=True)
+    return []
+
+
+@volume.command()
+@click.argument("name", metavar="VOLUME")
+@click.argument("node")
+@click.option(
+    "--from", "source", default="", metavar="NODE", help="Required if several nodes have VOLUME."
+)
+def move(*, name: str, node: str, source: str) -> None:
+    """Move a volume, and the tasks that use it, to another node.
+
+    The tasks are stopped during the copy, and their other volumes move too. The source is kept.
+    If the copy is interrupted, the tasks start again on the source.
+    """
+    daemon = client()
+    query = {"volume": name, "to": node, "from": source or _only_holder(daemon, name)}
+    with daemon.stream("/hivewire/volume-moves", query, method="POST") as response:
+        show_move(map(decode, response), is_terminal=sys.stdout.isatty())
+
+
+def _only_holder(daemon: Client, name: str) -> str:
+    """Return the ID of the node that has the volume, ignoring stale copies."""
+    own_id, volumes = daemon.get("/info").text("Swarm.NodeID"), daemon.get("/volumes")
+    rows = _cluster_rows(daemon, own_id, volumes.items("Volumes"), ())
+    holders = [row for row in rows if row["Name"] == name and row["Status"] != _STALE]
+    if not holders:
+        raise Failure(f"no such volume: {name}. See `hivewire volume ls`")
+    if len(holders) > 1:
+        choices = ", ".join(f"{row['Node']} ({row['Owner'] or row['Status']})" for row in holders)
+        raise Failure(f"several nodes have a volume {name}: {choices}. Choose one with --from")
+    return holders[0]["NodeID"]
+
+
+def show_move(events: Iterable[Document], *, is_terminal: bool) -> None:
+    """Print a move's progress: a bar on a terminal, otherwise a line for every 10 percent.
+
+    Raises:
+        Failure: If the events do not end with success.
+    """
+    previous = ("", 0)
+    for event in events:
+        if error := event.text("Error"):
+            raise Failure(error)
+        status = printable(event.text("Status"))
+        current, total = event.number("CurrentBytes"), event.number("TotalBytes")
+        percent = 100 * current // (total or 1)
+        amount = f" {percent:3}% {size(current)}/{size(total)}" if total else ""
+        if is_terminal and total:
+            bar = ("=" * (_BAR_WIDTH * current // total)).ljust(_BAR_WIDTH)
+            start = "\x1b[A\x1b[2K" if status == previous[0] else f"{status}\n"
+            click.echo(f"{start}[{bar}]{amount}")
+        elif (status, percent // 10) != previous:
+            click.echo(status + amount)
+        previous = (status, percent // 10)
+        if event.flag("Done"):
+            return
+    raise Failure("lost the connection to the manager: `hivewire volume ls` shows the result")
+
+
+@volume.command()
+@click.argument("name", metavar="VOLUME")
+@click.option("--node", default="", help="Name or ID of the node; required if several have VOLUME.")
+@click.option("-f", "--force", is_flag=True, help="Do not ask for confirmation.")
+def release(*, name: str, node: str, force: bool) -> None:
+    """Let a volume's owners start on another node, without their data. Deletes no files.
+
+    If --node has a stale copy, allow tasks to use that copy again.
+    """
+    daemon = client()
+    bindings = [it for it in daemon.get(BINDINGS_PATH).items() if it.text("Name") == name]
+    if node:
+        bindings += [it for it in daemon.get(_STALE_PATH).items() if it.text("Name") == name]
+        by_id = [it for it in bindings if it.text("NodeID") == node]
+        bindings = by_id or [it for it in bindings if it.text("Node") == node]
+    nodes = {it.text("NodeID"): it.text("Node") for it in bindings}
+    if not nodes:
+        raise Failure(f"volume {name} is not bound to {node or 'a node'}: see `hivewire volume ls`")
+    if len(nodes) > 1:
+        choices = ", ".join(f"{hostname} ({node_id})" for node_id, hostname in nodes.items())
+        raise Failure(f"volume {name} is bound to several nodes: {choices}. Choose one with --node")
+    [(node_id, hostname)] = nodes.items()
+    if not force:
+        owners = ", ".join(it.text("Owner") for it in bindings)
+        risk = f"{owners} may then start on another node" if owners else "Tasks may then start"
+        click.confirm(
+            f"{risk} with an empty or outdated volume. Release volume {name} on node {hostname}?",
+            abort=True,
+        )
+    daemon.delete(BINDINGS_PATH, {"volume": name, "node": node_id})
+    click.echo(name)
+
+
+def _row(item: Document) -> dict[str, str]:
+    labels = item.fields("Labels")
+    return {
+        "ID": item.text("Name"),
+        "Name": item.text("Name"),
+        "Driver": item.text("Driver"),
+        "Scope": item.text("Scope"),
+        "Mountpoint": item.text("Mountpoint"),
+        "Labels": ",".join(f"{name}={value}" for name, value in labels.items()),
+    }
+
+
+@volume.command()
+@click.argument("name", default="")
+@click.option("-d", "--driver", default="local", show_default=True)
+@click.option("--label", "labels", multiple=True, metavar="KEY=VALUE")
+@click.option(
+    "-o", "--opt", "options", multiple=True, metavar="KEY=VALUE",
+    help="type, device and o, as mount(8) has them: for NFS, memory, or a folder (o=bind).",
+)  # fmt: skip
+def create(*, name: str, driver: str, labels: tuple[str, ...], options: tuple[str, ...]) -> None:
+    """Create a volume and print its name; without NAME it gets a random one."""
+    answer = client().post("/volumes/create", body={
+        "Name": name,
+        "Driver": driver,
+        "DriverOpts": key_values(options),
+        "Labels": key_values(labels),
+    })  # fmt: skip
+    click.echo(answer.text("Name"))
+
+
+@volume.command()
+@click.argument("names", nargs=-1, required=True, metavar="VOLUME...")
+@format_option
+def inspect(*, names: tuple[str, ...], style: str) -> None:
+    """Show everything about volumes."""
+    daemon = client()
+    show_objects([daemon.get(f"/volumes/{segment(name)}") for name in names], style)
+
+
+@volume.command("rm")
+@click.argument("names", nargs=-1, required=True, metavar="VOLUME...")
+@click.option("-f", "--force", is_flag=True, help="No error for a volume that does not exist.")
+@click.option("--node", default="", help="Delete from this node instead; needs a manager.")
+@click.option("--offline", is_flag=True, help="Do not ask the managers whether a service needs it.")
+def remove(*, names: tuple[str, ...], force: bool, node: str, offline: bool) -> None:
+    """Delete volumes that no task or service needs, with all their files."""
+    daemon = client()
+    prefix = f"/hivewire/nodes/{segment(node)}" if node else ""
+    query = {"force": str(force), "offline": str(offline)}
+
+    def delete(name: str) -> None:
+        daemon.delete(f"{prefix}/volumes/{segment(name)}", query)
+        click.echo(name)
+
+    for_each(names, delete)
+
+
+@volume.command()
+@click.option("-a", "--all", "is_all", is_flag=True, help="Those with names, too.")
+@click.option("-f", "--force", is_flag=True, help="Do not ask.")
+def prune(*, is_all: bool, force: bool) -> None:
+    """Delete the volumes that no task has and nobody named."""
+    kind = "all volumes" if is_all else "all volumes without a name"
+    if not force:
+        click.confirm(f"Delete {kind} that no task has?", abort=True)
+    query = {"filters": {"all": ["true"]}} if is_all else None
+    deleted = client().post("/volumes/prune", query)
+    if names := deleted.texts("VolumesDeleted"):
+        click.echo("Deleted Volumes:\n" + "\n".join(names))
+    click.echo(f"Total reclaimed space: {deleted.number('SpaceReclaimed')} bytes")

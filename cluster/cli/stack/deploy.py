@@ -1,0 +1,291 @@
+"""Deploying a stack: every request is rehearsed first, so that a refused one changes nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import cast
+
+from cluster.cli.stack.images import Images
+from cluster.client.api import Client, segment
+from cluster.client.errors import Failure, Refused
+from cluster.client.json_object import Document
+from cluster.compose.fields import STACK_LABEL, Json
+from cluster.compose.plan import Action, Change, differences, render
+from cluster.compose.service import NODE_NETWORKS
+from cluster.compose.stack import External, Stack
+
+_NOT_FOUND = 404
+_DRY_RUN = {"dryRun": "true"}
+_FILE_KINDS = ("secret", "config")
+
+
+@dataclass(frozen=True, slots=True)
+class _Step:
+    change: Change
+    perform: Callable[[], object]
+
+
+class Deployment:
+    """Brings the cluster to what a stack wants: `rehearse`, then `perform`."""
+
+    def __init__(self, daemon: Client, stack: Stack, images: Images, *, is_pruned: bool) -> None:
+        """is_pruned: services that the stack no longer has are removed."""
+        self._daemon = daemon
+        self._stack = stack
+        self._images = images
+        self._is_pruned = is_pruned
+        self._steps: list[_Step] = []
+        self._problems: list[str] = []
+        self.warnings: list[str] = []
+        """What the cluster said of services that it took."""
+        self._ids: dict[tuple[str, str], str] = {}
+        """Kind and name -> id, of secrets and configs that exist."""
+        self._planned: set[str] = set()
+        """What does not exist yet."""
+
+    def rehearse(self) -> None:
+        """Find out what has to change, and whether the cluster takes it.
+
+        Raises:
+            Failure: with everything that it refuses; nothing has changed.
+        """
+        for external in self._stack.externals:
+            self._check_external(external)
+        for network in self._stack.networks:
+            self._rehearse_network(network)
+        for kind, requests in zip(
+            _FILE_KINDS, (self._stack.secrets, self._stack.configs), strict=True
+        ):
+            for request in requests:
+                self._rehearse_file(kind, request)
+        query = {"filters": {"label": [f"{STACK_LABEL}={self._stack.name}"]}}
+        existing = {s.text("Spec.Name"): s for s in self._daemon.get("/services", query).items()}
+        wanted = {str(service["Name"]) for service in self._stack.services}
+        removed = [s for name, s in existing.items() if self._is_pruned and name not in wanted]
+        for service in self._stack.services:
+            self._rehearse_service(service, existing.get(str(service["Name"])), removed)
+        # What is removed goes first: its ports may be wanted.
+        self._steps = [*map(self._removal, removed), *self._steps]
+        if self._problems:
+            problems = "\n".join(dict.fromkeys(self._problems))
+            raise Failure(f"{problems}\nNothing was changed.")
+
+    def lines(self) -> list[str]:
+        """Return what `perform` will do, for people."""
+        return render([step.change for step in self._steps])
+
+    def perform(self) -> None:
+        """Make the changes.
+
+        Raises:
+            Failure: one was refused after all; those before it are made.
+        """
+        for step in self._steps:
+            try:
+                step.perform()
+            except Refused as error:
+                raise Failure(f"{step.change.kind} {step.change.name}: {error.reason}") from None
+
+    def _refuse(self, kind: str, name: str, reason: str) -> None:
+        """Keep a problem, with the line that it comes from."""
+        node = self._stack.places.get(name)
+        place = f"{from_here(node.place)}: " if node is not None and node.place.line else ""
+        self._problems.append(f"{place}{kind} {name}: {reason}")
+
+    def _find(self, kind: str, name: str) -> Document | None:
+        try:
+            return self._daemon.get(f"/{kind}s/{segment(name)}")
+        except Refused as error:
+            if error.status != _NOT_FOUND:
+                raise
+            return None
+
+    def _add(self, action: Action, kind: str, name: str, perform: Callable[[], object],
+             changed: tuple[str, ...] = ()) -> None:  # fmt: skip
+        self._steps.append(_Step(Change(action, kind, name, changed), perform))
+
+    def _check_external(self, external: External) -> None:
+        kind, name = external.kind, external.name
+        if kind == "network" and name in NODE_NETWORKS:
+            return
+        found = self._find(kind, name)
+        if found is None:
+            self._planned.add(name)  # its services are checked without it
+            example = f"hivewire {kind} create {name}" + ("" if kind == "network" else " FILE")
+            self._problems.append(
+                f"{from_here(external.asked.place)}: {kind} {name} is external, but there is none: "
+                f"create it first (`{example}`), or take `external` away"
+            )
+        elif kind in _FILE_KINDS:
+            self._ids[kind, name] = found.text("ID")
+
+    def _rehearse_network(self, request: Json) -> None:
+        name = str(request["Name"])
+        found = self._find("network", name)
+        if found is None:
+            self._planned.add(name)
+            self._try("network", name, "/networks/create", _DRY_RUN, request)
+            self._add(Action.CREATE, "network", name,
+                      lambda: self._daemon.post("/networks/create", body=request))  # fmt: skip
+        elif found.fields("Labels").get(STACK_LABEL) != self._stack.name:
+            self._refuse("network", name, "exists, but not for this stack: add `external: true`")
+        else:
+            known = {key: found.get(key) for key in ("Driver", "Internal", "Attachable")}
+            asked = {key: request.get(key) for key in known}
+            options = found.fields("Options")
+            options.pop(_VNI_OPTION, None)
+            if _ENCRYPTED_OPTION not in Document(request).fields("Options") and self._daemon.get(
+                "/swarm"
+            ).flag("EncryptNetworks"):
+                options.pop(_ENCRYPTED_OPTION, None)
+            changed = differences(
+                {**known, "Options": options or None}, {**asked, "Options": request.get("Options")}
+            )
+            if changed:
+                reason = f"a network cannot change ({'; '.join(changed)}): give it another name"
+                self._refuse("network", name, reason)
+            self._add(Action.UNCHANGED, "network", name, lambda: None)
+
+    def _rehearse_file(self, kind: str, request: Json) -> None:
+        name = str(request["Name"])
+        found = self._find(kind, name)
+        if found is None:
+            self._try(kind, name, f"/{kind}s/create", _DRY_RUN, request)
+            self._add(Action.CREATE, kind, name, lambda: self._create_file(kind, request))
+            return
+        self._ids[kind, name] = found.text("ID")
+        path = f"/{kind}s/{segment(found.text('ID'))}/update"
+        query = {"version": str(found.number("Version.Index"))}
+        self._try(kind, name, path, {**query, **_DRY_RUN}, request)
+        changed = differences({"Labels": found.get("Spec.Labels")}, {"Labels": request["Labels"]})
+        if changed:
+            self._add(Action.UPDATE, kind, name,
+                      lambda: self._daemon.post(path, query, request), changed)  # fmt: skip
+        else:
+            self._add(Action.UNCHANGED, kind, name, lambda: None)
+
+    def _create_file(self, kind: str, request: Json) -> None:
+        answer = self._daemon.post(f"/{kind}s/create", body=request)
+        self._ids[kind, str(request["Name"])] = answer.text("ID")
+
+    def _rehearse_service(
+        self, spec: Json, existing: Document | None, removed: list[Document]
+    ) -> None:
+        name = str(spec["Name"])
+        stored = existing.at("Spec") if existing is not None else None
+        spec, headers = self._images.pinned(spec, stored)
+        if existing is None:
+            path, query = "/services/create", {}
+        else:
+            path = f"/services/{segment(existing.text('ID'))}/update"
+            query = {"version": str(existing.number("Version.Index"))}
+        rehearsed = self._try(
+            "service", name, path, {**query, **_DRY_RUN}, self._without_planned(spec, removed)
+        )
+
+        def perform() -> None:
+            answer = self._daemon.post(path, query, self._with_ids(spec), headers)
+            self.warnings += (f"{name}: {warning}" for warning in answer.texts("Warnings"))
+
+        if stored is None:
+            self._add(Action.CREATE, "service", name, perform)
+        elif rehearsed is not None:
+            changed = self._changes(stored, rehearsed, spec)
+            if changed:
+                self._add(Action.UPDATE, "service", name, perform, changed)
+            else:
+                self._add(Action.UNCHANGED, "service", name, lambda: None)
+
+    def _try(
+        self, kind: str, name: str, path: str, query: Mapping[str, str], body: Json
+    ) -> Document | None:
+        """Rehearse a request; a refusal is kept, and None returned."""
+        try:
+            return self._daemon.post(path, query, body)
+        except Refused as error:
+            reason = error.reason.removeprefix(_RPC_ERROR)
+            if reason == _LABELS_ONLY:
+                reason = (f"its content cannot change: give it another `name`, such as {name}-2, "
+                          "and the services that use it are updated")  # fmt: skip
+            self._refuse(kind, name, reason)
+            return None
+
+    def _without_planned(self, spec: Json, removed: list[Document]) -> Json:
+        """Return a spec that can be rehearsed now: without what comes, or goes, before it."""
+        document = Document(self._with_ids(spec))
+        task = document.fields("TaskTemplate")
+        container = document.fields("TaskTemplate.ContainerSpec")
+        networks = [n.raw() for n in document.items("TaskTemplate.Networks")
+                    if n.text("Target") not in self._planned]  # fmt: skip
+        for kind in _FILE_KINDS:
+            key = f"{kind.capitalize()}s"
+            container[key] = [r.raw() for r in document.items(f"TaskTemplate.ContainerSpec.{key}")
+                              if r.text(f"{kind.capitalize()}ID")]  # fmt: skip
+        freed = {_port(port) for service in removed for port in service.items("Endpoint.Ports")}
+        ports = [p.raw() for p in document.items("EndpointSpec.Ports") if _port(p) not in freed]
+        return {
+            **spec,
+            "TaskTemplate": {**task, "ContainerSpec": container, "Networks": networks},
+            "EndpointSpec": {**document.fields("EndpointSpec"), "Ports": ports},
+        }
+
+    def _with_ids(self, spec: Json) -> Json:
+        """Return a spec whose references have the ids of the secrets and configs that exist."""
+        document = Document(spec)
+        container = document.fields("TaskTemplate.ContainerSpec")
+        for kind in _FILE_KINDS:
+            title = kind.capitalize()
+            references = [
+                r.fields() for r in document.items(f"TaskTemplate.ContainerSpec.{title}s")
+            ]
+            for reference in references:
+                found = self._ids.get((kind, str(reference[f"{title}Name"])))
+                if found:
+                    reference[f"{title}ID"] = found
+            if references:
+                container[f"{title}s"] = references
+        return {
+            **spec,
+            "TaskTemplate": {**document.fields("TaskTemplate"), "ContainerSpec": container},
+        }
+
+    def _changes(self, stored: Document, rehearsed: Document, spec: Json) -> tuple[str, ...]:
+        """Return what differs, with what was left out of the rehearsal."""
+        new = rehearsed.fields("Spec")
+        wanted = Document(spec)
+        task = dict(cast("Json", new["TaskTemplate"]))
+        planned = [n.raw() for n in wanted.items("TaskTemplate.Networks")
+                   if n.text("Target") in self._planned]  # fmt: skip
+        task["Networks"] = [*cast("list[object]", task.get("Networks") or []), *planned]
+        container = dict(cast("Json", task["ContainerSpec"]))
+        for key in ("Secrets", "Configs"):
+            container[key] = Document(self._with_ids(spec)).get(f"TaskTemplate.ContainerSpec.{key}")
+        new = {**new, "TaskTemplate": {**task, "ContainerSpec": container},
+               "EndpointSpec": {**wanted.fields("EndpointSpec"),
+                                "Mode": rehearsed.text("Spec.EndpointSpec.Mode")}}  # fmt: skip
+        return differences(stored.raw(), new)
+
+    def _removal(self, service: Document) -> _Step:
+        path = f"/services/{segment(service.text('ID'))}"
+        change = Change(Action.REMOVE, "service", service.text("Spec.Name"))
+        return _Step(change, lambda: self._daemon.delete(path))
+
+
+_VNI_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
+"""An option that the cluster sets itself."""
+_ENCRYPTED_OPTION = "encrypted"
+"""Another, in a cluster that encrypts every network."""
+_RPC_ERROR = "rpc error: code = InvalidArgument desc = "
+_LABELS_ONLY = "only updates to Labels are allowed"
+"""What Swarm says of a secret or config with other content."""
+
+
+def _port(port: Document) -> tuple[int, str]:
+    return port.number("PublishedPort"), port.text("Protocol") or "tcp"
+
+
+def from_here(place: object) -> str:
+    """Return a place, or a problem with it, whose path starts from the working directory."""
+    return str(place).removeprefix(f"{Path.cwd()}/")

@@ -1,0 +1,235 @@
+"""Waiting until a stack runs, and saying why something does not come up."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import sys
+import time
+from dataclasses import dataclass, field
+
+import click
+
+from cluster.cli.terminal.progress import (
+    FAILED,
+    MONITOR_S,
+    POLL_PERIOD_S,
+    Status,
+    is_complete_enough,
+    outdated_tasks,
+    status_of,
+)
+from cluster.client.api import Client
+from cluster.client.errors import EXIT_INTERRUPTED, Failure
+from cluster.client.json_object import Document
+from cluster.compose.fields import STACK_LABEL
+
+FAILURES_MAX = 3
+"""Tasks of a service that may end before it counts as broken: the first may miss a neighbour."""
+STUCK_S = 15.0
+"""How long a service may wait for a node before that counts as a failure."""
+_ENDED = (*FAILED, "complete")
+_ENDS_WELL = "its command ends by itself (exit code 0), and is started again and again"
+_STOPPED_UPDATES = ("paused", "rollback_started", "rollback_paused", "rollback_completed")
+_REMEDIES = {
+    r"constraint": (
+        "label a node (`hivewire node update --label-add KEY=VALUE NODE`), or change "
+        "deploy.placement"
+    ),
+    r"insufficient resources": "lower deploy.resources.reservations, or add a node",
+    r"No such image|manifest unknown|pull|registry": (
+        "check the name of the image, and whether the nodes reach its registry; a private one "
+        "needs --with-registry-auth"
+    ),
+    r"bind source path|no such file or directory": (
+        "the path must exist on every node where the task may run: make it there, or use a volume"
+    ),
+    r"ends by itself": (
+        "give it one that goes on, or say that it runs once: deploy.restart_policy.condition: none"
+    ),
+    r"exit(ed)? .*code|non-zero": "see what it said: `hivewire service logs {service}`",
+}
+"""What a task's error tells -> what helps."""
+
+
+@dataclass(slots=True)
+class _Watch:
+    """What was seen of one service since the waiting began."""
+
+    status: Status
+    error: str = ""
+    """The last one of its tasks."""
+    failed: set[str] = field(default_factory=set[str])
+    stuck_since: float | None = None
+    waits_for: str = "waiting for a node"
+    """What it does while none of its tasks is on its way."""
+    is_under_way: bool = False
+    """It runs, and no other task follows when it ends: nobody knows yet whether it will succeed."""
+    is_stopped: bool = False
+    """Its update has failed since."""
+
+
+def past_failures(daemon: Client, stack: str) -> frozenset[str]:
+    """Return which of a stack's tasks and updates ended already, so that they do not count again.
+
+    To be called before anything changes.
+    """
+    query = {"filters": {"label": [f"{STACK_LABEL}={stack}"]}}
+    tasks = daemon.get("/tasks", query).items()
+    services = daemon.get("/services", query).items()
+    ended = (task.text("ID") for task in tasks if task.text("Status.State") in _ENDED)
+    return frozenset([*ended, *map(_update_of, services)])
+
+
+def _update_of(service: Document) -> str:
+    """Return what tells a service's latest update from its others."""
+    return f"{service.text('ID')} {service.text('UpdateStatus.StartedAt')}"
+
+
+def wait_until_up(daemon: Client, stack: str, past: frozenset[str], *, quiet: bool) -> None:
+    """Print the progress until every service runs, and has done so for a while.
+
+    Ctrl-C ends the waiting, not what is waited for. past: see `past_failures`.
+
+    Raises:
+        Failure: a service does not come up; says why.
+    """
+    try:
+        _wait(daemon, stack, past, is_quiet=quiet)
+    except KeyboardInterrupt:
+        text = f"\nIt goes on in the background: `hivewire stack ps {stack}` shows how far it is."
+        click.echo(text, err=True)
+        raise SystemExit(EXIT_INTERRUPTED) from None
+
+
+def _wait(daemon: Client, stack: str, past: frozenset[str], *, is_quiet: bool) -> None:
+    watches: dict[str, _Watch] = {}
+    screen = _Screen(is_quiet=is_quiet)
+    up_since: float | None = None
+    while True:
+        now = time.monotonic()
+        _observe(daemon, stack, watches, past, now)
+        screen.show([_line(name, watch) for name, watch in sorted(watches.items())])
+        broken = {name: watch for name, watch in watches.items() if _is_broken(watch, now)}
+        if broken:
+            raise Failure("\n".join(_reason(name, watch) for name, watch in broken.items()))
+        if not all(watch.status.is_converged for watch in watches.values()):
+            up_since = None
+        elif up_since is None:
+            up_since = now
+        elif now - up_since >= MONITOR_S:
+            screen.say([_still_runs(n) for n, w in sorted(watches.items()) if w.is_under_way])
+            return
+        time.sleep(POLL_PERIOD_S)
+
+
+def _observe(
+    daemon: Client, stack: str, watches: dict[str, _Watch], past: frozenset[str], now: float
+) -> None:
+    labels = [f"{STACK_LABEL}={stack}"]
+    services = daemon.get("/services", {"filters": {"label": labels}}).items()
+    outdated = outdated_tasks(daemon, services, {"label": labels})
+    query = {"label": labels, "_up-to-date": ["true"]}
+    tasks = daemon.get("/tasks", {"filters": query}).items()
+    nodes = {n.text("ID"): n.text("Status.State") for n in daemon.get("/nodes").items()}
+    for service in services:
+        own, former = _own(service, tasks), _own(service, outdated)
+        status = status_of(service, own, nodes, former)
+        watch = watches.setdefault(service.text("Spec.Name"), _Watch(status))
+        watch.status = status
+        runs_once = service.text("Spec.TaskTemplate.RestartPolicy.Condition") == "none"
+        watch.is_under_way = runs_once and not status.is_job and "running" in status.slots.values()
+        if service.text("UpdateStatus.State") == "updating":
+            watch.waits_for = "updating"
+        _note_failures(service, watch, [task for task in own if task.text("ID") not in past])
+        waiting = [t.text("Status.Err") for t in own if t.text("Status.State") == "pending"]
+        if status.is_converged or not any(waiting):
+            watch.stuck_since = None
+        else:
+            watch.error = next(filter(None, waiting))
+            watch.stuck_since = watch.stuck_since or now
+        if service.text("UpdateStatus.State") in _STOPPED_UPDATES:
+            watch.error = service.text("UpdateStatus.Message") or watch.error
+            watch.stuck_since = now - STUCK_S
+            watch.is_stopped = _update_of(service) not in past
+            if watch.is_stopped and service.text("UpdateStatus.State") == "rollback_completed":
+                watch.error = _why_rolled_back(daemon, service, past)
+
+
+def _why_rolled_back(daemon: Client, service: Document, past: frozenset[str]) -> str:
+    """Return what the failed tasks say of an update whose own message is gone."""
+    tasks = daemon.get("/tasks", {"filters": {"service": [service.text("ID")]}}).items()
+    new = (task for task in tasks if task.text("ID") not in past)
+    errors = [task.text("Status.Err") for task in new if task.text("Status.State") in FAILED]
+    return ": ".join(["the update was rolled back", *errors[-1:]])
+
+
+def _own(service: Document, tasks: list[Document]) -> list[Document]:
+    return [task for task in tasks if task.text("ServiceID") == service.text("ID")]
+
+
+def _note_failures(service: Document, watch: _Watch, tasks: list[Document]) -> None:
+    unwanted = FAILED if is_complete_enough(service) else _ENDED
+    failed = [task for task in tasks if task.text("Status.State") in unwanted]
+    for task in sorted(failed, key=lambda t: t.text("Status.Timestamp")):
+        is_complete = task.text("Status.State") == "complete"
+        watch.error = task.text("Status.Err") or (
+            _ENDS_WELL if is_complete else task.text("Status.Message")
+        )
+        watch.failed.add(task.text("ID"))
+    watch.error = watch.status.failure or watch.error
+
+
+def _is_broken(watch: _Watch, now: float) -> bool:
+    if watch.is_stopped or watch.status.failure:
+        return True
+    is_stuck = watch.stuck_since is not None and now - watch.stuck_since >= STUCK_S
+    return not watch.status.is_converged and (is_stuck or len(watch.failed) >= FAILURES_MAX)
+
+
+def _reason(name: str, watch: _Watch) -> str:
+    status = watch.status
+    text = f"{name} does not come up ({status.running} of {status.wanted} run): {watch.error}"
+    for pattern, remedy in _REMEDIES.items():
+        if re.search(pattern, watch.error, re.IGNORECASE):
+            return f"{text}\n  {remedy.format(service=name)}"
+    return text
+
+
+def _still_runs(name: str) -> str:
+    return f"{name} still runs, and runs once: `mode: replicated-job` would have it waited for"
+
+
+def _line(name: str, watch: _Watch) -> str:
+    status = watch.status
+    states = sorted({text for text in status.slots.values() if text != "running"})
+    has_ended = status.slots and set(status.slots.values()) == {"complete"}
+    is_running = status.is_converged and not has_ended
+    is_job_under_way = status.is_job and status.slots
+    idle = "running" if is_running or is_job_under_way else watch.waits_for
+    doing = "running" if is_running else ", ".join(states) or idle
+    return f"{name:24} {status.running}/{status.wanted}  {doing}"
+
+
+class _Screen:
+    """Shows lines in place on a terminal; elsewhere only those that changed."""
+
+    def __init__(self, *, is_quiet: bool) -> None:
+        self._is_quiet = is_quiet
+        self._shown: list[str] = []
+
+    def say(self, lines: list[str]) -> None:
+        """Print lines that stay."""
+        for line in lines if not self._is_quiet else ():
+            click.echo(line)
+
+    def show(self, lines: list[str]) -> None:
+        if self._is_quiet or lines == self._shown:
+            return
+        if sys.stdout.isatty():
+            width = shutil.get_terminal_size().columns
+            click.echo(f"\x1b[{len(self._shown)}A" if self._shown else "", nl=False)
+            click.echo("".join(f"\x1b[2K{line[:width]}\n" for line in lines), nl=False)
+        else:
+            click.echo("".join(f"{line}\n" for line in lines if line not in self._shown), nl=False)
+        self._shown = lines

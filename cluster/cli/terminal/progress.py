@@ -1,0 +1,203 @@
+"""Waiting until a service is as wished, with docker's words."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+
+import click
+
+from cluster.client.api import Client, segment
+from cluster.client.errors import EXIT_INTERRUPTED, Failure
+from cluster.client.json_object import Document
+
+POLL_PERIOD_S = 0.2
+"""Docker's own pace."""
+MONITOR_S = 5.0
+"""How long all tasks must run, when the service does not say."""
+SLOTS_SHOWN_MAX = 20
+"""Services with more tasks show only their sum."""
+
+PERIOD_S_MIN = 60.0
+"""A service that starts its tasks so long after the last one's end runs now and then."""
+
+FAILED = ("failed", "rejected")
+_PAUSED = ("paused", "rollback_paused")
+_ROLLED_BACK = ("rollback_started", "rollback_completed")
+_PENDING = ("new", "allocated", "pending", "assigned", "accepted", "preparing", "ready", "starting")
+
+
+@dataclass(frozen=True, slots=True)
+class Status:
+    """How far a service is."""
+
+    running: int
+    """Tasks that do what they should: they run, or have ended as they were meant to."""
+    wanted: int
+    slots: Mapping[str, str]
+    """Slot (or node) -> what its newest task does, for people."""
+
+    is_job: bool = False
+    """Then `running` counts the tasks that have completed."""
+    failure: str = ""
+    """Why a task failed after which no other follows; empty: none did."""
+
+    @property
+    def is_converged(self) -> bool:
+        """Return whether everything wished for runs."""
+        return self.running >= self.wanted
+
+
+def status_of(
+    service: Document,
+    tasks: list[Document],
+    nodes: Mapping[str, str],
+    outdated: Iterable[Document] = (),
+) -> Status:
+    """Return how far a service is (pure).
+
+    `nodes`: id -> state. A task on a node that is down does not count.
+    `outdated`: tasks of an earlier spec. While they go on, a global service's update does, too.
+    """
+    newest: dict[str, Document] = {}
+    failures: Counter[str] = Counter()
+    for task in sorted(tasks, key=lambda t: t.text("CreatedAt")):
+        state = task.text("Status.State")
+        is_wanted = task.text("DesiredState") in ("running", "ready", "accepted", "complete")
+        if is_wanted or state in ("complete", *FAILED):
+            newest[_slot(task)] = task
+            failures[_slot(task)] += state in FAILED
+    is_done_once_complete = is_complete_enough(service)
+    failures_max = _failures_max(service)
+    slots: dict[str, str] = {}
+    running, failure = 0, ""
+    for key, task in newest.items():
+        state, error = task.text("Status.State"), task.text("Status.Err")
+        is_up = state == "running" and nodes.get(task.text("NodeID"), "") != "down"
+        running += is_done_once_complete if state == "complete" else is_up and not is_job(service)
+        if state in FAILED and 0 < failures_max <= failures[key]:
+            failure = error or task.text("Status.Message") or state
+        slots[key] = state if state in ("running", *_PENDING) else error or state
+    left = {
+        _slot(task)
+        for task in outdated
+        if task.text("Status.State") in ("running", *_PENDING)
+        and nodes.get(task.text("NodeID"), "") != "down"
+    }
+    wanted = _wanted(service, {*newest, *left})
+    return Status(running, wanted, slots, is_job(service), failure)
+
+
+def is_job(service: Document) -> bool:
+    """Return whether a service's tasks are meant to complete."""
+    return bool({"ReplicatedJob", "GlobalJob"} & service.fields("Spec.Mode").keys())
+
+
+def is_complete_enough(service: Document) -> bool:
+    """Return whether a task that has ended well is no reason to wait for another one.
+
+    So it is when none follows, and when the next is due much later: such a service runs now and
+    then.
+    """
+    policy = service.at("Spec.TaskTemplate.RestartPolicy")
+    is_last = policy.text("Condition") in ("none", "on-failure")
+    return is_job(service) or is_last or policy.number("Delay") >= PERIOD_S_MIN * 1e9
+
+
+def _failures_max(service: Document) -> int:
+    """Return after how many failures in a slot no other task follows; 0: one always may."""
+    policy = service.at("Spec.TaskTemplate.RestartPolicy")
+    if policy.text("Condition") == "none":
+        return 1
+    attempts = policy.number("MaxAttempts")
+    return attempts + 1 if attempts and not policy.number("Window") else 0
+
+
+def _wanted(service: Document, used: set[str]) -> int:
+    """Return how many tasks there should be; `used`: the slots that have some."""
+    mode = service.at("Spec.Mode")
+    if {"Global", "GlobalJob"} & mode.fields().keys():
+        return len(used) or 1  # not scheduled yet: unknown, but not nothing
+    return mode.number(
+        "ReplicatedJob.TotalCompletions" if is_job(service) else "Replicated.Replicas"
+    )
+
+
+def _slot(task: Document) -> str:
+    return str(task.number("Slot") or task.text("NodeID"))
+
+
+def outdated_tasks(
+    daemon: Client, services: Iterable[Document], filters: Mapping[str, list[str]]
+) -> list[Document]:
+    """Return the tasks of an earlier spec, if a global service is among those asked about."""
+    if not any("Global" in service.fields("Spec.Mode") for service in services):
+        return []
+    return daemon.get("/tasks", {"filters": {**filters, "_up-to-date": ["false"]}}).items()
+
+
+def wait_until_converged(
+    daemon: Client, service_id: str, *, quiet: bool, is_rollback: bool = False
+) -> None:
+    """Print the progress until all tasks have run for the monitoring time.
+
+    Ctrl-C ends the waiting, not what is waited for. is_rollback: the user asked for one.
+
+    Raises:
+        Failure: the service will not become as wished; says why.
+    """
+    stopped = _PAUSED if is_rollback else (*_PAUSED, *_ROLLED_BACK)
+    try:
+        _wait(daemon, service_id, stopped, quiet=quiet)
+    except KeyboardInterrupt:
+        click.echo(
+            "\nOperation continuing in background.\nUse `hivewire service ps "
+            f"{service_id}` to check progress.",
+            err=True,
+        )
+        raise SystemExit(EXIT_INTERRUPTED) from None
+
+
+def _wait(daemon: Client, service_id: str, stopped: tuple[str, ...], *, quiet: bool) -> None:
+    converged_at: float | None = None
+    shown = ""
+    while True:
+        service = daemon.get(f"/services/{segment(service_id)}")
+        own = {"service": [service_id]}
+        outdated = outdated_tasks(daemon, [service], own)
+        tasks = daemon.get("/tasks", {"filters": {**own, "_up-to-date": ["true"]}}).items()
+        nodes = {n.text("ID"): n.text("Status.State") for n in daemon.get("/nodes").items()}
+        status = status_of(service, tasks, nodes, outdated)
+        now = time.monotonic()
+        if not status.is_converged:
+            converged_at = None
+        elif converged_at is None:
+            converged_at = now
+        if service.text("UpdateStatus.State") in stopped:
+            raise Failure(f"service {service.text('UpdateStatus.Message')}")
+        if status.failure:
+            raise Failure(f"a task failed, and no other follows: {status.failure}")
+        monitor_s = (
+            0.0 if status.is_job else service.number("Spec.UpdateConfig.Monitor") / 1e9 or MONITOR_S
+        )
+        left_s = None if converged_at is None else monitor_s - (now - converged_at)
+        text = _text(status, left_s, service_id)
+        if text != shown and not quiet:
+            click.echo(text)
+            shown = text
+        if left_s is not None and left_s <= 0:
+            return
+        time.sleep(POLL_PERIOD_S)
+
+
+def _text(status: Status, left_s: float | None, service_id: str) -> str:
+    if left_s is not None and left_s <= 0:
+        return f"verify: Service {service_id} converged"
+    lines = [f"overall progress: {status.running} out of {status.wanted} tasks"]
+    if left_s is not None:
+        lines.append("verify: Waiting to verify that tasks are stable...")
+    elif len(status.slots) <= SLOTS_SHOWN_MAX:
+        lines += [f"{key}/{status.wanted}: {text}" for key, text in sorted(status.slots.items())]
+    return "\n".join(lines)

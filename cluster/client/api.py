@@ -1,0 +1,192 @@
+"""Talking to the daemon: HTTP over its socket, with the standard library only.
+
+`http.client` and not aiohttp, because a command must start fast: aiohttp's import costs more than
+the whole command.
+"""
+
+from __future__ import annotations
+
+import http.client
+import io
+import json
+import socket
+import ssl
+from collections.abc import Generator, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import cast
+from urllib.parse import quote, urlencode
+
+from cluster.client.endpoint import Endpoint
+from cluster.client.errors import DaemonUnreachable, Refused
+from cluster.client.json_object import Document, decode
+
+API_PREFIX = "/v1.51"
+_OK_MAX = 299
+
+Query = Mapping[str, str | Mapping[str, list[str]]]
+"""Values that are mappings are sent as Docker's filters."""
+
+
+class Client:
+    """Calls the daemon; one connection for each call."""
+
+    def __init__(
+        self,
+        host: str,
+        certificates: Path | None = None,
+        *,
+        timeout_s: float | None = None,
+        prefix: str = API_PREFIX,
+    ) -> None:
+        """See `Endpoint`. timeout_s: for each part of an answer; None: as long as it takes."""
+        self._host = host
+        self._prefix = prefix
+        self._endpoint = Endpoint(host, certificates)
+        self._timeout_s = timeout_s
+
+    def get(
+        self, path: str, query: Query | None = None, headers: Mapping[str, str] | None = None
+    ) -> Document:
+        """Return what GET answers."""
+        return self._call("GET", path, query, headers=headers)
+
+    def post(
+        self,
+        path: str,
+        query: Query | None = None,
+        body: object = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Document:
+        """Return what POST answers."""
+        return self._call("POST", path, query, body, headers)
+
+    def delete(self, path: str, query: Query | None = None) -> Document:
+        """Return what DELETE answers."""
+        return self._call("DELETE", path, query)
+
+    @contextmanager
+    def stream(
+        self,
+        path: str,
+        query: Query | None = None,
+        *,
+        method: str = "GET",
+        body: object = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Generator[http.client.HTTPResponse]:
+        """Lend a response, to be read piece by piece."""
+        connection = self._connect()
+        try:
+            yield self._send(connection, method, path, query, body=body, headers=headers)
+        except (
+            http.client.HTTPException,
+            ConnectionResetError,
+            TimeoutError,
+            ssl.SSLError,
+        ) as error:
+            raise self._broken_off(error) from error
+        finally:
+            connection.close()
+
+    def upgrade(self, path: str, query: Query | None = None, body: object = None) -> socket.socket:
+        """Return the connection of a POST that goes on without HTTP; the caller closes it."""
+        connection = http.client.HTTPConnection("localhost")
+        connection.response_class = _UnbufferedResponse
+        headers = {"Connection": "Upgrade", "Upgrade": "tcp"}
+        with self._endpoint.connect(can_half_close=True) as upgraded:
+            connection.sock = upgraded.dup()
+            try:
+                self._send(connection, "POST", path, query, body=body, headers=headers).close()
+            except (http.client.HTTPException, OSError) as error:
+                raise self._broken_off(error) from error
+            finally:
+                connection.close()
+            return upgraded.dup()
+
+    def _call(
+        self,
+        method: str,
+        path: str,
+        query: Query | None = None,
+        body: object = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Document:
+        with self.stream(path, query, method=method, body=body, headers=headers) as response:
+            answer = response.read()
+        return decode(answer) if answer else Document(None)
+
+    def _broken_off(self, error: Exception) -> DaemonUnreachable:
+        is_cut = isinstance(error, http.client.IncompleteRead)
+        why = "its answer is incomplete; the node's log may say why" if is_cut else error
+        return DaemonUnreachable(f"the daemon at {self._host} broke off: {why}")
+
+    def _connect(self) -> http.client.HTTPConnection:
+        connection = http.client.HTTPConnection("localhost")
+        connection.sock = self._endpoint.connect()
+        connection.sock.settimeout(self._timeout_s)
+        return connection
+
+    def _send(
+        self,
+        connection: http.client.HTTPConnection,
+        method: str,
+        path: str,
+        query: Query | None,
+        *,
+        body: object = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> http.client.HTTPResponse:
+        sent = {"User-Agent": "hivewire", **(headers or {})}
+        payload: bytes | Iterator[bytes] | None = None
+        if isinstance(body, bytes):
+            payload, sent["Content-Type"] = body, "application/octet-stream"
+        elif isinstance(body, Iterator):
+            payload, sent["Content-Type"] = cast("Iterator[bytes]", body), "application/x-tar"
+        elif body is not None:
+            payload = json.dumps(body).encode()
+            sent["Content-Type"] = "application/json"
+        try:
+            with suppress(BrokenPipeError):  # refused before the body's end: the answer says why
+                connection.request(method, self._prefix + path + _encode(query), payload, sent)
+        except OSError as error:
+            raise self._broken_off(error) from error
+        response = connection.getresponse()
+        if response.status > _OK_MAX:
+            raise Refused(response.status, _message(response))
+        return response
+
+
+class _UnbufferedResponse(http.client.HTTPResponse):
+    """Reads nothing beyond its head."""
+
+    def begin(self) -> None:
+        self.fp = io.BufferedReader(self.fp.detach(), buffer_size=1)
+        super().begin()
+
+
+def segment(name: str) -> str:
+    """Return a name as one segment of a path."""
+    return quote(name, safe="")
+
+
+def _encode(query: Query | None) -> str:
+    if not query:
+        return ""
+    values = {
+        key: value if isinstance(value, str) else json.dumps(_filters(value))
+        for key, value in query.items()
+    }
+    return "?" + urlencode(values)
+
+
+def _filters(values: Mapping[str, list[str]]) -> dict[str, dict[str, bool]]:
+    return {key: dict.fromkeys(names, True) for key, names in values.items()}
+
+
+def _message(response: http.client.HTTPResponse) -> str:
+    body = response.read()
+    try:
+        return decode(body).text("message") or response.reason
+    except ValueError:
+        return body.decode("utf-8", "replace").strip() or response.reason

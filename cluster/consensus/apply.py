@@ -1,0 +1,24 @@
+"""Applies one entry of the log, whoever asks for it: a running manager, or a recovery (pure)."""
+
+from __future__ import annotations
+
+from cluster.consensus.errors import SafetyViolation
+from cluster.consensus.members import EntryKind, decode_change, decode_command
+from cluster.consensus.sessions import Outcome, Sessions, Verdict
+from cluster.consensus.voters import Roster
+
+
+def apply_entry(index: int, content: bytes, sessions: Sessions, roster: Roster) -> Outcome:
+    """Apply a committed entry and return its outcome."""
+    match content[0]:
+        case EntryKind.COMMAND:
+            return sessions.apply(index, decode_command(content))
+        case EntryKind.OPEN_SESSION:
+            return sessions.open(index)
+        case EntryKind.MEMBERSHIP | EntryKind.MOVE:
+            roster.commit(decode_change(content))
+        case EntryKind.NO_OP:
+            pass
+        case other:
+            raise SafetyViolation(f"entry {index} is of unknown kind {other}: older version?")
+    return Outcome(Verdict.APPLIED, b"")

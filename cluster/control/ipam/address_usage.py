@@ -1,0 +1,76 @@
+"""An index of the addresses that services and their tasks hold (pure, but for its memory).
+
+Invariant: its answer for a snapshot does not depend on the snapshots that it has seen before.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass, field
+
+from cluster.control.ipam.addresses import number_of
+from cluster.model.ids import NetworkId, ServiceId
+from cluster.model.task import is_ended
+from cluster.state.snapshot import Snapshot, differing
+from cluster.state.tasks import NO_TASKS
+
+
+@dataclass(slots=True)
+class Usage:
+    """Addresses of one network, as numbers."""
+
+    held: set[int] = field(default_factory=set[int])
+    recent: tuple[float, int] = (0.0, 0)
+    """When the latest holder was made that is still known, and its address."""
+
+    def add(self, address: str, made_at: float, *, is_held: bool) -> None:
+        """Count an address that has a holder, or had one. made_at: unix seconds."""
+        number = number_of(address)
+        if is_held:
+            self.held.add(number)
+        self.recent = max(self.recent, (made_at, number))
+
+
+class UsageIndex:
+    """Reads only the services that differ from the snapshot of its last call."""
+
+    def __init__(self) -> None:
+        self._seen = Snapshot()
+        self._by_network: dict[NetworkId, dict[ServiceId, Usage]] = {}
+        self._networks: dict[ServiceId, tuple[NetworkId, ...]] = {}
+
+    def usage(self, snapshot: Snapshot, network: NetworkId) -> Usage:
+        """Return the virtual IPs and the tasks' addresses of a network; the caller owns it."""
+        changed = differing(self._seen.services, snapshot.services)
+        changed |= differing(self._seen.tasks.by_service, snapshot.tasks.by_service)
+        for service in changed:
+            self._replace(service, _usage_of(snapshot, service))
+        self._seen = snapshot
+        total = Usage()
+        for part in self._by_network.get(network, {}).values():
+            total.held |= part.held
+            total.recent = max(total.recent, part.recent)
+        return total
+
+    def _replace(self, service: ServiceId, found: dict[NetworkId, Usage]) -> None:
+        for network in self._networks.pop(service, ()):
+            del self._by_network[network][service]
+            if not self._by_network[network]:
+                del self._by_network[network]
+        for network, usage in found.items():
+            self._by_network.setdefault(network, {})[service] = usage
+        if found:
+            self._networks[service] = tuple(found)
+
+
+def _usage_of(snapshot: Snapshot, service_id: ServiceId) -> dict[NetworkId, Usage]:
+    found: defaultdict[NetworkId, Usage] = defaultdict(Usage)
+    service = snapshot.services.get(service_id)
+    if service is not None and service.endpoint is not None:
+        for virtual in service.endpoint.virtual_addresses:
+            found[virtual.network].add(virtual.address, service.meta.created_at, is_held=True)
+    for task in snapshot.tasks.by_service.get(service_id, NO_TASKS).values():
+        is_held = not is_ended(task.status.state)
+        for attachment in task.attachments:
+            found[attachment.network].add(attachment.address, task.meta.created_at, is_held=is_held)
+    return found

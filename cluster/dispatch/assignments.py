@@ -1,0 +1,495 @@
+"""Computes each node's assignment, and the differences that a session sends (pure).
+
+A `View` is one snapshot prepared for many sessions, with the cluster's facts. Objects that have not
+changed are the very same ones as in the snapshot before, so a session sees by identity that it has
+nothing to do (`sources_of`).
+
+A task's own status is no difference: the node itself reports it. It travels with the task whenever
+something else has changed, and with the whole assignment. Nor is it one that a task is no longer
+among the allocations: it has ended, or its service is gone, and the node drains it with those it
+has. A task that goes on and has nothing left to publish is among them, with none.
+
+Invariant: `patch(old, difference(old, new))` is `new`, but for statuses and such allocations.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
+from hashlib import sha256
+from itertools import islice
+from operator import is_
+from typing import TypeVar
+
+from cluster.allocation.issue import Issuer
+from cluster.control.certificates.tls_nodes import terminates_tls
+from cluster.dispatch import directory
+from cluster.dispatch.messages import AssignmentDiff, FullAssignment, ManagerAddress, Removed
+from cluster.model.acme_certificate import Challenge, ChallengeType, certificate_key
+from cluster.model.assignment import (
+    Allocation,
+    Assignment,
+    ClusterInfo,
+    Directory,
+    FileContent,
+    HttpsInfo,
+    NodeInfo,
+    ServiceInfo,
+)
+from cluster.model.barrier import Barrier, no_barrier
+from cluster.model.https import ACME_PROTOCOL, Https, balancers_of
+from cluster.model.ids import ClusterId, FileId, NetworkId, NodeId, ServiceId, TaskId
+from cluster.model.labels import AT_MOST_ONE_LABEL, NODE_BOUND_LABEL, stop_delay_s
+from cluster.model.link_local import allows_link_local
+from cluster.model.meta import Meta
+from cluster.model.node import Feature, Node, Role, without_zone
+from cluster.model.service import Endpoint, EndpointMode, Service
+from cluster.model.task import Task, TaskStatus, is_ended, is_standalone
+from cluster.model.text import printable
+from cluster.model.volume import is_at_most_one
+from cluster.state.https import covers, covers_other_service, missing_secret, secrets_by_name
+from cluster.state.secrets_configs import references
+from cluster.state.snapshot import Snapshot, differing
+from cluster.state.tasks import NO_TASKS, Group
+
+PAGE_OBJECTS = 100
+"""Most objects in one message (swarmkit manager/dispatcher, modificationBatchLimit); a secret or
+config, which may be large, has one of its own. As many directory entries may accompany them."""
+HEARTBEATS_MISSED_MAX = 3
+"""Heartbeat periods without a word after which a session is over (swarmkit's grace)."""
+_NO_STATUS = TaskStatus()
+_NO_META = Meta()
+_TABLES = tuple(table.name for table in fields(Assignment) if table.name != "directory")
+_K = TypeVar("_K")
+_V = TypeVar("_V")
+
+
+Sources = tuple[object, ...]
+"""Objects that something follows from."""
+
+
+@dataclass(frozen=True, slots=True)
+class View:
+    """A snapshot, prepared for sessions."""
+
+    snapshot: Snapshot
+    info: ClusterInfo
+    directory: Directory = field(default_factory=Directory)
+    services: Mapping[ServiceId, ServiceInfo] = field(default_factory=dict[ServiceId, ServiceInfo])
+    """Shared by all assignments. An entry is replaced only when its value changes."""
+
+
+def view_of(snapshot: Snapshot, before: View | None = None) -> View:
+    """Return the view of `snapshot`, with all that it can share with `before`."""
+    if before is None:
+        entries = directory.updated({}, {}, snapshot.services, snapshot.services)
+        infos = _service_infos({}, snapshot, snapshot.services)
+        return View(snapshot, cluster_info(snapshot), entries, infos)
+    old = before.snapshot
+    changed = differing(old.services, snapshot.services)
+    entries = directory.updated(before.directory, old.services, snapshot.services, changed)
+    infos = _service_infos(before.services, snapshot, changed)
+    services = (
+        table[service]
+        for service in changed
+        for table in (old.services, snapshot.services)
+        if service in table
+    )
+    if (
+        is_same(_shared(snapshot), _shared(old))
+        and snapshot.nodes is old.nodes
+        and all(service.spec.https is None for service in services)
+    ):
+        return View(snapshot, before.info, entries, infos)
+    info = cluster_info(snapshot)
+    if info.https == before.info.https:
+        info = replace(info, https=before.info.https)
+    return View(snapshot, before.info if info == before.info else info, entries, infos)
+
+
+def _service_infos(
+    before: Mapping[ServiceId, ServiceInfo], snapshot: Snapshot, changed: Iterable[ServiceId]
+) -> Mapping[ServiceId, ServiceInfo]:
+    """Return `before` with the entries of the changed services updated or removed."""
+    services = snapshot.services
+    latest = {i: _service_info(services[i]) if i in services else None for i in changed}
+    updates = {i: info for i, info in latest.items() if info != before.get(i)}
+    if not updates:
+        return before
+    return {i: info for i, info in {**before, **updates}.items() if info is not None}
+
+
+def concerned(view: View, before: View) -> Iterable[NodeId]:
+    """Return the nodes that may have to be told something else than `before`."""
+    old, new = before.snapshot, view.snapshot
+    if view.info is not before.info or not is_same(_shared(new), _shared(old)):
+        return new.nodes.keys() | old.nodes.keys()
+    nodes = set(differing(old.tasks.by_node, new.tasks.by_node))
+    for service_id in differing(before.services, view.services):
+        nodes |= {task.node for task in new.tasks.by_service.get(service_id, NO_TASKS).values()}
+    if networks := differing(before.directory, view.directory).keys():
+        groups = new.tasks.by_node.items()
+        nodes |= {node for node, it in groups if not networks.isdisjoint(it.derive(_needs)[1])}
+    return [node for node in nodes if node is not None]
+
+
+def _shared(snapshot: Snapshot) -> Sources:
+    """Return the objects that concern all nodes, besides the list of them."""
+    return snapshot.cluster, snapshot.networks, snapshot.files, snapshot.certificates
+
+
+def sources_of(view: View, node: NodeId) -> Sources:
+    """Return the objects that the assignment of `node` follows from.
+
+    While they are the very same ones, so is the assignment.
+    """
+    snapshot = view.snapshot
+    tasks = snapshot.tasks.by_node.get(node, NO_TASKS)
+    services, networks = tasks.derive(_needs)
+    return (
+        tasks,
+        view.info.https,
+        snapshot.cluster,
+        snapshot.nodes.get(node),
+        snapshot.files,
+        snapshot.certificates,
+        *map(view.services.get, services),
+        *map(snapshot.networks.get, networks),
+        *map(view.directory.get, networks),
+    )
+
+
+def is_same(sources: Sources, others: Sources) -> bool:
+    """Return whether all are the very same objects."""
+    return len(sources) == len(others) and all(map(is_, sources, others))
+
+
+def _needs(tasks: Group) -> tuple[Sequence[ServiceId], Sequence[NetworkId]]:
+    """Return the services and networks of `tasks`."""
+    return (
+        sorted({task.service for task in tasks.values()}),
+        sorted({a.network for task in tasks.values() for a in task.attachments}),
+    )
+
+
+def assignment_of(
+    view: View, node: NodeId, issuer: Issuer, barrier: Barrier = no_barrier
+) -> Assignment:
+    """Return everything that the node is to run, with its networks and services."""
+    group = view.snapshot.tasks.by_node.get(node, NO_TASKS)
+    tasks = dict(group)
+    wanted_services, wanted_networks = group.derive(_needs)
+    networks, services = view.snapshot.networks, view.services
+    assignment = Assignment(
+        tasks=tasks,
+        networks={i: networks[i] for i in wanted_networks if i in networks},
+        directory={i: view.directory[i] for i in wanted_networks if i in view.directory},
+        files=_files(tasks.values(), view, node),
+        services={
+            **{i: services[i] for i in wanted_services if i in services},
+            **{t.service: _own_service(t) for t in tasks.values() if is_standalone(t)},
+        },
+    )
+    assignment.allocations.update(_allocations(view.snapshot, node, assignment, issuer, barrier))
+    return assignment
+
+
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """What makes one assignment of another."""
+
+    changed: Assignment
+    """New or different."""
+    removed: Removed
+
+
+def difference(old: Assignment, new: Assignment) -> Difference | None:
+    """Return what makes `new` of `old`; None: nothing does."""
+    entries, removed_entries = directory.difference(old.directory, new.directory)
+    changed = Assignment(
+        directory=entries, **{t: _changed(getattr(old, t), getattr(new, t)) for t in _TABLES}
+    )
+    removed = Removed(
+        directory=removed_entries,
+        **{
+            table.name: tuple(
+                i for i in getattr(old, table.name) if i not in getattr(new, table.name)
+            )
+            for table in fields(Removed)
+            if table.name in _TABLES
+        },
+    )
+    if changed == Assignment() and removed == Removed():
+        return None
+    return Difference(changed, removed)
+
+
+def patch(old: Assignment, difference: Difference) -> Assignment:
+    """Return `old` with what has changed."""
+    changed, removed = difference.changed, difference.removed
+    # Allocations go with their tasks.
+    gone = {table: getattr(removed, table, removed.tasks) for table in _TABLES}
+    return Assignment(
+        directory=directory.patch(old.directory, changed.directory, removed.directory),
+        **{t: _patched(getattr(old, t), getattr(changed, t), gone[t]) for t in _TABLES},
+    )
+
+
+def full_pages(sequence: int, assignment: Assignment) -> Iterator[FullAssignment]:
+    """Yield the messages that carry the whole assignment; at least one."""
+    pages = list(_pages(assignment)) or [Assignment()]
+    for number, page in enumerate(pages, 1):
+        yield FullAssignment(sequence, page, is_last=number == len(pages))
+
+
+def diff_pages(base: int, sequence: int, difference: Difference) -> Iterator[AssignmentDiff]:
+    """Yield the messages that carry a difference; at least one."""
+    pages = list(_pages(difference.changed)) or [Assignment()]
+    for number, page in enumerate(pages, 1):
+        is_last = number == len(pages)
+        removed = difference.removed if is_last else Removed()
+        yield AssignmentDiff(base, sequence, page, removed, is_last=is_last)
+
+
+def join_pages(left: Assignment, right: Assignment) -> Assignment:
+    """Return both pages as one."""
+    return patch(left, Difference(right, Removed()))
+
+
+def managers_in(info: ClusterInfo) -> tuple[ManagerAddress, ...]:
+    """Return the managers that a node may have its session with."""
+    return tuple(
+        ManagerAddress(n.id, n.manager_address)
+        for n in info.nodes
+        if n.role is Role.MANAGER and n.manager_address
+    )
+
+
+def cluster_info(snapshot: Snapshot) -> ClusterInfo:
+    """Return what every node is told of the cluster."""
+    nodes = tuple(_node_info(snapshot.nodes[i], snapshot) for i in sorted(snapshot.nodes))
+    cluster = snapshot.cluster
+    if cluster is None:
+        return ClusterInfo(ClusterId(""), nodes)
+    encrypted = [n.spec for n in snapshot.networks.values() if n.spec.is_encrypted]
+    return ClusterInfo(
+        cluster=cluster.id,
+        nodes=nodes,
+        allocation_keys=tuple(key.public for key in cluster.allocation_keys),
+        data_path_port=cluster.data_path_port,
+        encrypted_path_port=cluster.encrypted_path_port if encrypted else 0,
+        is_ingress_encrypted=any(spec.ingress for spec in encrypted),
+        https=(https := _https(snapshot)),
+        web_balancers=balancers_of(it.spec.https for it in snapshot.services.values()),
+        web_proofs=(proofs := _proofs(snapshot)),
+        node_addresses=_node_addresses(snapshot)
+        if https or proofs or any(node.is_rootless for node in nodes)
+        else (),
+        gateway_pool=cluster.gateway_pool,
+        heartbeat_period_s=cluster.spec.heartbeat_period_s,
+        ca=cluster.trusted_roots,
+        issuer=sha256(cluster.signer.certificate).digest(),
+    )
+
+
+def _node_addresses(snapshot: Snapshot) -> tuple[str, ...]:
+    nodes = snapshot.nodes.values()
+    return tuple(sorted({a for node in nodes for a in (*node.description.addresses, node.address)}))
+
+
+def _https(snapshot: Snapshot) -> tuple[HttpsInfo, ...]:
+    """Return the services with names on the web, the oldest first; then the challenges for names.
+
+    A service whose certificate is not there yet is not served: a self-signed one would teach people
+    to click warnings away. Nor is a service whose client CA is missing, which would admit everyone.
+    """
+    found = [
+        (service.meta.created_at, service.id, https)
+        for service in snapshot.services.values()
+        if (https := service.spec.https) is not None
+    ]
+    if not found:
+        return ()
+    secrets = secrets_by_name(snapshot)
+    services: list[HttpsInfo] = []
+    for _, service, https in sorted(found, key=lambda each: each[:2]):
+        if missing_secret(https, secrets):
+            continue
+        secret = secrets[https.secret].id if https.secret else None
+        client_ca = secrets[https.client_ca].id if https.client_ca else None
+        whole = HttpsInfo(
+            service, https.names, https.speech, secret, client_ca, https.proxy_protocol
+        )
+        if https.is_automatic:
+            services += _with_certificates(whole, snapshot)
+        else:
+            services.append(whole)
+    by_tls = (it for it in _challenges(snapshot) if it.type is ChallengeType.TLS_ALPN)
+    protected = (it for *_, it in found if it.client_ca or not it.is_automatic)
+    return (*services, *_blocked(protected, services), *map(_challenge, by_tls))
+
+
+def _blocked(sites: Iterable[Https], served: Iterable[HttpsInfo]) -> Iterator[HttpsInfo]:
+    """Yield a route without tasks for withheld hostnames that a wildcard would otherwise serve."""
+    routed = {name for site in served for name in site.names}
+    withheld = {name for site in sites for name in site.names} - routed
+    if names := sorted(name for name in withheld if covers(routed, name)):
+        yield HttpsInfo(ServiceId(""), tuple(names), "bytes", None)
+
+
+def _proofs(snapshot: Snapshot) -> tuple[str, ...]:
+    """Return what answers challenges by HTTP, as long as a service has a name on the web."""
+    if all(service.spec.https is None for service in snapshot.services.values()):
+        return ()
+    by_http = (it for it in _challenges(snapshot) if it.type is ChallengeType.HTTP)
+    return tuple(challenge.credential.decode() for challenge in by_http)
+
+
+def _with_certificates(https: HttpsInfo, snapshot: Snapshot) -> Iterator[HttpsInfo]:
+    """Yield the names of a service with the certificates that the cluster has ordered for them.
+
+    Where the names have changed, older certificates serve until the one for all of them is there.
+    """
+    own = snapshot.certificates.get(certificate_key(https.names))
+    if own is not None and own.credential:
+        yield replace(https, secret=own.file)
+        return
+    issued = (it for it in snapshot.certificates.values() if it.credential)
+    if https.speech == "h2":
+        spec = snapshot.services[https.service].spec
+        issued = (it for it in issued if not covers_other_service(it.names, spec, snapshot))
+    left = https.names
+    for older in sorted(issued, key=lambda it: it.expires_at, reverse=True):
+        if names := tuple(name for name in left if name in older.names):
+            yield replace(https, names=names, secret=older.file)
+            left = tuple(name for name in left if name not in names)
+
+
+def _challenge(challenge: Challenge) -> HttpsInfo:
+    """Return what lets every node answer an authority: a name of its own, without tasks."""
+    name = f"{ACME_PROTOCOL} {challenge.name}"
+    return HttpsInfo(ServiceId(""), (name,), ACME_PROTOCOL, challenge.file)
+
+
+def _challenges(snapshot: Snapshot) -> Iterator[Challenge]:
+    for _, certificate in sorted(snapshot.certificates.items()):
+        if certificate.order is not None:
+            yield from certificate.order.challenges
+
+
+def _allocations(
+    snapshot: Snapshot, node: NodeId, assignment: Assignment, issuer: Issuer, barrier: Barrier
+) -> Iterator[tuple[TaskId, tuple[Allocation, ...]]]:
+    cluster, assigned = snapshot.cluster, snapshot.nodes.get(node)
+    if cluster is None or assigned is None:
+        return
+    issuer.prune(snapshot.tasks)
+    for task in assignment.tasks.values():
+        service = assignment.services.get(task.service)
+        if service is None or is_ended(task.status.state):
+            continue
+        issued: tuple[Allocation, ...] = ()
+        with barrier(task.id):
+            issued = issuer.issue(cluster, assigned, task, service, assignment.networks)
+        yield task.id, issued
+
+
+def _files(tasks: Iterable[Task], view: View, node: NodeId) -> dict[FileId, FileContent]:
+    """Return the secrets and configs of the tasks that run, or are to, and of names on the web."""
+    files = view.snapshot.files
+    served = view.info.https_served_by(node)
+    web = {file for https in served for file in (https.secret, https.client_ca) if file}
+    wanted = web | {
+        file
+        for task in tasks
+        if not is_ended(task.status.state) and not is_ended(task.desired_state)
+        for file in references(task.spec)
+    }
+    ordered = _ordered(view.snapshot) if web else {}
+    return {
+        i: ordered.get(i) or FileContent(files[i].data, files[i].is_template)
+        for i in sorted(wanted & (files.keys() | ordered.keys()))
+    }
+
+
+def _ordered(snapshot: Snapshot) -> dict[FileId, FileContent]:
+    """Return the credentials that the cluster has ordered, and those that answer challenges."""
+    found = {it.file: it.credential for it in snapshot.certificates.values() if it.credential}
+    found |= {it.file: it.credential for it in _challenges(snapshot)}
+    return {file: FileContent(credential) for file, credential in found.items()}
+
+
+def _own_service(task: Task) -> ServiceInfo:
+    """Return what stands for the service of a task that has none: its name leads to it alone."""
+    return ServiceInfo(task.service, task.service_name, EndpointMode.DNSRR, Endpoint())
+
+
+def _node_info(node: Node, snapshot: Snapshot) -> NodeInfo:
+    return NodeInfo(
+        id=node.id,
+        index=node.index,
+        hostname=printable(node.description.hostname),
+        role=node.spec.role,
+        state=node.state,
+        address=without_zone(node.address),
+        gossip_port=node.gossip_port,
+        data_address=without_zone(node.data_address),
+        manager_address=node.manager_address,
+        tunnel_key=node.description.tunnel_key,
+        gossip_key=node.description.gossip_key,
+        terminates_tls=terminates_tls(node, snapshot),
+        is_shutting_down=node.description.is_shutting_down,
+        is_rootless=Feature.CLEAR_NETWORKS not in node.description.features,
+    )
+
+
+def _service_info(service: Service) -> ServiceInfo:
+    return ServiceInfo(
+        id=service.id,
+        name=service.spec.name,
+        endpoint_mode=service.spec.endpoint_mode,
+        endpoint=service.endpoint or Endpoint(),
+        https_port=0 if service.spec.https is None else service.spec.https.port,
+        allows_link_local=allows_link_local(service.spec.labels),
+        restart_labels=_restart_labels(service),
+        stop_delay_s=stop_delay_s(service.spec.labels),
+    )
+
+
+def _restart_labels(service: Service) -> tuple[tuple[str, str], ...] | None:
+    labels = service.spec.labels
+    if service.spec.mode.is_job or is_at_most_one(service.spec.task, labels):
+        return None
+    return tuple((it, labels[it]) for it in (AT_MOST_ONE_LABEL, NODE_BOUND_LABEL) if it in labels)
+
+
+def _changed(old: Mapping[_K, _V], new: Mapping[_K, _V]) -> dict[_K, _V]:
+    return {k: v for k, v in new.items() if k not in old or _is_other(v, old[k])}
+
+
+def _is_other(new: object, old: object) -> bool:
+    return new is not old and _content(new) != _content(old)
+
+
+def _content(value: object) -> object:
+    return replace(value, status=_NO_STATUS, meta=_NO_META) if isinstance(value, Task) else value
+
+
+def _patched(
+    old: Mapping[_K, _V], changed: Mapping[_K, _V], removed: tuple[_K, ...]
+) -> dict[_K, _V]:
+    gone = frozenset(removed)
+    return {k: v for k, v in {**old, **changed}.items() if k not in gone}
+
+
+def _pages(assignment: Assignment) -> Iterator[Assignment]:
+    """Yield the assignment in pieces of `PAGE_OBJECTS`, in the order of its tables."""
+    small = (table for table in _TABLES if table != "files")
+    objects = ((t, i, value) for t in small for i, value in getattr(assignment, t).items())
+    entries = directory.pages(assignment.directory, PAGE_OBJECTS)
+    while page := list(islice(objects, PAGE_OBJECTS)):
+        tables = {t: {i: v for table, i, v in page if table == t} for t in _TABLES}
+        yield Assignment(directory=next(entries, Directory()), **tables)
+    yield from (Assignment(directory=rest) for rest in entries)
+    for file, content in assignment.files.items():
+        yield Assignment(files={file: content})

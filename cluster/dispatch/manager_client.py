@@ -1,0 +1,272 @@
+"""A node's requests to managers outside its session: certificates, Raft membership, logs.
+
+And what a manager tells the leader: which nodes it sees.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from typing import TypeVar, assert_never
+
+from cluster.ca.tls import TlsContexts
+from cluster.control.standalone import (
+    ContainerRequest,
+    MakeContainer,
+    RemoveContainer,
+    StartContainer,
+)
+from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
+from cluster.dispatch.channel import Channel, ChannelClosed, CloseCode
+from cluster.dispatch.http_client import HttpSession, Reply, ask_time, call, connect, reading
+from cluster.dispatch.logs import LogPages
+from cluster.dispatch.messages import (
+    MANAGER_MESSAGE_BYTES_MAX,
+    NODE_MESSAGE_BYTES_MAX,
+    MalformedMessage,
+    ManagerAddress,
+)
+from cluster.dispatch.requests import (
+    API_PATH,
+    CONTAINERS_PATH,
+    DIAL_BACK_PATH,
+    LOGS_PATH,
+    NODE_API_PATH,
+    RAFT_JOIN_PATH,
+    RENEW_PATH,
+    SESSION_PATH,
+    SIGHTINGS_PATH,
+    VOLUME_REMOVAL_PATH,
+    Body,
+    ContainerCall,
+    LogPage,
+    LogQuery,
+    RaftJoinRequest,
+    RaftJoinResponse,
+    RenewRequest,
+    RenewResponse,
+    SightingReport,
+    decode_untrusted,
+    encode_body,
+)
+from cluster.dispatch.splice import MESSAGE_BYTES_MAX, splice
+from cluster.model.errors import Unavailable
+from cluster.model.ids import NodeId
+
+_Answer = TypeVar("_Answer", bound=Body)
+SIGHTINGS_S = 2.0
+REPORTS_PER_CONNECTION = 100
+"""Every second one: a handshake for each would be most of what an idle manager does."""
+RAFT_JOIN_S = 30.0
+"""A new manager is told the log before it is a member."""
+
+
+class Peers:
+    """Asks managers over mutual TLS."""
+
+    def __init__(self, session: HttpSession, contexts: TlsContexts) -> None:
+        """session: from `calls.http_session`."""
+        self._session = session
+        self._contexts = contexts
+        self._reports = 0
+
+    async def renew(self, managers: Sequence[ManagerAddress], csr: bytes) -> bytes:
+        """Return a certificate (PEM) for the request, from the first manager that answers.
+
+        Raises:
+            Forbidden: this node is not a member any more.
+            ClusterError: none answered, or refused.
+        """
+        manager, answer = await self._call_any(managers, RENEW_PATH, RenewRequest(csr))
+        return _decoded(manager, answer, RenewResponse).certificate
+
+    async def raft_join(
+        self, manager: ManagerAddress, own_address: str
+    ) -> tuple[ManagerAddress, ...]:
+        """Ask to be added to Raft at `own_address` (`host:port`), and return all members.
+
+        Raises:
+            ClusterError: not answered, or refused.
+        """
+        answer = await call(
+            self._session,
+            manager.address,
+            RAFT_JOIN_PATH,
+            context=self._contexts.http,
+            node=manager.node,
+            body=RaftJoinRequest(own_address),
+            timeout_s=RAFT_JOIN_S,
+        )
+        return _decoded(manager, answer, RaftJoinResponse).members
+
+    async def ask_time(self, manager: ManagerAddress) -> float:
+        """Return the Unix time by a manager's clock, in whole seconds.
+
+        Raises:
+            ClusterError: not answered, or refused.
+        """
+        return await ask_time(
+            self._session, manager.address, context=self._contexts.http, node=manager.node
+        )
+
+    async def open_session(self, manager: ManagerAddress) -> Channel:
+        """Return the channel of a new session with the manager (see `client.Connect`).
+
+        Raises:
+            ClusterError: not answered, or refused.
+        """
+        return await self._connect(manager, SESSION_PATH, MANAGER_MESSAGE_BYTES_MAX)
+
+    async def dial_back(self, manager: ManagerAddress, ticket: str, api_socket: Path) -> None:
+        """Connect the manager that sent the ticket to this node's API, until it hangs up.
+
+        Raises:
+            ClusterError, OSError: the manager, or the API, did not answer.
+        """
+        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as api:
+            await asyncio.get_running_loop().sock_connect(api, str(api_socket))
+            path = f"{DIAL_BACK_PATH}?ticket={ticket}"
+            await splice(
+                await self._connect(manager, path, MESSAGE_BYTES_MAX), api, is_client=False
+            )
+
+    async def connect_through(self, manager: ManagerAddress, node: NodeId) -> Channel:
+        """Return a channel to the API of a node that has its session with that manager.
+
+        Raises:
+            ClusterError: not answered; or see `DialBacks.connect`.
+        """
+        return await self._connect(manager, f"{NODE_API_PATH}?node={node}", MESSAGE_BYTES_MAX)
+
+    async def _connect(self, manager: ManagerAddress, path: str, message_bytes_max: int) -> Channel:
+        return await connect(
+            self._session,
+            manager.address,
+            path,
+            context=self._contexts.http,
+            node=manager.node,
+            message_bytes_max=message_bytes_max,
+        )
+
+    async def report_sightings(self, leader: ManagerAddress, report: SightingReport) -> None:
+        """Tell the leader which nodes were seen.
+
+        Raises:
+            ClusterError: not answered, or refused.
+        """
+        self._reports += 1
+        await call(
+            self._session,
+            leader.address,
+            SIGHTINGS_PATH,
+            context=self._contexts.http,
+            node=leader.node,
+            body=report,
+            timeout_s=SIGHTINGS_S,
+            keep=self._reports % REPORTS_PER_CONNECTION != 0,
+        )
+
+    async def change_container(
+        self, managers: Sequence[ManagerAddress], request: ContainerRequest
+    ) -> None:
+        """Have the first manager that can be reached make, start or remove a task of this node.
+
+        Raises:
+            ClusterError: none can be reached, or it refuses.
+        """
+        match request:
+            case MakeContainer():
+                body = ContainerCall(make=request)
+            case StartContainer():
+                body = ContainerCall(start=request)
+            case RemoveContainer():
+                body = ContainerCall(remove=request)
+            case _:
+                assert_never(request)
+        await self._call_any(managers, CONTAINERS_PATH, body)
+
+    async def request_removal(
+        self, managers: Sequence[ManagerAddress], removal: VolumeRemoval
+    ) -> RemovalPermit:
+        """Ask whether this node may delete a volume.
+
+        Raises:
+            ClusterError: If no manager can be reached, or it refuses.
+        """
+        manager, answer = await self._call_any(managers, VOLUME_REMOVAL_PATH, removal)
+        return _decoded(manager, answer, RemovalPermit)
+
+    async def _call_any(
+        self, managers: Sequence[ManagerAddress], path: str, body: Body
+    ) -> tuple[ManagerAddress, bytes]:
+        """Return the first manager that responds, and its response."""
+        unanswered: list[str] = []
+        for manager in managers:
+            try:
+                return manager, await call(
+                    self._session,
+                    manager.address,
+                    path,
+                    context=self._contexts.http,
+                    node=manager.node,
+                    body=body,
+                )
+            except Unavailable as error:
+                unanswered.append(str(error))
+        raise Unavailable("; ".join(unanswered) or "no manager is known")
+
+    @asynccontextmanager
+    async def reading(self, managers: Sequence[ManagerAddress], path: str) -> AsyncGenerator[Reply]:
+        """Lend what the first manager that can be reached answers to a GET of the Engine API.
+
+        Raises:
+            Forbidden: no task of this node has the engine's socket.
+            Unavailable: none can be reached.
+        """
+        async with AsyncExitStack() as stack:
+            yield await self._first_reply(managers, path, stack)
+
+    async def _first_reply(
+        self, managers: Sequence[ManagerAddress], path: str, stack: AsyncExitStack
+    ) -> Reply:
+        unanswered: list[str] = []
+        for manager in managers:
+            asked = reading(
+                self._session,
+                manager.address,
+                f"{API_PATH}{path}",
+                context=self._contexts.http,
+                node=manager.node,
+            )
+            try:
+                return await stack.enter_async_context(asked)
+            except Unavailable as error:
+                unanswered.append(str(error))
+        raise Unavailable("; ".join(unanswered) or "no manager is known")
+
+    async def logs(self, manager: ManagerAddress, query: LogQuery) -> LogPages:
+        """Yield what another manager can reach of the logs.
+
+        Raises:
+            ClusterError: not answered, or refused.
+            MalformedMessage: what came is no log.
+        """
+        channel = await self._connect(manager, LOGS_PATH, 2 * NODE_MESSAGE_BYTES_MAX)
+        try:
+            await channel.send(encode_body(query))
+            while True:
+                yield decode_untrusted(await channel.receive(), LogPage).records
+        except ChannelClosed:
+            return
+        finally:
+            await channel.close(CloseCode.NORMAL, "")
+
+
+def _decoded(manager: ManagerAddress, answer: bytes, kind: type[_Answer]) -> _Answer:
+    try:
+        return decode_untrusted(answer, kind)
+    except MalformedMessage as error:
+        raise Unavailable(f"manager {manager.node} answered with something else") from error

@@ -1,0 +1,159 @@
+"""Removes images that somebody asks to remove or nobody uses, and the files that no image needs.
+
+`run` does it now and then, for as long as the daemon lives. Daemons that share a store may all do
+so.
+
+Invariants: what a task needs stays, whichever daemon runs it; so does what a pull has fetched.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import shutil
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+
+from cluster.images.image import ImageFailure
+from cluster.images.inventory import FULL, StoredImage, expired, find
+from cluster.images.locks import locked_soon
+from cluster.images.reference import Reference
+from cluster.images.removal import names_to_remove
+from cluster.images.store import LOCK, ImageStore
+from cluster.linux.file_tree import remove_tree
+
+logger = logging.getLogger(__name__)
+
+PERIOD_S = 600.0
+"""Between two looks at what may go."""
+WAIT_S = 5.0
+"""For pulls that unpack something; then the files stay until the next look."""
+
+
+@dataclass(frozen=True, slots=True)
+class Removed:
+    """What went."""
+
+    names: tuple[str, ...] = ()
+    """In Docker's words."""
+    ids: tuple[str, ...] = ()
+    """Of images that have no name any more."""
+    freed_bytes: int = 0
+
+
+class Collector:
+    """Removes from one store. All methods but `run` block: they are for threads."""
+
+    def __init__(self, store: ImageStore) -> None:
+        self._store = store
+
+    async def run(self, clock: Callable[[], float]) -> None:
+        """Remove what is of no use, now and then, until cancelled; clock: tells the Unix time."""
+        while True:
+            await asyncio.sleep(PERIOD_S)
+            try:
+                removed = await asyncio.to_thread(self.collect, clock())
+            except OSError as error:
+                logger.warning("images cannot be cleaned up, will retry: %s", error)
+                continue
+            except Exception:  # housekeeping must never stop the daemon
+                logger.exception("image cleanup failed unexpectedly, will retry")
+                continue
+            if removed.freed_bytes:
+                names = " ".join(removed.names)
+                logger.info("images removed: freed_bytes=%d names=%s", removed.freed_bytes, names)
+
+    def collect(self, now: float) -> Removed:
+        """Remove the images that no task has used for long, and left-over files.
+
+        now: Unix time, seconds.
+        """
+        if not self._store.directory.is_dir():
+            return Removed()
+        images = self._store.stored()
+        used = self._used()
+        for image in images:
+            if image.id in used:  # its time counts from the end of its last task
+                self._store.catalog.touch(image.names[0].reference)
+        return self._remove_all(expired(images, used, now, self._disk_used()))
+
+    def remove(self, name: str, *, is_forced: bool) -> Removed:
+        """Remove a name of an image, and the image with its last one: `docker rmi`.
+
+        Raises:
+            NotFound: there is none. Conflict: tasks need it, or it has other names.
+        """
+        image = find(self._store.stored(), name)
+        tasks = [use.task for use in self._store.uses.current() if use.image.id == image.id]
+        return self._remove(names_to_remove(image, name, tasks, is_forced=is_forced), [image])
+
+    def prune(self, may_go: Callable[[StoredImage], bool]) -> Removed:
+        """Remove all images that no task needs and `may_go` lets go."""
+        used = self._used()
+        images = self._store.stored()
+        return self._remove_all([it for it in images if it.id not in used and may_go(it)])
+
+    def _used(self) -> set[str]:
+        """Return the ids of the images that tasks need."""
+        return {use.image.id for use in self._store.uses.current()}
+
+    def _remove_all(self, images: Sequence[StoredImage]) -> Removed:
+        return self._remove(
+            [it for image in images for it in (*image.tags, *image.digests)], images
+        )
+
+    def _remove(self, names: Iterable[Reference], images: Sequence[StoredImage]) -> Removed:
+        names = tuple(names)
+        for name in names:
+            self._store.catalog.remove(name)
+        freed = self._sweep() if self._store.directory.is_dir() else 0
+        used = self._used()
+        gone = [it.id for it in images if {*it.tags, *it.digests} <= {*names} and it.id not in used]
+        return Removed(tuple(name.familiar() for name in names), tuple(gone), freed)
+
+    def _sweep(self) -> int:
+        """Delete all files that no name and no task needs; return how many bytes they had."""
+        store = self._store
+        with locked_soon(store.directory / LOCK, WAIT_S) as is_alone:
+            if not is_alone:
+                return 0
+            store.uses.forget_ended()
+            in_use = (path for use in store.uses.current() for path in use.image.layers)
+            layers = {path.rpartition("/")[2] for path in in_use}
+            blobs = set[str]()
+            has_room = self._disk_used() <= FULL
+            for entry, _ in store.catalog.entries():
+                try:
+                    layers.update(store.layers_of(store.describe(entry)))
+                    with_layers = has_room or store.image(entry) is None  # to unpack it again
+                    blobs.update(store.blobs_of(entry, with_layers=with_layers))
+                except (ImageFailure, FileNotFoundError):
+                    store.catalog.remove(entry.reference)  # it is damaged: the next pull mends it
+            freed = sum(store.layers.remove(name) for name in store.layers.names() - layers)
+            if self._remove_interrupted_pulls():
+                freed += self._remove_blobs(blobs)
+            return freed
+
+    def _remove_interrupted_pulls(self) -> bool:
+        """Delete what interrupted pulls have left; return whether no pull is under way."""
+        is_quiet = True
+        for lock in (self._store.directory / "pulls").glob("*.lock"):
+            with locked_soon(lock) as is_alone:
+                if is_alone:
+                    remove_tree(lock.with_suffix(""), ignore_errors=True)
+                    lock.unlink()
+                is_quiet &= is_alone
+        return is_quiet
+
+    def _remove_blobs(self, needed: set[str]) -> int:
+        """Delete the other blobs; a pull that begins just now fetches again what it misses."""
+        freed = 0
+        for path in (self._store.directory / "blobs").glob("*/*"):
+            if f"{path.parent.name}:{path.name}" not in needed:
+                freed += path.stat().st_size
+                path.unlink()
+        return freed
+
+    def _disk_used(self) -> float:
+        disk = shutil.disk_usage(self._store.directory)
+        return disk.used / (disk.used + disk.free)

@@ -1,0 +1,151 @@
+"""Confines the helper processes that work inside the root of an image or a task.
+
+Start a helper with `helper_command` and an empty environment. It imports everything it needs, then
+calls `confine`, the only way in which helpers enter an untrusted root.
+
+Invariants after `confine`: the node's file system is not in the mount namespace, so no path leads
+to it (CVE-2018-15664). Neither Python nor the C library loads code from the new root
+(CVE-2019-14271). Only the requested capabilities and descriptors remain, and none can be regained.
+"""
+
+from __future__ import annotations
+
+import _locale  # `locale` imports `re`, which would enlarge the supervisor of every task
+import contextlib
+import errno
+import os
+import resource
+import sys
+import warnings
+from collections.abc import Callable, Collection
+from functools import partial
+
+from cluster.linux import syscalls
+from cluster.linux.syscalls import CLONE_NEWNS, MS_BIND, MS_NODEV, MS_NOEXEC, MS_NOSUID, MS_REC
+
+MEMORY_BYTES_MAX = 1024**3
+"""Address space of a helper."""
+ERROR_CHARS_MAX = 500
+FILE_CAPABILITIES = 0b11011
+"""CHOWN, DAC_OVERRIDE, FOWNER and FSETID.
+
+Not MKNOD, and not DAC_READ_SEARCH, with which open_by_handle_at(2) escapes from any root.
+"""
+CAP_SYS_ADMIN = 1 << 21
+CAP_SETFCAP = 1 << 31
+_STANDARD_STREAMS = (0, 1, 2)
+_PROGRAM = """\
+import sys
+sys.path.insert(0, sys.argv[1])
+sys.modules.update(pwd=None, grp=None)  # looking up a name loads NSS libraries
+from {module} import main
+main(*sys.argv[2:])
+"""
+
+Root = Callable[[], None]
+"""Changes the root of the process. See `image_root` and `task_root`."""
+
+
+def helper_command(module: str, *arguments: str) -> tuple[str, ...]:
+    """Return the command that calls `main(*arguments)` of a module in a new interpreter."""
+    packages = os.path.realpath(f"{os.path.realpath(__file__)}/../../..")
+    program = _PROGRAM.format(module=module)
+    return (sys.executable, "-I", "-S", "-X", "utf8", "-c", program, packages, *arguments)
+
+
+def image_root(directory: str, overlay: str = "", *, is_read_only: bool = False) -> Root:
+    """Return a root made of an image's files, mounted nodev, noexec and nosuid.
+
+    Args:
+        directory: The files, or the mount point if `overlay` is given.
+        overlay: Options of an overlay mount.
+        is_read_only: Whether to forbid changes.
+    """
+    return partial(_enter_image, directory, overlay, syscalls.MS_RDONLY if is_read_only else 0)
+
+
+def task_root(pid: int, *, changes_mounts: bool = False) -> Root:
+    """Return the root of a running task.
+
+    Args:
+        pid: A process of the task.
+        changes_mounts: Join the task's mount namespace, instead of a nodev and noexec copy of it.
+    """
+    return partial(_join_task if changes_mounts else _join_copy_of_task, pid)
+
+
+def confine(root: Root, capabilities: int, keep: Collection[int] = ()) -> None:
+    """Enter an untrusted root irreversibly. The process must have a single thread.
+
+    From here on, an uncaught exception prints one line to standard error.
+
+    Args:
+        root: The root to enter. It also becomes the working directory.
+        capabilities: Capabilities to retain; bit n is capability n.
+        keep: Descriptors to retain besides the standard streams.
+
+    Raises:
+        OSError: If a step fails. The process must then exit.
+    """
+    disable_code_loading()
+    resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
+    for descriptor in map(int, os.listdir("/proc/self/fd")):  # noqa: PTH208
+        if descriptor not in (*_STANDARD_STREAMS, *keep):
+            with contextlib.suppress(OSError):  # the listing's own is already closed
+                os.close(descriptor)
+    syscalls.set_undumpable()
+    syscalls.set_no_new_privileges()
+    root()
+    syscalls.set_capabilities(capabilities)
+
+
+def disable_code_loading() -> None:
+    """Stop Python from reading modules, codecs and source files for the rest of the process.
+
+    Tracebacks and warnings quote source files, and import the codec that such a file names.
+    """
+    _locale.setlocale(_locale.LC_ALL, "C")  # other locales load gconv libraries on demand
+    warnings.simplefilter("ignore")
+    sys.meta_path.clear()
+    sys.path.clear()
+    sys.tracebacklimit = 0
+    sys.excepthook = _print_error
+    sys.unraisablehook = lambda _: None
+
+
+def _print_error(kind: type[BaseException], error: BaseException, _traceback: object) -> None:
+    text = f"{kind.__name__}: {error}"[:ERROR_CHARS_MAX]
+    sys.stderr.write("".join(it if it.isprintable() else "?" for it in text) + "\n")
+
+
+def _enter_image(directory: str, overlay: str, flags: int) -> None:
+    flags |= MS_NODEV | MS_NOEXEC | MS_NOSUID
+    syscalls.unshare(CLONE_NEWNS)
+    syscalls.mount("none", "/", "", MS_REC | syscalls.MS_PRIVATE)
+    if overlay:
+        syscalls.mount("overlay", directory, "overlay", flags, overlay)
+    else:
+        syscalls.mount(directory, directory, "", MS_BIND | MS_REC)
+        syscalls.mount("none", directory, "", syscalls.MS_REMOUNT | MS_BIND | flags)
+    os.chdir(directory)
+    syscalls.pivot_root(".", ".")
+    syscalls.unmount(".", syscalls.MNT_DETACH)  # the old root, stacked on the new one
+    os.chdir("/")
+
+
+def _join_task(pid: int) -> None:
+    process = syscalls.pidfd_open(pid)
+    syscalls.setns(process, CLONE_NEWNS)
+    os.close(process)
+
+
+def _join_copy_of_task(pid: int) -> None:
+    """Join a nodev copy of the task's mounts: its device cgroup does not apply to helpers."""
+    _join_task(pid)
+    syscalls.unshare(CLONE_NEWNS)
+    try:
+        syscalls.make_nodev("/")
+        syscalls.make_noexec("/")
+    except OSError as error:
+        if error.errno != errno.ENOSYS:  # before Linux 5.12; `tar_stream` also checks file types
+            raise

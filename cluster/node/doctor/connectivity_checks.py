@@ -1,0 +1,249 @@
+"""Checks how this node gets on with the managers, and with each other node.
+
+Asks what the daemon knows already, and tries the ports: a request to each manager, a connection to
+each node's gossip port, datagrams of full size through the tunnels, a handshake in encrypted ones.
+Takes a second, and some more where there is trouble. The `judge_…` functions are pure.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Set as AbstractSet
+from ipaddress import IPv4Network
+from pathlib import Path
+
+from cluster.aio.task_group import TaskGroup
+from cluster.api.backend.interfaces import LocalTunnels, TunnelState
+from cluster.dispatch.client import ClientStats
+from cluster.dispatch.messages import ManagerAddress
+from cluster.model.assignment import NodeInfo
+from cluster.model.errors import ClusterError
+from cluster.model.finding import Finding, Verdict
+from cluster.model.ids import NodeId
+from cluster.node.member.agent import Agent
+from cluster.node.member.cluster_member import Member
+from dataplane.driver import Paths
+from dataplane.kernel import tailscale
+from dataplane.kernel.netns import run_in_namespace
+from gossip.peer import MemberView, State
+
+Judgement = tuple[str, Verdict, str]
+"""What was checked, and the result, as in a `Finding`."""
+
+CLOCKS_DIFFER_S, CLOCKS_DIFFER_S_MAX = 2.0, 10.0
+"""From where on that is worth a warning, and trouble: gossip calls clocks wrong then."""
+CONNECT_S = 2.0
+CONNECTIONS_MAX = 50
+"""That are tried at once."""
+HANDSHAKE_S, HANDSHAKE_POLL_S = 2.0, 0.1
+SESSION_S, SESSION_POLL_S = 2.0, 0.05
+
+
+async def check_cluster(
+    member: Member, hostname: str, device: str, now: Callable[[], float], namespace: Path | None
+) -> list[Finding]:
+    """Return how a member of a cluster, this node, gets on with all others.
+
+    device: that has this node's data-path address. now: Unix time.
+    namespace: see `NodeConfig.node_namespace`.
+    """
+    found = [
+        Finding(hostname, "cluster", Verdict.TROUBLE, error)
+        for error in (member.error, member.manager_error, member.trouble)
+        if error
+    ]
+    agent = member.agent
+    if agent is None:
+        return found
+    if not device:
+        text = (
+            f"none of this machine's interfaces has {member.record.address}. That is right behind "
+            "address translation, where this node does not reach others that are behind one as well"
+        )
+        found.append(Finding(hostname, "address", Verdict.WARNING, text))
+    found.append(Finding(hostname, *judge_session(await _wait_for_session(agent))))
+    if member.manager is not None and member.manager.raft_view().leader is None:
+        text = "they have no leader: start so many managers that more than half of them run"
+        found.append(Finding(hostname, "managers", Verdict.TROUBLE, text))
+    others = [node for node in agent.info.nodes if node.id != member.record.node]
+    views = {} if agent.peer is None else {view.node_id: view for view in agent.peer.members()}
+    alive = {n.id: n for n in others if n.id in views and views[n.id].state is State.ALIVE}
+    pool = IPv4Network(agent.info.gateway_pool)
+    blocked = await asyncio.to_thread(run_in_namespace, namespace, lambda: tailscale.dropping(pool))
+    found += [Finding(hostname, "firewall", Verdict.TROUBLE, text) for text in blocked]
+    await agent.driver.greet_tunnels()
+    async with TaskGroup() as group:
+        clocks = group.create_task(_ask_managers(agent, others, now))
+        streams = group.create_task(_try_streams(alive.values()))
+        measuring = group.create_task(agent.driver.measure_paths())
+        shaking = group.create_task(_wait_for_tunnels(agent, alive.keys()))
+    # Tailscale's rule also drops the replies to the path probes.
+    paths, tunnels = None if blocked else measuring.result(), shaking.result()
+    for node in others:
+        judged = [judge_member(node, views.get(node.id)), *clocks.result().get(node.id, ())]
+        if node.id in alive:
+            judged += judge_stream(node, is_open=streams.result()[node.id])
+            judged += judge_path(node, paths, agent.info.data_path_port, device)
+            judged += judge_tunnel(node, tunnels, agent.info.encrypted_path_port)
+        found += summarise(node.hostname, judged)
+    return found
+
+
+def summarise(hostname: str, judged: Iterable[Judgement]) -> list[Finding]:
+    """Return one finding for all that is well with a node, and one for each thing that is not."""
+    judged = list(judged)
+    found = [Finding(hostname, *each) for each in judged if each[1] is not Verdict.OK]
+    well = "; ".join(text for _, verdict, text in judged if verdict is Verdict.OK)
+    return [Finding(hostname, "link", Verdict.OK, well), *found] if well else found
+
+
+def judge_session(session: ClientStats) -> Judgement:
+    """Return whether this node has a manager."""
+    if session.manager is not None:
+        return "managers", Verdict.OK, "this node has a session with one"
+    if not session.last_error:
+        return "managers", Verdict.OK, "this node begins a session with one"
+    text = f"this node has a session with none, and goes on alone: {session.last_error}"
+    return "managers", Verdict.TROUBLE, text
+
+
+def judge_clock(ahead_s: float) -> Judgement:
+    """Return whether a manager's clock and this node's agree; ahead_s: the manager's."""
+    if abs(ahead_s) < CLOCKS_DIFFER_S:
+        return "clock", Verdict.OK, "its clock agrees"
+    verdict = Verdict.WARNING if abs(ahead_s) < CLOCKS_DIFFER_S_MAX else Verdict.TROUBLE
+    direction = "ahead of" if ahead_s > 0 else "behind"
+    text = (
+        f"its clock is {abs(ahead_s):.0f} s {direction} this node's. Where it is wrong, as root: "
+        "`timedatectl set-ntp true`, or install chrony"
+    )
+    return "clock", verdict, text
+
+
+def judge_member(node: NodeInfo, view: MemberView | None) -> Judgement:
+    """Return whether a node answers this one."""
+    way = _let_through("udp", node.gossip_port)
+    if view is None or view.state in (State.DEAD, State.LEFT):
+        text = f"does not answer. There: start the machine, or `hivewire daemon`; {way}"
+        return "gossip", Verdict.TROUBLE, text
+    if view.state is State.SUSPECT:
+        return "gossip", Verdict.WARNING, "has not answered for some seconds"
+    if view.is_relay_only:
+        text = f"answers other nodes, and not this one. Here and there: {way}"
+        return "gossip", Verdict.TROUBLE, text
+    if view.round_trip_s is None:
+        return "gossip", Verdict.OK, "lives"
+    return "gossip", Verdict.OK, f"answers in {view.round_trip_s * 1000:.1f} ms"
+
+
+def judge_stream(node: NodeInfo, *, is_open: bool) -> list[Judgement]:
+    """Return what is wrong with a node's gossip port for streams."""
+    if is_open:
+        return []
+    text = f"takes no connections for gossip. There: {_let_through('tcp', node.gossip_port)}"
+    return [("gossip", Verdict.TROUBLE, text)]
+
+
+def judge_path(node: NodeInfo, paths: Paths | None, port: int, device: str) -> list[Judgement]:
+    """Return what the way to a node carries, if that was measured."""
+    if paths is None or node.index not in paths.longest:
+        return []
+    longest = paths.longest[node.index]
+    if longest >= paths.wanted:
+        return [("data", Verdict.OK, f"{longest} bytes pass")]
+    if longest:
+        mend = f"ip link set {device or 'DEVICE'} mtu {longest}"
+        text = (
+            f"datagrams of {longest} bytes pass, and none of {paths.wanted}: large packets are cut "
+            f"or lost. As root, here and likewise there: `{mend}`"
+        )
+    else:
+        text = (
+            "nothing comes back through the tunnel: networks and published ports do not reach it. "
+            f"Here and there: {_let_through('udp', port)}; and let pings through. "
+            "`hivewire doctor` there may name the rule that drops them"
+        )
+    return [("data", Verdict.TROUBLE, text)]
+
+
+def judge_tunnel(node: NodeInfo, tunnels: LocalTunnels | None, port: int) -> list[Judgement]:
+    """Return whether encrypted networks reach a node, if it shares any with this one."""
+    if tunnels is None or node.id not in tunnels.by_node:
+        return []
+    state = tunnels.state(node.id)
+    if state is TunnelState.OPEN:
+        return [("encryption", Verdict.OK, "the encrypted tunnel is open")]
+    since = "ever" if state is TunnelState.SILENT else "any more"
+    text = (
+        f"no handshake with node {node.hostname} {since}: encrypted networks do not reach it. "
+        f"Here and there: {_let_through('udp', port)}"
+    )
+    return [("encryption", Verdict.TROUBLE, text)]
+
+
+def _let_through(protocol: str, port: int) -> str:
+    """Return how to open a port."""
+    command = f"iptables -I INPUT -p {protocol} --dport {port} -j ACCEPT"
+    name = f"{port}/{protocol}"
+    return f"let {name} through the firewalls, as with `{command}` or `ufw allow {name}`"
+
+
+async def _wait_for_session(agent: Agent) -> ClientStats:
+    """Return how the session is, once it is there or had time to be: each join begins two."""
+    for _ in range(int(SESSION_S / SESSION_POLL_S)):
+        if agent.client.stats().manager is not None:
+            break
+        await asyncio.sleep(SESSION_POLL_S)
+    return agent.client.stats()
+
+
+async def _ask_managers(
+    agent: Agent, others: Iterable[NodeInfo], now: Callable[[], float]
+) -> Mapping[NodeId, list[Judgement]]:
+    """Return what other managers' ports and clocks are like."""
+
+    async def ask(node: NodeInfo) -> list[Judgement]:
+        try:
+            # Whole seconds are told: in the middle, half a second is missing.
+            theirs = await agent.ask_time(ManagerAddress(node.id, node.manager_address)) + 0.5
+        except ClusterError as error:
+            port = int(node.manager_address.rpartition(":")[2])
+            text = f"{error}. There: start `hivewire daemon`; {_let_through('tcp', port)}"
+            return [("managers", Verdict.TROUBLE, text)]
+        return [judge_clock(theirs - now())]
+
+    async with TaskGroup() as group:
+        asked = {n.id: group.create_task(ask(n)) for n in others if n.manager_address}
+    return {node: task.result() for node, task in asked.items()}
+
+
+async def _try_streams(nodes: Iterable[NodeInfo]) -> Mapping[NodeId, bool]:
+    """Return whose gossip ports take connections."""
+    room = asyncio.Semaphore(CONNECTIONS_MAX)
+
+    async def connects(node: NodeInfo) -> bool:
+        try:
+            async with room, asyncio.timeout(CONNECT_S):
+                _, writer = await asyncio.open_connection(node.address, node.gossip_port)
+        except (OSError, TimeoutError):
+            return False
+        writer.close()
+        return True
+
+    async with TaskGroup() as group:
+        tried = {node.id: group.create_task(connects(node)) for node in nodes}
+    return {node: task.result() for node, task in tried.items()}
+
+
+async def _wait_for_tunnels(agent: Agent, alive: AbstractSet[NodeId]) -> LocalTunnels | None:
+    """Return how the encrypted tunnels are once all nodes that live had time to answer."""
+    tunnels = await agent.tunnels()
+    for _ in range(int(HANDSHAKE_S / HANDSHAKE_POLL_S)):
+        if tunnels is None or all(
+            tunnels.state(node) is TunnelState.OPEN for node in tunnels.by_node.keys() & alive
+        ):
+            break
+        await asyncio.sleep(HANDSHAKE_POLL_S)
+        tunnels = await agent.tunnels()
+    return tunnels

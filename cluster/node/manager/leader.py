@@ -1,0 +1,149 @@
+"""The control loops of the manager that leads: pure decisions, run by `cluster.aio.reconcile`."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from random import Random
+
+from cluster.aio.fault_barrier import FaultBarrier
+from cluster.aio.reconcile import RETRY_AFTER_S, reconcile
+from cluster.aio.task_group import TaskGroup
+from cluster.allocation.tokens import SECRET_BYTES
+from cluster.ca.authority import new_join_tokens
+from cluster.control.certificates import allocation_key, ca_rotation
+from cluster.control.incremental import IncrementalBatch
+from cluster.control.liveness import Evidence, LivenessMonitor
+from cluster.control.volume_moves import Leases
+from cluster.model.errors import Unavailable
+from cluster.state.changes import Change
+from cluster.state.snapshot import Snapshot
+from cluster.store.proposer import Proposer
+from cluster.store.replica import Replica
+
+logger = logging.getLogger(__name__)
+
+LIVENESS_PERIOD_S = 0.5
+"""Seconds between two looks at the heartbeats."""
+LIVENESS_REST_S = 0.1
+"""Least time between two writes of node states, which workers can provoke."""
+
+
+class Leader:
+    """Runs the loops while this manager leads; cancelled when it does not."""
+
+    def __init__(
+        self,
+        *,
+        replica: Replica,
+        proposer: Proposer,
+        evidence: Callable[[float], Evidence],
+        clock: Callable[[], float],
+        rng: Random,
+    ) -> None:
+        """Get ready.
+
+        evidence: when this leader began (unix seconds) -> what is known of the nodes' lives.
+        clock: unix time, seconds. rng: a source of secrets, too: a `SystemRandom` or as good.
+        """
+        self._replica = replica
+        self._proposer = proposer
+        self._evidence = evidence
+        self._clock = clock
+        self._rng = rng
+        self._alive: tuple[object, float] = (None, 0.0)
+        """The nodes that were last looked at for their heartbeats, and when, unix seconds."""
+
+    async def run(self) -> None:
+        """Lead until cancelled. The replica must have all that was committed before."""
+        monotonic = asyncio.get_running_loop().time
+        begun = monotonic()
+        logger.info("leading: index=%d", self._replica.snapshot().index)
+        tasks = IncrementalBatch(self._rng, FaultBarrier("control"))
+        monitor = LivenessMonitor()
+        leases = Leases()
+
+        def decide_liveness(snapshot: Snapshot) -> Sequence[Change]:
+            now = self._clock()
+            nodes, looked_at = self._alive
+            if snapshot.nodes is nodes and 0 <= now - looked_at < LIVENESS_PERIOD_S:
+                return ()  # a task has changed
+            self._alive = (snapshot.nodes, now)
+            started_at = now - (monotonic() - begun)  # the wall clock may have been set since
+            return monitor.decide(snapshot, self._evidence(started_at), now)
+
+        with (
+            self._replica.watch() as tasks_changed,
+            self._replica.watch() as nodes_changed,
+            self._replica.watch() as keys_changed,
+            self._replica.watch() as moves_changed,
+        ):
+            async with TaskGroup() as group:
+                group.create_task(
+                    reconcile(
+                        "tasks",
+                        tasks_changed,
+                        self._replica.snapshot,
+                        lambda snapshot: tasks.decide(snapshot, self._clock()),
+                        self._commit_tasks,
+                        next_look_s=lambda snapshot: tasks.next_wakeup(snapshot, self._clock()),
+                    )
+                )
+                group.create_task(
+                    reconcile(
+                        "liveness",
+                        nodes_changed,
+                        self._replica.snapshot,
+                        decide_liveness,
+                        self._proposer.propose,
+                        next_look_s=lambda _: LIVENESS_PERIOD_S,
+                        rest_s=lambda: LIVENESS_REST_S,
+                    )
+                )
+                group.create_task(
+                    reconcile(
+                        "keys",
+                        keys_changed,
+                        self._replica.snapshot,
+                        self._decide_keys,
+                        self._proposer.propose,
+                    )
+                )
+                group.create_task(
+                    reconcile(
+                        "volume moves",
+                        moves_changed,
+                        self._replica.snapshot,
+                        lambda snapshot: leases.expire(snapshot, monotonic()),
+                        self._proposer.propose,
+                        next_look_s=lambda it: LIVENESS_PERIOD_S if it.moves else None,
+                    )
+                )
+
+    async def _commit_tasks(self, changes: Sequence[Change]) -> None:
+        """Commit a decision, and do not return while its outcome is unknown.
+
+        A proposal that timed out may still be committed. Deciding again before that would create
+        and assign a second task for the same slot. Once a later proposal of this manager is
+        applied, an earlier one has been applied or never will be (`consensus.sessions`).
+        """
+        try:
+            await self._proposer.propose(changes)
+        except Unavailable as error:
+            logger.warning("task changes not confirmed, waiting for consensus: error=%s", error)
+            while True:
+                with suppress(Unavailable):
+                    await self._proposer.propose([])
+                    return
+                await asyncio.sleep(RETRY_AFTER_S)
+
+    def _decide_keys(self, snapshot: Snapshot) -> Sequence[Change]:
+        if rotation := ca_rotation.decide(snapshot, new_join_tokens):
+            logger.info("the next step of replacing the root certificate")
+            return rotation
+        missing = allocation_key.decide(snapshot, self._rng.randbytes(SECRET_BYTES))
+        if missing:
+            logger.info("allocation key made")
+        return missing

@@ -1,0 +1,404 @@
+"""A manager's part of a node: consensus, port 2377, sessions, and the loops while it leads."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from random import Random
+
+from cluster.aio.task_group import TaskGroup
+from cluster.api.backend.interfaces import Backend, RaftView, Reachability
+from cluster.api.docker_json.run_spec import validate_container
+from cluster.api.engine.events import Events
+from cluster.api.server import make_reading_app
+from cluster.ca.certificates import PeerIdentity
+from cluster.ca.tls import TlsContexts
+from cluster.consensus.bootstrap import Bootstrap, InitialState, Join
+from cluster.consensus.config import RaftConfig
+from cluster.consensus.node import NodeStats, RaftNode
+from cluster.consensus.storage.reserve import ReservedDirectory
+from cluster.control.liveness import Evidence
+from cluster.dispatch import messages
+from cluster.dispatch.admission import INDEX_MAX, Admission, host_port
+from cluster.dispatch.handlers import Endpoints
+from cluster.dispatch.listener import ControlPort, PortStats
+from cluster.dispatch.logs import LogPages
+from cluster.dispatch.manager_client import Peers
+from cluster.dispatch.messages import LogRecord, ManagerAddress
+from cluster.dispatch.requests import LogQuery, SightingReport
+from cluster.dispatch.reverse_tunnel import DialBacks, NodeConnector
+from cluster.dispatch.server import ServerStats, SessionServer
+from cluster.model.errors import ClusterError, Unavailable
+from cluster.model.ids import NodeId, TaskId
+from cluster.model.logs import LogOptions
+from cluster.node.manager.acme_certificates import WebCertificates
+from cluster.node.manager.leader import Leader
+from cluster.node.manager.leader_health import FollowerContact
+from cluster.node.manager.voter_cleanup import take_votes_back
+from cluster.node.process import open_files
+from cluster.node.process.fd_limits import Budget
+from cluster.node.storage.bootstrap import (
+    RAFT_DIRECTORY,
+    data_key,
+    forget_bootstrap,
+    load_bootstrap,
+)
+from cluster.node.storage.keystore import Vault
+from cluster.node.storage.state_file import MembershipRecord
+from cluster.state.snapshot import Snapshot
+from cluster.store.proposer import Proposer
+from cluster.store.replica import Replica
+
+logger = logging.getLogger(__name__)
+
+RAFT_JOIN_RETRY_S = 0.5
+LOCK_LOOK_S = 1.0
+"""Least time between two looks at the cluster's unlock key."""
+MAX_LOG_TASKS = 1000
+"""Tasks whose output one request may read."""
+QUORUM_LOSS_S = 10.0
+"""Time without a leader that is too long for an ordinary election."""
+QUORUM_RECOVERY_S = 20.0
+"""Time after a loss of quorum in which a new leader marks the missing nodes DOWN."""
+DISK_WAIT_S_MAX = 1.0
+"""A manager whose log waits longer for the disk learns nothing of what the leader decides."""
+
+
+@dataclass(frozen=True, slots=True)
+class ManagerStats:
+    """What the parts of a manager count, and the state that it has."""
+
+    raft: NodeStats
+    port: PortStats
+    sessions: ServerStats
+    state: Snapshot
+
+
+class Manager:
+    """One manager. `run` it; everything else may be used once `ready` is set."""
+
+    def __init__(
+        self,
+        *,
+        vault: Vault,
+        record: MembershipRecord,
+        descriptors: Budget,
+        contexts: TlsContexts,
+        peers: Peers,
+        dead: Callable[[], Collection[NodeId]],
+        unseen: Callable[[], Collection[NodeId]],
+        locate: Callable[[str], str],
+        clock: Callable[[], float],
+        rng: Random,
+        backend: Backend,
+    ) -> None:
+        """Restore the replicated state from disk.
+
+        dead, unseen: see `Evidence`. locate: host where a node may be that is not
+        where it was. clock: unix time, seconds. backend: answers what workers may ask of the API.
+
+        Raises:
+            StorageFailure: the log is damaged.
+        """
+        self._vault = vault
+        self._data_root = vault.root
+        self._record = record
+        self._peers = peers
+        self._dead = dead
+        self._unseen = unseen
+        self._had_leader_at = asyncio.get_running_loop().time()
+        self._recovering_until = 0.0
+        self._clock = clock
+        self._rng = rng
+        self.ready = asyncio.Event()
+        """Set once this manager has a vote and has caught up."""
+        self.replica = Replica()
+        directory = vault.root / RAFT_DIRECTORY
+        disk = ReservedDirectory(directory)
+        self.raft = RaftNode(
+            node_id=record.node,
+            cluster_id=record.cluster,
+            directory=disk,
+            config=disk.fit(RaftConfig()),
+            address=(record.address, record.control_port),
+            machine=self.replica,
+            client_context=lambda: contexts.raft,
+            data_key=data_key(vault),
+            initial=self._initial(directory),
+            rng=rng,
+            locate=locate,
+        )
+        self.proposer = Proposer(self.raft)
+        if descriptors.sessions < INDEX_MAX:
+            logger.warning("serves %d nodes at most; %s", descriptors.sessions, open_files.MEND)
+        admission = Admission(
+            replica=self.replica,
+            propose=self.proposer.propose,
+            has_vote=lambda node: node in self.raft.members(),
+            clock=clock,
+            rng=rng,
+        )
+        self.sessions = SessionServer(
+            replica=self.replica,
+            propose=self.proposer.propose,
+            forward=self._report_to_leader,
+            clock=clock,
+            rng=rng,
+            sessions_max=descriptors.sessions,
+        )
+        self._hearing = FollowerContact(
+            others=lambda: self.raft.members().keys() - {record.node},
+            reporting=self.sessions.reporting,
+            hand_over=self.raft.transfer_leadership,
+        )
+        self._events = Events(backend)
+        dial_backs = DialBacks(self.sessions.ask_to_dial_back)
+        self.nodes = NodeConnector(dial_backs, self._reachable_managers, peers.connect_through)
+        endpoints = Endpoints(
+            cluster=record.cluster,
+            replica=self.replica,
+            admission=admission,
+            sessions=self.sessions,
+            dial_backs=dial_backs,
+            raft_join=self._let_into_raft,
+            read_barrier=self.raft.read_barrier,
+            has_caught_up=self.ready.is_set,
+            clock=clock,
+            propose=self.proposer.propose,
+            validate_container=validate_container,
+            api=make_reading_app(backend, self._events),
+        )
+        self._port = ControlPort(
+            context=contexts.server,
+            application=endpoints.application(),
+            raft=self.raft.protocol_factory,
+            replica=self.replica,
+            cluster=record.cluster,
+            clock=clock,
+            limits=descriptors.port,
+        )
+        self.admission = admission
+
+    async def run(self) -> None:
+        """Manage until cancelled.
+
+        Raises:
+            StorageFailure: the disk failed: the process must end, so that another one leads.
+            OSError: the control port cannot be opened.
+        """
+        host, _, port = self._record.listen.rpartition(":")
+        await self._port.open(host.strip("[]"), int(port))
+        try:
+            async with TaskGroup() as group:
+                group.create_task(self._port.run())
+                group.create_task(self.raft.run())
+                group.create_task(self.sessions.run())
+                group.create_task(self.nodes.run())
+                group.create_task(self._events.run())
+                group.create_task(self._lead())
+                await self._become_member()
+                self.ready.set()
+                await self._keep_lock()
+        finally:
+            await self._port.close()
+
+    def stats(self) -> ManagerStats:
+        """Return what is counted."""
+        return ManagerStats(
+            raft=self.raft.stats(),
+            port=self._port.stats(),
+            sessions=self.sessions.stats(),
+            state=self.replica.snapshot(),
+        )
+
+    def raft_view(self) -> RaftView:
+        """Return the consensus group as this manager sees it."""
+        stats = self.raft.stats()
+        connected = set(stats.mesh.sessions_out) | {self._record.node}
+        return RaftView(
+            leader=NodeId(self.raft.leader_id) if self.raft.leader_id else None,
+            reachability={
+                NodeId(member): (
+                    Reachability.REACHABLE if member in connected else Reachability.UNREACHABLE
+                )
+                for member in self.raft.members()
+            },
+        )
+
+    async def has_others(self) -> bool:
+        """Return whether it is part of a majority of several managers; waits to find out."""
+        if len(self.raft.members()) <= 1:
+            return False
+        try:
+            await self.raft.read_barrier()
+        except Unavailable:
+            return False
+        return True
+
+    async def logs(self, tasks: Sequence[TaskId], options: LogOptions) -> AsyncGenerator[LogRecord]:
+        """Yield the output of tasks from whichever nodes they run on."""
+        wanted = tuple(tasks[:MAX_LOG_TASKS])
+        known = self.replica.snapshot().tasks
+        placed = [(t, node) for t in wanted if t in known and (node := known[t].node) is not None]
+        query = LogQuery(wanted, options)
+        others = [self._logs_of(manager, query) for manager in self._other_managers()]
+        async with contextlib.aclosing(self.sessions.logs.read(placed, options, others)) as pages:
+            async for page in pages:
+                for record in page:
+                    yield record
+
+    async def _logs_of(self, manager: ManagerAddress, query: LogQuery) -> LogPages:
+        try:
+            async with contextlib.aclosing(self._peers.logs(manager, query)) as pages:
+                async for page in pages:
+                    yield page
+        except (ClusterError, messages.MalformedMessage) as error:
+            logger.info("no logs from manager: node=%s error=%s", manager.node, error)
+
+    def _other_managers(self) -> list[ManagerAddress]:
+        return [
+            ManagerAddress(NodeId(node), host_port(*address))
+            for node, address in self.raft.members().items()
+            if node != self._record.node
+        ]
+
+    def _reachable_managers(self) -> list[ManagerAddress]:
+        connected = self.raft.stats().mesh.sessions_out
+        return [manager for manager in self._other_managers() if manager.node in connected]
+
+    def _initial(self, directory: Path) -> InitialState | None:
+        if any(directory.iterdir()):
+            return None
+        if load_bootstrap(self._data_root):
+            return Bootstrap()
+        return Join({str(node): _split(address) for node, address in self._record.managers})
+
+    async def _become_member(self) -> None:
+        """Return once this manager has a vote, its own state, and a leader above it."""
+        while not await self._has_vote():
+            try:
+                await self._ask_for_vote()
+                await self.raft.read_barrier()
+                break
+            except ClusterError as error:
+                logger.info("not a voting manager yet, will retry: error=%s", error)
+                await asyncio.sleep(RAFT_JOIN_RETRY_S)
+        first = load_bootstrap(self._data_root)
+        if first:
+            if self.replica.snapshot().cluster is None:
+                await self.proposer.propose(first)
+            forget_bootstrap(self._data_root)
+
+    async def _keep_lock(self) -> None:
+        """Seal this node's secrets as the cluster wishes, from when it knows that."""
+        with self.replica.watch() as changed:
+            while True:
+                changed.clear()
+                cluster = self.replica.snapshot().cluster
+                try:
+                    self._vault.lock_with(cluster.unlock_key if cluster else b"")
+                except OSError as error:
+                    logger.warning("secrets not sealed anew, will retry: error=%s", error)
+                await asyncio.sleep(LOCK_LOOK_S)
+                await changed.wait()
+
+    async def _has_vote(self) -> bool:
+        """Return whether this manager votes; what its own log says may be over."""
+        if not self.raft.is_member:
+            return False
+        try:
+            await self.raft.read_barrier()
+        except ClusterError as error:
+            logger.info("no majority of managers yet: error=%s", error)
+            return False
+        return True
+
+    async def _ask_for_vote(self) -> None:
+        own = host_port(self._record.address, self._record.control_port)
+        refusals: list[str] = []
+        for node, address in self._record.managers:
+            if node == self._record.node:
+                continue
+            try:
+                await self._peers.raft_join(ManagerAddress(node, address), own)
+            except ClusterError as error:
+                refusals.append(str(error))
+            else:
+                return
+        raise Unavailable("; ".join(refusals) or "no manager is known")
+
+    async def _let_into_raft(
+        self, identity: PeerIdentity, address: str
+    ) -> tuple[ManagerAddress, ...]:
+        await self.raft.add_member(identity.node, _split(address))
+        return tuple(
+            ManagerAddress(NodeId(node), host_port(*where))
+            for node, where in self.raft.members().items()
+        )
+
+    async def _report_to_leader(self, report: SightingReport) -> None:
+        leader, now = self.raft.leader_id, asyncio.get_running_loop().time()
+        if now - self._had_leader_at >= QUORUM_LOSS_S:
+            self._recovering_until = now + QUORUM_RECOVERY_S
+        if leader is None:
+            raise Unavailable("there is no leader to report to")
+        self._had_leader_at = now
+        if self.raft.disk_wait_s > DISK_WAIT_S_MAX:
+            raise Unavailable("the disk of this manager does not answer")
+        address = self.raft.members().get(leader)
+        if leader != self._record.node and address is not None:
+            manager = ManagerAddress(NodeId(leader), host_port(*address))
+            await self._peers.report_sightings(manager, report)
+
+    async def _lead(self) -> None:
+        """Run the leader's loops whenever this manager leads."""
+        with self.raft.watch_leadership() as changed:
+            while True:
+                changed.clear()
+                if self.raft.is_leader:
+                    term = self.raft.term
+                    async with TaskGroup() as group:
+                        leading = group.create_task(self._run_leader())
+                        hearing = group.create_task(self._hearing.lead())
+                        while self.raft.is_leader and self.raft.term == term:
+                            await changed.wait()
+                            changed.clear()
+                        leading.cancel()
+                        hearing.cancel()
+                    logger.info("no longer leading: term=%d", term)
+                else:
+                    await changed.wait()
+
+    async def _run_leader(self) -> None:
+        while True:
+            try:
+                await self.raft.read_barrier()
+                break
+            except Unavailable:
+                logger.info("leader without a majority yet: term=%d", self.raft.term)
+        leader = Leader(
+            replica=self.replica,
+            proposer=self.proposer,
+            evidence=self._evidence,
+            clock=self._clock,
+            rng=self._rng,
+        )
+        async with TaskGroup() as group:
+            group.create_task(leader.run())
+            group.create_task(WebCertificates(self.replica, self.proposer, self._clock).run())
+            group.create_task(take_votes_back(self.replica, self.raft))
+
+    def _evidence(self, started_at: float) -> Evidence:
+        # No leader saw the nodes fall silent during a loss of quorum, so it counts as a cold start.
+        is_recovering = asyncio.get_running_loop().time() < self._recovering_until
+        unseen = self.replica.snapshot().nodes if is_recovering else self._unseen()
+        return Evidence(started_at, self.sessions.sightings(), self._dead(), unseen)
+
+
+def _split(address: str) -> tuple[str, int]:
+    host, _, port = address.rpartition(":")
+    return host.strip("[]"), int(port)

@@ -1,0 +1,549 @@
+"""The agent of every node, manager or not: session, gossip, tasks and data plane."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import platform
+from collections.abc import AsyncGenerator, Callable
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from random import Random
+
+from cluster.agent.state_file import StateFile
+from cluster.agent.worker import Worker, WorkerStats
+from cluster.aio.task_group import TaskGroup
+from cluster.api.backend.agent_view import AgentView
+from cluster.api.backend.interfaces import LocalGossip, LocalTasks, LocalTunnels
+from cluster.ca.tls import TlsContexts, node_of_untrusted
+from cluster.control.standalone import ContainerRequest
+from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
+from cluster.dispatch.admission import host_port
+from cluster.dispatch.assignments import managers_in
+from cluster.dispatch.channel import Channel
+from cluster.dispatch.client import ClientStats, SessionClient
+from cluster.dispatch.http_client import Reply
+from cluster.dispatch.manager_client import Peers
+from cluster.dispatch.messages import LogRecord, ManagerAddress, Registration
+from cluster.images.store import ImageStore
+from cluster.model.assignment import Assignment, ClusterInfo
+from cluster.model.errors import ClusterError, NotFound, Unavailable
+from cluster.model.ids import NodeId, TaskId
+from cluster.model.logs import LogOptions
+from cluster.model.node import NodeDescription
+from cluster.model.task import TaskStatus
+from cluster.node.member.addresses import is_translated
+from cluster.node.member.conditions import ConditionMonitor, ConditionStats
+from cluster.node.member.https_proxy import EdgeStats, WebEdge
+from cluster.node.process.boot import boot_id
+from cluster.node.storage import gossip_keys
+from cluster.node.storage.config import NodeConfig, Profile
+from cluster.node.storage.keystore import Vault
+from cluster.node.storage.state_file import MembershipRecord
+from cluster.runtime.base import RuntimeFailure
+from cluster.runtime.cgroups import Cgroups
+from cluster.runtime.supervised import SupervisedRuntime
+from cluster.volumes.mounts import TaskMounts
+from cluster.volumes.store import VolumeStore
+from dataplane.dns.server import (
+    DnsStats,
+    Sockets,
+    open_listening_sockets,
+)
+from dataplane.dns.sidecar.controller import Keeper
+from dataplane.driver import DriverStats
+from dataplane.ingress.client import edge_ports
+from dataplane.kernel.counters import KernelMeter
+from dataplane.kernel.driver import KernelDriver
+from dataplane.kernel.names import RESOLVER_LISTENER
+from dataplane.kernel.uplink import own_addresses
+from dataplane.plan import NodePlan
+from gossip.core import GossipConfig
+from gossip.peer import Peer, PeerStats, State
+
+logger = logging.getLogger(__name__)
+
+WORKER_DIRECTORY = "worker"
+TASKS_DIRECTORY = "tasks"
+LOCAL_PROBE_S = 0.4
+"""Daemons that share a machine's processor probe each other less often than `local` would."""
+RESTART_S = 2.5
+"""A daemon that is back within this has not been dead for anybody, and stays READY. On one
+machine that many daemons share, a restart takes longer than a probe can tell."""
+LOCAL_SUSPICION_MULTIPLIER_MAX = 3
+REGISTER_AGAIN_S = 10.0
+"""Least time between two registrations for news of the machine: each is a write to Raft."""
+KEEPALIVE_S = 25
+"""Behind address translation, which forgets in 30 s at the earliest (WireGuard's advice)."""
+INVALIDATE_S = 60.0
+"""Between two times that the driver takes nothing for granted (see `Driver.invalidate`)."""
+HOST_ANSWER_S = 1.0
+"""How long the host of a dead daemon may take to refuse a connection."""
+FIRST_RECORDS_S = 2.0
+"""Longest wait of a restarted daemon for its tasks before it speaks to the others."""
+FIRST_RECORDS_POLL_S = 0.01
+
+
+@dataclass(frozen=True, slots=True)
+class AgentStats:
+    """What the parts of an agent count."""
+
+    session: ClientStats
+    driver: DriverStats
+    dns: DnsStats
+    edge: EdgeStats
+    conditions: ConditionStats
+    gossip: PeerStats | None
+    """None, here and below: a manager has not told the cluster's facts yet."""
+    worker: WorkerStats | None
+
+
+class Agent:
+    """One node's agent. `run` it."""
+
+    def __init__(
+        self,
+        *,
+        config: NodeConfig,
+        vault: Vault,
+        record: MembershipRecord,
+        describe: Callable[[], NodeDescription],
+        cgroups: Cgroups,
+        images: ImageStore,
+        volumes: VolumeStore,
+        contexts: TlsContexts,
+        peers: Peers,
+        on_facts: Callable[[ClusterInfo], None],
+        clock: Callable[[], float],
+        rng: Random,
+    ) -> None:
+        """Get ready; nothing runs yet.
+
+        describe: says what this machine is, as of now. on_facts: is told the cluster's facts.
+        """
+        self._config = config
+        self._record = record
+        self._contexts = contexts
+        self._peers = peers
+        self._has_news = asyncio.Event()
+        """There is more to say at registration than was said."""
+        self._trouble = ""
+        """Why the others cannot reach this node; empty: they can."""
+        self._on_facts = on_facts
+        self._clock = clock
+        self._rng = rng
+        self._known_managers = record.managers
+        self.runtime = SupervisedRuntime(
+            config.data_root / TASKS_DIRECTORY,
+            images=images,
+            mounts=TaskMounts(volumes, socket=config.api_socket, private=config.private),
+            hidden=config.private,
+            shared=config.shared,
+            is_host_writable=config.is_host_writable,
+            cgroups=cgroups,
+        )
+        self.driver = KernelDriver(
+            config.run_root,
+            node=config.node_namespace,
+            keepalive_s=KEEPALIVE_S if is_translated(record.address, own_addresses()) else 0,
+            on_new_key=self._has_news.set,
+        )
+        self._gossip_keys = gossip_keys.load(vault)
+        self._companion = Keeper(config.run_root, self._open_resolver)
+        self._edge = WebEdge(config.run_root, config.node_namespace)
+        self._info: asyncio.Future[ClusterInfo] = asyncio.get_running_loop().create_future()
+        remembered = StateFile(self._worker_directory).load()
+        if remembered.info is not None:
+            self._info.set_result(remembered.info)
+        self._boot_id = boot_id(config.run_root)
+        self.has_rebooted = remembered.predates(self._boot_id)
+        self._is_restart = remembered.assignment is not None
+        self.info = remembered.info or ClusterInfo(record.cluster)
+        """The cluster's facts, as a manager told them last."""
+        self._network_names = _network_names(remembered.assignment or Assignment())
+        self._running = asyncio.Event()
+        self.peer: Peer | None = None
+        self.worker: Worker | None = None
+        self.monitor = ConditionMonitor(config.data_root, config.node_namespace)
+        self.client = SessionClient(
+            agent=self,
+            connect=self._open_session,
+            registration=lambda: Registration(
+                description=replace(
+                    describe(),
+                    tunnel_key=self.driver.tunnel_key,
+                    gossip_key=self._gossip_keys.public,
+                    conditions=self.monitor.stats.conditions,
+                ),
+                address=record.address,
+                gossip_port=config.gossip_port,
+                data_address=record.data_address,
+                control_port=record.control_port,
+            ),
+            managers=[ManagerAddress(node, address) for node, address in record.managers],
+            rng=rng,
+        )
+        self._session: asyncio.Task[None] | None = None
+        self._manager: ManagerAddress | None = None
+        """Where the latest session was opened."""
+        self._disconnected_at: float | None = clock()
+        self.has_session = asyncio.Event()
+        """Set once a manager has told this node what it is to run."""
+
+    async def run(self) -> None:
+        """Take part until cancelled; tasks run on afterwards."""
+        async with TaskGroup() as group:
+            self._session = group.create_task(self.client.run())
+            group.create_task(self.monitor.run(self.client.report_conditions))
+            info = await self._info
+            peer = self._make_peer()
+            worker = self._make_worker(peer)
+            self.peer, self.worker = peer, worker
+            self._tell(info)
+            group.create_task(self._companion.run())
+            group.create_task(self._edge.run())
+            group.create_task(worker.run())
+            group.create_task(self.runtime.watch_disk())
+            group.create_task(self.driver.run())
+            group.create_task(self._invalidate())
+            group.create_task(self._register_again())
+            group.create_task(self.driver.warn_of_unconfined_speaker())
+            if self._is_restart:
+                await _wait_until_published(worker)
+            group.create_task(
+                peer.run(
+                    ("0.0.0.0", self._config.gossip_port),  # noqa: S104  (identity is the key)
+                    (self._record.address, self._config.gossip_port),
+                )
+            )
+            self._running.set()
+
+    async def set_trouble(self, reason: str) -> None:
+        """Take why the others cannot reach this node; empty: they can.
+
+        It has no session meanwhile: the managers must not take it for ready.
+        """
+        self._trouble = reason
+        if reason:
+            await self.client.hang_up()
+
+    def announce(self) -> None:
+        """Register again soon: there is more to say of this node."""
+        self._has_news.set()
+
+    async def close(self) -> None:
+        """Let go of everything without touching what runs."""
+        await self.driver.close()
+        await self.runtime.close()
+
+    async def leave(self) -> None:
+        """Stop every task, take the data plane down and say goodbye.
+
+        The session ends first: managers that heard of stopped tasks would assign new ones here.
+        """
+        if self._session is not None:
+            self._session.cancel()
+        if self._info.done():
+            # It starts with what it remembers, tasks included: they are to be stopped as well.
+            await self._running.wait()
+        if self.worker is not None:
+            await self.worker.leave()
+        if self.peer is not None:
+            await self.peer.leave()
+
+    def dead_nodes(self) -> frozenset[NodeId]:
+        """Return the nodes that gossip has declared dead."""
+        if self.peer is None:
+            return frozenset()
+        gone = (State.DEAD, State.LEFT)
+        return frozenset(NodeId(m.node_id) for m in self.peer.members() if m.state in gone)
+
+    def unseen_nodes(self) -> frozenset[NodeId]:
+        """Return the nodes that gossip has not heard since this daemon started."""
+        members = () if self.peer is None else self.peer.members()
+        seen = {it.node_id for it in members}
+        return frozenset(node.id for node in self.info.nodes if node.id not in seen)
+
+    def look_for(self, manager: str) -> str:
+        """Return the host where a manager may be that is not where it was; empty: nobody knows.
+
+        One that has moved can tell nobody in a session, but it gossips. If all have moved, they are
+        where the names lead that people use.
+        """
+        names = self._record.names
+        return self._heard_at(manager) or (
+            self._rng.choice(names).rpartition(":")[0] if names else ""
+        )
+
+    @property
+    def gateway_pool(self) -> str:
+        """Return the cluster's gateway pool; empty: a manager has not told it yet."""
+        return self._info.result().gateway_pool if self._info.done() else ""
+
+    def stats(self) -> AgentStats:
+        """Return what is counted."""
+        return AgentStats(
+            session=self.client.stats(),
+            driver=self.driver.stats(),
+            dns=self._companion.stats(),
+            edge=self._edge.stats(),
+            conditions=self.monitor.stats,
+            gossip=None if self.peer is None else self.peer.stats(),
+            worker=None if self.worker is None else self.worker.stats(),
+        )
+
+    async def tunnels(self) -> LocalTunnels | None:
+        """See `Backend`."""
+        now = self._clock()
+        try:
+            found = await self.driver.tunnels(now)
+        except OSError as error:
+            logger.warning("cannot ask how the encrypted tunnels are: error=%s", error)
+            return None
+        if found is None:
+            return None
+        by_key = {tunnel.key: tunnel for tunnel in found.tunnels}
+        nodes = [node for node in self.info.nodes if node.tunnel_key in by_key]
+        return LocalTunnels(
+            now,
+            found.is_kernel,
+            {node.id: by_key[node.tunnel_key] for node in nodes},
+            {node.id: node.hostname for node in nodes},
+            found.dropped,
+        )
+
+    def gossip(self) -> LocalGossip | None:
+        """Return what gossip says, and how people call what it speaks of."""
+        if self.peer is None:
+            return None
+        names = self._network_names | {node.id: node.hostname for node in self.info.nodes}
+        return LocalGossip(self.peer, names)
+
+    def view(self) -> AgentView | None:
+        """See `Backend.agent_view`."""
+        if self.worker is None:
+            return None
+        config, scopes = self._config, self.worker.reading().endpoints
+        return AgentView(
+            self.info,
+            self._disconnected_at,
+            lambda: ((scope, e.owner, e.record) for scope in scopes for e in scopes[scope]),
+            KernelMeter(config.run_root, config.node_namespace, self.worker.plan() or NodePlan()),
+            self._edge.routes,
+            self._edge.stats().expiries,
+        )
+
+    def local_tasks(self) -> LocalTasks | None:
+        """See `Backend`."""
+        if self.worker is None:
+            return None
+        worker = self.worker
+        return LocalTasks(
+            worker.assignment(), self.runtime, worker.health, worker.execute, worker.subnet
+        )
+
+    def ask_managers(self, path: str) -> AbstractAsyncContextManager[Reply]:
+        """See `Backend`."""
+        managers = [ManagerAddress(node, address) for node, address in self._known_managers]
+        return self._peers.reading(managers, path)
+
+    async def ask_time(self, manager: ManagerAddress) -> float:
+        """See `Peers`."""
+        return await self._peers.ask_time(manager)
+
+    async def change_container(self, request: ContainerRequest) -> None:
+        """See `Backend`."""
+        managers = [ManagerAddress(node, address) for node, address in self._known_managers]
+        await self._peers.change_container(managers, request)
+
+    async def request_removal(self, removal: VolumeRemoval) -> RemovalPermit:
+        """See `Backend`."""
+        managers = [ManagerAddress(node, address) for node, address in self._known_managers]
+        return await self._peers.request_removal(managers, removal)
+
+    # What the session brings (dispatch.client.Agent).
+
+    async def informed(self, info: ClusterInfo) -> None:
+        """Take the cluster's facts."""
+        if not self._info.done():
+            self._info.set_result(info)
+        managers = tuple((m.node, m.address) for m in managers_in(info))
+        self._known_managers = managers or self._known_managers
+        self._on_facts(info)
+        await self._running.wait()
+        self._tell(info)
+
+    async def assigned(self, assignment: Assignment) -> None:
+        """Take everything that this node is to run."""
+        await self._running.wait()
+        if self.worker is not None:
+            self.worker.set_assignment(assignment)
+        self._network_names = _network_names(assignment)
+        self._disconnected_at = None
+        self.has_session.set()
+
+    async def read_log(self, task: TaskId, options: LogOptions) -> AsyncGenerator[LogRecord]:
+        """Yield the output of a task."""
+        lines = self.runtime.logs(
+            task, follow=options.follow, tail=options.tail, since_ns=options.since_ns
+        )
+        try:
+            async with contextlib.aclosing(lines):
+                async for line in lines:
+                    if options.has(line.stream):
+                        yield LogRecord(task, line.stream, line.written_at_ns, line.data)
+        except RuntimeFailure as error:
+            raise NotFound(f"no output of task {task}: {error}") from error
+
+    async def dial_back(self, ticket: str) -> None:
+        """Connect the session's manager to this node's API."""
+        try:
+            if self._manager is not None:
+                await self._peers.dial_back(self._manager, ticket, self._config.api_socket)
+        except (ClusterError, OSError) as error:
+            logger.warning("cannot dial back: error=%s", error)
+
+    # Inside.
+
+    @property
+    def _worker_directory(self) -> Path:
+        return self._config.data_root / WORKER_DIRECTORY
+
+    async def _open_session(self, manager: ManagerAddress) -> Channel:
+        self._disconnected_at = self._disconnected_at or self._clock()
+        if self._trouble:
+            raise Unavailable(self._trouble)
+        known, _, port = manager.address.rpartition(":")
+        first = self._heard_at(manager.node) or known
+        second = self.look_for(manager.node) or known
+        try:
+            return await self._open_session_at(manager.node, first, port)
+        except Unavailable:
+            if second == first:
+                raise
+        return await self._open_session_at(manager.node, second, port)
+
+    async def _open_session_at(self, manager: NodeId, host: str, port: str) -> Channel:
+        address = host_port(host.strip("[]"), int(port))
+        self._manager = ManagerAddress(manager, address)
+        return await self._peers.open_session(self._manager)
+
+    def _heard_at(self, node: str) -> str:
+        """Return the address that a node gossips from; empty: nobody has heard it."""
+        members = () if self.peer is None else self.peer.members()
+        return next((m.address for m in members if m.node_id == node and m.address), "")
+
+    def _make_peer(self) -> Peer:
+        return Peer(
+            node_id=self._record.node,
+            cluster_id=self._record.cluster,
+            data_address=self._record.data_address,
+            config=_gossip_config(self._config.profile),
+            keys=self._gossip_keys,
+            rng=self._rng,
+            server_ssl=lambda: self._contexts.gossip_server,
+            client_ssl=lambda: self._contexts.gossip_client,
+            node_of_untrusted=lambda der: node_of_untrusted(der, self._record.cluster),
+        )
+
+    def _make_worker(self, peer: Peer) -> Worker:
+        return Worker(
+            node_id=self._record.node,
+            architecture=platform.machine(),
+            runtime=self.runtime,
+            driver=self.driver,
+            gossip=peer,
+            apply_names=self._apply_names,
+            apply_edges=self._edge.apply,
+            report=self._report,
+            wait_until_committed=self.client.wait_until_committed,
+            state_directory=self._worker_directory,
+            boot_id=self._boot_id,
+            host_answers=host_answers,
+            now=self._clock,
+            edge_ports=self._proxy_ports(),
+            on_yield=self._has_news.set,
+        )
+
+    def _proxy_ports(self) -> frozenset[tuple[str, int]]:
+        """Return the ports of a TLS proxy that outlived the previous daemon, if it responds."""
+        try:
+            return edge_ports(self._config.run_root)
+        except OSError as error:
+            logger.warning("failed to query the TLS proxy: error=%s", error)
+            return frozenset()
+
+    async def _invalidate(self) -> None:
+        """Let the driver compare with the kernel itself now and then: somebody may have meddled."""
+        while True:
+            await asyncio.sleep(INVALIDATE_S)
+            await self.driver.invalidate()
+
+    async def _register_again(self) -> None:
+        """Begin another session when the managers should know more of this machine."""
+        while True:
+            await self._has_news.wait()
+            self._has_news.clear()
+            await self.client.hang_up()
+            await asyncio.sleep(REGISTER_AGAIN_S)
+
+    async def _apply_names(self, plan: NodePlan, *, is_early: bool) -> None:
+        await self._companion.apply(plan, is_early=is_early)
+
+    def _open_resolver(self, sandbox_id: str) -> Sockets:
+        """Return a resolver's sockets in a sandbox, whose firewall leads to them."""
+        return self.driver.run_in_sandbox(
+            sandbox_id, lambda: open_listening_sockets(RESOLVER_LISTENER)
+        )
+
+    def _report(self, task: TaskId, status: TaskStatus) -> None:
+        self.client.report({task: status})
+
+    def _tell(self, info: ClusterInfo) -> None:
+        """Bring gossip and worker up to date with the cluster's facts."""
+        if self.peer is None or self.worker is None:
+            return
+        self.peer.set_list(gossip_keys.listed(info))
+        self.info = info
+        self.worker.set_cluster_info(info)
+
+
+async def host_answers(address: str, port: int) -> bool:
+    """Return whether a host answers at a TCP port, be it with a refusal."""
+    try:
+        async with asyncio.timeout(HOST_ANSWER_S):
+            _, writer = await asyncio.open_connection(address, port)
+    except ConnectionRefusedError:
+        return True
+    except (OSError, TimeoutError):
+        return False
+    writer.close()
+    return True
+
+
+def _network_names(assignment: Assignment) -> dict[str, str]:
+    return {network.id: network.spec.name for network in assignment.networks.values()}
+
+
+async def _wait_until_published(worker: Worker) -> None:
+    """Wait for the tasks of an earlier daemon to be adopted, but not for long.
+
+    A new life in gossip hides the records of the one before: what runs is to be published with it.
+    """
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(FIRST_RECORDS_S):
+            while not worker.has_published:  # noqa: ASYNC110  (bounded, once, at the start)
+                await asyncio.sleep(FIRST_RECORDS_POLL_S)
+
+
+def _gossip_config(profile: Profile) -> GossipConfig:
+    if profile is Profile.LAN:
+        return GossipConfig.lan()
+    return replace(
+        GossipConfig.local(),
+        probe_interval_s=LOCAL_PROBE_S,
+        suspicion_floor_s=RESTART_S,
+        suspicion_max_multiplier=LOCAL_SUSPICION_MULTIPLIER_MAX,
+    )

@@ -1,0 +1,340 @@
+"""One membership: the agent that every node has, and the manager's part where it is one."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from random import Random
+from typing import TYPE_CHECKING
+
+from cluster.aio.task_group import TaskGroup
+from cluster.api.backend.interfaces import Backend
+from cluster.ca.certificates import PeerIdentity
+from cluster.ca.tls import TlsContexts, tls_contexts
+from cluster.dispatch.assignments import managers_in
+from cluster.dispatch.http_client import http_session
+from cluster.dispatch.manager_client import Peers
+from cluster.dispatch.messages import ManagerAddress
+from cluster.images.store import ImageStore
+from cluster.model.assignment import ClusterInfo
+from cluster.model.errors import ClusterError, Unavailable
+from cluster.model.node import NodeDescription, Role
+from cluster.node.manager.backup_schedule import keep_backups
+from cluster.node.manager.supervisor import Managing
+from cluster.node.member.agent import Agent
+from cluster.node.member.shutdown import Shutdown
+from cluster.node.member.trust import Trust
+from cluster.node.process import memory_tuning
+from cluster.node.process.fd_limits import Budget
+from cluster.node.storage import state_file
+from cluster.node.storage.backup import Backup, seal
+from cluster.node.storage.bootstrap import forget_managing
+from cluster.node.storage.config import NodeConfig
+from cluster.node.storage.keystore import GOSSIP_SECRET, Vault
+from cluster.node.storage.state_file import MembershipRecord
+from cluster.runtime.cgroups import Cgroups
+from cluster.volumes.store import VolumeStore
+
+if TYPE_CHECKING:
+    from cluster.node.manager.runner import Manager
+
+logger = logging.getLogger(__name__)
+
+SETTLE_S = 5.0
+"""After a node is ready, its first tasks and its data plane still come."""
+LEAVE_RAFT_S = 5.0
+"""How long a leaving manager tries to take its vote back."""
+ANNOUNCE_RESTART_S = 5.0
+"""How long a stopping daemon waits for the managers to record its restart; covers an election."""
+RELAY_RESTART_S = 0.3
+"""Time for a stopping manager to send its new state to the nodes that are connected to it."""
+SAVE_RETRY_S = 5.0
+"""Before the membership is written again where the disk has refused it."""
+
+
+class Member:
+    """This node in its cluster. `run` it; `manager` and `agent` are there while it runs."""
+
+    def __init__(
+        self,
+        *,
+        config: NodeConfig,
+        descriptors: Budget,
+        record: MembershipRecord,
+        vault: Vault,
+        describe: Callable[[], NodeDescription],
+        cgroups: Cgroups,
+        images: ImageStore,
+        volumes: VolumeStore,
+        clock: Callable[[], float],
+        rng: Random,
+        backend: Backend,
+        begin_anew: Callable[[], None],
+    ) -> None:
+        """Get ready; nothing runs yet.
+
+        backend: answers other nodes, where this one manages. begin_anew: called when another life
+        must begin: this node has another role, or trusts others.
+        """
+        self.record = record
+        self.agent: Agent | None = None
+        self.shutdown: Shutdown | None = None
+        self._managing: Managing | None = None
+        self._manages: asyncio.Task[None] | None = None
+        self._config = config
+        self._descriptors = descriptors
+        self._vault = vault
+        self._certificates = vault.certificates
+        self._describe = describe
+        self._cgroups = cgroups
+        self._images = images
+        self._volumes = volumes
+        self._clock = clock
+        self._rng = rng
+        self._backend = backend
+        self._begin_anew = begin_anew
+        self.started = asyncio.Event()
+        """Set once `agent` is there, and `manager` on one."""
+        self.error = ""
+        """Why this node takes no part any more, for people; empty: it does."""
+        self.trouble = ""
+        """What is wrong with this machine's addresses, for people; empty: nothing."""
+        self._unsaved = asyncio.Event()
+        """`record` is newer than what is on the disk."""
+        self._saving: asyncio.Task[None] | None = None
+
+    async def run(self) -> None:
+        """Take part until cancelled.
+
+        Raises:
+            CertificateError, OSError: this node cannot go on.
+        """
+        credentials, identity = self._certificates.load_at_any_time()
+        contexts = tls_contexts(self._certificates, self.record.cluster)
+        async with http_session() as session, TaskGroup() as group:
+            peers = Peers(session, contexts)
+            trust = Trust(
+                certificates=self._certificates,
+                credentials=credentials,
+                identity=identity,
+                contexts=contexts,
+                renew=partial(self._renew, peers, identity),
+                announce=self._announce,
+                begin_anew=self._begin_anew,
+                clock=self._clock,
+                rng=self._rng,
+            )
+            self.agent = Agent(
+                config=self._config,
+                vault=self._vault,
+                record=self.record,
+                describe=lambda: shutdown.described(trust.described(self._describe())),
+                cgroups=self._cgroups,
+                images=self._images,
+                volumes=self._volumes,
+                contexts=contexts,
+                peers=peers,
+                on_facts=partial(self._take_facts, trust),
+                clock=self._clock,
+                rng=self._rng,
+            )
+            shutdown: Shutdown = Shutdown(self.record.node, self.agent, lambda: self.manager)
+            self.shutdown = shutdown
+            group.create_task(shutdown.run())
+            if identity.role is Role.MANAGER:
+                self._managing = Managing(
+                    partial(self._new_manager, self.agent, contexts, peers),
+                    self._config.data_root,
+                )
+                self._manages = group.create_task(self._managing.run())
+                if self._config.backups is not None:
+                    group.create_task(keep_backups(self._config.backups, self.backup, self._clock))
+            else:
+                self._vault.lock_with(b"")  # it may have been a locked manager
+                forget_managing(self._config.data_root)
+            group.create_task(self.agent.run())
+            group.create_task(self._obey_removal(self.agent))
+            group.create_task(trust.run())
+            group.create_task(self._settle())
+            self._saving = group.create_task(self._keep_record())
+            if self._managing is not None:
+                await self._managing.begun.wait()
+            self.started.set()
+
+    @property
+    def is_manager(self) -> bool:
+        """Whether this node is a manager by its certificate, even if it cannot manage now."""
+        return self._managing is not None
+
+    @property
+    def manager(self) -> Manager | None:
+        """This node's manager; None: it is none, or its manager has stopped."""
+        return None if self._managing is None else self._managing.manager
+
+    @property
+    def manager_error(self) -> str:
+        """Why this node's manager has stopped, while all else goes on; empty: it has not."""
+        return "" if self._managing is None else self._managing.error
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether this node does all that it is in the cluster for."""
+        if not self.started.is_set() or self.agent is None:
+            return False
+        if self._managing is None or self.manager_error:
+            return True
+        return self.manager is not None and self.manager.ready.is_set()
+
+    async def wait_until_ready(self) -> None:
+        """Return when a manager has a vote, and a worker its first assignment."""
+        await self.started.wait()
+        if self._managing is not None:
+            await self._managing.ready.wait()
+        if self.agent is not None:
+            await self.agent.has_session.wait()
+
+    def remember(self, record: MembershipRecord) -> None:
+        """Go by `record` from now on; it is on the disk as soon as that takes it."""
+        if record != self.record:
+            self.record = record
+            self._unsaved.set()
+
+    async def backup(self) -> bytes:
+        """Return a sealed backup (see `backup`) of this manager, with all that was committed.
+
+        Raises:
+            Unavailable: it is none, or has no majority.
+        """
+        manager = self.manager
+        if manager is None:
+            raise Unavailable("this node is not a swarm manager")
+        await manager.raft.read_barrier()
+        cluster = manager.replica.snapshot().cluster
+        if cluster is None:
+            raise Unavailable("this manager has not caught up with the others yet, try again")
+        remains, encode = manager.raft.remains(), manager.replica.dump()
+        credentials, _ = self._certificates.load_at_any_time()
+        secret = self._vault.read(GOSSIP_SECRET)
+
+        def make() -> bytes:
+            made = Backup(self._clock(), self.record, credentials, secret, remains, encode())
+            return seal(made, cluster.effective_backup_key)
+
+        return await asyncio.to_thread(make)
+
+    async def leave(self) -> None:
+        """Stop this node's tasks and say goodbye; the caller then cancels `run`."""
+        if self._saving is not None:
+            self._saving.cancel()  # the caller forgets the record
+        if self.agent is not None:
+            await self.agent.leave()
+        if self.manager is not None and len(self.manager.raft.members()) > 1:
+            with contextlib.suppress(ClusterError):
+                await self.manager.raft.remove_member(self.record.node, timeout_s=LEAVE_RAFT_S)
+
+    async def announce_restart(self) -> None:
+        """Ask the cluster to keep this node's tasks and traffic while the daemon is stopped."""
+        agent = self.agent
+        if agent is None or self.error or len(agent.info.nodes) <= 1:
+            return
+        if self.shutdown is not None and self.shutdown.has_begun:
+            return
+        try:
+            async with asyncio.timeout(ANNOUNCE_RESTART_S):
+                await agent.client.announce_restart(self.record.node)
+        except TimeoutError:
+            logger.warning("failed to announce the restart: no manager confirmed it")
+        else:
+            logger.info("restart announced")
+            if self.is_manager:
+                await asyncio.sleep(RELAY_RESTART_S)
+
+    async def close(self) -> None:
+        """Let go of everything without touching what runs."""
+        if self.agent is not None:
+            await self.agent.close()
+
+    async def set_trouble(self, reason: str, *, is_cut_off: bool) -> None:
+        """Take what is wrong with this machine's addresses; empty: nothing.
+
+        is_cut_off: the others cannot reach it.
+        """
+        if reason and reason != self.trouble:
+            logger.error("wrong addresses: %s", reason)
+        elif self.trouble and not reason:
+            logger.info("the addresses are right again")
+        self.trouble = reason
+        if self.agent is not None:
+            await self.agent.set_trouble(reason if is_cut_off else "")
+
+    async def _obey_removal(self, agent: Agent) -> None:
+        """Stop everything once the managers have removed this node: its tasks run elsewhere."""
+        await agent.client.removed.wait()
+        self.error = "this node was removed from the swarm: leave it, and join again"
+        logger.error("removed from the cluster, stopping all tasks: node=%s", self.record.node)
+        await agent.leave()
+        if self._manages is not None:
+            self._manages.cancel()
+            await asyncio.wait([self._manages])
+            forget_managing(self._config.data_root)
+
+    def _new_manager(self, agent: Agent, contexts: TlsContexts, peers: Peers) -> Manager:
+        from cluster.node.manager.runner import Manager  # noqa: PLC0415  (workers do without)
+
+        return Manager(
+            vault=self._vault,
+            record=self.record,
+            descriptors=self._descriptors,
+            contexts=contexts,
+            peers=peers,
+            dead=agent.dead_nodes,
+            unseen=agent.unseen_nodes,
+            locate=agent.look_for,
+            clock=self._clock,
+            rng=self._rng,
+            backend=self._backend,
+        )
+
+    async def _settle(self) -> None:
+        await self.wait_until_ready()
+        await asyncio.sleep(SETTLE_S)
+        memory_tuning.settle()
+
+    async def _renew(self, peers: Peers, identity: PeerIdentity, csr: bytes, role: Role) -> bytes:
+        """Return a certificate for the request, from whoever may issue one with the wished role."""
+        manager = self.manager
+        # A manager is its own authority: a cluster that was off until all certificates had expired
+        # can ask nobody else. One that is to be none any more may be behind.
+        if (
+            manager is not None
+            and manager.replica.snapshot().cluster is not None
+            and role is Role.MANAGER
+        ):
+            return await manager.admission.renew(identity, csr)
+        others = [ManagerAddress(n, a) for n, a in self.record.managers if n != self.record.node]
+        return await peers.renew(others, csr)
+
+    def _announce(self) -> None:
+        if self.agent is not None:
+            self.agent.announce()
+
+    def _take_facts(self, trust: Trust, info: ClusterInfo) -> None:
+        if managers := tuple((m.node, m.address) for m in managers_in(info)):
+            self.remember(replace(self.record, managers=managers))
+        trust.take(info)
+
+    async def _keep_record(self) -> None:
+        """Keep the record on the disk, as soon as that takes it."""
+        while True:
+            await self._unsaved.wait()
+            self._unsaved.clear()
+            try:
+                state_file.save(self._config.data_root, self.record)
+            except OSError as error:
+                logger.warning("membership not saved, will retry: error=%s", error)
+                await asyncio.sleep(SAVE_RETRY_S)
+                self._unsaved.set()

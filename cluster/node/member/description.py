@@ -1,0 +1,92 @@
+"""Describes the machine that a node runs on."""
+
+from __future__ import annotations
+
+import os
+import platform
+from itertools import chain
+from pathlib import Path
+
+from cluster.api.backend.interfaces import EngineFacts
+from cluster.dispatch.messages import MACHINE_FACTS_MAX
+from cluster.model.node import Feature, ListeningPort, NodeDescription
+from cluster.model.version import VERSION
+from cluster.node.member.addresses import is_translated
+from cluster.node.storage.config import NodeConfig
+from dataplane.ingress.client import edge_ports
+from dataplane.kernel.listeners import listening_programs
+from dataplane.kernel.uplink import own_addresses, own_networks
+
+_EPHEMERAL_PORT_MIN = 32768
+"""Linux's default (ip_local_port_range)."""
+
+
+def describe(config: NodeConfig, *, features: frozenset[Feature]) -> EngineFacts:
+    """Return the facts of this machine; they do not change while the daemon runs.
+
+    features: what the runtime can do here.
+    """
+    return EngineFacts(
+        engine_id=config.hostname,
+        hostname=config.hostname,
+        version=VERSION,
+        operating_system=_operating_system(),
+        kernel_version=platform.release(),
+        architecture=platform.machine(),
+        cpus=len(os.sched_getaffinity(0)),
+        memory_bytes=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
+        data_root=str(config.data_root),
+        labels=dict(config.labels),
+        features=features,
+        published_port_min=config.published_port_min,
+        api_listen=config.api_listen,
+        allows_ui_actions=config.allows_ui_actions,
+    )
+
+
+def describe_node(facts: EngineFacts, run_root: Path, address: str = "") -> NodeDescription:
+    """Return the same facts as a node registers them, with the networks that it uses now.
+
+    run_root: this node's. address: that it names to others; empty: as they see it.
+    """
+    interfaces = own_addresses()
+    features = facts.features
+    if address and is_translated(address, interfaces):
+        features -= {Feature.CLEAR_NETWORKS}
+    widest = sorted(own_networks(), key=lambda network: network.prefixlen)[:MACHINE_FACTS_MAX]
+    return NodeDescription(
+        hostname=facts.hostname,
+        os="linux",
+        architecture=facts.architecture,
+        nano_cpus=facts.cpus * 1_000_000_000,
+        memory_bytes=facts.memory_bytes,
+        engine_version=facts.version,
+        engine_labels=facts.labels,
+        features=features,
+        networks=tuple(map(str, widest)),
+        addresses=tuple(sorted(chain(*interfaces.values())))[:MACHINE_FACTS_MAX],
+        listening=_listening(run_root),
+    )
+
+
+def _listening(run_root: Path) -> tuple[ListeningPort, ...]:
+    """Return the ports that programs of this machine listen on, but for clients' passing ones."""
+    try:
+        found, own = listening_programs(), edge_ports(run_root)
+    except OSError:
+        return ()
+    lasting = [
+        ListeningPort(protocol, port, program)
+        for (protocol, port), program in sorted(found.items(), key=lambda item: item[0][1])
+        if (protocol, port) not in own and (protocol == "tcp" or port < _EPHEMERAL_PORT_MIN)
+    ]
+    return tuple(lasting[:MACHINE_FACTS_MAX])
+
+
+def _operating_system() -> str:
+    try:
+        lines = Path("/etc/os-release").read_text().splitlines()
+    except OSError:
+        return "Linux"
+    pairs = dict(line.split("=", 1) for line in lines if "=" in line)
+    return pairs.get("PRETTY_NAME", "Linux").strip('"')

@@ -1,0 +1,247 @@
+"""Makes this node a member of a cluster, its own or another, and forgets that it was one.
+
+Driven by `node`, one call at a time. Each call leaves a membership on the disk, with the node's key
+and certificates, or changes nothing.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from dataclasses import replace
+from random import Random
+
+from cluster.api.backend.interfaces import EngineFacts, InitRequest, JoinRequest, RestoreRequest
+from cluster.ca.certificates import CertificateRequest, issue, new_request, new_root_ca
+from cluster.ca.files import Credentials
+from cluster.consensus.errors import StorageFailure
+from cluster.dispatch.join import join, with_port
+from cluster.dispatch.messages import Registration
+from cluster.model.errors import FailedPrecondition, Forbidden, Invalid
+from cluster.model.ids import NodeId
+from cluster.model.node import ENCRYPTION_NEEDS, Feature, NodeDescription, Role
+from cluster.node.member import addresses
+from cluster.node.member import description as facts
+from cluster.node.storage import bootstrap, gossip_keys, recovery, state_file
+from cluster.node.storage.backup import open_untrusted
+from cluster.node.storage.config import NodeConfig
+from cluster.node.storage.keystore import GOSSIP_SECRET, Vault
+from cluster.node.storage.state_file import MembershipRecord
+from dataplane.kernel.uplink import own_addresses, own_networks
+
+
+class Enrolment:
+    """Writes this node's membership."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        vault: Vault,
+        engine: EngineFacts,
+        clock: Callable[[], float],
+        rng: Random,
+    ) -> None:
+        """clock: tells the Unix time, seconds."""
+        self._config = config
+        self._vault = vault
+        self._certificates = vault.certificates
+        self._engine = engine
+        self._clock = clock
+        self._rng = rng
+        self._pending_request: CertificateRequest | None = None
+
+    def found_cluster(self, request: InitRequest) -> NodeId:
+        """Make a new cluster of this one node, and return its id.
+
+        Raises:
+            Invalid: addresses that make no sense here. FailedPrecondition: a port is taken.
+        """
+        interfaces = own_addresses()
+        listen = addresses.split_address(request.listen_address, interfaces, what="listen address")
+        address, port = addresses.choose_advertised(request.advertise_address, listen, interfaces)
+        data_address = addresses.choose_data_path(request.data_path_address, address, interfaces)
+        addresses.refuse_taken(*listen, protocol="tcp")
+        self._refuse_taken_gossip_port()
+        self._refuse_taken_data_port(request.data_path_port, request.encrypted_path_port)
+        description = self._describe(address)
+        if Feature.CLEAR_NETWORKS not in description.features:
+            request = replace(request, encrypts_networks=True)
+        if request.encrypts_networks and Feature.ENCRYPTION not in description.features:
+            raise FailedPrecondition(f"this node cannot encrypt networks: {ENCRYPTION_NEEDS}")
+        pool = addresses.choose_gateway_pool(
+            request.gateway_pool, request.address_pool, own_networks()
+        )
+        made = bootstrap.new_cluster(
+            replace(request, gateway_pool=pool),
+            description,
+            address=address,
+            control_port=port,
+            data_address=data_address,
+            gossip_port=self._config.gossip_port,
+            now=self._clock(),
+            rng=self._rng,
+        )
+        self.clear_leftovers()
+        bootstrap.save_bootstrap(self._config.data_root, made.changes)
+        self._certificates.save(made.credentials)
+        state_file.save(
+            self._config.data_root,
+            MembershipRecord(
+                cluster=made.cluster.id,
+                node=made.node.id,
+                listen=f"{listen[0]}:{listen[1]}",
+                address=address,
+                control_port=port,
+                data_address=data_address,
+                device=addresses.device_of(address, interfaces),
+                data_device=addresses.device_of(data_address, interfaces),
+                managers=((made.node.id, f"{address}:{port}"),),
+            ),
+        )
+        return made.node.id
+
+    async def join_cluster(self, request: JoinRequest) -> None:
+        """Have a manager admit this node.
+
+        Raises:
+            Invalid: a bad token or address. FailedPrecondition: a port is taken.
+            Unavailable: no manager answered.
+        """
+        interfaces = own_addresses()
+        listen = addresses.split_address(request.listen_address, interfaces, what="listen address")
+        advertised = ""
+        port = listen[1]
+        if request.advertise_address:
+            advertised, port = addresses.choose_advertised(
+                request.advertise_address, listen, interfaces
+            )
+        data_address = ""
+        if request.data_path_address:
+            data_address = addresses.choose_data_path(
+                request.data_path_address, advertised, interfaces
+            )
+        self._refuse_taken_gossip_port()
+        # The same key until a join went well: an attempt whose answer was lost is the same
+        # node when it is made again.
+        csr = self._pending_request or new_request()
+        self._pending_request = csr
+        try:
+            joined = await join(
+                request.remote_addresses,
+                request.token,
+                csr,
+                Registration(
+                    description=self._describe(advertised),
+                    address=advertised,
+                    gossip_port=self._config.gossip_port,
+                    data_address=data_address,
+                    control_port=port,
+                ),
+                availability=request.availability,
+                clock=self._clock,
+            )
+        except Forbidden:  # that attempt's node was removed meanwhile: the next is another
+            self._pending_request = None
+            raise
+        response = joined.response
+        if not response.is_ingress_encrypted and addresses.is_translated(
+            response.address, interfaces
+        ):
+            raise Invalid(
+                f"managers see this machine at {response.address}, which is on none of its "
+                "interfaces: behind address translation a node can be in encrypted networks only, "
+                "so make the cluster with `hivewire swarm init --encrypt`"
+            )
+        self._refuse_taken_data_port(response.data_path_port, response.encrypted_path_port)
+        self._pending_request = None
+        self.clear_leftovers()
+        self._certificates.save(joined.credentials)
+        state_file.save(
+            self._config.data_root,
+            MembershipRecord(
+                cluster=response.cluster,
+                node=response.node,
+                listen=f"{listen[0]}:{listen[1]}",
+                address=response.address,
+                control_port=port,
+                data_address=data_address or response.address,
+                device=addresses.device_of(response.address, interfaces),
+                data_device=addresses.device_of(data_address or response.address, interfaces),
+                managers=tuple((m.node, m.address) for m in response.managers),
+                names=tuple(filter(addresses.is_name, map(with_port, request.remote_addresses))),
+            ),
+        )
+
+    def restore(self, request: RestoreRequest) -> NodeId:
+        """Make this node the manager that a backup was made of, alone, and return its id.
+
+        Raises:
+            Invalid: a wrong key, a damaged backup, or addresses that make no sense here.
+            FailedPrecondition, Conflict: a port is taken; the disk failed.
+        """
+        backup = open_untrusted(request.data, request.key)
+        interfaces = own_addresses()
+        record, advertise = backup.record, request.advertise_address
+        if not advertise and addresses.is_translated(record.address, interfaces):
+            listen = ("0.0.0.0", record.control_port)  # noqa: S104  (as by `swarm init`)
+            advertise, _ = addresses.choose_advertised("", listen, interfaces)
+        wish = InitRequest(advertise_address=advertise)
+        record = addresses.move(record, wish, interfaces)
+        host, _, port = record.listen.rpartition(":")
+        addresses.refuse_taken(host, int(port), protocol="tcp")
+        self._refuse_taken_gossip_port()
+        self.clear_leftovers()
+        data_root = self._config.data_root
+        try:
+            recovery.restore(self._vault, record, backup, self._clock())
+        except StorageFailure as failure:
+            raise FailedPrecondition(f"the backup was not restored: {failure}") from failure
+        self._vault.write(GOSSIP_SECRET, backup.gossip_secret)
+        self._certificates.save(backup.credentials)
+        state_file.save(data_root, record)
+        return record.node
+
+    def disown(self, record: MembershipRecord) -> None:
+        """Throw away who a locked manager was: it can stop its tasks then, and leave."""
+        worthless, request, now = new_root_ca(self._clock()), new_request(), self._clock()
+        certificate = issue(
+            worthless,
+            request.csr,
+            node=record.node,
+            role=Role.WORKER,
+            cluster=record.cluster,
+            now=now,
+            validity_s=0.0,
+        )
+        self._vault.discard()
+        self._certificates.save(Credentials(worthless.certificate, certificate, request.key))
+
+    def forget(self) -> None:
+        """Forget the membership, and with it the key."""
+        state_file.forget(self._config.data_root)
+        self._certificates.remove()
+        self._vault.forget(GOSSIP_SECRET)
+
+    def clear_leftovers(self) -> None:
+        """Forget what an earlier membership has left on disk."""
+        shutil.rmtree(self._config.data_root / "worker", ignore_errors=True)
+        bootstrap.forget_managing(self._config.data_root)
+
+    def _describe(self, address: str) -> NodeDescription:
+        described = facts.describe_node(self._engine, self._config.run_root, address)
+        return replace(described, gossip_key=gossip_keys.load(self._vault).public)
+
+    def _refuse_taken_gossip_port(self) -> None:
+        anywhere = "0.0.0.0"  # noqa: S104  (as gossip listens: identity is the key)
+        for protocol in ("udp", "tcp"):
+            addresses.refuse_taken(anywhere, self._config.gossip_port, protocol=protocol)
+
+    def _refuse_taken_data_port(self, clear: int, encrypted: int) -> None:
+        """Find out whether the overlay's UDP port can be had; another VXLAN device may have it.
+
+        A node without root has its VXLAN devices in a network of its own: only the other counts.
+        """
+        is_rootless = self._config.node_namespace is not None
+        port = encrypted if is_rootless else clear
+        option = f"`swarm init --{'encrypted' if is_rootless else 'data'}-path-port`"
+        addresses.refuse_taken("0.0.0.0", port, protocol="udp", option=option)  # noqa: S104

@@ -1,0 +1,153 @@
+"""Prepares a node for the shutdown of its machine, and tells the managers about a recent reboot.
+
+Invariants: tasks are stopped with or without managers, because every wait for other nodes is
+bounded. The announcement is not saved, so the next daemon withdraws it.
+Source: `docs/decisions/0031-shutdown-is-announced.md`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from cluster.model.errors import ClusterError, Unavailable
+from cluster.model.ids import NodeId
+from cluster.model.node import NodeDescription, NodeState
+from cluster.model.task import TaskState
+
+if TYPE_CHECKING:
+    from cluster.agent.worker import Worker
+    from cluster.node.manager.runner import Manager
+    from cluster.node.member.agent import Agent
+
+logger = logging.getLogger(__name__)
+
+MANAGER_TIMEOUT_S = 5.0
+"""Longest wait for the managers to commit a report; covers an election."""
+JUST_REBOOTED_S = 180.0
+"""How long a rebooted node leaves room for others; as long as the hold after a cold start."""
+SUCCESSORS_MAX = 2
+"""Managers to which a leader offers its leadership."""
+RELAY_S = 0.3
+"""Time for the other nodes to learn of the announcement once this node has."""
+POLL_S = 0.05
+
+
+class Shutdown:
+    """The shutdown and reboot state of one member."""
+
+    def __init__(self, node: NodeId, agent: Agent, manager: Callable[[], Manager | None]) -> None:
+        self.has_begun = False
+        self._node = node
+        self._agent = agent
+        self._manager = manager
+        self._has_just_rebooted = agent.has_rebooted
+
+    def described(self, description: NodeDescription) -> NodeDescription:
+        """Return the node's description with this state added."""
+        return replace(
+            description, is_shutting_down=self.has_begun, has_just_rebooted=self._has_just_rebooted
+        )
+
+    async def run(self) -> None:
+        """Run as long as the agent does."""
+        try:
+            if self._has_just_rebooted:
+                await self._agent.has_session.wait()
+                await asyncio.sleep(JUST_REBOOTED_S)
+                self._has_just_rebooted = False
+                self._agent.announce()
+            await asyncio.Event().wait()
+        finally:
+            self.has_begun = False  # `prepare` must not wait for an agent that has stopped
+
+    async def prepare(self, move_timeout_s: float) -> None:
+        """Announce the shutdown, stop all tasks, and hand over leadership. Idempotent.
+
+        Args:
+            move_timeout_s: How long the last serving replica of a service may take to move.
+
+        Raises:
+            Unavailable: If the shutdown was canceled meanwhile.
+        """
+        agent = self._agent
+        if not self.has_begun:
+            logger.info("preparing for shutdown")
+            self.has_begun = True
+            await agent.client.hang_up()  # the description is sent when a session begins
+        if not await self._wait(self._is_announced, MANAGER_TIMEOUT_S):
+            logger.warning("failed to announce the shutdown: no manager confirmed it")
+        if not await self._wait(lambda: not self._awaits_move(), move_timeout_s):
+            logger.warning("stopping replicas that did not move: timeout_s=%g", move_timeout_s)
+        if worker := agent.worker:
+            await self._stop_tasks(worker)
+        await self._hand_over()
+        await asyncio.sleep(RELAY_S)
+        logger.info("ready for shutdown")
+
+    async def cancel(self) -> None:
+        """Accept tasks again. Those that have begun to stop are replaced."""
+        if not self.has_begun:
+            return
+        logger.info("shutdown canceled")
+        self.has_begun = False
+        if self._agent.worker is not None:
+            self._agent.worker.cancel_shutdown()
+        await self._agent.client.hang_up()
+
+    def _is_announced(self) -> bool:
+        return any(it.id == self._node and it.is_shutting_down for it in self._agent.info.nodes)
+
+    def _remaining_nodes(self) -> list[NodeId]:
+        """Return the other nodes that are ready and not shutting down."""
+        return [
+            it.id
+            for it in self._agent.info.nodes
+            if it.state is NodeState.READY and not it.is_shutting_down and it.id != self._node
+        ]
+
+    def _awaits_move(self) -> bool:
+        worker = self._agent.worker
+        has_manager = self._agent.client.stats().manager is not None or self._is_announced()
+        return bool(has_manager and worker and self._remaining_nodes() and worker.has_last_replica)
+
+    async def _stop_tasks(self, worker: Worker) -> None:
+        def is_reported() -> bool:
+            is_running = any(it.state is TaskState.RUNNING for it in worker.statuses().values())
+            return not is_running and not self._agent.client.stats().statuses_waiting
+
+        worker.shut_down()
+        # Each task's grace period bounds this wait.
+        await self._wait(lambda: not worker.has_processes, math.inf)
+        if not await self._wait(is_reported, MANAGER_TIMEOUT_S):
+            logger.warning("failed to report the stopped tasks: no manager confirmed them")
+
+    async def _hand_over(self) -> None:
+        manager = self._manager()
+        if manager is None:
+            return
+        voters = manager.raft.members().keys() - self._agent.dead_nodes()
+        successors = [it for it in self._remaining_nodes() if it in voters]
+        for successor in successors[:SUCCESSORS_MAX]:
+            if not manager.raft.is_leader:
+                return
+            try:
+                await manager.raft.transfer_leadership(successor)
+            except ClusterError as error:
+                logger.warning("failed to hand over leadership: to=%s error=%s", successor, error)
+            else:
+                logger.info("leadership handed over: to=%s", successor)
+
+    async def _wait(self, condition: Callable[[], bool], timeout_s: float) -> bool:
+        """Return whether the condition held in time. Raises Unavailable after `cancel`."""
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + timeout_s
+        while self.has_begun:
+            if (is_met := condition()) or clock() >= deadline:
+                return is_met
+            await asyncio.sleep(POLL_S)
+        raise Unavailable("failed to prepare for shutdown: it was canceled")

@@ -1,0 +1,131 @@
+"""Keeps this node's certificate, its role in it, and the roots that it trusts as managers wish.
+
+Another role, or fewer roots, takes new TLS contexts: then the node begins anew, tasks untouched.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from hashlib import sha256
+from random import Random
+
+from cluster.aio.task_group import TaskGroup
+from cluster.ca.certificates import PeerIdentity, issuer_digest
+from cluster.ca.files import CertificateDirectory, Credentials
+from cluster.ca.renewal import keep_renewed
+from cluster.ca.tls import TlsContexts
+from cluster.model.assignment import ClusterInfo
+from cluster.model.node import NodeDescription, Role
+
+logger = logging.getLogger(__name__)
+
+APART_S = 5.0
+"""All nodes hear at once that an old root is over: so long they take to begin anew, one by one."""
+
+
+class Trust:
+    """One life's certificate and contexts. `run` it."""
+
+    def __init__(
+        self,
+        *,
+        certificates: CertificateDirectory,
+        credentials: Credentials,
+        identity: PeerIdentity,
+        contexts: TlsContexts,
+        renew: Callable[[bytes, Role], Awaitable[bytes]],
+        announce: Callable[[], None],
+        begin_anew: Callable[[], None],
+        clock: Callable[[], float],
+        rng: Random,
+    ) -> None:
+        """Get ready.
+
+        credentials, identity: what is in `certificates` now.
+        renew: (request, wished role) -> certificate, both PEM. announce: called when the managers
+        should hear what is trusted now. begin_anew: called when this life is over.
+        """
+        self._certificates = certificates
+        self._contexts = contexts
+        self._identity = identity
+        self._renew = renew
+        self._announce = announce
+        self._begin_anew = begin_anew
+        self._clock = clock
+        self._rng = rng
+        self._credentials = credentials
+        self._role = identity.role
+        """What the managers wish, as is the next; empty: they have not said."""
+        self._issuer: bytes = b""
+        self._changed = asyncio.Event()
+        self._has_fewer_roots = asyncio.Event()
+
+    async def run(self) -> None:
+        """Renew whenever it is time, until cancelled."""
+        async with TaskGroup() as group:
+            group.create_task(self._drop_roots())
+            group.create_task(
+                keep_renewed(
+                    self._certificates,
+                    wished_role=lambda: self._role,
+                    is_issuer_current=self._is_issuer_current,
+                    changed=self._changed,
+                    renew=lambda request: self._renew(request, self._role),
+                    on_renewed=self._use,
+                    clock=self._clock,
+                    rng=self._rng,
+                )
+            )
+
+    def described(self, node: NodeDescription) -> NodeDescription:
+        """Return what the managers are told of this node, with what it trusts."""
+        trusted = sha256(self._credentials.ca).digest()
+        return replace(node, trusted=trusted, issuer=self._own_issuer())
+
+    def take(self, info: ClusterInfo) -> None:
+        """Obey the managers."""
+        role = next((node.role for node in info.nodes if node.id == self._identity.node), None)
+        wish = (role or self._role, info.issuer)
+        if wish != (self._role, self._issuer):
+            self._role, self._issuer = wish
+            self._changed.set()
+        if info.ca not in (b"", self._credentials.ca):
+            self._take_roots(info.ca)
+
+    def _take_roots(self, roots: bytes) -> None:
+        before, following = self._credentials.ca, replace(self._credentials, ca=roots)
+        try:
+            self._certificates.save(following)
+        except OSError as error:
+            logger.warning("roots not saved: error=%s", error)
+            return
+        self._credentials = following
+        if before in roots:
+            self._contexts.trust(self._certificates)
+            self._announce()
+        else:
+            self._has_fewer_roots.set()
+
+    async def _drop_roots(self) -> None:
+        await self._has_fewer_roots.wait()
+        await asyncio.sleep(self._rng.uniform(0.0, APART_S))
+        logger.info("an old root certificate is over")
+        self._begin_anew()
+
+    def _is_issuer_current(self) -> bool:
+        return self._issuer in (b"", self._own_issuer())
+
+    def _own_issuer(self) -> bytes:
+        return issuer_digest(self._credentials.certificate, self._credentials.ca)
+
+    def _use(self, renewed: PeerIdentity) -> None:
+        self._credentials, _ = self._certificates.load_at_any_time()
+        if renewed.role is self._identity.role:
+            self._contexts.reload(self._certificates)
+            self._announce()
+            return
+        logger.info("this node has a new role: role=%s", renewed.role)
+        self._begin_anew()

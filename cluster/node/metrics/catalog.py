@@ -1,0 +1,63 @@
+"""All metrics of a daemon, and their values now.
+
+What a daemon does not do has no values: without a cluster there is no gossip, and on a worker no
+Raft.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from cluster.api.backend.exposition import Family, Metric, collect
+from cluster.api.backend.interfaces import LocalTunnels
+from cluster.node.manager.runner import ManagerStats
+from cluster.node.member.agent import AgentStats
+from cluster.node.metrics.agent import DNS, DRIVER, SESSION, WORKER
+from cluster.node.metrics.conditions import CONDITIONS
+from cluster.node.metrics.gossip import GOSSIP
+from cluster.node.metrics.https_proxy import EDGE
+from cluster.node.metrics.manager import CLUSTER, PORT, RAFT, SESSIONS
+from cluster.node.metrics.process import PROCESS, ProcessStats
+from cluster.node.metrics.tunnels import TUNNELS
+
+CATALOGUE: tuple[tuple[str, Sequence[Metric[Any]]], ...] = (
+    ("Process", PROCESS),
+    ("Node conditions", CONDITIONS),
+    ("Gossip", GOSSIP),
+    ("Session with a manager", SESSION),
+    ("Tasks and data plane", (*WORKER, *DRIVER)),
+    ("Tunnels of encrypted networks", TUNNELS),
+    ("DNS", DNS),
+    ("Names on the web", EDGE),
+    ("Raft", RAFT),
+    ("Control port and sessions (managers)", (*PORT, *SESSIONS)),
+    ("The cluster, as a manager sees it", CLUSTER),
+)
+"""By subject, for the documentation."""
+
+
+def families(
+    process: ProcessStats,
+    agent: AgentStats | None,
+    manager: ManagerStats | None,
+    tunnels: LocalTunnels | None = None,
+) -> list[Family]:
+    """Return all metrics of which there are values."""
+    found = collect(PROCESS, process)
+    if agent is not None:
+        found += collect(CONDITIONS, agent.conditions)
+        found += collect(SESSION, agent.session)
+        found += collect(DRIVER, agent.driver)
+        found += collect(DNS, agent.dns)
+        found += collect(EDGE, agent.edge)
+        found += [] if agent.gossip is None else collect(GOSSIP, agent.gossip)
+        found += [] if agent.worker is None else collect(WORKER, agent.worker)
+    if tunnels is not None:
+        found += collect(TUNNELS, tunnels)
+    if manager is not None:
+        found += collect(RAFT, manager.raft)
+        found += collect(PORT, manager.port)
+        found += collect(SESSIONS, manager.sessions)
+        found += collect(CLUSTER, manager.state)
+    return found

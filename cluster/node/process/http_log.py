@@ -1,0 +1,77 @@
+"""Logs the errors of our HTTP servers: one line each, and not too many.
+
+aiohttp logs every malformed request, and every answer whose caller has hung up meanwhile, as an
+exception of its own. What was wrong is all that helps; anything else that it logs is a bug of ours
+and keeps its traceback.
+
+Anybody can be refused a thousand times a second: without a limit his lines would fill the disk.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+
+from aiohttp.http_exceptions import HttpProcessingError
+
+from gossip.timers import TokenBucket
+
+_REASON_CHARS_MAX = 100
+"""Of the first line; aiohttp quotes what the stranger has sent below it."""
+LINES, LINES_PER_S = 500, 2.0
+"""Lines about callers that are logged at once, and for each second that passes: 30 MB a day."""
+ABOUT_CALLERS = (
+    "aiohttp.server",
+    "cluster.dispatch.handlers",
+    "cluster.dispatch.listener",
+    "cluster.dispatch.server",
+)
+
+
+class CallersLines(logging.Filter):
+    """Passes on only so many lines that are no warnings, and says how many it has left out."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        super().__init__()
+        self._clock = clock
+        self._budget = TokenBucket(rate=LINES_PER_S, most=LINES)
+        self._left_out = 0
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """See `logging.Filter`."""
+        if record.levelno > logging.INFO:
+            return True
+        if not self._budget.take(1, now=self._clock()):
+            self._left_out += 1
+            return False
+        if self._left_out:
+            record.msg = f"{record.msg} left_out_before={self._left_out}"
+            self._left_out = 0
+        return True
+
+
+class _CallersFaults(logging.Filter):
+    def filter(self, record: logging.LogRecord) -> bool:
+        error = record.exc_info[1] if record.exc_info else None
+        if isinstance(error, HttpProcessingError):
+            _make_line(record, "malformed request refused", error.message)
+        elif isinstance(error, ConnectionResetError):
+            _make_line(record, "a caller did not wait for its answer", str(error))
+        return True
+
+
+def _make_line(record: logging.LogRecord, what: str, why: str) -> None:
+    record.levelno, record.levelname = logging.INFO, logging.getLevelName(logging.INFO)
+    reason = why.partition("\n")[0][:_REASON_CHARS_MAX]
+    record.msg = f"{what}: reason={reason!r}".replace("%", "%%")
+    record.args = ()
+    record.exc_info = None
+
+
+def shorten() -> None:
+    """Let the servers of this process log so from now on."""
+    logging.getLogger("aiohttp.server").addFilter(_CallersFaults())
+    lines = CallersLines(time.monotonic)
+    for name in ABOUT_CALLERS:
+        logging.getLogger(name).addFilter(lines)

@@ -1,0 +1,138 @@
+"""Makes this manager the only one of its cluster: with what it has, or from a backup.
+
+Id, CA, keys and objects of the cluster stay, so workers come back by themselves, and so do the
+other managers, each with an empty disk. Runs while the node takes no part in a cluster.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from cluster.consensus.bootstrap import Bootstrap, found, new_disk_id
+from cluster.consensus.errors import StorageFailure
+from cluster.consensus.recovery import Remains, revive, salvage
+from cluster.consensus.sessions import Sessions
+from cluster.consensus.storage.files import DiskDirectory
+from cluster.model.errors import FailedPrecondition
+from cluster.model.ids import NodeId
+from cluster.model.labels import VOLUMES_MISSING_LABEL
+from cluster.model.node import Availability
+from cluster.model.task import TaskState
+from cluster.model.volume import volume_name
+from cluster.node.storage import state_file
+from cluster.node.storage.backup import Backup
+from cluster.node.storage.bootstrap import RAFT_DIRECTORY, data_key
+from cluster.node.storage.keystore import Vault
+from cluster.node.storage.state_file import MembershipRecord
+from cluster.state.changes import Change, PutCluster, PutNode, SetDesiredState
+from cluster.state.codec import encode_changes
+from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS
+from cluster.state.volumes import all_bindings, may_be_running
+from cluster.store.replica import Replica
+from cluster.volumes.catalog import data_directory
+
+logger = logging.getLogger(__name__)
+
+
+def begin_anew(vault: Vault, record: MembershipRecord, now: float) -> None:
+    """Rewrite what this manager has on its disk, so that it leads a cluster of one manager.
+
+    record: where it is reached from now on. now: unix time, seconds.
+
+    Raises:
+        FailedPrecondition: it does not have the cluster's state; nothing has changed.
+    """
+    replica = Replica()
+    try:
+        remains = salvage(
+            DiskDirectory(vault.root / RAFT_DIRECTORY),
+            node_id=record.node,
+            cluster_id=record.cluster,
+            data_key=data_key(vault),
+            machine=replica,
+        )
+        _revive(vault, record, remains, replica, now)
+        state_file.save(vault.root, record)
+    except StorageFailure as failure:
+        raise FailedPrecondition(
+            f"this manager cannot begin anew: {failure}; do it on another one"
+        ) from failure
+    logger.warning("this manager is the only one now: index=%d", remains.index)
+
+
+def restore(vault: Vault, record: MembershipRecord, backup: Backup, now: float) -> None:
+    """Write the consensus of a manager that begins with what is in a backup.
+
+    Raises:
+        StorageFailure: the disk failed.
+    """
+    replica = Replica()
+    found(
+        Bootstrap(),
+        directory=DiskDirectory(vault.root / RAFT_DIRECTORY),
+        node_id=record.node,
+        cluster_id=record.cluster,
+        disk_id=new_disk_id(),
+        address=(record.address, record.control_port),
+        sessions=Sessions(replica, sessions_max=1),
+        data_key=data_key(vault),
+    )
+    replica.restore(backup.state)
+    changes = pause_if_volumes_are_missing(replica.snapshot(), record.node, vault.root)
+    _revive(vault, record, backup.remains, replica, now, changes=changes)
+
+
+def pause_if_volumes_are_missing(
+    snapshot: Snapshot, node_id: NodeId, data_root: Path
+) -> list[Change]:
+    """Return the changes that pause a restored manager whose machine lacks its bound volumes.
+
+    A backup has the node's identity but not its volumes, so its tasks would start with empty ones.
+    Tasks that were already starting are shut down, because a pause affects only new ones.
+    """
+    volumes = {it.volume for it in all_bindings(snapshot) if it.node == node_id}
+    missing = sorted(name for name in volumes if not data_directory(data_root, name).exists())
+    node = snapshot.nodes.get(node_id)
+    if not missing or node is None:
+        return []
+    changes: list[Change] = [
+        SetDesiredState(task.id, TaskState.SHUTDOWN)
+        for task in snapshot.tasks.by_node.get(node_id, NO_TASKS).values()
+        if may_be_running(task)
+        and task.status.state < TaskState.RUNNING
+        and task.desired_state <= TaskState.RUNNING
+        and any(volume_name(task, mount) in missing for mount in task.spec.mounts)
+    ]
+    spec = replace(node.spec, labels={**node.spec.labels, VOLUMES_MISSING_LABEL: "true"})
+    if spec.availability is Availability.ACTIVE:
+        spec = replace(spec, availability=Availability.PAUSE)
+    changes.append(PutNode(replace(node, spec=spec)))
+    logger.error("node paused, restore its volumes and activate it: volumes=%s", ",".join(missing))
+    return changes
+
+
+def _revive(
+    vault: Vault,
+    record: MembershipRecord,
+    remains: Remains,
+    replica: Replica,
+    now: float,
+    *,
+    changes: Sequence[Change] = (),
+) -> None:
+    cluster = replica.snapshot().cluster
+    revive(
+        DiskDirectory(vault.root / RAFT_DIRECTORY),
+        remains,
+        node_id=record.node,
+        cluster_id=record.cluster,
+        data_key=data_key(vault),
+        address=(record.address, record.control_port),
+        machine=replica,
+        command=encode_changes([PutCluster(cluster), *changes] if cluster else []),
+        now=now,
+    )

@@ -1,0 +1,91 @@
+"""Tasks as processes of this machine, confined by namespaces: image `host` and root directories.
+
+Driven by `supervised`, which keeps what a task has whatever it runs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from cluster.images.image import ImageConfig
+from cluster.model.container import HOST_IMAGE
+from cluster.runtime import oci, prepare
+from cluster.runtime.base import ExecSpec, Execution
+from cluster.runtime.shim.config import MACHINE, Launch
+from cluster.runtime.shim.layers import is_in_user_namespace
+from cluster.runtime.shim.users import User
+from cluster.volumes.mounts import ImageFiles
+
+
+class Processes:
+    """Knows how to run programs of the machine, or of a directory."""
+
+    def __init__(
+        self, *, hidden: Sequence[str], shared: Sequence[str], is_host_writable: bool
+    ) -> None:
+        """Take what tasks may see of the machine, as `SupervisedRuntime` says it."""
+        self._hidden = tuple(hidden)
+        self._shared = tuple(shared)
+        self._is_host_writable = is_host_writable
+
+    async def prepare(
+        self,
+        execution: Execution,
+        directory: Path,  # noqa: ARG002
+        tell: Callable[[str], None],  # noqa: ARG002
+    ) -> None:
+        """See `supervised.Kind`."""
+        prepare.check(execution, self._hidden)
+
+    def files(self, execution: Execution, directory: Path) -> ImageFiles:
+        """See `supervised.Kind`."""
+        root = prepare.image_root(execution.image)
+        user = _user(execution, directory)
+        return ImageFiles((root,) if root else (), owner=(user.uid, user.gid))
+
+    def launch(self, execution: Execution, directory: Path, sandbox: Path | None) -> Launch:
+        """See `supervised.Kind`."""
+        root = prepare.image_root(execution.image) or MACHINE
+        changes_root = root == MACHINE and self._is_host_writable
+        launch = oci.to_launch(_configuration(execution, directory, sandbox))
+        launch.directory = str(directory)
+        launch.sandbox = str(sandbox) if sandbox else ""
+        launch.root = root
+        launch.layer = "" if changes_root else str(directory / prepare.LAYER)
+        launch.hidden, launch.shared = self._hidden, self._shared
+        launch.homes = _rootless_homes()
+        launch.mounts = prepare.launched(prepare.kept_mounts(directory))
+        launch.files = prepare.launched_files(execution)
+        launch.console = prepare.console(execution)
+        launch.log_bytes_max = prepare.log_bytes_max(execution)
+        return launch
+
+    def enter(self, execution: Execution, directory: Path, spec: ExecSpec) -> Launch:
+        """See `supervised.Kind`."""
+        config = _configuration(execution, directory, None)
+        return oci.to_exec_launch(config, spec, execution, ImageConfig())
+
+
+def _rootless_homes() -> tuple[str, ...]:
+    """Return the home of a rootless daemon, wherever it is: `host` tasks run as its owner."""
+    with contextlib.suppress(OSError):
+        home = Path.home().resolve()
+        # Some system accounts have a home such as / or /usr/sbin, which tasks need.
+        if is_in_user_namespace() and home != home.parent and home.stat().st_uid == os.geteuid():
+            return (str(home),)
+    return ()
+
+
+def _configuration(execution: Execution, directory: Path, sandbox: Path | None) -> oci.Json:
+    user = _user(execution, directory)
+    config = oci.configuration(execution, ImageConfig(), user, directory=directory, sandbox=sandbox)
+    config["process"]["noNewPrivileges"] = True  # the host's setuid programs are within reach
+    return config
+
+
+def _user(execution: Execution, directory: Path) -> User:
+    root = MACHINE if execution.image == HOST_IMAGE else execution.image
+    return prepare.pinned_user(directory, [root], prepare.user(execution), execution.options.groups)

@@ -1,0 +1,214 @@
+"""Starts a container: mounts its file system, then runs crun. Lean: see `launch`.
+
+Driven by `supervisor`, once. What is mounted here is in a mount namespace of the supervisor's, so
+whatever dies, nothing stays mounted. crun ends once the command runs; that then belongs to the
+supervisor, as the first process of the pid namespace that both are in, and has a pid namespace of
+its own below.
+
+Invariant: the container's configuration, which has its environment, never lies on a disk; nor do
+its secrets and configs.
+"""
+# ruff: noqa: PTH103, PTH108, PTH116, PTH119, PTH123
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import socket
+import stat
+from collections.abc import Callable
+
+from cluster.linux import syscalls
+from cluster.linux.syscalls import CLONE_NEWCGROUP, CLONE_NEWNS, MNT_DETACH, MS_REC, MS_SLAVE
+from cluster.runtime.shim import binds, secret_mounts, terminal
+from cluster.runtime.shim.config import Launch
+from cluster.runtime.shim.environment import (
+    CGROUP_ROOT,
+    MTAB,
+    create_docker_files,
+    has_unified_cgroups,
+    stage_cgroups,
+)
+from cluster.runtime.shim.layers import QUIET, mount_image
+from cluster.runtime.shim.rootfs import KERNEL_DIRECTORIES, Unrunnable, resolve_mount_target
+
+BUNDLE = "bundle"
+"""In a task's directory: what crun is given, and keeps."""
+MOUNTS = "mounts"
+"""In there: what the task mounts, numbered as in `Launch.mounts`."""
+FILES = "files"
+"""In there: the task's secrets and configs, as `files` keeps them."""
+_TERMINALS = "terminals"
+"""In there: the socket that crun sends a new terminal to."""
+CGROUPS = "cgroups"
+"""In there, unless the machine has only cgroup v2: the container's /sys/fs/cgroup."""
+_REASON_BYTES_MAX = 4096
+
+
+def start(launch: Launch, source: int, output: int, errors: int) -> tuple[int, bytes]:
+    """Return the container's pid and why it did not start, one of which is empty.
+
+    source, output, errors: become the command's standard streams. With a terminal, its other end is
+    sent to the socket `source`.
+    """
+    bundle = f"{launch.directory}/{BUNDLE}"
+    try:
+        groups = [os.open(path, os.O_WRONLY | os.O_CLOEXEC) for path in launch.cgroups]
+        _mount(launch, bundle)
+    except OSError as error:
+        return 0, f"{error.filename}: {error.strerror}".encode()
+    except Unrunnable as error:
+        return 0, str(error).encode()
+    log = f"{bundle}/log"
+    terminals = _listen(bundle) if launch.console == terminal.TERMINAL else None
+    crun = [*launch.arguments, "--root", f"{bundle}/state", "--log", log]
+    name, environment = os.path.basename(launch.directory), dict(launch.environment)
+    create = [
+        *crun, "create", "--pid-file", f"{bundle}/pid", "--bundle", bundle,
+        *(("--console-socket", f"{bundle}/{_TERMINALS}") if terminals else ()), name,
+    ]  # fmt: skip
+    is_created = _in_child(lambda: _become(create, environment, groups, (source, output, errors)))
+    for group in groups:
+        os.close(group)
+    if not is_created:
+        return 0, _reason(log)
+    with open(f"{bundle}/pid", encoding="ascii") as file:
+        pid = int(file.read())
+    if failure := _secure_root(pid, bundle):
+        return 0, failure
+    if not _in_child(lambda: _become([*crun, "start", name], environment, [], ())):
+        return 0, _reason(log)
+    if terminals:
+        _pass_on(terminals, source)
+    return pid, b""
+
+
+def _in_child(function: Callable[[], None]) -> bool:
+    """Call `function` in a child process, and return whether the child succeeded."""
+    child = os.fork()
+    if child == 0:
+        code = 127
+        try:
+            function()
+            code = 0
+        finally:
+            os._exit(code)
+    return os.waitpid(child, 0)[1] == 0
+
+
+def _secure_root(pid: int, bundle: str) -> bytes:
+    """Verify the root of a created container and make it nodev. Return an error message, if any."""
+    with contextlib.suppress(OSError):  # the container has died
+        if not os.path.samestat(os.stat(f"/proc/{pid}/root"), os.stat(f"{bundle}/rootfs")):
+            return b"invalid mount target: a symbolic link in a volume resolves to /"
+        if _in_child(lambda: _restrict_mounts(pid)):
+            return b""
+    return b"failed to remount the container's root file system with nodev"
+
+
+def _restrict_mounts(pid: int) -> None:
+    """Set nodev on the root of a created container: crun clears it, and OCI has no such option."""
+    syscalls.setns(os.open(f"/proc/{pid}/ns/mnt", os.O_RDONLY), CLONE_NEWNS)
+    syscalls.make_nodev("/", is_recursive=False)
+    # In a user namespace, crun binds the host's device files instead of creating new ones.
+    for device in filter(os.path.ismount, binds.HARMLESS_DEVICES):
+        syscalls.make_read_only(device)
+
+
+def _listen(bundle: str) -> socket.socket:
+    """Return a socket in the bundle, whose path may be longer than sockets' may."""
+    listener = socket.socket(socket.AF_UNIX)
+    directory = os.open(bundle, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    listener.bind(f"/proc/self/fd/{directory}/{_TERMINALS}")
+    os.close(directory)
+    listener.listen(1)
+    return listener
+
+
+def _pass_on(terminals: socket.socket, receiver: int) -> None:
+    """Send the terminal that crun has sent."""
+    connection, _ = terminals.accept()
+    ours = terminal.receive(connection)
+    with socket.socket(fileno=os.dup(receiver)) as channel:
+        socket.send_fds(channel, [b"\0"], [ours])
+    os.close(ours)
+    connection.close()
+    terminals.close()
+
+
+def _become(
+    arguments: list[str], environment: dict[str, str], groups: list[int], streams: tuple[int, ...]
+) -> None:
+    """Join the task's groups and run crun; its standard streams become the container's."""
+    signal.set_wakeup_fd(-1)
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # see `supervisor`
+    signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
+    for number, stream in enumerate(streams):
+        os.dup2(stream, number)
+    for group in groups:
+        os.write(group, b"0")
+    os.execve(arguments[0], arguments, environment)  # noqa: S606
+
+
+def _reason(log: str) -> bytes:
+    """Return the last thing that crun said."""
+    try:
+        with open(log, "rb") as file:
+            lines = file.read(_REASON_BYTES_MAX).strip().splitlines()
+    except OSError:
+        lines = []
+    return in_runcs_words(lines[-1]) if lines else b"the container did not start"
+
+
+def in_runcs_words(reason: bytes) -> bytes:
+    """Return why crun could not run a command as runc says it: Docker's clients go by these words.
+
+    They end with 127 for a command that is not there, and with 126 for one that may not run.
+    """
+    _, _, rest = reason.partition(b"executable file `")
+    name, is_missing, _ = rest.partition(b"` not found")
+    if is_missing:
+        why = (
+            b"no such file or directory" if b"/" in name else b"executable file not found in $PATH"
+        )
+        return b'exec: "%b": %b' % (name, why)
+    if reason.startswith(b"open executable: "):  # a directory, or nobody may execute it
+        return b"exec: permission denied"
+    return reason
+
+
+def _mount(launch: Launch, bundle: str) -> None:
+    syscalls.unshare(CLONE_NEWNS | CLONE_NEWCGROUP)
+    syscalls.mount("none", "/", "", MS_REC | MS_SLAVE)  # what the machine unmounts goes here, too
+    syscalls.mount("proc", "/proc", "proc", QUIET)  # crun looks pids up
+    os.makedirs(bundle, exist_ok=True)
+    syscalls.mount("tmpfs", bundle, "tmpfs", QUIET, "mode=0700")
+    if not has_unified_cgroups():
+        stage_cgroups(launch.cgroups, f"{bundle}/{CGROUPS}")
+        # crun refuses machines that have both versions; it is told to leave groups alone anyway.
+        with contextlib.suppress(OSError):  # in a user namespace it stays, below the new one
+            syscalls.unmount(CGROUP_ROOT, MNT_DETACH)
+        syscalls.mount("cgroup2", CGROUP_ROOT, "cgroup2", QUIET)
+    with open(f"{bundle}/config.json", "wb") as file:
+        file.write(launch.container)
+    binds.stage(launch.mounts, f"{bundle}/{MOUNTS}")
+    if launch.files:
+        secret_mounts.keep(launch.files, f"{bundle}/{FILES}")
+    root = f"{bundle}/rootfs"
+    os.makedirs(root)
+    if not mount_image(launch.layers, root, launch.layer):
+        raise OSError(0, "its file system cannot hold a container's changes", launch.layer)
+    _replace_kernel_directories(root)
+    with_mtab = all(target != MTAB for target, *_ in (*launch.mounts, *launch.files))
+    _in_child(lambda: create_docker_files(root, with_mtab=with_mtab))
+    for target, *_ in launch.mounts:
+        resolve_mount_target(root, target)
+
+
+def _replace_kernel_directories(root: str) -> None:
+    """Make /dev, /proc and /sys directories: crun would follow symlinks out of the image."""
+    for path in (root + directory for directory in KERNEL_DIRECTORIES):
+        if os.path.lexists(path) and not stat.S_ISDIR(os.lstat(path).st_mode):
+            os.unlink(path)
+        os.makedirs(path, exist_ok=True)

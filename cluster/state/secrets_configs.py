@@ -1,0 +1,104 @@
+"""Applies changes of secrets and configs, or refuses them in Swarm's words (pure)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import assert_never
+
+from cluster.model.errors import Conflict, FailedPrecondition, Invalid, NotFound, OutOfSequence
+from cluster.model.ids import FileId, ServiceId
+from cluster.model.meta import Meta
+from cluster.model.secret_config import FILES_BYTES_MAX, ClusterFile, FileKind
+from cluster.model.service import Service, ServiceSpec, TaskSpec
+from cluster.state.changes import DeleteFile, PutFile, RelabelFile
+
+Files = Mapping[FileId, ClusterFile]
+
+
+def changed_files(
+    files: Files,
+    change: PutFile | RelabelFile | DeleteFile,
+    services: Mapping[ServiceId, Service],
+    index: int,
+) -> dict[FileId, ClusterFile]:
+    """Return all secrets and configs after `change`, whose Raft index is `index`.
+
+    Raises:
+        Conflict, NotFound, OutOfSequence, FailedPrecondition: it is refused.
+    """
+    if isinstance(change, PutFile):
+        new = change.file
+        _check_free(new.kind, new.name, files)
+        _check_room(new, files)
+        return {**files, new.id: replace(new, meta=replace(new.meta, version=index))}
+    file = files.get(change.id)
+    if file is None:
+        raise NotFound(f"there is no secret or config {change.id}")
+    match change:
+        case RelabelFile():
+            if change.expect not in (None, file.meta.version):
+                raise OutOfSequence
+            if change.name != file.name:
+                _check_free(file.kind, change.name, files)
+            meta = Meta(index, file.meta.created_at, change.timestamp)
+            changed = replace(
+                file,
+                name=change.name,
+                labels=change.labels,
+                replaced=change.replaced,
+                meta=meta,
+            )
+            return {**files, file.id: changed}
+        case DeleteFile():
+            _check_unused(file, services)
+            return {key: kept for key, kept in files.items() if key != file.id}
+        case _:
+            assert_never(change)
+
+
+def check_references(spec: TaskSpec, files: Files) -> None:
+    """Raise Invalid, in Swarm's words, for secrets or configs of a spec that are not there."""
+    for kind, named in ((FileKind.SECRET, spec.secrets), (FileKind.CONFIG, spec.configs)):
+        found = {file.id for r in named if (file := files.get(r.id)) and file.kind is kind}
+        missing = [reference.name for reference in named if reference.id not in found]
+        if missing:
+            raise Invalid(
+                f"rpc error: code = InvalidArgument desc = {kind}{'s'[: len(missing) - 1]} not "
+                f"found: {', '.join(missing)}"
+            )
+
+
+def references(spec: TaskSpec) -> set[FileId]:
+    """Return the secrets and configs that a task needs."""
+    return {reference.id for reference in (*spec.secrets, *spec.configs)}
+
+
+def _uses(spec: ServiceSpec, file: ClusterFile) -> bool:
+    https = spec.https
+    web = () if https is None else (https.secret, https.client_ca)
+    is_on_web = file.kind is FileKind.SECRET and file.name in web
+    return is_on_web or file.id in references(spec.task)
+
+
+def _check_free(kind: FileKind, name: str, files: Files) -> None:
+    if any(file.kind is kind and file.name == name for file in files.values()):
+        raise Conflict(f"rpc error: code = AlreadyExists desc = {kind} {name} already exists")
+
+
+def _check_room(file: ClusterFile, files: Files) -> None:
+    if sum(len(kept.data) for kept in files.values()) + len(file.data) > FILES_BYTES_MAX:
+        raise FailedPrecondition(
+            f"all secrets and configs together may have {FILES_BYTES_MAX >> 20} MiB: "
+            f"remove some to make room for {file.kind} {file.name}"
+        )
+
+
+def _check_unused(file: ClusterFile, services: Mapping[ServiceId, Service]) -> None:
+    users = sorted(s.spec.name for s in services.values() if _uses(s.spec, file))
+    if users:
+        following = "service" if len(users) == 1 else "services"
+        raise FailedPrecondition(
+            f"rpc error: code = InvalidArgument desc = {file.kind} '{file.name}' is in use by the "
+            f"following {following}: {', '.join(users)}"
+        )

@@ -1,0 +1,235 @@
+"""Admits clients: reads what they ask for, then ends TLS with the right certificate.
+
+A hello is looked at and left where it is (MSG_PEEK). So the context, with its own certificate,
+clients' CA and protocols, is there before OpenSSL starts: one that is changed later, by
+`sni_callback`, does not enforce its clients' CA.
+"""
+
+from __future__ import annotations
+
+import socket
+
+from dataplane.ingress.client_hello import HANDSHAKE, Hello, MalformedHello, read_hello_untrusted
+from dataplane.ingress.connections import IN, ONCE, Side, Sides, State
+from dataplane.ingress.connector import Connector
+from dataplane.ingress.http1 import HEAD_BYTES_MAX, MalformedRequest
+from dataplane.ingress.messages import Failure
+from dataplane.ingress.proxy_protocol import (
+    HEADER_BYTES_MAX,
+    MalformedProxyHeader,
+    read_proxy_header_untrusted,
+)
+from dataplane.ingress.relay import AGAIN, Relay
+from dataplane.ingress.responses import BAD_REQUEST, NOT_FOUND, proof_of, read_plain_untrusted
+from dataplane.ingress.routes import Speech
+from dataplane.ingress.scheduler import Scheduler
+from dataplane.ingress.shares import holder_of
+from dataplane.ingress.table import RouteTable
+from dataplane.ingress.tls import TlsStream
+from dataplane.ingress.tls_contexts import Contexts
+
+ACCEPTS_MAX = 256
+"""New connections that are taken at once."""
+GREETINGS_MAX = 4096
+"""Clients that have not passed the handshake. One more evicts from the address that has most."""
+ADDRESS_GREETINGS_MAX = GREETINGS_MAX // 2
+"""The same of one client address, so that nobody alone can keep all others out. A whole company may
+come from one: at a tenth of a second each, these are 20,000 new connections a second, and a
+processor ends a thousand."""
+GREETING_S_MAX = HANDSHAKE_S_MAX = 5.0
+_ALERT = b"\x15\x03\x01\x00\x02\x02"
+"""A fatal one, of TLS (RFC 8446, 6)."""
+DECODE_ERROR, INTERNAL_ERROR = _ALERT + b"\x32", _ALERT + b"\x50"
+UNRECOGNIZED_NAME, NO_APPLICATION_PROTOCOL = _ALERT + b"\x70", _ALERT + b"\x78"
+
+
+class Admission:
+    """Clients that are not admitted yet."""
+
+    def __init__(
+        self,
+        sides: Sides,
+        contexts: Contexts,
+        connector: Connector,
+        relay: Relay,
+        scheduler: Scheduler,
+    ) -> None:
+        """Pass clients on to the connector."""
+        self._sides, self._contexts = sides, contexts
+        self._connector, self._relay = connector, relay
+        self._scheduler = scheduler
+        self._buffer = bytearray(HEAD_BYTES_MAX)
+
+    def accept(self, listener: socket.socket, table: RouteTable, clients_max: int) -> None:
+        """Queue new connections; beyond `clients_max`, evict from the address that has most."""
+        sides = self._sides
+        for _ in range(ACCEPTS_MAX):
+            try:
+                sock, (address, *_) = listener.accept()
+            except OSError:  # there is none, or it has gone
+                return
+            sock.setblocking(False)
+            is_balancer = table.is_balancer(address)
+            client = Side(sock, State.INTRODUCTION if is_balancer else State.GREETING, table)
+            sides.add(client)
+            sides.charge(client, holder_of(address))
+            if not is_balancer and self._is_one_too_many(client):
+                sides.close(client)
+            else:
+                sides.limit(client, GREETING_S_MAX)
+                self._scheduler.add(client, IN)
+            if len(sides.greeting) > GREETINGS_MAX:
+                sides.evict(sides.greeting.victim())
+            while len(sides.clients) > clients_max:
+                sides.evict(sides.clients.victim())
+            sides.release()
+
+    def meet(self, balancer: Side) -> None:
+        """Read for whom a balancer speaks, if it is whole."""
+        try:
+            data = bytes(self._look(balancer)[:HEADER_BYTES_MAX])
+            header = read_proxy_header_untrusted(data) if data else None
+        except MalformedProxyHeader:
+            answer = BAD_REQUEST if balancer.table.has_redirects else DECODE_ERROR
+            self._refuse(balancer, Failure.PROXY_HEADER, answer)
+            return
+        if header is None:
+            self._sides.watch(balancer, IN | ONCE)
+            return
+        balancer.sock.recv(header.size_bytes)
+        balancer.introduced, balancer.state = header.ends, State.GREETING
+        if header.ends:
+            self._sides.charge(balancer, holder_of(header.ends.client))
+        if header.ends and self._is_one_too_many(balancer):
+            self._sides.close(balancer)
+        else:
+            self._scheduler.add(balancer, IN)  # the handshake uses the client's time slice
+
+    def greet(self, client: Side) -> None:
+        """Read what a client asks for, if it is whole."""
+        if client.table.plain is not None:
+            client.target = client.table.plain
+            self._admit(client)
+            return
+        data = self._look(client)
+        if not data:
+            self._sides.watch(client, IN | ONCE)
+            return
+        if client.table.has_redirects and data[0] != HANDSHAKE:
+            self._redirect(client, bytes(data))
+            return
+        try:
+            hello = read_hello_untrusted(data)
+        except MalformedHello:
+            self._refuse(client, Failure.MALFORMED_HELLO, DECODE_ERROR)
+            return
+        if hello is None:
+            # Edge-triggered: the part that is there would wake us again and again.
+            self._sides.watch(client, IN | ONCE)
+        else:
+            self._route(client, hello)
+
+    def shake_hands(self, client: Side) -> None:
+        """Go on with a TLS handshake."""
+        if client.tls is None:
+            raise ConnectionAbortedError("no handshake without TLS")
+        try:
+            client.tls.do_handshake()
+        except AGAIN:
+            self._sides.watch(client, IN)
+            return
+        except OSError:
+            client.target.failures[Failure.HANDSHAKE] += 1
+            raise
+        self._admit(client)
+
+    def close_unverified(self) -> None:
+        """Close the clients that were not verified against the current client CA of their name.
+
+        A bundle that was only extended still vouches for the clients of the previous one.
+        """
+        for client in list(self._sides.clients):
+            target = client.table.find(client.server_name)
+            if target is None or client.target is client.table.unrouted:
+                continue
+            required = self._contexts.client_ca(target.route.credential)
+            if required and not (client.client_ca and client.client_ca in required):
+                self._sides.close(client)
+        self._sides.release()
+
+    def _is_one_too_many(self, client: Side) -> bool:
+        """Return whether the client's address has too many handshakes in progress."""
+        if self._sides.greeting.count(client.holder) <= ADDRESS_GREETINGS_MAX:
+            return False
+        client.target.failures[Failure.TOO_MANY_OF_ADDRESS] += 1
+        return True
+
+    def _look(self, client: Side) -> memoryview:
+        """Return what a client has sent, and leave it where it is; empty: nothing yet."""
+        try:
+            size = client.sock.recv_into(self._buffer, 0, socket.MSG_PEEK)
+        except BlockingIOError:
+            size = 0
+        else:
+            if not size:
+                raise ConnectionResetError("the client has gone")
+        return memoryview(self._buffer)[:size]
+
+    def _route(self, client: Side, hello: Hello) -> None:
+        """Choose what serves a client."""
+        target = client.table.find(hello.route)
+        if target is None:
+            self._refuse(client, Failure.UNKNOWN_NAME, UNRECOGNIZED_NAME)
+            return
+        client.target, route = target, target.route
+        client.server_name = hello.route
+        if not route.credential:
+            self._admit(client)
+            return
+        if route.speech is Speech.H2 and hello.protocols and b"h2" not in hello.protocols:
+            self._refuse(client, Failure.PROTOCOL, NO_APPLICATION_PROTOCOL)
+            return
+        context = self._contexts.get(route.credential, route.speech)
+        if context is None:
+            self._refuse(client, Failure.CREDENTIAL, INTERNAL_ERROR)
+            return
+        client.tls = TlsStream(client.sock, context)
+        client.client_ca = self._contexts.client_ca(route.credential)
+        client.state = State.HANDSHAKE
+        self._sides.limit(client, HANDSHAKE_S_MAX)
+        self.shake_hands(client)
+
+    def _admit(self, client: Side) -> None:
+        self._sides.admitted(client)
+        client.target.connections += 1
+        self._connector.connect(client)
+
+    def _redirect(self, client: Side, data: bytes) -> None:
+        """Answer a request without TLS."""
+        try:
+            request = read_plain_untrusted(data)
+        except MalformedRequest:
+            self._refuse(client, Failure.MALFORMED_REQUEST, BAD_REQUEST)
+            return
+        if request is None:
+            self._sides.watch(client, IN | ONCE)
+            return
+        proof = client.table.proofs.get(request.token)
+        if proof is not None:
+            self._sides.admitted(client)
+            self._relay.answer(client, proof_of(proof))
+            return
+        target = client.table.find(request.name)
+        if target is None or target.route.speech is not Speech.REDIRECT:
+            self._refuse(client, Failure.UNKNOWN_NAME, NOT_FOUND)
+            return
+        target.connections += 1
+        target.requests += 1
+        self._sides.admitted(client)
+        self._relay.answer(client, request.redirect())
+
+    def _refuse(self, client: Side, failure: Failure, answer: bytes) -> None:
+        """Tell a client why it is not served."""
+        client.target.failures[failure] += 1
+        self._sides.admitted(client)
+        self._relay.answer(client, answer)

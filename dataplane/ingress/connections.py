@@ -1,0 +1,256 @@
+"""The sockets of clients and replicas: one epoll set, and one time limit for each.
+
+**Invariants**: a socket is closed only after the events that were read with its own are queued:
+its number may go to a new one at once. Nobody waits for a peer that is gone.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import select
+import socket
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from enum import Enum, auto
+from heapq import heappop, heappush
+from itertools import count
+from math import inf
+from time import monotonic
+
+from dataplane.ingress.http1 import Heads
+from dataplane.ingress.messages import Failure
+from dataplane.ingress.proxy_protocol import Ends
+from dataplane.ingress.routes import EdgeBackend
+from dataplane.ingress.shares import Shares
+from dataplane.ingress.table import RouteTable, Target
+from dataplane.ingress.tls import TlsStream
+
+IN, OUT, ONCE = select.EPOLLIN, select.EPOLLOUT, select.EPOLLET
+"""ONCE: for new data only, not as long as there is any."""
+EVENTS_MAX = 256
+"""That are read at once."""
+
+
+class State(Enum):
+    """What a side does."""
+
+    INTRODUCTION = auto()
+    """A balancer: its PROXY header is awaited."""
+    GREETING = auto()
+    """A client: its hello, or its request without TLS, is awaited."""
+    HANDSHAKE = auto()
+    WAITING = auto()
+    """A client whose replica is CONNECTING."""
+    CONNECTING = auto()
+    OPEN = auto()
+    UNAVAILABLE = auto()
+    """A client for whom there is no replica: told so when it asks."""
+    LINGERING = auto()
+    """A client that has its last answer: closing at once could destroy that on its way."""
+    CLOSED = auto()
+
+
+class Side:
+    """One socket of a client or of a replica."""
+
+    __slots__ = (
+        "active_at", "candidates", "client_ca", "due", "events", "failure", "fd", "heads", "held",
+        "holder", "introduced", "is_ended", "is_ending", "is_suspended", "opened_at", "peer",
+        "pending", "server_name", "sock", "state", "table", "target", "tls",
+    )  # fmt: skip
+
+    def __init__(self, sock: socket.socket, state: State, table: RouteTable) -> None:
+        """Take over a socket that never waits."""
+        self.sock, self.fd, self.state, self.table = sock, sock.fileno(), state, table
+        self.target: Target = table.unrouted
+        self.tls: TlsStream | None = None
+        self.server_name = ""
+        """The name that selected a TLS client's route (SNI)."""
+        self.client_ca = b""
+        """The CAs that its handshake verifies a client against (PEM); empty: none."""
+        self.peer: Side | None = None
+        self.candidates: tuple[EdgeBackend, ...] = ()
+        """Of a replica: itself, then those to try after it."""
+        self.holder = ""
+        """The client whose share of resources this side uses; see `holder_of`."""
+        self.opened_at = self.active_at = 0.0
+        """When it became OPEN, and when its data last moved, in monotonic seconds; 0: never."""
+        self.pending = 0
+        """Events that wait in the scheduler."""
+        self.is_suspended = False
+        self.introduced: Ends | None = None
+        """What a balancer says of its client; None: it is the client itself."""
+        self.failure = Failure.NO_REPLICA
+        """Of a client that is UNAVAILABLE: why."""
+        self.heads: Heads | None = None
+        """Of a client that speaks HTTP."""
+        self.held: memoryview | None = None
+        """What it has no room for yet; until it has, its peer is not read."""
+        self.is_ended = False
+        """Whether it sends no more."""
+        self.is_ending = False
+        """Whether its end has come with data that its peer does not have yet."""
+        self.events = -1
+        """That are waited for; -1: it is not in the epoll set."""
+        self.due = 0
+        """Number of its time limit; 0: it has none."""
+
+    @property
+    def ends(self) -> Ends:
+        """Return both ends of a client's connection. Raises OSError: it has gone."""
+        if self.introduced is not None:
+            return self.introduced
+        (client, client_port, *_), (server, server_port, *_) = (
+            self.sock.getpeername(),
+            self.sock.getsockname(),
+        )
+        return Ends(client, client_port, server, server_port)
+
+    @property
+    def has_tls(self) -> bool:
+        """Return whether TLS ends here."""
+        return self.tls is not None
+
+
+class Sides:
+    """All of them."""
+
+    def __init__(self) -> None:
+        self.epoll = select.epoll()
+        self.now = monotonic()
+        """Start of the scheduler's current round."""
+        self.clients = Shares[Side]()
+        self.greeting = Shares[Side]()
+        """Clients that are not admitted yet."""
+        self.held_bytes = 0
+        self._by_fd: dict[int, Side] = {}
+        self._closed: list[socket.socket] = []
+        self._limits: list[tuple[float, int, Side]] = []
+        self._numbers = count(1)
+
+    def __len__(self) -> int:
+        return len(self._by_fd)
+
+    def add(self, side: Side) -> None:
+        """Own a side from now on."""
+        self._by_fd[side.fd] = side
+
+    def charge(self, client: Side, holder: str) -> None:
+        """Count a client that is not admitted yet toward the shares of `holder`."""
+        client.holder = holder
+        self.clients.add(client, holder)
+        self.greeting.add(client, holder)
+
+    def evict(self, side: Side) -> None:
+        """Close a connection to make room for others."""
+        side.target.failures[Failure.TOO_MANY] += 1
+        self.close(side)
+
+    def shed_buffers(self, target_bytes: int) -> None:
+        """Evict connections of the holders that buffer most, until `target_bytes` remain."""
+        sizes = Counter[str]()
+        buffering: defaultdict[str, list[tuple[Side, int]]] = defaultdict(list)
+        for side in reversed(self._by_fd.values()):
+            if side.held is not None:
+                sizes[side.holder] += len(side.held)
+                buffering[side.holder].append((side, len(side.held)))
+        largest = sorted((-size, holder) for holder, size in sizes.items())
+        while largest and self.held_bytes > target_bytes:
+            negated_size, holder = heappop(largest)
+            side, size = buffering[holder].pop()
+            if side.state is not State.CLOSED:
+                self.evict(side)
+            if buffering[holder]:
+                heappush(largest, (negated_size + size, holder))
+
+    def get(self, fd: int) -> Side | None:
+        """Return the side that has a socket."""
+        return self._by_fd.get(fd)
+
+    def watch(self, side: Side, events: int) -> None:
+        """Wait for these events. Hang-ups and errors are always reported: see `ignore`."""
+        if side.events != events:
+            if side.events < 0:
+                self.epoll.register(side.fd, events)
+            else:
+                self.epoll.modify(side.fd, events)
+            side.events = events
+
+    def ignore(self, side: Side) -> None:
+        """Wait for nothing, not even a hang-up."""
+        if side.events >= 0:
+            self.epoll.unregister(side.fd)
+            side.events = -1
+
+    def suspend(self, side: Side) -> None:
+        """Stop reporting a side's events until `resume`, or until `watch` changes them."""
+        if side.events >= 0:
+            self.epoll.modify(side.fd, select.EPOLLONESHOT)
+            side.is_suspended = True
+
+    def resume(self, side: Side) -> None:
+        """Undo `suspend`."""
+        side.is_suspended = False
+        if side.events >= 0:
+            self.epoll.modify(side.fd, side.events)
+
+    def limit(self, side: Side, seconds: float) -> None:
+        """Let `expired` return a side after this time; replaces an earlier limit."""
+        side.due = next(self._numbers)
+        heappush(self._limits, (monotonic() + seconds, side.due, side))
+
+    def wake_at(self) -> float:
+        """Return when `expired` should be asked."""
+        return self._limits[0][0] if self._limits else inf
+
+    def expired(self) -> Iterator[Side]:
+        """Return the sides whose time is up."""
+        now = monotonic()
+        while self._limits and self._limits[0][0] <= now:
+            _, number, side = heappop(self._limits)
+            if side.due == number:
+                side.due = 0
+                yield side
+
+    def admitted(self, client: Side) -> None:
+        """Note that a client has passed the handshake, or needs none."""
+        self.greeting.discard(client)
+        client.state, client.due = State.WAITING, 0
+
+    def close(self, side: Side) -> None:
+        """Close a side and its peer."""
+        for one in (side, side.peer):
+            if one is None or one.state is State.CLOSED:
+                continue
+            self.greeting.discard(one)
+            self.clients.discard(one)
+            self.held_bytes -= len(one.held or b"")
+            one.state, one.due, one.held = State.CLOSED, 0, None
+            one.heads = one.tls = None  # buffers must not live as long as a stale time limit
+            del self._by_fd[one.fd]
+            self.ignore(one)
+            self._closed.append(one.sock)
+        peer, side.peer = side.peer, None
+        if peer is not None:
+            peer.peer = None
+
+    def close_peer(self, client: Side) -> None:
+        """Close a client's replica, if it has one."""
+        replica, client.peer = client.peer, None
+        if replica is not None:
+            replica.peer = None
+            self.close(replica)
+
+    def release(self) -> None:
+        """Free the sockets of closed sides, once all polled events are queued."""
+        for sock in self._closed:
+            with contextlib.suppress(OSError):
+                sock.close()
+        self._closed.clear()
+
+    def close_all(self) -> None:
+        """End every connection."""
+        for side in list(self._by_fd.values()):
+            self.close(side)
+        self.release()
+        self.epoll.close()

@@ -1,0 +1,308 @@
+"""Performs operations, each with the module for its kind of object."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from itertools import groupby
+from pathlib import Path
+from typing import assert_never
+
+from dataplane import diff
+from dataplane.kernel import encryption as seal
+from dataplane.kernel import names, networks, node, resets, sandboxes
+from dataplane.kernel.netlink import conntrack, dumps
+from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
+from dataplane.kernel.netns import run_in_namespace
+from dataplane.kernel.rules import nft
+from dataplane.kernel.rules.ingress_rules import Abilities
+from dataplane.kernel.rules.nftables import Nft, NftError
+from dataplane.kernel.rules.rule_writer import RuleWriter
+from dataplane.plan import Protocol
+
+_OnNode = diff.MakeBase | diff.RemoveBase | diff.AddPeers | diff.DropPeers | diff.SetRules
+_OnNetwork = (
+    diff.MakeNetwork | diff.SetSegment | diff.AddRemotes | diff.DropRemotes | diff.RemoveNetwork
+)
+_OnSandbox = diff.MakeSandbox | diff.Plug | diff.Unplug | diff.RemoveSandboxes
+_GONE = (errno.ENOENT,)
+_NOT_YET = (errno.EINVAL, errno.EOPNOTSUPP)
+"""What kernels say that list connections by a filter, but delete none by it."""
+_TRACKED = Path("/proc/sys/net/netfilter/nf_conntrack_count")
+"""Connections of the namespace of whoever reads it."""
+SUBJECTS: dict[type[diff.Operation], str] = {
+    diff.MakeBase: "gateway and ingress devices",
+    diff.RemoveBase: "gateway and ingress devices",
+    diff.AddPeers: "routes to other nodes",
+    diff.DropPeers: "routes to other nodes",
+    diff.SetSeal: "encrypted tunnels",
+    diff.RemoveSeal: "encrypted tunnels",
+    diff.MakeNetwork: "bridge",
+    diff.SetSegment: "tunnel",
+    diff.RemoveNetwork: "bridge",
+    diff.AddRemotes: "entries for other nodes",
+    diff.DropRemotes: "entries for other nodes",
+    diff.MakeSandbox: "namespace",
+    diff.Plug: "interface",
+    diff.Unplug: "interface",
+    diff.RemoveSandboxes: "old sandboxes",
+    diff.SetServices: "firewall rules",
+    diff.SetRules: "the node's firewall rules",
+    diff.ForgetFlows: "tracked connections",
+    diff.ForgetGone: "tracked connections",
+    diff.ForgetUnbalanced: "tracked connections",
+}
+_REFUSALS = (OSError, NftError, ValueError)
+"""What the kernel and the libraries say when they can't; anything else is a bug."""
+
+
+@dataclass(slots=True)
+class Failures:
+    """What went wrong, by whom it concerns; the first error of each place."""
+
+    node: list[str] = field(default_factory=list[str])
+    networks: dict[str, str] = field(default_factory=dict[str, str])
+    sandboxes: dict[str, str] = field(default_factory=dict[str, str])
+    leftovers: list[str] = field(default_factory=list[str])
+    seal: str = ""
+    """Why encrypted networks have no way to other nodes; empty: they have one."""
+
+    def __len__(self) -> int:
+        concerned = len(self.networks) + len(self.sandboxes) + len(self.leftovers)
+        return len(self.node) + concerned + bool(self.seal)
+
+    def add(self, operation: diff.Operation, error: Exception) -> None:
+        """Take note of an operation that failed."""
+        text = f"{subject(operation)}: {error}"
+        match operation:
+            case diff.RemoveSandboxes() | diff.RemoveSeal():
+                self.leftovers.append(text)
+            case diff.SetSeal():
+                self.seal = text
+            case (
+                diff.MakeNetwork(network=network)
+                | diff.SetSegment(network=network)
+                | diff.AddRemotes(network=network)
+                | diff.DropRemotes(network=network)
+                | diff.RemoveNetwork(network=network)
+            ):
+                self.networks.setdefault(network, text)
+            case (
+                diff.MakeSandbox(sandbox=str(sandbox))
+                | diff.Plug(sandbox=str(sandbox))
+                | diff.Unplug(sandbox=str(sandbox))
+                | diff.SetServices(sandbox=str(sandbox))
+                | diff.ForgetFlows(sandbox=str(sandbox))
+                | diff.ForgetGone(sandbox=str(sandbox))
+                | diff.ForgetUnbalanced(sandbox=str(sandbox))
+            ):
+                self.sandboxes.setdefault(sandbox, text)
+            case _:
+                self.node.append(text)
+
+    def __str__(self) -> str:
+        return "; ".join(
+            (*self.node, *self.networks.values(), *self.sandboxes.values(), *self.leftovers)
+        )
+
+    def concerns(self, operation: diff.Operation) -> bool:
+        """Return whether an operation is about a sandbox that is in trouble already."""
+        return getattr(operation, "sandbox", None) in self.sandboxes
+
+
+class Performer:
+    """Performs operations on this node.
+
+    directory: where namespaces are pinned. kernel: what it is able to do.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        nft: Nft,
+        kernel: Abilities,
+        surroundings: seal.Surroundings = seal.USUAL,
+    ) -> None:
+        self._directory = directory
+        self._surroundings = surroundings
+        self.nft = nft
+        self._rules = RuleWriter(directory, nft, kernel)
+        self.kernel = kernel
+        self.forgotten = 0
+        """Flows that the kernel was asked to forget, of whatever kind."""
+
+    def perform(self, operations: Iterable[diff.Operation]) -> Failures:
+        """Perform all operations and return what went wrong.
+
+        One that fails doesn't keep the others from being tried, but for those on the same sandbox:
+        a single VNI that is taken must not stop all services of the node.
+        """
+        failures = Failures()
+        for is_services, group in groupby(operations, _is_services):
+            # Lazily: an operation is looked at when those before it have been performed.
+            todo = (operation for operation in group if not failures.concerns(operation))
+            if is_services:
+                self._set_services(todo, failures)
+                continue
+            for operation in todo:
+                try:
+                    self._perform(operation)
+                except _REFUSALS as error:
+                    failures.add(operation, error)
+        return failures
+
+    def doubt(self, places: Iterable[Path | None]) -> None:
+        """Let firewall tables no longer say what they hold: others have changed them.
+
+        places: their namespaces, None for the node's own.
+        """
+        for place in places:
+            # One that is gone, or has no table any more, needs nothing.
+            with contextlib.suppress(OSError, NftError):
+                run_in_namespace(place, self._rules.unseal)
+
+    def _set_services(self, operations: Iterable[diff.Operation], failures: Failures) -> None:
+        todo = {o.sandbox: o for o in operations if isinstance(o, diff.SetServices)}
+        for sandbox, error in self._rules.set_services(tuple(todo.values())).items():
+            if not isinstance(error, _REFUSALS):
+                raise error
+            failures.add(todo[sandbox], error)
+
+    def _perform(self, operation: diff.Operation) -> None:
+        match operation:
+            case (
+                diff.MakeBase()
+                | diff.RemoveBase()
+                | diff.AddPeers()
+                | diff.DropPeers()
+                | diff.SetRules()
+            ):
+                self._on_node(operation)
+            case (
+                diff.MakeNetwork()
+                | diff.SetSegment()
+                | diff.AddRemotes()
+                | diff.DropRemotes()
+                | diff.RemoveNetwork()
+            ):
+                self._on_network(operation)
+            case diff.SetSeal():
+                seal.set_seal(self._directory, operation, self.nft, self._surroundings)
+            case diff.RemoveSeal():
+                seal.remove_seal(self._directory)
+            case diff.ForgetFlows():
+                self._forget(operation)
+            case diff.ForgetGone(sandbox, flows):
+                run_in_namespace(self._place(sandbox), lambda: resets.reset_flows(flows))
+                self.forgotten += len(flows)
+            case diff.ForgetUnbalanced():
+                self._forget_unbalanced(operation)
+            case diff.SetServices():
+                raise AssertionError("services are set several at a time")
+            case _:
+                self._on_sandbox(operation)
+
+    def _on_node(self, operation: _OnNode) -> None:
+        has_hook = self.kernel.has_egress_hook
+        match operation:
+            case diff.MakeBase():
+                node.make_base(self._directory, operation.base, has_egress_hook=has_hook)
+            case diff.RemoveBase():
+                node.remove_base(self.nft)
+            case diff.AddPeers():
+                node.add_peers(operation, has_egress_hook=has_hook)
+            case diff.DropPeers():
+                node.drop_peers(operation)
+            case diff.SetRules():
+                self._rules.set_rules(operation)
+            case _:
+                assert_never(operation)
+
+    def _on_network(self, operation: _OnNetwork) -> None:
+        match operation:
+            case diff.MakeNetwork():
+                networks.make_network(self._directory, operation.network)
+            case diff.SetSegment():
+                networks.set_segment(self._directory, operation)
+            case diff.AddRemotes():
+                networks.add_remotes(self._directory, operation)
+            case diff.DropRemotes():
+                networks.drop_remotes(self._directory, operation)
+            case diff.RemoveNetwork():
+                networks.remove_network(self._directory, operation.network)
+            case _:
+                assert_never(operation)
+
+    def _on_sandbox(self, operation: _OnSandbox) -> None:
+        match operation:
+            case diff.MakeSandbox():
+                sandboxes.make_sandbox(self._directory, operation.sandbox)
+            case diff.Plug():
+                sandboxes.plug(self._directory, operation)
+            case diff.Unplug():
+                sandboxes.unplug(self._directory, operation)
+            case diff.RemoveSandboxes():
+                sandboxes.remove_sandboxes(self._directory, operation)
+            case _:
+                assert_never(operation)
+
+    def _forget(self, operation: diff.ForgetFlows) -> None:
+        def forget() -> None:
+            with Channel(NETLINK_NETFILTER) as channel:
+                # To forget, the kernel looks at every connection of the machine, for each flow.
+                flows = [f for f in operation.flows if f.protocol is not Protocol.UDP]
+                datagrams = [f for f in operation.flows if f.protocol is Protocol.UDP]
+                if datagrams and not _is_without_datagrams(channel):
+                    flows += datagrams
+                for flow in flows:
+                    _forget_flow(channel, flow)
+                self.forgotten += len(flows)
+
+        run_in_namespace(self._place(operation.sandbox), forget)
+
+    def _forget_unbalanced(self, operation: diff.ForgetUnbalanced) -> None:
+        def forget() -> None:
+            if _TRACKED.read_text().strip() == "0":
+                return
+            with Channel(NETLINK_NETFILTER) as channel:
+                entries = channel.dump(conntrack.list_datagrams())
+                stale = (e for e in entries if conntrack.is_unbalanced(e, operation))
+                channel.request(*map(conntrack.delete, stale), ignore=_GONE)
+                self.forgotten += 1
+
+        run_in_namespace(self._place(operation.sandbox), forget)
+
+    def _place(self, sandbox: str | None) -> Path | None:
+        return None if sandbox is None else names.sandbox_path(self._directory, sandbox)
+
+
+def _forget_flow(channel: Channel, flow: diff.Flow) -> None:
+    try:
+        channel.request(conntrack.forget(flow))
+    except OSError as error:
+        if error.errno not in _NOT_YET:
+            raise
+        entries = channel.dump(conntrack.list_entries(flow))
+        channel.request(*map(conntrack.delete, entries), ignore=_GONE)
+
+
+def _is_without_datagrams(channel: Channel) -> bool:
+    """Tell whether the rules of the channel's namespace say that they never balanced any."""
+    dump = channel.dump(dumps.list_elements(names.TABLE, nft.DATAGRAMS))
+    return dumps.is_known_empty(dump)
+
+
+def _is_services(operation: diff.Operation) -> bool:
+    return isinstance(operation, diff.SetServices)
+
+
+def subject(operation: diff.Operation) -> str:
+    """Return what an operation makes or changes, and where, for a message."""
+    what = SUBJECTS[type(operation)]
+    for kind in ("network", "sandbox"):
+        identifier = getattr(operation, kind, None)
+        if identifier is not None:
+            return f"{what} ({kind} {identifier})"
+    return what

@@ -1,0 +1,137 @@
+"""Deletes tracked connections, so that their next packet is balanced anew (pure).
+
+One request per flow names the fields that must match (`CTA_FILTER`, Linux 6.12). Older kernels
+refuse it rather than forget everything; they list by that filter (Linux 5.8), and then each entry
+is deleted by its own tuple and number.
+
+Source: linux/netfilter/nfnetlink_conntrack.h, net/netfilter/nf_conntrack_netlink.c.
+"""
+
+from __future__ import annotations
+
+import struct
+from dataclasses import dataclass
+from ipaddress import IPv4Address
+
+from dataplane.addressing import Address
+from dataplane.diff import Flow, ForgetUnbalanced
+from dataplane.kernel.names import REFUSER
+from dataplane.kernel.netlink.codec import (
+    Message,
+    Received,
+    attribute,
+    attribute_u8,
+    attribute_u32,
+    nested,
+    unpack_attributes,
+)
+from dataplane.kernel.netlink.rtnetlink import AF_INET
+from dataplane.plan import Protocol
+
+_LIST, _DELETE = (1 << 8) | 1, (1 << 8) | 2
+_CTA_TUPLE_ORIG, _CTA_TUPLE_REPLY, _CTA_ID, _CTA_ZONE, _CTA_FILTER = 1, 2, 12, 18, 25
+_CTA_TUPLE_IP, _CTA_TUPLE_PROTO = 1, 2
+_CTA_IP_V4_SRC, _CTA_IP_V4_DST = 1, 2
+_CTA_PROTO_NUM, _CTA_PROTO_SRC_PORT, _CTA_PROTO_DST_PORT = 1, 2, 3
+_CTA_FILTER_ORIG_FLAGS, _CTA_FILTER_REPLY_FLAGS = 1, 2
+_MATCH_IP_SRC, _MATCH_IP_DST, _MATCH_PROTO_NUM, _MATCH_PROTO_SRC_PORT = 1, 2, 8, 16
+_HEADER = struct.pack("=BBH", AF_INET, 0, 0)
+_NUMBERS = {Protocol.TCP: 6, Protocol.UDP: 17}
+_CTA_PROTOINFO, _CTA_PROTOINFO_TCP, _CTA_PROTOINFO_TCP_STATE = 4, 1, 1
+_OPEN_TCP_STATES = (b"\x03", b"\x04", b"\x05")
+"""ESTABLISHED, FIN_WAIT and CLOSE_WAIT."""
+
+
+@dataclass(frozen=True, slots=True)
+class Connection:
+    """A conntrack entry, with addresses and ports as the client sees them."""
+
+    source: Address
+    source_port: int
+    destination: Address
+    destination_port: int
+    backend: Address
+    """The destination after DNAT."""
+    is_open_tcp: bool
+    """Whether it is a TCP connection that is open in at least one direction."""
+
+
+def forget(flow: Flow) -> Message:
+    """Delete the entries of `flow` from the connection table; it is no error to find none."""
+    # With version 0 the kernel reads no family, and then no addresses.
+    return Message(_DELETE, 0, struct.pack("=BBH", AF_INET, 1, 0) + _filter(flow))
+
+
+def list_entries(flow: Flow) -> Message:
+    """List the entries of `flow` (a dump)."""
+    return Message(_LIST, 0, _HEADER + _filter(flow))
+
+
+def _filter(flow: Flow) -> bytes:
+    reply_flags = _MATCH_IP_SRC
+    reply = [nested(_CTA_TUPLE_IP, attribute(_CTA_IP_V4_SRC, flow.backend.packed))]
+    if flow.protocol is not None:
+        reply_flags |= _MATCH_PROTO_NUM
+        protocol = [attribute_u8(_CTA_PROTO_NUM, _NUMBERS[flow.protocol])]
+        if flow.port is not None:
+            reply_flags |= _MATCH_PROTO_SRC_PORT
+            protocol.append(attribute(_CTA_PROTO_SRC_PORT, struct.pack("!H", flow.port)))
+        reply.append(nested(_CTA_TUPLE_PROTO, *protocol))
+    parts = [nested(_CTA_TUPLE_REPLY, *reply)]
+    flags = [attribute_u32(_CTA_FILTER_REPLY_FLAGS, reply_flags)]
+    if flow.vip is not None:
+        original = nested(_CTA_TUPLE_IP, attribute(_CTA_IP_V4_DST, flow.vip.packed))
+        parts.append(nested(_CTA_TUPLE_ORIG, original))
+        flags.insert(0, attribute_u32(_CTA_FILTER_ORIG_FLAGS, _MATCH_IP_DST))
+    return b"".join(parts) + nested(_CTA_FILTER, *flags)
+
+
+def list_datagrams() -> Message:
+    """List the entries of all UDP flows (a dump)."""
+    protocol = nested(_CTA_TUPLE_PROTO, attribute_u8(_CTA_PROTO_NUM, _NUMBERS[Protocol.UDP]))
+    flags = attribute_u32(_CTA_FILTER_REPLY_FLAGS, _MATCH_PROTO_NUM)
+    return Message(
+        _LIST, 0, _HEADER + nested(_CTA_TUPLE_REPLY, protocol) + nested(_CTA_FILTER, flags)
+    )
+
+
+def list_all() -> Message:
+    """List all IPv4 entries (a dump)."""
+    return Message(_LIST, 0, _HEADER)
+
+
+def is_unbalanced(entry: Received, operation: ForgetUnbalanced) -> bool:
+    """Return whether a UDP flow to one of these addresses or ports leads to no backend."""
+    flow = read_connection(entry)
+    is_meant = flow.destination in operation.vips or flow.destination_port in operation.ports
+    return is_meant and flow.backend in {flow.destination, REFUSER}
+
+
+def read_connection(entry: Received) -> Connection:
+    """Decode a listed entry."""
+    found = unpack_attributes(entry.body[len(_HEADER) :])
+    original, reply = (_read_tuple(found[kind]) for kind in (_CTA_TUPLE_ORIG, _CTA_TUPLE_REPLY))
+    tcp = unpack_attributes(found.get(_CTA_PROTOINFO, b"")).get(_CTA_PROTOINFO_TCP, b"")
+    state = unpack_attributes(tcp).get(_CTA_PROTOINFO_TCP_STATE)
+    return Connection(*original, backend=reply[0], is_open_tcp=state in _OPEN_TCP_STATES)
+
+
+def _read_tuple(value: bytes) -> tuple[Address, int, Address, int]:
+    """Return source, source port, destination and destination port."""
+    parts = unpack_attributes(value)
+    addresses, ports = (unpack_attributes(parts[it]) for it in (_CTA_TUPLE_IP, _CTA_TUPLE_PROTO))
+    return (
+        IPv4Address(addresses[_CTA_IP_V4_SRC]),
+        int.from_bytes(ports.get(_CTA_PROTO_SRC_PORT, b""), "big"),
+        IPv4Address(addresses[_CTA_IP_V4_DST]),
+        int.from_bytes(ports.get(_CTA_PROTO_DST_PORT, b""), "big"),
+    )
+
+
+def delete(entry: Received) -> Message:
+    """Delete an entry that was listed; ENOENT when it is gone, or another has its tuple."""
+    found = unpack_attributes(entry.body[len(_HEADER) :])
+    # With its zone, which is in the tuple where it is the original direction's.
+    parts = [nested(_CTA_TUPLE_ORIG, found[_CTA_TUPLE_ORIG])]
+    parts += [attribute(kind, found[kind]) for kind in (_CTA_ID, _CTA_ZONE) if kind in found]
+    return Message(_DELETE, 0, _HEADER + b"".join(parts))

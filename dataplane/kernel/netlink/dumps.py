@@ -1,0 +1,378 @@
+"""Parses the kernel's netlink dumps into values (pure).
+
+Source: rtnetlink(7), linux/rtnetlink.h, linux/netfilter/nf_tables.h.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from ipaddress import IPv4Address, IPv4Network
+
+from dataplane.addressing import Address
+from dataplane.kernel.netlink import rtnetlink as rt
+from dataplane.kernel.netlink.codec import (
+    MalformedNetlinkError,
+    Message,
+    Received,
+    attribute_text,
+    number,
+    text,
+    unpack_attributes,
+    unpack_list,
+)
+
+_NFT_GETCHAIN = (10 << 8) | 4
+_NFTA_CHAIN_TABLE, _NFTA_CHAIN_NAME, _NFTA_CHAIN_HOOK, _NFTA_CHAIN_POLICY = 1, 3, 4, 5
+_NFTA_HOOK_HOOKNUM = 1
+_NFT_GETRULE = (10 << 8) | 7
+_NFTA_RULE_TABLE, _NFTA_RULE_CHAIN, _NFTA_RULE_EXPRESSIONS = 1, 2, 4
+_NFTA_EXPR_NAME, _NFTA_EXPR_DATA = 1, 2
+_NFTA_LOOKUP_SET, _NFTA_IMMEDIATE_DATA, _NFTA_COUNTER_PACKETS, _NFTA_DATA_VALUE = 1, 2, 2, 1
+_NFTA_SET_ELEM_KEY, _NFTA_SET_ELEM_DATA, _NFTA_SET_ELEM_EXPR = 1, 2, 7
+_NFTA_CMP_OP, _NFTA_CMP_DATA, _NFT_CMP_EQ, _NFT_CMP_NEQ = 2, 3, 0, 1
+_NFTA_DATA_VERDICT, _NFTA_VERDICT_CODE = 2, 1
+_NFT_GETSETELEM = (10 << 8) | 13
+_NFTA_SET_ELEM_LIST_TABLE, _NFTA_SET_ELEM_LIST_SET, _NFTA_SET_ELEM_LIST_ELEMENTS = 1, 2, 3
+_NF_INET_FORWARD = 2
+_NF_DROP = 0
+FAMILY_NAMES = {1: "inet", 2: "ip"}
+"""NFPROTO_INET and NFPROTO_IPV4, the families of tables that IPv4 packets go through."""
+_ADDRESS_BYTES = 4
+_IFINFO = struct.Struct("=BxHiII")
+_IFADDR = struct.Struct("=BBBBI")
+_RTMSG = struct.Struct("=BBBBBBBBI")
+_NDMSG = struct.Struct("=BxHiHBB")
+_NFGENMSG = struct.Struct("=BxH")
+
+
+@dataclass(frozen=True, slots=True)
+class Link:
+    """One network device."""
+
+    index: int
+    name: str
+    is_up: bool
+    kind: str
+    """`veth`, `bridge`, `vxlan`; empty for hardware."""
+    mac: str
+    mtu: int
+    master: int
+    """Index of its bridge, 0 for none."""
+    peer: int
+    """Index of the other end of a cable, in that end's namespace; 0 for none."""
+    group: int = 0
+    vni: int = 0
+    tunnel: Address = IPv4Address(0)
+    port: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class LinkAddress:
+    """One IPv4 address of a link."""
+
+    index: int
+    address: Address
+    prefix_length: int
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """One IPv4 route."""
+
+    table: int
+    destination: IPv4Network
+    index: int
+    via: Address | None
+
+
+@dataclass(frozen=True, slots=True)
+class Rule:
+    """One IPv4 routing rule."""
+
+    priority: int
+    mark: int
+    mask: int
+    table: int
+
+
+@dataclass(frozen=True, slots=True)
+class Chain:
+    """One chain of nftables."""
+
+    family: int
+    table: str
+    name: str
+    is_forward: bool = False
+    """IPv4 packets that are forwarded go through it."""
+    is_drop: bool = False
+    """By default."""
+
+    @property
+    def family_name(self) -> str:
+        """What nft(8) calls its family."""
+        return FAMILY_NAMES.get(self.family, str(self.family))
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """A neighbour (`address` is its own) or a forwarding entry (`address` is the tunnel's)."""
+
+    index: int
+    state: int
+    mac: str
+    address: Address | None
+
+
+@dataclass(frozen=True, slots=True)
+class FilterRule:
+    """The comparisons and the verdict of one nftables rule."""
+
+    chain: Chain
+    """Only its family, table and name are set."""
+    equal: frozenset[bytes]
+    """Constants that the rule compares with `==`, without trailing zero bytes."""
+    unequal: frozenset[bytes]
+    """Likewise for `!=`."""
+    is_drop: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Element:
+    """One element of a set or map of nftables."""
+
+    key: bytes
+    value: bytes
+    """Empty in a set."""
+    packets: int
+    """0 where it has no counter."""
+
+
+def read_links(dump: Iterable[Received]) -> list[Link]:
+    """Return the links of a dump of `rtnetlink.list_links`, or of notifications."""
+    kinds = (rt.RTM_NEWLINK, rt.RTM_DELLINK)
+    return [_link(received.body) for received in dump if received.type in kinds]
+
+
+def read_addresses(dump: Iterable[Received]) -> list[LinkAddress]:
+    """Return the addresses of a dump of `rtnetlink.list_addresses`."""
+    found: list[LinkAddress] = []
+    for received in dump:
+        (_, prefix_length, _, _, index), attributes = _split(_IFADDR, received.body)
+        value = attributes.get(rt.IFA_LOCAL, attributes.get(rt.IFA_ADDRESS, b""))
+        if len(value) == _ADDRESS_BYTES:
+            found.append(LinkAddress(index, IPv4Address(value), prefix_length))
+    return found
+
+
+def read_routes(dump: Iterable[Received]) -> list[Route]:
+    """Return the routes of a dump of `rtnetlink.list_routes`."""
+    found: list[Route] = []
+    for received in dump:
+        (_, prefix_length, _, _, short_table, *_), attributes = _split(_RTMSG, received.body)
+        destination = IPv4Address(attributes.get(rt.RTA_DST, bytes(_ADDRESS_BYTES)))
+        table = number(attributes[rt.RTA_TABLE]) if rt.RTA_TABLE in attributes else short_table
+        found.append(
+            Route(
+                table,
+                IPv4Network((int(destination), min(prefix_length, 32)), strict=False),
+                number(attributes.get(rt.RTA_OIF, b"")),
+                _address(attributes.get(rt.RTA_GATEWAY)),
+            )
+        )
+    return found
+
+
+def read_rules(dump: Iterable[Received]) -> list[Rule]:
+    """Return the rules of a dump of `rtnetlink.list_rules`."""
+    found: list[Rule] = []
+    for received in dump:
+        _, attributes = _split(_RTMSG, received.body)
+        kinds = (rt.FRA_PRIORITY, rt.FRA_FWMARK, rt.FRA_FWMASK, rt.FRA_TABLE)
+        found.append(Rule(*(number(attributes.get(kind, b"")) for kind in kinds)))
+    return found
+
+
+def read_entries(dump: Iterable[Received]) -> list[Entry]:
+    """Return the entries of a dump of `rtnetlink.list_neighbours`."""
+    found: list[Entry] = []
+    for received in dump:
+        (_, _, index, state, _, _), attributes = _split(_NDMSG, received.body)
+        mac = _mac(attributes.get(rt.NDA_LLADDR, b""))
+        found.append(Entry(index, state, mac, _address(attributes.get(rt.NDA_DST))))
+    return found
+
+
+def list_chains() -> Message:
+    """List the chains of all tables of nftables (a dump)."""
+    return Message(_NFT_GETCHAIN, 0, bytes(4))
+
+
+def read_chains(dump: Iterable[Received], table: str) -> list[tuple[int, str]]:
+    """Return address family and name of the chains of the tables of this name."""
+    found: list[tuple[int, str]] = []
+    for received in dump:
+        (family, _), attributes = _split(_NFGENMSG, received.body)
+        if text(attributes.get(_NFTA_CHAIN_TABLE, b"")) == table:
+            found.append((family, text(attributes.get(_NFTA_CHAIN_NAME, b""))))
+    return found
+
+
+def list_elements(table: str, name: str) -> Message:
+    """List the elements of a set of an IPv4 table of nftables (a dump)."""
+    named = attribute_text(_NFTA_SET_ELEM_LIST_TABLE, table)
+    named += attribute_text(_NFTA_SET_ELEM_LIST_SET, name)
+    return Message(_NFT_GETSETELEM, 0, bytes([rt.AF_INET, 0, 0, 0]) + named)
+
+
+def is_known_empty(dump: Iterable[Received]) -> bool:
+    """Return whether there is such a set (`list_elements`), without elements."""
+    found = [_split(_NFGENMSG, received.body)[1] for received in dump]
+    return bool(found) and not any(each.get(_NFTA_SET_ELEM_LIST_ELEMENTS) for each in found)
+
+
+def read_elements(dump: Iterable[Received]) -> list[Element]:
+    """Return the elements of a dump of `list_elements`."""
+    return [
+        Element(
+            _inner(element, _NFTA_SET_ELEM_KEY, _NFTA_DATA_VALUE),
+            _inner(element, _NFTA_SET_ELEM_DATA, _NFTA_DATA_VALUE),
+            int.from_bytes(
+                _inner(element, _NFTA_SET_ELEM_EXPR, _NFTA_EXPR_DATA, _NFTA_COUNTER_PACKETS)
+            ),
+        )
+        for element in _listed(dump, _NFTA_SET_ELEM_LIST_ELEMENTS)
+    ]
+
+
+def list_chain_rules(table: str, chain: str) -> Message:
+    """List the rules of one chain of an IPv4 table of nftables (a dump)."""
+    named = attribute_text(_NFTA_RULE_TABLE, table) + attribute_text(_NFTA_RULE_CHAIN, chain)
+    return Message(_NFT_GETRULE, 0, bytes([rt.AF_INET, 0, 0, 0]) + named)
+
+
+def read_operands(dump: Iterable[Received]) -> tuple[list[str], list[bytes]]:
+    """Return the names of the maps that rules look up, and the 4-byte constants that they load."""
+    maps, constants = list[str](), list[bytes]()
+    for expression in _listed(dump, _NFTA_RULE_EXPRESSIONS):
+        name, data = text(_inner(expression, _NFTA_EXPR_NAME)), _inner(expression, _NFTA_EXPR_DATA)
+        if name == "lookup":
+            maps.append(text(_inner(data, _NFTA_LOOKUP_SET)))
+        elif name == "immediate":
+            constants.append(_inner(data, _NFTA_IMMEDIATE_DATA, _NFTA_DATA_VALUE))
+    return maps, [value for value in constants if len(value) == _ADDRESS_BYTES]
+
+
+def read_all_chains(dump: Iterable[Received]) -> list[Chain]:
+    """Return the chains of all tables of a dump of `list_chains`."""
+    found: list[Chain] = []
+    for received in dump:
+        (family, _), attributes = _split(_NFGENMSG, received.body)
+        hook = unpack_attributes(attributes.get(_NFTA_CHAIN_HOOK, b""))
+        policy = attributes.get(_NFTA_CHAIN_POLICY)
+        found.append(
+            Chain(
+                family,
+                text(attributes.get(_NFTA_CHAIN_TABLE, b"")),
+                text(attributes.get(_NFTA_CHAIN_NAME, b"")),
+                is_forward=family in FAMILY_NAMES
+                and int.from_bytes(hook.get(_NFTA_HOOK_HOOKNUM, b""), "big") == _NF_INET_FORWARD,
+                is_drop=policy is not None and int.from_bytes(policy, "big") == _NF_DROP,
+            )
+        )
+    return found
+
+
+def list_rules() -> Message:
+    """List the rules of all tables of nftables (a dump)."""
+    return Message(_NFT_GETRULE, 0, bytes(4))
+
+
+def tables_naming(
+    dump: Iterable[Received], word: str, *, ignored_chain: str = ""
+) -> set[tuple[int, str]]:
+    """Return address family and name of the tables with a rule that has `word` in it.
+
+    Rules in a chain named `ignored_chain` do not count.
+    """
+    found: set[tuple[int, str]] = set()
+    for received in dump:
+        if word.encode() in received.body:
+            (family, _), attributes = _split(_NFGENMSG, received.body)
+            if text(attributes.get(_NFTA_RULE_CHAIN, b"")) != ignored_chain:
+                found.add((family, text(attributes.get(_NFTA_RULE_TABLE, b""))))
+    return found
+
+
+def read_filter_rules(dump: Iterable[Received]) -> list[FilterRule]:
+    """Return the rules that see IPv4 packets in a dump of `list_rules`, in order."""
+    found: list[FilterRule] = []
+    for received in dump:
+        (family, _), attributes = _split(_NFGENMSG, received.body)
+        if family not in FAMILY_NAMES:
+            continue
+        compared: dict[int, set[bytes]] = {}
+        is_drop = False
+        for expression in unpack_list(attributes.get(_NFTA_RULE_EXPRESSIONS, b"")):
+            name = text(_inner(expression, _NFTA_EXPR_NAME))
+            data = _inner(expression, _NFTA_EXPR_DATA)
+            if name == "cmp":
+                value = _inner(data, _NFTA_CMP_DATA, _NFTA_DATA_VALUE).rstrip(b"\0")
+                compared.setdefault(int.from_bytes(_inner(data, _NFTA_CMP_OP)), set()).add(value)
+            elif name == "immediate":
+                code = _inner(data, _NFTA_IMMEDIATE_DATA, _NFTA_DATA_VERDICT, _NFTA_VERDICT_CODE)
+                is_drop = bool(code) and int.from_bytes(code) == _NF_DROP
+        table = text(attributes.get(_NFTA_RULE_TABLE, b""))
+        chain = text(attributes.get(_NFTA_RULE_CHAIN, b""))
+        equal, unequal = (frozenset(compared.get(it, ())) for it in (_NFT_CMP_EQ, _NFT_CMP_NEQ))
+        found.append(FilterRule(Chain(family, table, chain), equal, unequal, is_drop))
+    return found
+
+
+def _link(body: bytes) -> Link:
+    (_, _, index, flags, _), attributes = _split(_IFINFO, body)
+    info = unpack_attributes(attributes.get(rt.IFLA_LINKINFO, b""))
+    kind = text(info.get(rt.IFLA_INFO_KIND, b""))
+    data = unpack_attributes(info.get(rt.IFLA_INFO_DATA, b"")) if kind == "vxlan" else {}
+    return Link(
+        index=index,
+        name=text(attributes.get(rt.IFLA_IFNAME, b"")),
+        is_up=bool(flags & rt.IFF_UP),
+        kind=kind,
+        mac=_mac(attributes.get(rt.IFLA_ADDRESS, b"")),
+        mtu=number(attributes.get(rt.IFLA_MTU, b"")),
+        master=number(attributes.get(rt.IFLA_MASTER, b"")),
+        peer=number(attributes.get(rt.IFLA_LINK, b"")),
+        group=number(attributes.get(rt.IFLA_GROUP, b"")),
+        vni=number(data.get(rt.IFLA_VXLAN_ID, b"")),
+        tunnel=_address(data.get(rt.IFLA_VXLAN_LOCAL)) or IPv4Address(0),
+        port=int.from_bytes(data.get(rt.IFLA_VXLAN_PORT, b""), "big"),
+    )
+
+
+def _split(header: struct.Struct, body: bytes) -> tuple[tuple[int, ...], dict[int, bytes]]:
+    if len(body) < header.size:
+        raise MalformedNetlinkError("message shorter than its family's header")
+    return header.unpack_from(body), unpack_attributes(body[header.size :])
+
+
+def _listed(dump: Iterable[Received], kind: int) -> Iterator[bytes]:
+    """Yield the items of one list attribute of all messages of nftables."""
+    for received in dump:
+        yield from unpack_list(_split(_NFGENMSG, received.body)[1].get(kind, b""))
+
+
+def _inner(data: bytes, *path: int) -> bytes:
+    """Return a nested attribute; empty if it is missing."""
+    for kind in path:
+        data = unpack_attributes(data).get(kind, b"")
+    return data
+
+
+def _mac(value: bytes) -> str:
+    return value.hex(":")
+
+
+def _address(value: bytes | None) -> Address | None:
+    return IPv4Address(value) if value is not None and len(value) == _ADDRESS_BYTES else None

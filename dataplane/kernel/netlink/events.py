@@ -1,0 +1,91 @@
+"""Tells which of the kernel's notifications concern our own rules and devices (pure).
+
+Source: rtnetlink(7), linux/rtnetlink.h, linux/netconf.h, linux/netfilter/nf_tables.h.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable
+
+from dataplane.kernel.names import GATEWAY_DEVICE, INGRESS_DEVICE, ROUTE_TABLE, TABLE, is_port_name
+from dataplane.kernel.netlink import dumps
+from dataplane.kernel.netlink import rtnetlink as rt
+from dataplane.kernel.netlink.codec import Received, number, text, unpack_attributes
+
+_NFNL_SUBSYS_NFTABLES = 10
+_NFGENMSG_BYTES = 4
+_NFTA_TABLE = 1
+"""Of tables, chains, rules, sets and their elements alike: the table's name."""
+_RTM_NEWNETCONF = 80
+_NETCONFMSG_BYTES = 4
+_NETCONFA_IFINDEX, _NETCONFA_FORWARDING = 1, 2
+_NETCONFA_IFINDEX_ALL = struct.pack("=i", -1)
+
+DeviceNames = Callable[[int], str]
+"""Index of a device of the node -> its name; empty: it is gone."""
+
+
+def is_firewall_change(received: Received) -> bool:
+    """Return whether our table, or something in it, was changed; by whom is not asked."""
+    if received.type >> 8 != _NFNL_SUBSYS_NFTABLES:
+        return False
+    attributes = unpack_attributes(received.body[_NFGENMSG_BYTES:])
+    return text(attributes.get(_NFTA_TABLE, b"")) == TABLE
+
+
+def is_routing_change(received: Received, names: DeviceNames | None) -> bool:
+    """Return whether something that we made was removed, changed or put down.
+
+    names: on the node itself, which has devices of others; None: in a namespace of ours.
+    """
+    match received.type:
+        case rt.RTM_NEWLINK | rt.RTM_DELLINK:
+            (link,) = dumps.read_links([received])
+            is_hurt = received.type == rt.RTM_DELLINK or not link.is_up
+            return is_hurt and (names is None or _is_ours(link.name))
+        case rt.RTM_DELADDR:
+            return any(_is_on_ours(a.index, names) for a in dumps.read_addresses([received]))
+        case rt.RTM_NEWROUTE | rt.RTM_DELROUTE:
+            (route,) = dumps.read_routes([received])
+            return route.table == ROUTE_TABLE or _is_on_ours(route.index, names)
+        case rt.RTM_DELRULE:
+            return any(rule.priority == ROUTE_TABLE for rule in dumps.read_rules([received]))
+        case rt.RTM_NEWNEIGH | rt.RTM_DELNEIGH:
+            return _is_entry_change(received, names)
+        case _:
+            return received.type == _RTM_NEWNETCONF and _is_forwarding_off(received, names)
+
+
+def is_foreign_link(received: Received, names: DeviceNames) -> bool:
+    """Return whether a device of the node that is not ours is other than it was, its MTU maybe."""
+    if received.type != rt.RTM_NEWLINK:
+        return False
+    (link,) = dumps.read_links([received])
+    return not _is_ours(names(link.index))
+
+
+def _is_entry_change(received: Received, names: DeviceNames | None) -> bool:
+    (entry,) = dumps.read_entries([received])
+    if received.body[0] == rt.AF_BRIDGE:
+        # What a bridge learns comes and goes by itself.
+        is_made = bool(entry.state & (rt.NUD_PERMANENT | rt.NUD_NOARP))
+    else:
+        is_made = received.port != 0  # not by the kernel's own resolution
+    return is_made and _is_on_ours(entry.index, names)
+
+
+def _is_forwarding_off(received: Received, names: DeviceNames | None) -> bool:
+    attributes = unpack_attributes(received.body[_NETCONFMSG_BYTES:])
+    is_all = attributes.get(_NETCONFA_IFINDEX) == _NETCONFA_IFINDEX_ALL
+    forwarding = attributes.get(_NETCONFA_FORWARDING)
+    is_relevant = is_all or names is not None  # on the node, every interface must forward
+    return is_relevant and forwarding is not None and number(forwarding) == 0
+
+
+def _is_on_ours(index: int, names: DeviceNames | None) -> bool:
+    return names is None or _is_ours(names(index))
+
+
+def _is_ours(name: str) -> bool:
+    return name in {GATEWAY_DEVICE, INGRESS_DEVICE} or is_port_name(name)

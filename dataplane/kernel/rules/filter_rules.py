@@ -1,0 +1,159 @@
+"""The node's packet filter as nftables text: forwarding is denied by default (pure).
+
+A new connection is forwarded only in these cases:
+
+    from            to
+    outside, task   a task on any node, after DNAT (a published port)
+    ingress tunnel  a port in `Sandbox.ingress_ports` of a local task
+    task            outside; link-local and metadata addresses only with `Sandbox.allows_link_local`
+    outside         outside, if the host would forward it without hivewire (see `forwarding`)
+
+"Outside" is every interface that hivewire did not create. Packets of a task's established
+connections are accepted before any set lookup, so they also outlast a change of the policy.
+
+The chains are part of the table that `ingress_rules` renders. A drop here is final, whatever other
+firewalls accept. `tests/netns/test_forwarding.py` checks every source against every destination.
+
+Source: nft(8); RFC 3927 (link-local addresses); RFC 3704 (source address validation).
+"""
+
+from __future__ import annotations
+
+import re
+
+from dataplane.addressing import gateway_subnet
+from dataplane.kernel.names import GATEWAY_DEVICE, INGRESS_DEVICE, INSIDE_GROUP, MARK, MARK_MASK
+from dataplane.kernel.rules import nft
+from dataplane.state import Base, IngressRules
+
+IS_MARKED = f"& {MARK_MASK:#x} == {MARK:#x}"
+TUNNEL = f'"{INGRESS_DEVICE}"'
+FROM_INSIDE = f"iifgroup {INSIDE_GROUP}"
+FROM_OUTSIDE = f"iifgroup != {INSIDE_GROUP}"
+FROM_SANDBOX = f"{FROM_INSIDE} iifname != {TUNNEL}"
+TO_INSIDE = f"oifgroup {INSIDE_GROUP}"
+TO_OUTSIDE = f"oifgroup != {INSIDE_GROUP}"
+TO_SANDBOX = f"{TO_INSIDE} oifname != {TUNNEL}"
+
+SETS = {
+    "ingress_targets": ("set", "type ipv4_addr . inet_proto . inet_service"),
+    "link_local_clients": ("set", "type ipv4_addr"),
+}
+"""Keyword and type of the sets that `elements` fills."""
+
+_BRIDGES_MAX = 65_535
+# A connection to a sandbox that is gone is reset, not left to hang.
+_REFUSE_UNASSIGNED = f'oifname "{GATEWAY_DEVICE}" goto refuse'
+_METADATA = "169.254.0.0/16, 100.100.100.200, 168.63.129.16, 192.0.0.192"
+"""Link-local addresses, and the metadata services of Alibaba Cloud, Azure and Oracle Cloud."""
+# Refused rather than dropped: cloud SDKs probe the metadata service at startup.
+_REFUSE_LINK_LOCAL = (
+    f"{FROM_SANDBOX} ct original ip daddr {{ {_METADATA} }} "
+    "ip saddr != @link_local_clients goto refuse"
+)
+_REFUSE = ["meta l4proto tcp reject with tcp reset", "reject with icmp type port-unreachable"]
+_INPUT = [
+    "ct state established,untracked accept",
+    f"{FROM_INSIDE} icmp type redirect drop",
+    "ct state new,invalid goto input_new",
+]
+_OUTPUT = [
+    # A reply that turns round on the node is no reason to tell a sandbox of a shortcut.
+    f"{TO_INSIDE} icmp type redirect drop",
+    _REFUSE_UNASSIGNED,
+]
+
+
+def elements(rules: IngressRules) -> dict[str, frozenset[str]]:
+    """Return the elements of each of `SETS`."""
+    return {
+        "ingress_targets": frozenset(" . ".join(map(str, t)) for t in rules.ingress_targets),
+        "link_local_clients": frozenset(map(str, rules.link_local_clients)),
+    }
+
+
+def drop_forged_sources(base: Base) -> list[str]:
+    """Return prerouting rules; older kernels look up a source's route only in that hook."""
+    return [
+        # An uplink's strict `rp_filter` has no effect if `conf.all.rp_filter` is 2.
+        f"{FROM_SANDBOX} fib saddr . iif oif missing drop",
+        # Only the subnets of nodes: real clients (Tailscale, CGNAT) may use the rest of the pool.
+        f"{FROM_OUTSIDE} ip saddr {base.pool} fib saddr oifname {TUNNEL} drop",
+    ]
+
+
+def blocks(rules: IngressRules) -> list[str]:
+    """Return the filter's lines in the table body, which must follow `SETS` and the balancer."""
+    pairs = f"type iface_index . iface_index; flags dynamic; size {_BRIDGES_MAX}"
+    return [
+        *nft.set_block("bridges", pairs, ()),
+        *nft.chain_block("refuse", _REFUSE),
+        *nft.chain_block("transit", transit(rules)),
+        *nft.chain_block("from_tunnel", _from_tunnel(rules.base)),
+        *nft.chain_block("input_new", _input_new(rules.base)),
+        *nft.chain_block(
+            "forward", _forward(rules.base), "type filter hook forward priority 0; policy drop"
+        ),
+        *nft.chain_block("input", _INPUT, "type filter hook input priority 0"),
+        *nft.chain_block("output", _OUTPUT, "type filter hook output priority 0"),
+    ]
+
+
+def _forward(base: Base) -> list[str]:
+    return [
+        f"oifname {TUNNEL} tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu",
+        _REFUSE_UNASSIGNED,
+        f"{TO_OUTSIDE} {FROM_OUTSIDE} goto transit",
+        "ct state established,related accept",
+        "ct state invalid,untracked drop",
+        f"iifname {TUNNEL} goto from_tunnel",
+        # The reply to a forged gateway address would reach any port of the task that has it.
+        f"{FROM_OUTSIDE} ip saddr {gateway_subnet(base.index, base.pool)} drop",
+        f"{TO_INSIDE} ct status dnat accept",
+        _REFUSE_LINK_LOCAL,
+        f"{FROM_SANDBOX} {TO_OUTSIDE} accept",
+    ]
+
+
+def _from_tunnel(base: Base) -> list[str]:
+    # Replies must return through the tunnel. They would not without the mark of a known node, or
+    # if the source is forged to be a local task.
+    return [
+        f"ip saddr {gateway_subnet(base.index, base.pool)} drop",
+        f"ct mark {IS_MARKED} ip daddr . meta l4proto . th dport @ingress_targets accept",
+        "drop",
+    ]
+
+
+def transit(rules: IngressRules) -> list[str]:
+    """Return the rules of the chain `transit`, which sees packets from outside to outside."""
+    host, base = rules.host_forwarding, rules.base
+    default, exception = ("accept", "drop") if host.is_enabled else ("drop", "accept")
+    return [
+        # Such a packet would be masqueraded, and so leave with the node's address.
+        f"ip saddr {gateway_subnet(base.index, base.pool)} drop",
+        # With br_netfilter, frames that a bridge switches pass this hook although they are not
+        # routed. nftables can only test that `iif` equals `oif` through a set.
+        'meta iifkind "bridge" add @bridges { iif . iif } iif . oif @bridges accept',
+        *(f"iifname {_quoted(name)} {exception}" for name in sorted(host.exceptions)),
+        default,
+    ]
+
+
+def _quoted(interface: str) -> str:
+    """Quote an interface name. nft cannot escape quotes, so such a name is matched by prefix."""
+    return '"' + re.sub(r'["\\*].*', "*", interface) + '"'
+
+
+def _input_new(base: Base) -> list[str]:
+    subnet = gateway_subnet(base.index, base.pool)
+    unserved = "meta l4proto . th dport @rejected fib daddr type local"
+    return [
+        f"iifname {TUNNEL} icmp type echo-request accept",  # path MTU probes
+        f"iifname {TUNNEL} goto from_tunnel",  # see `NodePlan.proxy_ports`
+        f'{FROM_OUTSIDE} iifname != "lo" ip saddr {subnet} drop',
+        f'{FROM_OUTSIDE} iifname != "lo" ip daddr {subnet} drop',
+        _REFUSE_LINK_LOCAL,
+        f"{unserved} add @{nft.REFUSED} {{ meta l4proto . th dport counter }}",
+        f"{unserved} goto refuse",
+    ]

@@ -1,0 +1,250 @@
+"""All peers of one tunnel device (pure): packets on one side, datagrams on the other.
+
+Driven by `send` (packets that the tunnel device gave), `receive_untrusted` (datagrams) and `tick`,
+which is due at `wake_at`. After each call, `take_outgoing` returns what is to be sent.
+
+`now` is monotonic. It also makes the stamps of handshakes: these must grow as long as the private
+key is used, and that is as old as the process. So a clock that is set back does no harm.
+
+Invariants: a packet goes only to the peer that has its destination, and comes only from the one
+that has its source; datagrams that are not valid change nothing but counters.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from math import inf
+
+from dataplane.wireguard.macs import (
+    COOKIE_REPLY,
+    COOKIE_REPLY_BYTES,
+    MACS_BYTES,
+    Address,
+    Admission,
+    Checker,
+    Verdict,
+)
+from dataplane.wireguard.messages import PeerState, SealedPeer
+from dataplane.wireguard.noise import (
+    INITIATION,
+    INITIATION_BYTES,
+    KEY_BYTES,
+    RESPONSE,
+    RESPONSE_BYTES,
+    Identity,
+    MalformedMessage,
+    Replayed,
+    read_initiation_untrusted,
+)
+from dataplane.wireguard.peer import Burst, Drop, Peer, Shared
+from dataplane.wireguard.session import (
+    RECEIVED_HEADER,
+    REJECT_AFTER_S,
+    TRANSPORT,
+    TRANSPORT_BYTES_MIN,
+    SealedPacket,
+)
+
+_WITH_MACS = (
+    (INITIATION, INITIATION_BYTES + MACS_BYTES),
+    (RESPONSE, RESPONSE_BYTES + MACS_BYTES),
+)
+"""Types and sizes."""
+_IPV4 = 4
+_IPV4_HEADER_BYTES = 20
+
+
+class Device:
+    """The protocol's side of a tunnel device."""
+
+    def __init__(self, random_bytes: Callable[[int], bytes]) -> None:
+        """Make a private key.
+
+        Args:
+            random_bytes: returns as many; fit for keys.
+        """
+        self._shared = Shared(Identity(random_bytes(KEY_BYTES)), random_bytes)
+        self._checker = Checker(self.public_key, random_bytes)
+        self._admission = Admission()
+        self._peers: dict[bytes, Peer] = {}
+        self._by_address: dict[bytes, Peer] = {}
+        self.wake_at = inf
+        """When `tick` is due."""
+
+    @property
+    def public_key(self) -> bytes:
+        """What others know this device by."""
+        return self._shared.identity.public
+
+    @property
+    def dropped(self) -> Mapping[str, int]:
+        """How many packets and datagrams were dropped, by reason."""
+        return {str(reason): count for reason, count in self._shared.dropped.items() if count}
+
+    def take_outgoing(self) -> Sequence[Burst]:
+        """Return what is to be sent, once."""
+        outgoing, self._shared.outgoing = self._shared.outgoing, []
+        return outgoing
+
+    def set_peers(self, wanted: Sequence[SealedPeer], now: float) -> None:
+        """Have exactly these peers; sessions of those that stay go on.
+
+        One whose key is none is left out: nobody could ever speak for it.
+        """
+        keys = {peer.key for peer in wanted}
+        for key in self._peers.keys() - keys:
+            self._peers.pop(key).close()
+        for each in wanted:
+            peer = self._peers.get(each.key)
+            if peer is None:
+                try:
+                    peer = self._peers[each.key] = Peer(each, self._shared)
+                except MalformedMessage:
+                    self._shared.dropped[Drop.UNKNOWN_KEY] += 1
+                    continue
+            peer.configure(each, now)
+            self._note(peer)
+        self._by_address = {peer.inside: peer for peer in self._peers.values()}
+
+    def peers(self, now: float) -> list[PeerState]:
+        """Return how each peer is."""
+        return [peer.state(now) for peer in self._peers.values()]
+
+    def send(self, packets: Sequence[bytes], now: float) -> None:
+        """Send IP packets, each to the peer that has its destination."""
+        by_address: dict[bytes, list[bytes]] = {}
+        for packet in packets:
+            destination = packet[16:20] if packet[0] >> 4 == _IPV4 else b""
+            by_address.setdefault(destination, []).append(packet)
+        shared = self._shared
+        shared.longest = max(shared.longest, *map(len, packets))
+        for destination, group in by_address.items():
+            peer = self._by_address.get(destination)
+            if peer is None:
+                shared.dropped[Drop.NO_PEER] += len(group)
+            else:
+                peer.send(group, now)
+                self._note(peer)
+
+    def receive_untrusted(
+        self, data: memoryview, size: int, source: Address, now: float
+    ) -> list[bytes]:
+        """Return the IP packets in datagrams from one address.
+
+        Args:
+            data: datagrams without a gap, each of `size` bytes; the last one may be shorter.
+            size: of one datagram.
+            source: the address.
+            now: monotonic seconds.
+        """
+        by_session: dict[int, list[SealedPacket]] = {}
+        for start in range(0, len(data), size):
+            if data[start] != TRANSPORT:
+                self._receive_message(bytes(data[start : start + size]), source, now)
+            elif len(data) - start < TRANSPORT_BYTES_MIN:
+                self._shared.dropped[Drop.MALFORMED] += 1
+            else:
+                _, index, counter = RECEIVED_HEADER.unpack_from(data, start)
+                sealed = data[start + RECEIVED_HEADER.size : start + size]
+                by_session.setdefault(index, []).append((counter, sealed))
+        packets: list[bytes] = []
+        for index, group in by_session.items():
+            packets += self._open(index, group, source, now)
+        return packets
+
+    def tick(self, now: float) -> None:
+        """Do what is due."""
+        self.wake_at = inf
+        for peer in self._peers.values():
+            if peer.timers.next_at <= now:
+                peer.tick(now)
+            self._note(peer)
+
+    def _open(
+        self, index: int, group: Sequence[SealedPacket], source: Address, now: float
+    ) -> list[bytes]:
+        """Return the packets in transport messages of one session."""
+        dropped = self._shared.dropped
+        peer, session = self._shared.sessions.get(index, (None, None))
+        if peer is None or session is None or now - session.created_at >= REJECT_AFTER_S:
+            dropped[Drop.UNKNOWN_SESSION] += len(group)
+            return []
+        opened: list[bytes] = []
+        for counter, sealed in group:
+            try:
+                opened.append(session.open_untrusted(counter, sealed))
+            except Replayed:
+                dropped[Drop.REPLAYED] += 1
+            except MalformedMessage:
+                dropped[Drop.MALFORMED] += 1
+        if not opened:
+            return []
+        keepalives = opened.count(b"")
+        packets = _ipv4_packets(opened, peer.inside)
+        dropped[Drop.FOREIGN_SOURCE] += len(opened) - len(packets) - keepalives
+        size = sum(map(len, opened)) + TRANSPORT_BYTES_MIN * len(opened)
+        peer.received(session, source, size, now, has_data=len(opened) > keepalives)
+        self._note(peer)
+        return packets
+
+    def _receive_message(self, message: bytes, source: Address, now: float) -> None:
+        """Take a message of a handshake."""
+        kind_and_size = (message[0], len(message))
+        dropped = self._shared.dropped
+        try:
+            if kind_and_size == (COOKIE_REPLY, COOKIE_REPLY_BYTES):
+                self._initiator_of(message, 4).take_cookie_untrusted(message, now)
+            elif kind_and_size not in _WITH_MACS:
+                dropped[Drop.MALFORMED] += 1
+            elif not self._checker.has_first(message):
+                dropped[Drop.MAC] += 1
+            elif message[0] == INITIATION:
+                self._receive_initiation(message, source, now)
+            else:
+                peer = self._initiator_of(message, 8)
+                peer.finish_untrusted(message[:-MACS_BYTES], source, now)
+                self._note(peer)
+        except Replayed:
+            dropped[Drop.REPLAYED] += 1
+        except MalformedMessage:
+            dropped[Drop.MALFORMED] += 1
+
+    def _initiator_of(self, message: bytes, offset: int) -> Peer:
+        """Return the peer to which the handshake was begun whose index is at `offset`."""
+        peer = self._shared.handshakes.get(int.from_bytes(message[offset : offset + 4], "little"))
+        if peer is None:
+            raise MalformedMessage("no such handshake is under way")
+        return peer
+
+    def _receive_initiation(self, message: bytes, source: Address, now: float) -> None:
+        has_cookie = self._checker.has_second(message, source, now)
+        match self._admission.judge(now, has_cookie=has_cookie):
+            case Verdict.ANSWER:
+                received = read_initiation_untrusted(self._shared.identity, message[:-MACS_BYTES])
+                peer = self._peers.get(received.key)
+                if peer is None:
+                    self._shared.dropped[Drop.UNKNOWN_KEY] += 1
+                else:
+                    peer.respond(received, source, now)
+                    self._note(peer)
+            case Verdict.SEND_COOKIE:
+                reply = self._checker.cookie_reply(message, source, now)
+                self._shared.outgoing.append(Burst(source, [reply]))
+            case Verdict.DROP:
+                self._shared.dropped[Drop.LOAD] += 1
+
+    def _note(self, peer: Peer) -> None:
+        self.wake_at = min(self.wake_at, peer.timers.next_at)
+
+
+def _ipv4_packets(opened: Sequence[bytes], source: bytes) -> list[bytes]:
+    """Return those that are IPv4 from `source`, without their padding."""
+    packets: list[bytes] = []
+    for packet in opened:
+        if packet[12:16] == source and packet[0] >> 4 == _IPV4:
+            size = packet[2] << 8 | packet[3]
+            if size == len(packet):
+                packets.append(packet)
+            elif _IPV4_HEADER_BYTES <= size < len(packet):
+                packets.append(packet[:size])
+    return packets

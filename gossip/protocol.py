@@ -1,0 +1,391 @@
+"""One node's gossip without I/O: bytes, time and wishes in, bytes and events out (pure).
+
+The caller's duties:
+    1. call `start` once, and `set_list` whenever the managers' list of nodes changes;
+    2. hand over every datagram (`receive_datagram`) and every frame of a stream (`receive_frame`);
+    3. call `handle_timer` when `next_timer` is due;
+    4. after each call, send `datagrams_to_send` and `streams_to_send`, and take `events`.
+
+Invariants:
+    bytes that no listed node has sealed for this one change no state but a counter;
+    nothing here reads a clock, sleeps or draws a random number but from `rng`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import replace
+from random import Random
+from typing import assert_never
+
+from gossip import messages as wire
+from gossip import report
+from gossip.core import Core, GossipConfig
+from gossip.keys import InvalidTag, NodeKeys, Sealer, read_envelope_untrusted
+from gossip.members import Listed, Member
+from gossip.messages import NODES, Address, Delta, DigestEntry, InvalidError, Message, State
+from gossip.outbox import Outbox, StreamPush
+from gossip.packets import unpack_untrusted
+from gossip.queues import Queues
+from gossip.replication.anti_entropy import Syncer
+from gossip.replication.digests import Digests
+from gossip.replication.dissemination import Disseminator
+from gossip.replication.transfer import Transfer
+from gossip.replication.validation import Validator
+from gossip.scopes import Scopes
+from gossip.signatures import Signatures
+from gossip.swim.membership import Membership
+from gossip.timers import HybridClock
+from gossip.views import (
+    Counters,
+    Event,
+    GossipStats,
+    LogView,
+    MemberView,
+    RecordsChanged,
+    RecordView,
+    StoredView,
+)
+
+_INTRODUCTIONS_S = (0.05, 0.5)
+"""When a node that found the cluster repeats what it wrote before: nobody heard it."""
+_SWEEP_S = 30.0
+"""How often old tombstones and records of the dead are looked for."""
+
+
+class Machine:
+    """One node's."""
+
+    def __init__(
+        self,
+        *,
+        node_id: str,
+        cluster_id: str,
+        config: GossipConfig,
+        keys: NodeKeys,
+        rng: Random,
+        wall_offset_s: float = 0.0,
+    ) -> None:
+        """`wall_offset_s`: unix time minus the machine's clock, for hybrid logical clocks."""
+        core = self._core = Core(
+            node_id=node_id,
+            life=rng.getrandbits(63) | 1,
+            config=config,
+            keys=keys,
+            rng=rng,
+            clock=HybridClock(wall_offset_s),
+        )
+        self._sealer = Sealer(node_id, cluster_id, rng.randbytes(8))
+        self._signatures = Signatures(core, cluster_id)
+        scopes = self._scopes = Scopes(core, self._signatures.sign_update, self._take_departure)
+        queues = self._queues = Queues()
+        outbox = self._outbox = Outbox(core, self._sealer, scopes, queues)
+        disseminator = self._disseminator = Disseminator(core, scopes, queues, outbox)
+        self._membership = Membership(core, outbox, scopes, disseminator, self._resync)
+        digests = self._digests = Digests(core, scopes)
+        self._transfer = Transfer(core, scopes, digests, outbox)
+        self._sync = Syncer(
+            core,
+            scopes,
+            digests,
+            transfer=self._transfer,
+            outbox=outbox,
+            handshakes=self._membership.handshakes,
+        )
+        self._membership.prober.on_probe = self._sync.piggyback
+        self._validator = Validator(core, self._signatures, scopes, disseminator, self._sync)
+        self._since: float | None = None
+        self._has_left = False
+        self._now = 0.0
+
+    @property
+    def counters(self) -> Counters:
+        """What was counted; it goes on counting."""
+        return self._core.counters
+
+    @property
+    def introduction(self) -> tuple[str, int, bytes]:
+        """What a handshake tells: node id, life, and the salt of its packets."""
+        return self._core.node_id, self._core.life, self._sealer.salt
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether nothing waits to be disseminated."""
+        return self._queues.is_empty
+
+    def start(self, advertise: Address, data_address: str, *, now: float) -> None:
+        """Begin, reachable at `advertise`."""
+        if self._since is not None:
+            raise InvalidError("this node is running already")
+        self._since = now
+        (host, port), handshakes = advertise, self._membership.handshakes
+        handshakes.me = replace(handshakes.me, host=host, port=port, data_address=data_address)
+        self._membership.prober.start(now=now)
+        self._sync.start(NODES, now=now)
+        handshakes.greet_soon(now=now)
+        self._core.timers.at(now + _SWEEP_S, self._sweep)
+
+    def set_list(self, listed: Iterable[Listed], *, now: float) -> None:
+        """Take the managers' list of nodes, in place of the last: nobody else is a member."""
+        others = [one for one in listed if one.node_id != self._core.node_id]
+        self._membership.set_list(others, now=now)
+
+    def meet(self, others: Iterable[Machine]) -> None:
+        """Take listed members for met, as nodes of a simulated cluster do; nothing is sent."""
+        met: list[Member] = []
+        for node_id, life, salt in (other.introduction for other in others):
+            member = self._core.members.get(node_id)
+            if member is not None:
+                member.life, member.salt = life, salt
+                met.append(member)
+        self._core.members.meet(met)
+        self._scopes.dirty.update(member.node_id for member in met)
+
+    def own_deltas(self, scope: str) -> list[Delta]:
+        """Return all that this node has written in a scope, as anti-entropy would tell it."""
+        mine = self._digests.entry(scope, self._core.node_id)
+        return [] if mine is None else self._digests.deltas(scope, mine, None, room=None)
+
+    def set_wall_offset(self, wall_offset_s: float) -> None:
+        """Take note of unix time minus this machine's clock, which may have changed."""
+        self._core.clock.wall_offset_s = wall_offset_s
+
+    def attach(self, scope: str, *, now: float) -> None:
+        """Take part in a scope."""
+        update = self._scopes.attach(scope, hlc=self._core.clock.next(now))
+        if update is not None:
+            self._sync.start(scope, now=now)
+            self._validator.publish(update, now=now)
+
+    def detach(self, scope: str, *, now: float) -> None:
+        """Leave a scope; its records are forgotten."""
+        update = self._scopes.detach(scope, now=now, hlc=self._core.clock.next(now))
+        if update is not None:
+            self._sync.stop(scope)
+            self._disseminator.forget(scope)
+            self._validator.forget(scope)
+            self._validator.publish(update, now=now)
+
+    def publish(self, scope: str, key: str, value: bytes, *, now: float) -> None:
+        """Write a record of this node; nothing happens if it says so already.
+
+        Raises InvalidError if the scope is not attached or a limit is passed.
+        """
+        update = self._scopes.publish(scope, key, value, hlc=self._core.clock.next(now))
+        if update is not None:
+            self._validator.publish(update, now=now)
+
+    def withdraw(self, scope: str, key: str, *, now: float) -> None:
+        """Delete a record of this node, if it is there."""
+        update = self._scopes.withdraw(scope, key, now=now, hlc=self._core.clock.next(now))
+        if update is not None:
+            self._validator.publish(update, now=now)
+
+    def leave(self, *, now: float) -> None:
+        """Say that this node leaves for good."""
+        if not self._has_left:
+            self._has_left = self._membership.prober.is_silent = True
+            self._validator.publish(self._scopes.leave(hlc=self._core.clock.next(now)), now=now)
+
+    def receive_datagram(self, data: bytes, source: Address, *, now: float) -> None:
+        """Take a datagram from the network."""
+        counters = self._core.counters
+        counters.datagrams_in += 1
+        counters.bytes_in += len(data)
+        try:
+            envelope = read_envelope_untrusted(data)
+            member = self._core.members.by_tag(envelope.sender)
+            if member is None or envelope.receiver != self._sealer.tag:
+                is_for_another = self._membership.prober.pass_on(data, envelope)
+                counters.strangers += not is_for_another
+                return
+            body = self._sealer.open_untrusted(data, self._core.cipher(member))
+            messages = unpack_untrusted(body)
+        except wire.MalformedPacketError:
+            counters.malformed += 1
+            return
+        except InvalidTag:
+            counters.unauthentic += 1
+            return
+        if not member.take_counter(envelope.salt, envelope.counter):
+            counters.replayed += 1
+        elif envelope.salt != member.salt:
+            self._take_unproven(messages, member, envelope.salt, source, now=now)
+        else:
+            self._take_proven(messages, member, envelope.salt, source, now=now)
+
+    def receive_frame(self, data: bytes, *, peer: str, now: float) -> bool:
+        """Take a frame of a stream from the node whose certificate it has shown.
+
+        Tells whether it was one of a listed node.
+        """
+        self._core.counters.bytes_in += len(data)
+        member = self._core.members.get(peer)
+        if member is None:
+            self._core.counters.strangers += 1
+            return False
+        try:
+            messages = unpack_untrusted(data)
+        except wire.MalformedPacketError:
+            self._core.counters.malformed += 1
+            return False
+        self._signatures.hear(peer)
+        for message in messages:
+            if isinstance(message, Delta):  # no questions: a frame has room for many
+                self._take_delta(message, member, now=now)
+        return True
+
+    @property
+    def has_output(self) -> bool:
+        """Whether there are events, datagrams or streams to hand out."""
+        outbox = self._outbox
+        output: tuple[Collection[object], ...] = (
+            outbox.parcels, outbox.passed_on, outbox.pushes, self._core.events, self._scopes.changed
+        )  # fmt: skip
+        return any(output)
+
+    def is_member_host(self, host: str) -> bool:
+        """Tell whether an IP address is that of a listed node."""
+        return any(member.address[0] == host for member in self._core.members.all())
+
+    def next_timer(self) -> float:
+        """Return when `handle_timer` must next be called."""
+        return self._core.timers.due
+
+    def handle_timer(self, *, now: float) -> None:
+        """Do what is due at `now`."""
+        self._now = now
+        lag_s = now - self._core.timers.due
+        if lag_s > self._core.config.probe_interval_s:
+            self._core.counters.stalls += 1
+            self._membership.prober.stalled()
+            self._membership.suspicions.postpone(lag_s, now=now)
+        self._core.timers.fire(now)
+
+    def datagrams_to_send(self) -> list[tuple[bytes, Address]]:
+        """Return and forget the (data, destination) pairs to send."""
+        return self._outbox.drain()
+
+    def streams_to_send(self) -> list[StreamPush]:
+        """Return and forget the streams to open."""
+        pushes, self._outbox.pushes = self._outbox.pushes, []
+        return pushes
+
+    def stream_done(self, node_id: str, *, is_sent: bool, now: float) -> None:
+        """Take note of what became of a stream."""
+        self._transfer.stream_done(node_id, is_sent=is_sent, now=now)
+
+    def events(self) -> list[Event]:
+        """Return and forget what changed, oldest first."""
+        core, changed = self._core, self._scopes.changed
+        if not core.events and not changed:
+            return []
+        events = [*core.events, *map(RecordsChanged, sorted(changed))]
+        core.events.clear()
+        changed.clear()
+        return events
+
+    def members(self) -> list[MemberView]:
+        """Return what is believed of every member, this node first."""
+        state = State.LEFT if self._has_left else State.ALIVE
+        return report.members(self._core, self._membership, since=self._since or 0.0, state=state)
+
+    def records(self, scope: str) -> Sequence[RecordView]:
+        """Return the visible records of a scope this node is attached to, its own included."""
+        return self._scopes.records(scope)
+
+    def holds(self, scope: str, owner: str, key: str) -> bool:
+        """Tell whether a record is visible here."""
+        return self._scopes.holds(scope, owner, key)
+
+    def peers(self, scope: str) -> Sequence[str]:
+        """Return the other members that are up and attached to a scope."""
+        return self._scopes.peers(scope)
+
+    def logs(self) -> list[LogView]:
+        """Return what is held of every owner's log in every scope."""
+        return report.logs(self._scopes)
+
+    def stored(self, scope: str) -> list[StoredView]:
+        """Return every record held in a scope, hidden and deleted ones included."""
+        return report.stored(self._scopes, scope)
+
+    def positions(self, scope: str) -> Sequence[DigestEntry]:
+        """Return how far each owner's log is known in a scope, hidden ones included."""
+        return self._digests.entries(scope)
+
+    def stats(self) -> GossipStats:
+        """Return the counters."""
+        return report.stats(self._core, self._membership, self._scopes, self._queues)
+
+    def _take_unproven(
+        self, messages: list[Message], member: Member, salt: bytes, source: Address, *, now: float
+    ) -> None:
+        """Take what may be said twice from a life that has not shown itself yet, or a recording."""
+        for message in messages:
+            if isinstance(message, wire.Ping):  # a recorded suspicion would slow this node down
+                self._take(wire.Ping(message.sequence), member, salt, source, now=now)
+            elif isinstance(message, wire.Hello | wire.Ack):
+                self._take(message, member, salt, source, now=now)
+        if member.salt != salt:
+            self._membership.handshakes.hint(member, now=now, to=source)
+
+    def _take_proven(
+        self, messages: list[Message], member: Member, salt: bytes, source: Address, *, now: float
+    ) -> None:
+        self._signatures.hear(member.node_id)
+        if source != member.reached_at:
+            self._core.members.note_source(member, source)
+        for message in messages:
+            self._take(message, member, salt, source, now=now)
+        if member.is_live:
+            self._membership.suspicions.isolation.heard(now)
+        else:
+            self._membership.handshakes.hint(member, now=now)
+
+    def _take(
+        self, message: Message, member: Member, salt: bytes, source: Address, *, now: float
+    ) -> None:
+        prober = self._membership.prober
+        match message:
+            case wire.Ping():  # first what comes most
+                prober.answer(message, member, source, now=now)
+            case wire.Ack():
+                prober.take_ack(message, member, now=now)
+            case wire.Digest():
+                self._sync.take_digest(message, member, now=now)
+            case wire.Update():
+                self._validator.take_update(message, now=now)
+            case Delta():
+                self._take_delta(message, member, now=now)
+            case wire.Accusation():
+                self._membership.take_accusation(message, now=now)
+            case wire.Hello():
+                self._membership.handshakes.take(message, member, salt, source, now)
+            case wire.PingRequest():
+                prober.take_request(message, member, now=now)
+            case wire.Nack():
+                prober.take_nack(message, member)
+            case _:
+                assert_never(message)
+
+    def _take_delta(self, delta: Delta, member: Member, *, now: float) -> None:
+        self._sync.answered(delta.scope, member.node_id)
+        self._validator.take_delta(delta, member, now=now)
+
+    def _take_departure(self, node_id: str) -> None:
+        member = self._core.members.get(node_id)
+        if member is not None:
+            self._membership.left(member, now=self._now)
+
+    def _resync(self, node_id: str, now: float) -> None:
+        if len(self._core.members.live()) == 1:  # company at last
+            for pause_s in _INTRODUCTIONS_S:
+                self._core.timers.at(now + pause_s, self._validator.republish)
+        self._sync.resync_with(node_id, now=now)
+
+    def _sweep(self, now: float) -> None:
+        self._core.timers.at(now + _SWEEP_S, self._sweep)
+        for scope in sorted(self._scopes.collect(now=now)):
+            self._validator.plan_head(scope, now=now)
+        self._scopes.hollow_dead(now=now)

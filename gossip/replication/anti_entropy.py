@@ -1,0 +1,313 @@
+"""Anti-entropy: two nodes compare what they know of a scope and exchange what differs (pure).
+
+A round begins with a digest, of everything if that is short, else one hash. Where hashes differ,
+hashes of 64 buckets follow, then the entries of the buckets that differ, then the records. Every
+answer is of a later stage than its question, so no exchange lasts longer than four packets each
+way. A round that comes to nothing, because a packet was lost or a member is silent, is soon
+repeated with another.
+
+Invariant: records learned here are not disseminated again (a join with 10,000 records makes no
+storm).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import partial
+
+from gossip.core import Core
+from gossip.handshake import Handshakes
+from gossip.members import Member
+from gossip.messages import NODES, WHOLE, Delta, Digest, DigestEntry, Stage, Stamp
+from gossip.outbox import Outbox
+from gossip.replication.digests import ALL_BUCKETS, BUCKETS, HASH_BYTES, Digests, Lead, compare
+from gossip.replication.transfer import DATAGRAMS_MAX, Gap, Transfer
+from gossip.scopes import Scopes
+from gossip.timers import TokenBucket, TokenBuckets
+
+_ENTRY_BYTES = 64
+"""Rough size of an encoded digest entry."""
+_FEW_ENTRIES = 6
+"""Up to so many entries are sent at once instead of their hash."""
+_WHOLE_PAUSE_S = 20.0
+_WHOLE_BURST = 3.0
+"""How often one log is asked for anew because a part does not fit: an owner that contradicts itself
+may say so in few bytes, and its log may have megabytes."""
+_DIGEST_UNITS = 0.2
+_OWNERS_PER_UNIT = 256
+"""What it takes to answer a digest (`Outbox.may_answer`)."""
+_REPEATS_MAX = 3
+"""Repetitions of a round without an answer, after 1/2, 1 and 2 shortest intervals."""
+_REPEATS_PER_S = 10.0
+_REPEATS_BURST = 20.0
+"""In all scopes: whoever hears nobody in hundreds of networks hardly sends more than otherwise."""
+
+
+@dataclass(slots=True)
+class _Schedule:
+    interval_s: float
+    timer: int
+    next_at: float
+    greeting_until: float = -math.inf
+    """Extra rounds for members that came back are under way until then."""
+    extra_asked: tuple[str, ...] = ()
+    """Whom the latest extra rounds asked."""
+    asked: tuple[str, ...] = ()
+    """Whom the latest round of any kind asked, and its repetitions."""
+    repeat: int = 0
+    """The timer of what follows if none of them answers."""
+
+
+class Syncer:
+    """One node's part in anti-entropy."""
+
+    def __init__(
+        self,
+        core: Core,
+        scopes: Scopes,
+        digests: Digests,
+        *,
+        transfer: Transfer,
+        outbox: Outbox,
+        handshakes: Handshakes,
+    ) -> None:
+        self._core, self._config, self._timers, self._rng = core, core.config, core.timers, core.rng
+        self._slack_s = core.config.probe_interval_s / 2
+        """A round may come so much before or after its time, to share a packet with a probe."""
+        self._scopes, self._digests, self._transfer = scopes, digests, transfer
+        self._outbox, self._handshakes = outbox, handshakes
+        self._schedules: dict[str, _Schedule] = {}
+        self._repeats = TokenBucket(rate=_REPEATS_PER_S, most=_REPEATS_BURST)
+        self._pulled_whole = TokenBuckets(rate=1 / _WHOLE_PAUSE_S, most=_WHOLE_BURST)
+        """By scope and owner."""
+
+    def start(self, scope: str, *, now: float) -> None:
+        """Begin rounds in a scope, the first ones soon and with different peers."""
+        self._schedules[scope] = _Schedule(self._config.sync_interval_s, 0, now)
+        self._arm(scope, now=now)
+        self.ask_many(scope, now=now)
+
+    def ask_many(self, scope: str, *, now: float) -> None:
+        """Add a few rounds soon: there is much to learn."""
+        for pause in (0.0, *self._config.sync_extra_s):
+            self._timers.at(now + pause, partial(self._extra_round, scope))
+
+    def stop(self, scope: str) -> None:
+        """End rounds in a scope."""
+        schedule = self._schedules.pop(scope, None)
+        if schedule is not None:
+            self._timers.cancel(schedule.timer)
+            self._timers.cancel(schedule.repeat)
+        self._digests.forget(scope)
+
+    def reset_interval(self, scope: str, *, now: float) -> None:
+        """Take note that something changed in a scope: rounds come at their shortest interval."""
+        schedule = self._schedules.get(scope)
+        if schedule is None:
+            return
+        schedule.interval_s = self._config.sync_interval_s
+        if schedule.next_at > now + 1.2 * schedule.interval_s:
+            self._arm(scope, now=now)
+
+    def resync_with(self, node_id: str, *, now: float) -> None:
+        """Compare soon, with it or others: a member was away, and both may have missed something.
+
+        However many come back together, the extra rounds are those of one.
+        """
+        for scope in sorted(self._scopes.shared_with(node_id)):
+            self.reset_interval(scope, now=now)
+            schedule = self._schedules.get(scope)
+            if schedule is not None and now >= schedule.greeting_until:
+                schedule.greeting_until = now + self._config.sync_extra_s[-1]
+                self.ask_many(scope, now=now)
+
+    def piggyback(self, node_id: str, now: float) -> None:
+        """Bring rounds forward that are due about now: a packet goes to a member anyway."""
+        soon = now + self._slack_s
+        due = [scope for scope, schedule in self._schedules.items() if schedule.next_at <= soon]
+        for scope in due:
+            self._round(scope, now, node_id)
+
+    def answered(self, scope: str, node_id: str | None) -> None:
+        """Take note that a member has said what it knows of a scope: no round is repeated."""
+        schedule = self._schedules.get(scope)
+        if schedule is not None and node_id in schedule.asked:
+            self._timers.cancel(schedule.repeat)
+
+    def pull_whole(self, delta: Delta, teller: Member, *, now: float) -> None:
+        """Ask for the whole log that a delta is of, now and then: a part of it does not fit."""
+        if self._pulled_whole.take(f"{delta.scope} {delta.owner}", now=now):
+            entry = DigestEntry(delta.owner, delta.stamp, proved=WHOLE)
+            self._outbox.send(teller, Digest(delta.scope, Stage.PULL, 0, b"", (entry,)))
+
+    def take_digest(self, digest: Digest, sender: Member, *, now: float) -> None:
+        """Answer a digest."""
+        if not self._scopes.is_attached(digest.scope):
+            return
+        if digest.stage is not Stage.COMPARE:  # that may be a round of its own
+            self.answered(digest.scope, sender.node_id)
+        if digest.stage is Stage.EQUAL:
+            self._core.counters.syncs_equal += 1
+            self._back_off(digest.scope)
+            return
+        units = _DIGEST_UNITS
+        if len(digest.hashes) != HASH_BYTES:
+            units += self._digests.count(digest.scope) / _OWNERS_PER_UNIT
+        if not self._outbox.may_answer(sender, units, now=now):
+            return
+        answers, gaps = self._compare(digest, sender, now=now)
+        if all(answer.stage is Stage.EQUAL for answer in answers):  # it has no more to say
+            self.answered(digest.scope, sender.node_id)
+        self._outbox.send(sender, *answers)
+        if gaps:
+            self._transfer.fill(digest.scope, gaps, sender, now=now)
+
+    def _arm(self, scope: str, *, now: float) -> None:
+        schedule = self._schedules[scope]
+        self._timers.cancel(schedule.timer)
+        schedule.next_at = now + schedule.interval_s * self._rng.uniform(0.8, 1.2)
+        latest = schedule.next_at + self._slack_s
+        schedule.timer = self._timers.at(latest, partial(self._round, scope))
+
+    def _back_off(self, scope: str) -> None:
+        schedule = self._schedules.get(scope)
+        if schedule is not None:
+            longest = self._config.sync_interval_max_s
+            schedule.interval_s = min(2 * schedule.interval_s, longest)
+
+    def _round(self, scope: str, now: float, probed: str | None = None) -> None:
+        """Ask the member that is probed just now, a random one already, or another at random."""
+        self._arm(scope, now=now)
+        peers = self._scopes.peers(scope)
+        if probed is not None and self._scopes.attachment(probed, scope) is not None:
+            self._ask(scope, probed, now=now)
+        elif peers:
+            self._ask(scope, self._rng.choice(peers), now=now)
+
+    def _extra_round(self, scope: str, now: float) -> None:
+        schedule = self._schedules.get(scope)
+        if schedule is None:
+            return
+        asked = schedule.extra_asked
+        peers = [node_id for node_id in self._scopes.peers(scope) if node_id not in asked]
+        if peers:
+            peer = self._rng.choice(peers)
+            schedule.extra_asked = (*asked, peer)[-len(self._config.sync_extra_s) :]
+            self._ask(scope, peer, now=now)
+
+    def _repeat_round(self, scope: str, repeats: int, now: float) -> None:
+        """Ask another member than those that did not answer, if there is another."""
+        asked = self._schedules[scope].asked
+        peers = self._scopes.peers(scope)
+        others = [node_id for node_id in peers if node_id not in asked] or peers
+        if others and self._repeats.take(1.0, now=now):
+            self._core.counters.syncs_repeated += 1
+            self._ask(scope, self._rng.choice(others), now=now, repeats=repeats)
+
+    def _ask(self, scope: str, node_id: str, *, now: float, repeats: int = 0) -> None:
+        """Begin a round; it is the so-many-th repetition of one that was not answered."""
+        member = self._core.members.known(node_id)
+        schedule = self._schedules[scope]
+        self._timers.cancel(schedule.repeat)
+        schedule.asked = (*schedule.asked, node_id) if repeats else (node_id,)
+        if repeats < _REPEATS_MAX:
+            again_at = now + self._config.sync_interval_s / 2 * 2**repeats
+            again = partial(self._repeat_round, scope, repeats + 1)
+            schedule.repeat = self._timers.at(again_at, again)
+        self._core.counters.syncs += 1
+        self._outbox.send(member, self._opening(scope))
+
+    def _opening(self, scope: str) -> Digest:
+        if self._digests.count(scope) <= _FEW_ENTRIES:
+            entries = self._digests.entries(scope)
+            return Digest(scope, Stage.COMPARE, ALL_BUCKETS, b"", entries)
+        return Digest(scope, Stage.COMPARE, 0, self._digests.total(scope))
+
+    def _compare(
+        self, digest: Digest, peer: Member, *, now: float
+    ) -> tuple[list[Digest], list[Gap]]:
+        """Return the digests that answer, and what the peer lacks."""
+        if digest.hashes:
+            return [self._compare_hashes(digest)], []
+        return self._compare_entries(digest, peer, now=now)
+
+    def _compare_hashes(self, digest: Digest) -> Digest:
+        scope = digest.scope
+        if len(digest.hashes) == HASH_BYTES:
+            if digest.hashes == self._digests.total(scope):
+                return Digest(scope, Stage.EQUAL)
+            if self._digests.count(scope) * _ENTRY_BYTES <= self._outbox.room:
+                entries = self._digests.entries(scope)
+                return Digest(scope, Stage.COMPARE, ALL_BUCKETS, b"", entries)
+            hashes = (bucket.to_bytes(HASH_BYTES, "big") for bucket in self._digests.hashes(scope))
+            return Digest(scope, Stage.COMPARE, 0, b"".join(hashes))
+        mine = self._digests.hashes(scope)
+        data = digest.hashes.ljust(BUCKETS * HASH_BYTES, b"\0")
+        theirs = [
+            int.from_bytes(data[at * HASH_BYTES : (at + 1) * HASH_BYTES], "big")
+            for at in range(BUCKETS)
+        ]
+        return self._some_entries(scope, [n for n in range(BUCKETS) if mine[n] != theirs[n]])
+
+    def _some_entries(self, scope: str, buckets: list[int]) -> Digest:
+        """Return the entries of `buckets`, as many as fit; a later round brings the rest."""
+        if not buckets:
+            return Digest(scope, Stage.EQUAL)
+        self._rng.shuffle(buckets)
+        held = self._digests.entries_by_bucket(scope, sum(1 << bucket for bucket in buckets))
+        mask = 0
+        entries: list[DigestEntry] = []
+        for bucket in buckets:
+            more = held.get(bucket, [])
+            if mask and (len(entries) + len(more)) * _ENTRY_BYTES > self._outbox.room:
+                break
+            mask |= 1 << bucket
+            entries += more
+        return Digest(scope, Stage.COMPARE, mask, b"", tuple(entries))
+
+    def _compare_entries(
+        self, digest: Digest, peer: Member, *, now: float
+    ) -> tuple[list[Digest], list[Gap]]:
+        scope = digest.scope
+        theirs = {entry.owner: entry for entry in digest.entries}
+        gaps: list[Gap] = []
+        pull: list[DigestEntry] = []
+        mine = self._entries_for(digest)
+        for owner, entry in mine.items():
+            other = theirs.get(owner)
+            if other is not None and other.stamp.life != entry.stamp.life:
+                if other.stamp.life or scope == NODES:
+                    self._look_at(owner, other.stamp.life, peer, now=now)
+                    continue
+                other = None  # it asks for all
+            lead = Lead.MINE if other is None else compare(entry, other)
+            if lead is Lead.MINE and (other is not None or self._digests.counts(scope, entry)):
+                gaps.append((entry, other))
+            elif lead is Lead.THEIRS:
+                pull.append(entry)
+        if scope != NODES:
+            pull += (DigestEntry(owner, Stamp(0, 0)) for owner in theirs if owner not in mine)
+        if digest.stage is Stage.PULL:
+            return [], gaps
+        if pull or gaps:
+            return list(self._pulls(scope, pull)), gaps
+        return [Digest(scope, Stage.EQUAL)], []
+
+    def _entries_for(self, digest: Digest) -> dict[str, DigestEntry]:
+        """Return what is known of the owners that a digest speaks of."""
+        named = (self._digests.entry(digest.scope, entry.owner) for entry in digest.entries)
+        known = (*self._digests.entries(digest.scope, digest.mask), *named)
+        return {entry.owner: entry for entry in known if entry is not None}
+
+    def _look_at(self, owner: str, life: int, peer: Member, *, now: float) -> None:
+        """Ask a member which life it is in, since another has met one that is not known here."""
+        member = peer if owner == self._core.node_id else self._core.members.get(owner)
+        if member is not None and life:
+            self._handshakes.hint(member, now=now)
+
+    def _pulls(self, scope: str, pull: list[DigestEntry]) -> Iterable[Digest]:
+        most = self._outbox.room // _ENTRY_BYTES
+        for at in range(0, min(len(pull), most * DATAGRAMS_MAX), most):
+            yield Digest(scope, Stage.PULL, 0, b"", tuple(pull[at : at + most]))

@@ -1,0 +1,245 @@
+"""Compares two nodes' knowledge of a scope: entries, hashes, and the deltas between (pure).
+
+An entry says how far one owner's log is known; in scope `NODES` there is one for each member. The
+hash of a bucket is the sum (XOR) of those of its entries.
+
+Dead members, and logs that do not count now, stay out of the hashes: nodes forget them at different
+times, and a repair would bring them back for ever. They are listed as entries, so that nobody sends
+what is already there.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+from dataclasses import dataclass
+from enum import Enum
+from functools import lru_cache
+
+from gossip.core import Core
+from gossip.messages import NODES, WHOLE, Delta, DigestEntry, Head, Record, Stamp, State
+from gossip.record_log import Log
+from gossip.scopes import Scopes
+from gossip.signatures import head_mark
+
+BUCKETS = 64
+ALL_BUCKETS = (1 << BUCKETS) - 1
+HASH_BYTES = 8
+_FIELDS = struct.Struct(">5Q")
+_CACHED_MAX = 16384
+"""Hashes and buckets remembered by all nodes of a process: simulated ones know the same members."""
+_RECORD_OVERHEAD_BYTES = 32
+_DELTA_OVERHEAD_BYTES = 240
+"""Owner, scope, stamp, span and head of a delta."""
+
+
+class Lead(Enum):
+    """Who knows more."""
+
+    NONE = 0
+    MINE = 1
+    THEIRS = 2
+
+
+@dataclass(slots=True)
+class _Hashes:
+    buckets: list[int]
+    owners: dict[str, int]
+    total: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class _Stretch:
+    start: int
+    end: int
+    gc: int
+    records: list[Record]
+    head: Head | None
+    """What proves the log as it was at `end`."""
+
+
+class Digests:
+    """Entries, hashes and deltas of what one node knows."""
+
+    def __init__(self, core: Core, scopes: Scopes) -> None:
+        self._core, self._scopes = core, scopes
+        self._hashes: dict[str, _Hashes] = {}
+
+    def entry(self, scope: str, owner: str) -> DigestEntry | None:
+        """Return what is known of one owner, None if nothing."""
+        member = self._core.members.get(owner)
+        is_gone = member is not None and not member.is_live and member.state is not State.LEFT
+        if scope == NODES and is_gone:
+            return DigestEntry(owner, Stamp(0, 0))  # whoever has met it says so
+        log = self._scopes.table.get(scope, owner)
+        if log is not None:
+            unproved = WHOLE if log.is_hollow else 0
+            proved = unproved if log.proof is None else head_mark(log.proof)
+            return DigestEntry(owner, log.stamp, *log.position, proved)
+        if scope != NODES or (member is None and owner != self._core.node_id):
+            return None
+        return DigestEntry(owner, Stamp(self._core.life if member is None else member.life, 0))
+
+    def entries(self, scope: str, mask: int = ALL_BUCKETS) -> tuple[DigestEntry, ...]:
+        """Return what is known of the owners in the buckets of `mask`."""
+        owners = self._owners(scope)
+        if mask != ALL_BUCKETS:
+            owners = [owner for owner in owners if mask >> _bucket(owner) & 1]
+        found = (self.entry(scope, owner) for owner in owners)
+        return tuple(entry for entry in found if entry is not None)
+
+    def entries_by_bucket(self, scope: str, mask: int) -> dict[int, list[DigestEntry]]:
+        """Return what is known of the owners in the buckets of `mask`, by bucket."""
+        found: dict[int, list[DigestEntry]] = {}
+        for entry in self.entries(scope, mask):
+            found.setdefault(_bucket(entry.owner), []).append(entry)
+        return found
+
+    def hashes(self, scope: str) -> list[int]:
+        """Return the hash of each bucket; do not change the list."""
+        self._refresh()
+        held = self._hashes.get(scope)
+        if held is None:
+            held = self._hashes[scope] = _Hashes([0] * BUCKETS, {})
+            for owner in self._owners(scope):
+                self._rehash(scope, held, owner)
+        return held.buckets
+
+    def total(self, scope: str) -> bytes:
+        """Return the hash of all buckets together."""
+        self.hashes(scope)
+        return self._hashes[scope].total.to_bytes(HASH_BYTES, "big")
+
+    def forget(self, scope: str) -> None:
+        """Drop what is cached of a scope."""
+        self._hashes.pop(scope, None)
+
+    def counts(self, scope: str, entry: DigestEntry) -> bool:
+        """Tell whether others should learn of this owner from us."""
+        if scope != NODES:
+            return self._scopes.is_current(scope, entry.owner)
+        member = self._core.members.get(entry.owner)
+        return entry.owner == self._core.node_id or (member is not None and member.is_live)
+
+    def deltas(
+        self, scope: str, mine: DigestEntry, other: DigestEntry | None, *, room: int | None
+    ) -> list[Delta]:
+        """Return what brings a peer at `other` to `mine`, in messages of about `room` bytes.
+
+        First comes what the owner's head proves as a whole, then what is newer. Without `room`,
+        either is one message. A whole log under which tombstones were forgotten is one message,
+        however long: a part of it could not say which keys are gone. So it is for a peer that has
+        let go of the records (`Table.hollow`): it may have known more than a part says.
+        """
+        log = self._scopes.table.get(scope, mine.owner)
+        held = None if other is None or other.stamp != mine.stamp else other
+        start = held.maximum if held is not None and held.maximum >= mine.gc else 0
+        is_whole = start == 0 and (mine.gc > 0 or (held is not None and held.proved == WHOLE))
+        found: list[Delta] = []
+        for stretch in _stretches(log, mine, start):
+            if not stretch.records and stretch.head is None:
+                continue  # it would tell nothing
+            at = stretch.start
+            if room is None or (is_whole and at == 0):
+                parts = [stretch.records]
+            else:
+                parts = _parts(stretch.records, room - _DELTA_OVERHEAD_BYTES)
+            for number, part in enumerate(parts):
+                is_last = number == len(parts) - 1
+                end = stretch.end if is_last else part[-1].version
+                span = (at, end, stretch.gc)
+                head = stretch.head if is_last else None
+                found.append(Delta(scope, mine.owner, mine.stamp, *span, tuple(part), head))
+                at = end
+        return found
+
+    def count(self, scope: str) -> int:
+        """Return how many owners are known."""
+        return (
+            1 + len(self._core.members) if scope == NODES else len(self._scopes.table.logs(scope))
+        )
+
+    def _refresh(self) -> None:
+        """Hash anew what changed since the last time."""
+        for scope, held in self._hashes.items():
+            for owner in self._scopes.dirty:
+                self._rehash(scope, held, owner)
+        self._scopes.dirty.clear()
+
+    def _rehash(self, scope: str, held: _Hashes, owner: str) -> None:
+        entry = self.entry(scope, owner)
+        fresh = 0 if entry is None or not self.counts(scope, entry) else _hash(entry)
+        change = held.owners.get(owner, 0) ^ fresh
+        held.buckets[_bucket(owner)] ^= change
+        held.total ^= change
+        held.owners[owner] = fresh
+        if not fresh:
+            del held.owners[owner]
+
+    def _owners(self, scope: str) -> list[str]:
+        if scope == NODES:
+            return [self._core.node_id, *(member.node_id for member in self._core.members.all())]
+        return list(self._scopes.table.logs(scope))
+
+
+def compare(mine: DigestEntry, other: DigestEntry) -> Lead:
+    """Tell who knows more of an owner; nobody if they speak of two lives of it."""
+    if mine.stamp.life != other.stamp.life:
+        return Lead.NONE
+    if mine.stamp != other.stamp:
+        return Lead.MINE if mine.stamp > other.stamp else Lead.THEIRS
+    ours, theirs = (mine.maximum, mine.gc), (other.maximum, other.gc)
+    if mine.maximum == other.maximum and bool(mine.proved) != bool(other.proved):
+        # An earlier head than the one that is known there told what was collected here: it can be
+        # more only if the owner contradicts itself, and then the later head is right.
+        ours = theirs
+    if ours == theirs:
+        ours, theirs = (mine.proved, 0), (other.proved, 0)
+    if ours == theirs:
+        return Lead.NONE
+    return Lead.MINE if ours > theirs else Lead.THEIRS
+
+
+def _stretches(log: Log | None, mine: DigestEntry, start: int) -> list[_Stretch]:
+    """Return what is above `start`: what a head proves, and what is newer."""
+    if log is None or log.stamp != mine.stamp:
+        return [_Stretch(start, max(start, mine.maximum), mine.gc, [], None)]
+    records = [r for r in log.after(start) if r.version <= mine.maximum]
+    everything = _Stretch(start, max(start, mine.maximum), mine.gc, records, log.proof)
+    head = log.head
+    if head is None or log.proof is not None or start >= head.maximum:
+        return [everything]
+    held = log.at_head()
+    if held is None:
+        return [everything]
+    before = sorted((r for r in held if r.version > start), key=lambda r: r.version)
+    after = [r for r in records if r.version > head.maximum]
+    first = _Stretch(start, head.maximum, head.gc, before, head)
+    rest = _Stretch(head.maximum, everything.end, mine.gc, after, None)
+    return [first, rest] if after else [first]
+
+
+def _parts(records: list[Record], room: int) -> list[list[Record]]:
+    parts: list[list[Record]] = [[]]
+    left = room
+    for record in records:
+        value = 0 if record.value is None else len(record.value)
+        size = len(record.key.encode()) + value + len(record.signature) + _RECORD_OVERHEAD_BYTES
+        if size > left and parts[-1]:
+            parts.append([])
+            left = room
+        parts[-1].append(record)
+        left -= size
+    return parts
+
+
+@lru_cache(_CACHED_MAX)
+def _hash(entry: DigestEntry) -> int:
+    fields = (*entry.stamp, entry.maximum, entry.gc, entry.proved)
+    data = entry.owner.encode() + _FIELDS.pack(*fields)
+    return int.from_bytes(hashlib.blake2b(data, digest_size=HASH_BYTES).digest(), "big")
+
+
+@lru_cache(_CACHED_MAX)
+def _bucket(owner: str) -> int:
+    return hashlib.blake2b(owner.encode(), digest_size=1).digest()[0] % BUCKETS

@@ -1,0 +1,363 @@
+"""Who answers and who does not: SWIM's probes, with Lifeguard's local health (pure).
+
+One member is probed each interval: directly, and through helpers when it does not answer soon. A
+helper passes on a sealed ping, and the answer, and can read or make neither. A suspect is probed
+every interval until it answers or its time is up; its answer counts however late it comes.
+
+Invariants:
+    an ack says that the member was up after it was asked, whoever brought it;
+    at most `_RELAYS_MAX` packets are passed on for others at one time, `_RELAYS_EACH_MAX` for one.
+
+Source: SWIM (Das et al. 2002); Lifeguard (Dadgar et al. 2017): health scales interval and timeout.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from functools import partial
+
+from gossip.core import Core, GossipConfig
+from gossip.keys import Envelope
+from gossip.members import Member
+from gossip.messages import Ack, Address, Message, Nack, Ping, PingRequest, State
+from gossip.outbox import Outbox
+from gossip.swim.probe_schedule import ProbeSchedule
+from gossip.swim.suspicion import Suspicions
+
+_ASKED_MAX = 1024
+"""Pings whose answers are waited for; the oldest is given up first."""
+_RELAYS_MAX = 256
+_RELAYS_EACH_MAX = 64
+_PASSED_ON_MAX = 8
+"""Packets between two nodes, both ways, that one request makes a helper pass on."""
+
+
+@dataclass(slots=True, eq=False)
+class _Probe:
+    target: str
+    sequence: int
+    """Of the direct ping."""
+    sent_at: float
+    timer: int = 0
+    helpers: set[str] = field(default_factory=set[str])
+    nacks: set[str] = field(default_factory=set[str])
+    is_answered: bool = False
+    is_direct: bool = False
+    """The direct ping was answered."""
+
+
+@dataclass(slots=True, eq=False)
+class _Relay:
+    requester: Member
+    target: Member
+    sequence: int
+    """The requester's."""
+    is_answered: bool = False
+    left: int = _PASSED_ON_MAX
+    """Packets that may still be passed on."""
+
+
+class Prober:
+    """Probes members; what follows from a failure is the caller's."""
+
+    def __init__(
+        self,
+        core: Core,
+        outbox: Outbox,
+        suspicions: Suspicions,
+        reachability: Reachability,
+        *,
+        on_answer: Callable[[str, float], None],
+        on_failure: Callable[[str, float], None],
+    ) -> None:
+        self.on_probe: Callable[[str, float], None] = lambda _node_id, _now: None
+        """Called when a member is probed: what else is to be said to it shares the packet.
+
+        Not when only helpers reached it last: it would lose what it is told, five times in a row.
+        """
+        self.is_silent = False
+        """Answers nobody: this node has left."""
+        self.health = 0
+        """Lifeguard's score of this node's own health: 0 is healthy."""
+        self._core, self._outbox, self._suspicions = core, outbox, suspicions
+        self._reachability, self._on_answer, self._on_failure = reachability, on_answer, on_failure
+        self._worsened_at = -1e9
+        self._probe: _Probe | None = None
+        self._checked: set[str] = set()
+        """Suspects that are probed each interval."""
+        self._asked: OrderedDict[int, _Probe] = OrderedDict()
+        """By the numbers that answers hold."""
+        self._schedule = ProbeSchedule(core)
+        self._repeated = ""
+        self._relays: dict[frozenset[bytes], _Relay] = {}
+        """By the tags of both ends."""
+        self._helped: list[Member] = []
+        """Who has asked for each packet that is being passed on."""
+
+    def start(self, *, now: float) -> None:
+        """Begin to probe."""
+        self._core.timers.at(self._schedule.next_start(0, now=now), self._next_probe)
+
+    def stalled(self) -> None:
+        """Take note that this node slept: what it missed says nothing about others."""
+        self._worsen()
+        if self._probe is not None:
+            self._core.timers.cancel(self._probe.timer)
+            self._probe = None
+
+    def check(self, node_id: str, *, now: float) -> None:
+        """Probe a suspect each interval until it is none any more."""
+        if node_id not in self._checked:
+            self._checked.add(node_id)
+            self._check(node_id, None, now)
+
+    def answer(self, ping: Ping, member: Member, source: Address, *, now: float) -> None:
+        """Answer a ping; whoever is suspected may be slow itself, and probes more slowly."""
+        if self.is_silent:
+            return
+        self._outbox.send(member, Ack(ping.sequence), to=source)
+        if ping.is_suspect and now >= self._worsened_at + self._interval_s():
+            self._worsened_at = now
+            self._worsen()
+
+    def take_ack(self, ack: Ack, member: Member, *, now: float) -> None:
+        """Take a member's answer, whoever brought it."""
+        probe = self._asked.get(ack.sequence)
+        if probe is None or probe.target != member.node_id:
+            return
+        del self._asked[ack.sequence]
+        if ack.sequence == probe.sequence:
+            probe.is_direct = True
+            self._reachability.measured(probe.target, now - probe.sent_at)
+        elif not probe.is_answered:
+            self._core.counters.probes_relayed += 1
+        if not probe.is_answered and probe is self._probe:
+            self._core.timers.cancel(probe.timer)
+            self.health = max(0, self.health - 1)
+        probe.is_answered = True
+        self._on_answer(probe.target, now)
+
+    def take_nack(self, nack: Nack, member: Member) -> None:
+        """Take a helper's word that it works but the target did not answer it."""
+        probe = self._probe
+        if probe is not None and probe.sequence == nack.sequence:
+            probe.nacks.add(member.node_id)
+
+    def take_request(self, request: PingRequest, requester: Member, *, now: float) -> None:
+        """Pass a packet on for another."""
+        target = self._core.members.get(request.target)
+        same = self._helped.count(requester)
+        if target is None or len(self._helped) >= _RELAYS_MAX or same >= _RELAYS_EACH_MAX:
+            return
+        self._helped.append(requester)
+        ends = frozenset((target.tag, requester.tag))
+        relay = self._relays[ends] = _Relay(requester, target, request.sequence)
+        self._outbox.passed_on.append((request.packet, target.reached_at))
+        config, timers = self._core.config, self._core.timers
+        timers.at(now + config.probe_timeout_s * config.nack_share, partial(self._nack, relay))
+        patience_s = config.probe_timeout_s * (config.health_max + 1)
+        timers.at(now + patience_s, partial(self._give_up, ends, relay))
+
+    def pass_on(self, packet: bytes, envelope: Envelope) -> bool:
+        """Pass a packet on between two nodes, if one of them asked for it; tell whether it did."""
+        relay = self._relays.get(frozenset((envelope.sender, envelope.receiver)))
+        if relay is None or not relay.left:
+            return False
+        relay.left -= 1
+        is_answer = envelope.sender == relay.target.tag
+        relay.is_answered = relay.is_answered or is_answer
+        end = relay.requester if is_answer else relay.target
+        self._outbox.passed_on.append((packet, end.reached_at))
+        return True
+
+    def ask_helpers(self, target: Member, sequence: int, messages: Iterable[Message]) -> list[str]:
+        """Let members pass something on to another, one message each; return who they are."""
+        others = [node_id for node_id in self._core.members.live() if node_id != target.node_id]
+        count = min(self._core.config.indirect_probes, len(others))
+        helpers = self._core.rng.sample(others, count)
+        for node_id, message in zip(helpers, messages, strict=False):
+            packet = self._outbox.sealed(target, message)
+            request = PingRequest(sequence, target.node_id, packet)
+            self._outbox.send(self._core.members.known(node_id), request)
+        return helpers
+
+    def _nack(self, relay: _Relay, _now: float) -> None:
+        if not relay.is_answered:
+            self._outbox.send(relay.requester, Nack(relay.sequence))
+
+    def _give_up(self, ends: frozenset[bytes], relay: _Relay, _now: float) -> None:
+        self._helped.remove(relay.requester)
+        if self._relays.get(ends) is relay:
+            del self._relays[ends]
+
+    def _worsen(self) -> None:
+        self.health = min(self._core.config.health_max, self.health + 1)
+
+    def _interval_s(self) -> float:
+        return self._core.config.probe_interval_s * (self.health + 1)
+
+    def _next_probe(self, now: float) -> None:
+        self._judge(now)
+        self._core.timers.at(self._schedule.next_start(self.health + 1, now=now), self._next_probe)
+        target = self._next_target(now)
+        if target is None:
+            return
+        probe = self._probe = self._begin(target, now=now)
+        wait_s = self._reachability.timeout_s(target.node_id) * (self.health + 1)
+        probe.timer = self._core.timers.at(
+            now + wait_s, partial(self._probe_through_helpers, probe)
+        )
+        self._core.counters.probes += 1
+        if not self._reachability.was_relayed(target.node_id):
+            self.on_probe(target.node_id, now)
+
+    def _begin(self, target: Member, *, now: float) -> _Probe:
+        probe = _Probe(target.node_id, self._number(), now)
+        self._ask(probe, probe.sequence)
+        self._outbox.send(target, Ping(probe.sequence, target.node_id in self._suspicions))
+        return probe
+
+    def _number(self) -> int:
+        """Return a number that cannot be guessed: it would keep the dead up."""
+        return self._core.rng.getrandbits(64)
+
+    def _ask(self, probe: _Probe, number: int) -> None:
+        self._asked[number] = probe
+        if len(self._asked) > _ASKED_MAX:
+            self._asked.popitem(last=False)
+
+    def _judge(self, now: float) -> None:
+        probe, self._probe = self._probe, None
+        if probe is None:
+            return
+        self._core.timers.cancel(probe.timer)
+        if probe.is_answered:
+            if self._reachability.answered(probe.target, is_direct=probe.is_direct):
+                self._repeated = probe.target  # once more: was it only a lost packet?
+            return
+        member = self._core.members.get(probe.target)
+        if member is None or (member.state is State.ALIVE and member.since > probe.sent_at):
+            return  # it has restarted since: that ping went to a process that had ended
+        self._core.counters.probes_failed += 1
+        if not probe.helpers or not probe.nacks.issuperset(probe.helpers):
+            self._worsen()
+        self._on_failure(probe.target, now)
+
+    def _next_target(self, now: float) -> Member | None:
+        """Return the member whose probe is to be repeated, or else the scheduled one."""
+        repeated, self._repeated = self._core.members.get(self._repeated), ""
+        if repeated is not None and repeated.is_live:
+            return repeated
+        node_id = self._schedule.target(now=now, skips_intervals=self.health > 0)
+        return None if node_id is None else self._core.members.known(node_id)
+
+    def _probe_through_helpers(self, probe: _Probe, _now: float) -> None:
+        target = self._core.members.get(probe.target)
+        if target is not None and not probe.is_answered:
+            probe.helpers.update(self.ask_helpers(target, probe.sequence, self._pings(probe)))
+
+    def _pings(self, probe: _Probe) -> Iterable[Ping]:
+        """Yield pings with numbers of their own: an answer tells which way it came."""
+        while True:
+            number = self._number()
+            self._ask(probe, number)
+            yield Ping(number)
+
+    def _check(self, node_id: str, last: _Probe | None, now: float) -> None:
+        """Probe a suspect; four times at least before its time is up."""
+        member = self._core.members.get(node_id)
+        if member is None or not member.is_live or node_id not in self._suspicions:
+            self._checked.discard(node_id)  # any answer ended the suspicion
+            return
+        if last is not None and not last.is_answered:
+            self._on_failure(node_id, now)
+        probe = self._begin(member, now=now)
+        wait_s = self._reachability.timeout_s(node_id)
+        self._core.timers.at(now + wait_s, partial(self._probe_through_helpers, probe))
+        patience_s = self._core.config.unresponsive_after_s * (self.health + 1)
+        self._core.timers.at(now + patience_s, partial(self._note_overdue, probe))
+        scale = max(1.0, math.log10(len(self._core.members.live()) + 1))
+        pause_s = self._core.config.probe_interval_s * scale
+        self._core.timers.at(now + pause_s / 2, partial(self._ping_again, node_id))
+        self._core.timers.at(now + pause_s, partial(self._check, node_id, probe))
+
+    def _note_overdue(self, probe: _Probe, _now: float) -> None:
+        self._suspicions.note_overdue(probe.target, asked_at=probe.sent_at)
+
+    def _ping_again(self, node_id: str, now: float) -> None:
+        """Ask a suspect directly once more: packets may be lost."""
+        member = self._core.members.get(node_id)
+        if member is not None and member.is_live and node_id in self._suspicions:
+            self._begin(member, now=now)
+
+
+_SMOOTHING = 0.125
+"""Weight of a new round-trip sample (RFC 6298)."""
+_RELAYED_PROBES = 5
+"""With 5 % of packets lost, one probe in 100,000 makes a false alarm; with 20 %, one in 170."""
+
+
+class Reachability:
+    """How one node reaches the others."""
+
+    __slots__ = ("_config", "_on_change", "_relayed", "_round_trips")
+
+    def __init__(self, *, config: GossipConfig, on_change: Callable[[str, bool], None]) -> None:
+        self._config, self._on_change = config, on_change
+        self._round_trips: dict[str, float] = {}
+        self._relayed: dict[str, int] = {}
+
+    def measured(self, node_id: str, sample_s: float) -> None:
+        """Take the time that a direct ack took."""
+        old = self._round_trips.get(node_id, sample_s)
+        self._round_trips[node_id] = old + _SMOOTHING * (sample_s - old)
+
+    def round_trip_s(self, node_id: str) -> float | None:
+        """Return the smoothed round trip of direct probes, if any was answered."""
+        return self._round_trips.get(node_id)
+
+    def timeout_s(self, node_id: str) -> float:
+        """Return how long to wait for a direct ack before helpers are asked."""
+        config = self._config
+        known = self._round_trips.get(node_id)
+        if known is None:
+            return config.probe_timeout_s
+        return min(config.probe_timeout_s, max(config.probe_timeout_min_s, 4 * known))
+
+    def answered(self, node_id: str, *, is_direct: bool) -> bool:
+        """Take the outcome of a probe that was answered; tell whether to probe again at once."""
+        if is_direct and not self._relayed:
+            return False
+        was_relay_only = self.is_relay_only(node_id)
+        if is_direct:
+            self._relayed.pop(node_id, None)
+            if was_relay_only:
+                self._on_change(node_id, False)
+            return False
+        if was_relay_only:
+            return False
+        self._relayed[node_id] = self._relayed.get(node_id, 0) + 1
+        if self.is_relay_only(node_id):
+            self._on_change(node_id, True)
+            return False
+        return True
+
+    def was_relayed(self, node_id: str) -> bool:
+        """Tell whether only helpers reached a member when it was last probed."""
+        return node_id in self._relayed
+
+    def is_relay_only(self, node_id: str) -> bool:
+        """Tell whether only helpers reach a member."""
+        return self._relayed.get(node_id, 0) >= _RELAYED_PROBES
+
+    def relay_only(self) -> int:
+        """Return how many members are reached through helpers only."""
+        return sum(count >= _RELAYED_PROBES for count in self._relayed.values())
+
+    def forget(self, node_id: str) -> None:
+        """Drop what is remembered of a member that is gone."""
+        self._round_trips.pop(node_id, None)
+        self._relayed.pop(node_id, None)

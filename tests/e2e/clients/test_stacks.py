@@ -1,0 +1,171 @@
+"""Stack files and rolling updates as people have them, with docker's client and our own."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import threading
+import urllib.request
+from collections import Counter
+from collections.abc import Generator
+from contextlib import contextmanager
+from itertools import cycle
+from pathlib import Path
+
+import pytest
+
+from cluster.local.layout import Layout
+from tests.e2e.clients.test_docker_cli import Docker
+from tests.e2e.lab import wait_until
+from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
+from tests.unit.migration import test_command
+from tests.unit.migration.recorded import docker_api, recorded
+
+pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.timeout(180)]
+STACKS = Path(__file__).parents[2] / "data/stacks"
+
+
+class Load:
+    """Requests to all nodes in turn: which release answered, and what failed."""
+
+    def __init__(self, layout: Layout, port: int) -> None:
+        self._addresses = cycle([node.host_address for node in layout.nodes])
+        self._port = port
+        self._is_over = threading.Event()
+        self.answers: Counter[str] = Counter()
+        self.failures: list[str] = []
+
+    def run(self) -> None:
+        while not self._is_over.is_set():
+            url = f"http://{next(self._addresses)}:{self._port}/tag"
+            try:
+                with urllib.request.urlopen(url, timeout=5) as answer:
+                    self.answers[answer.read().decode()] += 1
+            except OSError as error:
+                self.failures.append(f"{url}: {error}")
+
+    @contextmanager
+    def flowing(self) -> Generator[None]:
+        thread = threading.Thread(target=self.run)
+        thread.start()
+        try:
+            yield
+        finally:
+            self._is_over.set()
+            thread.join()
+
+
+def test_no_request_fails_while_a_release_is_rolled_out(docker: Docker, layout: Layout) -> None:
+    docker(
+        "service", "create", "--quiet", "--name", "web", "--replicas", "3", "-p", "8090:80",
+        "--update-monitor", "1s", "nginx:1",
+    )  # fmt: skip
+    load = Load(layout, 8090)
+    with load.flowing():
+        for release, order in (("2", "stop-first"), ("3", "start-first")):
+            docker("service", "update", "--quiet", "--update-order", order, "--image",
+                   f"nginx:{release}", "web")  # fmt: skip
+            status = docker("service", "inspect", "--format", "{{.UpdateStatus.State}}", "web")
+            assert status == "completed"
+    assert load.failures == []
+    assert set(load.answers) == {"1", "2", "3"}
+
+
+def test_a_bad_release_stops_after_the_first_replica(docker: Docker) -> None:
+    docker("service", "create", "--quiet", "--name", "web", "--replicas", "2",
+           "--update-monitor", "1s", "nginx:1")  # fmt: skip
+    bad = ("--entrypoint", "false", "--args", "")
+    assert "update paused due to failure" in docker("service", "update", *bad, "web", code=1)
+    assert docker.replicas("web") == "1/2"
+    docker("service", "rollback", "--quiet", "web")
+    docker.wait_for("web", "2/2")
+    action = ("--update-failure-action", "rollback")
+    assert "update rolled back due to failure" in docker("service", "update", *action, *bad, "web")
+    assert docker.replicas("web") == "2/2"
+
+
+def test_our_client_says_how_a_stack_ended(docker: Docker, layout: Layout, tmp_path: Path) -> None:
+    def deploy(command: str, mode: str = "replicated") -> tuple[int, str]:
+        file = tmp_path / "stack.yml"
+        file.write_text(f"""
+services:
+  migrate:
+    image: alpine
+    command: sh -c "{command}"
+    stop_grace_period: 1s
+    deploy: {{mode: {mode}, restart_policy: {{condition: none}}, update_config: {{monitor: 1s}}}}
+""")
+        socket = f"unix://{layout.socket(layout.nodes[0])}"
+        ended = subprocess.run(
+            [sys.executable, "-m", "cluster.cli.main", "-H", socket, "stack", "deploy", "-c", file,
+             f"once-{mode}"],
+            capture_output=True, text=True, check=False, timeout=60,
+        )  # fmt: skip
+        return ended.returncode, ended.stdout + ended.stderr
+
+    code, text = deploy("sleep 1")
+    assert (code, text.split()[-1]) == (0, "complete")
+    code, text = deploy("exit 3")
+    assert code == 1
+    assert "non-zero exit (3)" in text
+    assert deploy("sleep 1000", "global")[0] == 0
+    nodes = len(layout.nodes)
+    code, text = deploy("sleep 1001", "global")
+    assert (code, f"{nodes}/{nodes} running" in " ".join(text.split())) == (0, True)
+    docker("stack", "rm", "once-replicated", "once-global")
+
+
+def test_a_job_runs_to_completion(docker: Docker) -> None:
+    assert "job complete" in docker(
+        "service", "create", "--name", "job", "--mode", "replicated-job", "--replicas", "3",
+        "--max-concurrent", "2", "alpine", "hostname",
+    )  # fmt: skip
+    assert docker.replicas("job") == "0/0 (3/3 completed)"
+
+
+def test_a_stack_is_the_same_for_both_clients(docker: Docker, layout: Layout) -> None:
+    command = ["stack", "deploy", "-c", str(STACKS / "wordpress.yml"), "blog"]
+    docker(*command)
+    for service in ("blog_wordpress", "blog_db"):
+        docker.wait_for(service, "1/1")
+    socket = f"unix://{layout.socket(layout.nodes[0])}"
+    ours = subprocess.run(
+        [sys.executable, "-m", "cluster.cli.main", "-H", socket, "stack", "deploy", "--dry-run",
+         "-c", str(STACKS / "wordpress.yml"), "blog"],
+        capture_output=True, text=True, check=True,
+    )  # fmt: skip
+    assert {line.split()[0] for line in ours.stdout.splitlines()} == {"unchanged"}
+    docker("stack", "rm", "blog")
+    wait_until("its networks are gone", lambda: "blog" not in docker("network", "ls"))
+
+
+def test_an_imported_stack_serves(docker: Docker, layout: Layout, tmp_path: Path) -> None:
+    answers, moved = recorded("nginx:7"), tmp_path / "moved"
+    for kind in ("services", "networks", "secrets", "configs", "nodes"):
+        names = ("st_web", "st_front", "st_se", "st_cf")
+        answers[kind] = [it for it in answers[kind] if it.get("Spec", it).get("Name") in names]
+    path = f"{Path(sys.executable).parent}:{docker.environment['PATH']}"
+
+    def apply(host: str) -> tuple[int, str]:
+        environment = {**docker.environment, "PATH": path, "HIVEWIRE_HOST": host}
+        ended = subprocess.run(
+            [moved / "apply.sh"], env=environment, capture_output=True, text=True, check=False
+        )
+        return ended.returncode, ended.stderr
+
+    with docker_api(answers) as swarm:
+        test_command.run(swarm, moved, "--port-offset", "100")
+        assert "needs a manager of hivewire" in apply(swarm)[1]
+    assert "secrets/st_se" in apply(docker.environment["DOCKER_HOST"])[1]
+    (moved / "secrets/st_se").write_text("password")
+    code, text = apply(docker.environment["DOCKER_HOST"])
+    assert code == 0, text
+    docker("stack", "deploy", "-c", str(moved / "st.yml"), "st")
+
+    def release() -> bytes:
+        url = f"http://{layout.nodes[1].host_address}:8190/tag"
+        with urllib.request.urlopen(url, timeout=1) as answer:
+            return bytes(answer.read())
+
+    assert wait_until("the imported service answers", release) == b"7"
+    docker("stack", "rm", "st")

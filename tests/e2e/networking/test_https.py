@@ -1,0 +1,153 @@
+"""A service answers by its name, with its own certificate, at port 443 of every node."""
+
+from __future__ import annotations
+
+import base64
+import json
+import socket
+import ssl
+import sys
+from collections.abc import Generator
+
+import pytest
+
+from cluster.local import control, whoami
+from cluster.local.client import Api
+from cluster.local.control import Request, ask_with_socket
+from cluster.local.layout import UNDERLAY_CLIENTS, Layout, LocalNode
+from cluster.model.errors import ClusterError
+from dataplane.ingress.client import Edge
+from dataplane.sidecar.spawn import connect, kill
+from tests.e2e import lab
+from tests.prerequisites import LOCAL_CLUSTER, requires
+from tests.unit.dataplane.ingress.authority import authority
+
+pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.timeout(180)]
+NAME = "app.example.com"
+
+
+@pytest.fixture(scope="module")
+def layout() -> Generator[Layout]:
+    with lab.local_cluster(lab.short_directory(), managers=1, workers=1) as made:
+        yield made
+
+
+def exchange(layout: Layout, node: LocalNode, context: ssl.SSLContext, name: str) -> bytes:
+    request = Request(do="connect", node=node.name, port=443, source=UNDERLAY_CLIENTS[0])
+    _, connection = ask_with_socket(layout.control_socket, request)
+    assert connection is not None
+    connection.settimeout(5)
+    with context.wrap_socket(connection, server_hostname=name) as secure:
+        secure.sendall(f"GET / HTTP/1.1\r\nHost: {name}\r\n\r\n".encode())
+        data = b""
+        while chunk := secure.recv(65536):
+            data += chunk
+    return data
+
+
+def ask(layout: Layout, node: LocalNode, context: ssl.SSLContext) -> dict[str, str]:
+    data = exchange(layout, node, context, NAME)
+    if b" 200 " not in data[:20]:
+        raise ConnectionError(data[:200])  # no replica serves yet
+    answer: dict[str, str] = json.loads(data.partition(b"\r\n\r\n")[2])
+    return answer
+
+
+def redirected(layout: Layout, node: LocalNode) -> bytes:
+    request = Request(do="connect", node=node.name, port=80)
+    _, connection = ask_with_socket(layout.control_socket, request)
+    assert connection is not None
+    with connection:
+        connection.settimeout(5)
+        connection.sendall(f"GET /x HTTP/1.1\r\nHost: {NAME}\r\n\r\n".encode())
+        connection.shutdown(socket.SHUT_WR)
+        return connection.recv(4096)
+
+
+def test_a_name_on_the_web(layout: Layout) -> None:
+    api = Api(layout.socket(layout.nodes[0]))
+    pair = authority().issue(NAME)
+    body = {"Name": "site", "Data": base64.b64encode(pair.chain + pair.key).decode()}
+    api.call("POST", "/secrets/create", body)
+    command = [sys.executable, "-I", "-S", whoami.__file__, "80"]
+    labels = {"hivewire.https": NAME, "hivewire.https.port": "80", "hivewire.https.tls": "site"}
+    spec = {
+        "Name": "app",
+        "Labels": labels,
+        "TaskTemplate": {"ContainerSpec": {"Image": "host", "Command": command}},
+        "Mode": {"Replicated": {"Replicas": 2}},
+    }
+    other = {**spec, "Labels": {**labels, "hivewire.https": "other.example.com"}}
+    with pytest.raises(ClusterError, match=r"is for app\.example\.com, not for other"):
+        api.call("POST", "/services/create", other)
+    api.call("POST", "/services/create", spec)
+    context = ssl.create_default_context(cadata=authority().pem.decode())
+
+    def names(node: LocalNode) -> set[str]:
+        answers = [ask(layout, node, context) for _ in range(4)]
+        assert {answer["client"] for answer in answers} == {UNDERLAY_CLIENTS[0]}
+        return {answer["task"] for answer in answers}
+
+    for node in layout.nodes:
+        lab.wait_until("both replicas answer", lambda node=node: len(names(node)) == 2)  # type: ignore[misc]
+        assert f"Location: https://{NAME}/x".encode() in redirected(layout, node)
+    counted = f'hivewire_edge_requests_total{{name="{NAME}"}}'.encode()
+    lab.wait_until("requests are counted", lambda: counted in api.call("GET", "/metrics"))
+    with pytest.raises(ClusterError, match="is in use"):
+        api.call("DELETE", "/secrets/site")
+
+    # A node without the key forwards to one that has it, and the client's address is preserved.
+    worker = layout.nodes[1]
+
+    def worker_has_key() -> bool:
+        metrics = Api(layout.socket(worker)).call("GET", "/metrics").decode()
+        return any("certificate" in line and NAME in line for line in metrics.splitlines())
+
+    def constrain(*constraints: str) -> None:
+        version = json.loads(api.call("GET", "/swarm"))["Version"]["Index"]
+        api.call("POST", f"/swarm/update?version={version}", {"TLSConstraints": [*constraints]})
+
+    constrain("node.role==manager")
+    lab.wait_until("the worker drops the key", lambda: not worker_has_key())
+    assert len(names(worker)) == 2
+    constrain()
+    lab.wait_until("the worker has the key again", worker_has_key)
+
+
+def test_a_wrong_port_is_named(layout: Layout) -> None:
+    name, node = "wrong.example.com", layout.nodes[1]
+    api = Api(layout.socket(layout.nodes[0]))
+    pair = authority().issue(name)
+    body = {"Name": "wrong", "Data": base64.b64encode(pair.chain + pair.key).decode()}
+    api.call("POST", "/secrets/create", body)
+    labels = {"hivewire.https": name, "hivewire.https.port": "81", "hivewire.https.tls": "wrong"}
+    command = [sys.executable, "-I", "-S", whoami.__file__, "80"]
+    task = {"ContainerSpec": {"Image": "host", "Command": command}}
+    api.call("POST", "/services/create", {"Name": "wrong", "Labels": labels, "TaskTemplate": task})
+    context = ssl.create_default_context(cadata=authority().pem.decode())
+
+    def is_refused() -> bool:
+        return b"error=connection_refused" in exchange(layout, node, context, name)
+
+    def is_logged() -> bool:
+        text = f"do not listen on the port of label hivewire.https.port: name={name}"
+        return is_refused() and text in layout.log(node).read_text()
+
+    lab.wait_until("clients are refused", is_refused)
+    lab.wait_until("the log says why", is_logged)
+
+
+def test_daemon_starts_when_the_proxy_does_not_respond(layout: Layout) -> None:
+    node = layout.nodes[1]
+    path = layout.data_root(node) / "run" / Edge.socket_name
+    control.ask(layout.control_socket, Request(do="kill", node=node.name))
+    kill(path)
+    path.unlink(missing_ok=True)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as proxy:
+        proxy.bind(str(path))
+        proxy.listen(0)
+        with connect(path):  # fills the backlog
+            control.ask(layout.control_socket, Request(do="start", node=node.name))
+            lab.wait_until("the daemon notices", lambda: "Errno 11" in layout.log(node).read_text())
+    assert "CRITICAL" not in layout.log(node).read_text()
+    Api(layout.socket(node)).call("GET", "/info")

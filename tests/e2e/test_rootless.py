@@ -1,0 +1,57 @@
+"""An ordinary user's daemon: what it leaves on the machine."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from stat import S_IMODE
+
+import pytest
+
+from cluster.node.process.rootless import HOLDER_FILE, NODE_FILE
+from tests.e2e import lab
+from tests.prerequisites import LOCAL_CLUSTER, USER_NAMESPACES, program, requires
+
+pytestmark = [requires(LOCAL_CLUSTER, USER_NAMESPACES, program("pasta")), pytest.mark.timeout(60)]
+# Root's daemon would use /var/lib/hivewire, so root takes another ID in a user namespace.
+_AS_ORDINARY_USER = [] if os.geteuid() else ["unshare", "--map-user=1000", "--map-group=1000"]
+
+
+def test_somebody_holds_the_namespaces_while_there_is_a_daemon() -> None:
+    home = lab.short_directory()
+    data = home / ".local" / "state" / "hivewire"
+    run = data / "run" / "hivewire"
+    environment = {k: v for k, v in os.environ.items() if not k.startswith("XDG_")}
+    daemon = subprocess.Popen(
+        [*_AS_ORDINARY_USER, sys.executable, "-m", "cluster.cli.main", "daemon"],
+        env={**environment, "HOME": str(home)},
+    )
+    try:
+        lab.wait_until("the API listens", (run / "hivewire.sock").exists)
+        first = _holder(run)
+        os.kill(int(first.name), signal.SIGKILL)
+        lab.wait_until(
+            "another process holds the namespaces",
+            lambda: _holder(run) not in (first, Path("/proc")),
+        )
+        holder = _holder(run)
+        assert (holder / "ns/user").readlink() != Path("/proc/self/ns/user").readlink()
+        assert S_IMODE(data.stat().st_mode) == 0o700, "others of this machine must see no volume"
+    finally:
+        daemon.terminate()
+        daemon.wait()
+    lab.wait_until("nobody holds the namespaces", lambda: not _lives(holder))
+    assert not (run / NODE_FILE).exists()
+    shutil.rmtree(home)
+
+
+def _holder(run: Path) -> Path:
+    return Path("/proc") / (run / HOLDER_FILE).read_text()
+
+
+def _lives(process: Path) -> bool:
+    return process.exists() and " Z " not in (process / "stat").read_text()

@@ -1,0 +1,1 @@
+"""In-memory implementations of interfaces, for tests and benchmarks."""

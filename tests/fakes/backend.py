@@ -1,0 +1,416 @@
+"""A node for the API's tests: a real replicated state in memory, and an instant world.
+
+The world stands for the control loops and the agents: after each change every service has its
+endpoint, and every wanted task runs on one of the nodes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import AbstractContextManager, asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+from typing import Any
+
+from aiohttp.test_utils import TestClient
+from yarl import URL
+
+from cluster.agent.tasks.run_spec import NodeFacts, execution
+from cluster.api.backend.agent_view import AgentView
+from cluster.api.backend.exposition import Family, Kind, Metric, collect
+from cluster.api.backend.interfaces import (
+    EngineFacts,
+    InitRequest,
+    JoinRequest,
+    LocalGossip,
+    LocalState,
+    LocalTasks,
+    LocalTunnels,
+    ManagerPeer,
+    Membership,
+    RaftView,
+    Reachability,
+    RestoreRequest,
+    TaskLogLine,
+)
+from cluster.control.standalone import ContainerRequest, decide
+from cluster.control.volume_removal import RemovalPermit, VolumeRemoval, decide_removal
+from cluster.dispatch.http_client import Reply
+from cluster.images.store import ImageStore
+from cluster.model.assignment import Assignment, ServiceInfo
+from cluster.model.cluster import Cluster, JoinTokens
+from cluster.model.errors import Forbidden, Invalid, Unavailable
+from cluster.model.finding import Finding
+from cluster.model.health import HealthReport
+from cluster.model.ids import ClusterId, NetworkId, NodeId, TaskId, new_id
+from cluster.model.logs import LogOptions, LogStream
+from cluster.model.meta import Meta
+from cluster.model.network import Network, NetworkSpec
+from cluster.model.node import Feature, Node, NodeDescription, NodeSpec, NodeState, Role
+from cluster.model.service import Endpoint, EndpointMode, Service, ServiceMode, VirtualAddress
+from cluster.model.task import Attachment, Task, TaskState, TaskStatus, is_standalone
+from cluster.runtime.base import LogLine
+from cluster.state.changes import (
+    AllocateNetwork,
+    AllocateService,
+    AllocateTask,
+    AssignTask,
+    Change,
+    DeleteTask,
+    PutCluster,
+    PutNetwork,
+    PutNode,
+    PutTask,
+    ReportStatus,
+)
+from cluster.state.snapshot import Snapshot
+from cluster.store.proposer import Proposer
+from cluster.store.replica import Replica
+from cluster.volumes.store import VolumeStore
+from tests.fakes.consensus import LocalConsensus
+from tests.fakes.runtime import MemoryRuntime
+
+START = 1_700_000_000.0
+
+
+class MemoryBackend:
+    """One node: inactive until `swarm_init`."""
+
+    def __init__(self, hostname: str = "n1") -> None:
+        self.replica = Replica()
+        self.images = ImageStore(Path("/nowhere"))
+        self.has_leader = True
+        self.meanwhile: Sequence[Change] = ()
+        """What somebody else changes before the next proposal, once."""
+        self.joined: list[JoinRequest] = []
+        self.local_gossip: LocalGossip | None = None
+        self.local_tunnels: LocalTunnels | None = None
+        self.allows_ui_actions = False
+        self.features = frozenset(Feature)
+        self.published_port_min = 1
+        self.managers: TestClient[Any, Any] | None = None
+        """Who answers for a worker; None: they refuse."""
+        self.trouble: Sequence[str] = ()
+        self.other_managers: dict[NodeId, Reachability] = {}
+        self.move_timeout_s: float | None = None
+        self.findings: list[Finding] = []
+        self.rejection = ""
+        """Why no task can run; empty: they all do."""
+        self.start_failure = ""
+        """Why no container can be started; empty: they all can."""
+        self.volumes = VolumeStore(Path("/dev/null"), self.now)
+        self.runtime = MemoryRuntime(clock_ns=lambda: int(self.now() * 1e9))
+        self.health: dict[TaskId, HealthReport] = {}
+        """Of tasks with a health check."""
+        self._proposer = Proposer(LocalConsensus(self.replica))
+        self._membership = Membership()
+        self._hostname = hostname
+        self._rng = Random(1)
+        self._now = START
+
+    def set_membership(self, membership: Membership) -> None:
+        """Pretend another standing."""
+        self._membership = membership
+
+    def membership(self) -> Membership:
+        return self._membership
+
+    async def warnings(self) -> Sequence[str]:
+        return self.trouble
+
+    async def settled(self) -> None:
+        return
+
+    def facts(self) -> EngineFacts:
+        return EngineFacts(
+            engine_id="engine-1",
+            hostname=self._hostname,
+            version="0.1.0",
+            operating_system="Test OS",
+            kernel_version="6.1.0",
+            cpus=2,
+            memory_bytes=2**32,
+            data_root="/var/lib/hivewire",
+            features=self.features,
+            published_port_min=self.published_port_min,
+            allows_ui_actions=self.allows_ui_actions,
+        )
+
+    def snapshot(self) -> Snapshot:
+        return self.replica.snapshot()
+
+    async def fresh_snapshot(self) -> Snapshot:
+        if not self.has_leader:
+            raise Unavailable("no leader within 5 s; nothing was read")
+        return self.snapshot()
+
+    def watch(self) -> AbstractContextManager[asyncio.Event]:
+        return self.replica.watch()
+
+    async def propose(self, changes: Sequence[Change]) -> int:
+        if self.meanwhile:
+            others, self.meanwhile = self.meanwhile, ()
+            await self._proposer.propose(others)
+        index = await self._proposer.propose(changes)
+        while reaction := list(self._react()):
+            await self._proposer.propose(reaction)
+        return index
+
+    async def commit(self, changes: Sequence[Change]) -> None:
+        """Change the state without the world's reaction."""
+        await self._proposer.propose(changes)
+
+    @asynccontextmanager
+    async def ask_managers(self, path: str) -> AsyncGenerator[Reply]:
+        if self.managers is None:
+            raise Forbidden("no task of this node mounts the engine's socket")
+        async with self.managers.get(URL(path, encoded=True)) as response:
+            yield Reply(response.status, response.content_type, response.content.iter_any())
+
+    async def connect_node(self, node: NodeId) -> socket.socket:
+        raise Unavailable(f"no manager reaches node {node}")
+
+    def local_tasks(self) -> LocalTasks | None:
+        if self._membership.node is None:
+            return None
+        state = self.snapshot()
+        tasks = {t.id: t for t in state.tasks.values() if t.node == self._membership.node}
+        services = {
+            s.id: ServiceInfo(s.id, s.spec.name, s.spec.endpoint_mode, s.endpoint)
+            for s in state.services.values()
+            if s.endpoint
+        }
+        assignment = Assignment(dict(state.networks), services, tasks)
+        return LocalTasks(
+            assignment,
+            self.runtime,
+            lambda task: self.health.get(task, HealthReport()),
+            lambda task, spec: self.runtime.execute(execution(tasks[task], NodeFacts()), spec),
+        )
+
+    async def start(self, task: Task) -> None:
+        """Let a task of this node run in `runtime`."""
+        await self.runtime.prepare(execution(task, NodeFacts()))
+        await self.runtime.start(execution(task, NodeFacts()), None)
+
+    async def change_container(self, request: ContainerRequest) -> None:
+        node = self._membership.node
+        if node is None:
+            raise Unavailable("this node is in no cluster")
+        await self.propose(decide(self.snapshot(), node, request, self.now()))
+
+    async def request_removal(self, removal: VolumeRemoval) -> RemovalPermit:
+        assert self._membership.node is not None
+        permit, changes = decide_removal(
+            await self.fresh_snapshot(), self._membership.node, removal
+        )
+        await self.commit(changes)
+        return permit
+
+    def raft_view(self) -> RaftView:
+        if self._membership.node is None or not self.has_leader:
+            return RaftView()
+        own = {self._membership.node: Reachability.REACHABLE}
+        return RaftView(self._membership.node, own | self.other_managers)
+
+    def gossip(self) -> LocalGossip | None:
+        return self.local_gossip
+
+    def agent_view(self) -> AgentView | None:
+        return None
+
+    async def tunnels(self) -> LocalTunnels | None:
+        return self.local_tunnels
+
+    async def examine(self) -> list[Finding]:
+        return self.findings
+
+    async def prepare_shutdown(self, move_timeout_s: float) -> None:
+        self.move_timeout_s = move_timeout_s
+
+    async def cancel_shutdown(self) -> None:
+        self.move_timeout_s = None
+
+    async def metrics(self) -> list[Family]:
+        return collect(
+            [Metric(Kind.GAUGE, "memory_hostname_length", "Of it.", len)], self._hostname
+        )
+
+    async def swarm_init(self, request: InitRequest) -> NodeId:
+        node_id = NodeId(new_id(self._rng))
+        meta = Meta(created_at=self.now(), updated_at=self.now())
+        cluster = Cluster(
+            id=ClusterId(new_id(self._rng)),
+            spec=request.spec,
+            ca_certificate=b"no certificate",
+            ca_key=b"",
+            join_tokens=JoinTokens("SWMTKN-1-w", "SWMTKN-1-m"),
+            address_pool=request.address_pool,
+            subnet_size=request.subnet_size,
+            data_path_port=request.data_path_port,
+            encrypts_networks=request.encrypts_networks,
+            meta=meta,
+        )
+        node = make_node(node_id, self._hostname, Role.MANAGER)
+        options = {"encrypted": "true"} if request.encrypts_networks else {}
+        spec = NetworkSpec("ingress", options=options, ingress=True)
+        ingress = Network(NetworkId(new_id(self._rng)), spec, meta=meta)
+        await self.propose([PutCluster(cluster), PutNode(node), PutNetwork(ingress)])
+        self._membership = Membership(
+            LocalState.ACTIVE, node_id, True, "10.9.0.1", (ManagerPeer(node_id, "10.9.0.1:2377"),)
+        )
+        return node_id
+
+    async def swarm_join(self, request: JoinRequest) -> None:
+        self.joined.append(request)
+        self._membership = Membership(LocalState.ACTIVE, NodeId("0" * 25), False, "10.9.0.2")
+
+    def backup_key(self) -> str:
+        return "HWKEY-1-a"
+
+    async def backup(self) -> bytes:
+        return b"sealed"
+
+    async def restore(self, request: RestoreRequest) -> NodeId:
+        if (request.data, request.key) != (b"sealed", self.backup_key()):
+            raise Invalid("this backup cannot be used")
+        return await self.swarm_init(InitRequest(advertise_address=request.advertise_address))
+
+    async def swarm_leave(self, *, force: bool) -> None:
+        assert force or not self._membership.is_manager
+        self._membership = Membership()
+
+    async def swarm_unlock(self, key: str) -> None:
+        if key != "SWMKEY-1-right":
+            raise Invalid("swarm could not be unlocked: invalid key provided")
+        self._membership = replace(self._membership, state=LocalState.ACTIVE)
+
+    def new_join_token(self, cluster: Cluster) -> str:
+        assert cluster.ca_certificate
+        return f"SWMTKN-1-{new_id(self._rng)}"
+
+    async def service_logs(
+        self, tasks: Sequence[TaskId], options: LogOptions
+    ) -> AsyncIterator[TaskLogLine]:
+        for task_id in tasks:
+            task = self.snapshot().tasks[task_id]
+            assert task.node is not None
+            lines = [
+                LogLine(LogStream.STDOUT, int(START * 1e9), b"hello\n"),
+                LogLine(LogStream.STDERR, int(START * 1e9) + 1, b"oh\n"),
+            ]
+            for line in lines[-options.tail or len(lines) :] if options.tail is not None else lines:
+                if options.has(line.stream):
+                    yield TaskLogLine(task_id, task.node, line)
+
+    def set_time(self, now: float) -> None:
+        """Let the clock go on from another time (Unix)."""
+        self._now = now
+
+    def now(self) -> float:
+        self._now += 1.0
+        return self._now
+
+    @property
+    def rng(self) -> Random:
+        return self._rng
+
+    def _react(self) -> Sequence[Change]:
+        state = self.snapshot()
+        changes: list[Change] = []
+        for number, network in enumerate(state.networks.values()):
+            if not network.vni:
+                subnet = f"10.0.{number}."
+                changes.append(
+                    AllocateNetwork(network.id, 4096 + number, f"{subnet}0/24", f"{subnet}1")
+                )
+        for service in state.services.values():
+            changes += self._serve(service, state)
+        changes += [
+            DeleteTask(task.id)
+            for task in state.tasks.values()
+            if task.service not in state.services
+            and (task.desired_state >= TaskState.REMOVE or not is_standalone(task))
+        ]
+        changes += [
+            ReportStatus(task.id, task.node, self._obeyed(task.desired_state))
+            for task in state.tasks.values()
+            if is_standalone(task) and task.status.state < task.desired_state <= TaskState.RUNNING
+        ]
+        return changes
+
+    def _obeyed(self, state: TaskState) -> TaskStatus:
+        if state is TaskState.RUNNING and self.start_failure:
+            return TaskStatus(TaskState.FAILED, self.now(), "starting", self.start_failure, 127)
+        return TaskStatus(state, self.now())
+
+    def _serve(self, service: Service, state: Snapshot) -> list[Change]:
+        if service.endpoint is None:
+            endpoint = Endpoint(
+                tuple(
+                    replace(port, published_port=port.published_port or 30000 + number)
+                    for number, port in enumerate(service.spec.ports)
+                ),
+                tuple(
+                    VirtualAddress(a.target, f"10.0.{number}.2")
+                    for number, a in enumerate(service.spec.task.networks)
+                    if service.spec.endpoint_mode is EndpointMode.VIP
+                ),
+            )
+            return [AllocateService(service.id, endpoint, service.meta.version)]
+        nodes = sorted(state.nodes)
+        is_global = service.spec.mode is ServiceMode.GLOBAL
+        wanted = len(nodes) if is_global else service.spec.replicas
+        tasks = [t for t in state.tasks.values() if t.service == service.id]
+        current = [t for t in tasks if t.spec == service.spec.task]
+        changes: list[Change] = [DeleteTask(t.id) for t in tasks if t not in current]
+        changes += [DeleteTask(t.id) for t in current[wanted:]]
+        for number in range(len(current), wanted):
+            changes += self._run(
+                service, 0 if is_global else number + 1, nodes[number % len(nodes)]
+            )
+        return changes
+
+    def _run(self, service: Service, slot: int, node: NodeId) -> list[Change]:
+        task_id, now = TaskId(new_id(self._rng)), self.now()
+        task = Task(
+            task_id,
+            service.id,
+            service.spec.name,
+            service.spec.task,
+            slot,
+            spec_version=service.spec_version,
+            service_labels=service.spec.labels,
+            meta=Meta(created_at=now, updated_at=now),
+        )
+        attachments = tuple(
+            Attachment(a.target, f"10.0.1.{slot + 10}") for a in service.spec.task.networks
+        )
+        return [
+            PutTask(task),
+            AllocateTask(task_id, attachments, now),
+            AssignTask(task_id, node, 2, now),
+            ReportStatus(task_id, node, self._outcome(now)),
+        ]
+
+    def _outcome(self, now: float) -> TaskStatus:
+        if self.rejection:
+            return TaskStatus(TaskState.REJECTED, now, "preparing", self.rejection)
+        return TaskStatus(TaskState.RUNNING, now, "started", pid=42)
+
+
+def make_node(node_id: NodeId, hostname: str, role: Role, index: int = 1) -> Node:
+    """Return a node that is ready."""
+    return Node(
+        node_id,
+        NodeSpec(role),
+        NodeDescription(hostname, nano_cpus=2_000_000_000, engine_version="0.1.0"),
+        index=index,
+        address=f"10.9.0.{index}",
+        manager_address=f"10.9.0.{index}:2377" if role is Role.MANAGER else "",
+        state=NodeState.READY,
+        meta=Meta(created_at=START, updated_at=START),
+    )

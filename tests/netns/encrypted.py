@@ -1,0 +1,150 @@
+"""Two nodes with a sealed namespace each: WireGuard's tunnel device is all that is in there.
+
+Node I has 198.18.0.I on a cable to the other, and 10.255.0.I inside.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import socket
+import struct
+from collections.abc import Generator
+from dataclasses import dataclass
+from functools import partial
+from ipaddress import IPv4Address, IPv4Network
+from pathlib import Path
+
+from dataplane.kernel import netns
+from dataplane.kernel.netlink import rtnetlink as rt
+from dataplane.kernel.netlink.channel import Channel
+from dataplane.wireguard.client import Speaker
+from dataplane.wireguard.messages import SealedPeer
+from tests.netns.lab import segment_as_on_a_wire
+
+PORT = 51900
+TUNNEL_MTU = 1440
+"""Of the tunnel: 1500 without the headers of IP, UDP and WireGuard."""
+_TUNSETIFF = 0x400454CA
+_IFF_TUN_NO_PI = 0x1001
+
+
+@dataclass(frozen=True, slots=True)
+class SealedNode:
+    """One of the two nodes."""
+
+    directory: Path
+    """Its run directory."""
+    number: int
+
+    @property
+    def outside(self) -> Path:
+        return self.directory / "outside"
+
+    @property
+    def sealed(self) -> Path:
+        return self.directory / "sealed"
+
+    @property
+    def address(self) -> IPv4Address:
+        return IPv4Address("198.18.0.0") + self.number
+
+    @property
+    def inside(self) -> IPv4Address:
+        return IPv4Address("10.255.0.0") + self.number
+
+    def open_tunnel(self) -> int:
+        """Return a new TUN device of the sealed namespace; it goes with its last descriptor."""
+
+        def make() -> int:
+            tunnel = os.open("/dev/net/tun", os.O_RDWR | os.O_CLOEXEC)
+            fcntl.ioctl(tunnel, _TUNSETIFF, struct.pack("16sH22x", b"wg0", _IFF_TUN_NO_PI))
+            return tunnel
+
+        tunnel = netns.run_in_namespace(self.sealed, make)
+        self.furnish("wg0")
+        return tunnel
+
+    def furnish(self, device: str) -> None:
+        """Let all traffic of the sealed namespace go to a tunnel device in it."""
+
+        def configure() -> None:
+            index = socket.if_nametoindex(device)
+            with Channel() as channel:
+                channel.request(
+                    rt.set_link(1),
+                    rt.set_address(index, self.inside, 32),
+                    rt.set_link(index, mtu=TUNNEL_MTU),
+                    rt.set_route(IPv4Network("0.0.0.0/0"), index=index),
+                )
+
+        netns.run_in_namespace(self.sealed, configure)
+
+    def open_wire(self, port: int = PORT) -> socket.socket:
+        """Return a UDP socket that reaches the other node."""
+        wire = netns.open_socket_in(self.outside, socket.AF_INET, socket.SOCK_DGRAM)
+        wire.bind(("0.0.0.0", port))
+        return wire
+
+    def start_speaker(self) -> Speaker:
+        """Start a speaker, and keep nothing of what it was given."""
+        tunnel = self.open_tunnel()
+        try:
+            with self.open_wire() as wire:
+                return Speaker.start(self.directory, tunnel, wire.fileno())
+        finally:
+            os.close(tunnel)
+
+    def as_peer(self, key: bytes) -> SealedPeer:
+        """Return what the other node's speaker is to know of this one's."""
+        return SealedPeer(key, self.inside, (self.address, PORT))
+
+
+@contextlib.contextmanager
+def two_sealed_nodes(directory: Path) -> Generator[tuple[SealedNode, SealedNode]]:
+    """Make the nodes; in the end, stop their speakers and remove everything."""
+    first, second = nodes = SealedNode(directory / "1", 1), SealedNode(directory / "2", 2)
+    try:
+        for node in nodes:
+            node.directory.mkdir(mode=0o700)
+            netns.create_namespace(node.outside)
+            netns.create_namespace(node.sealed)
+        _join(first, second)
+        yield nodes
+    finally:
+        for node in nodes:
+            with contextlib.suppress(OSError):
+                speaker = Speaker.find(node.directory)
+                if speaker is not None:
+                    speaker.stop()
+            netns.delete_namespace(node.sealed)
+            netns.delete_namespace(node.outside)
+
+
+def _join(first: SealedNode, second: SealedNode) -> None:
+    other = netns.open_namespace(second.outside)
+
+    def cable() -> None:
+        with Channel() as channel:
+            channel.request(
+                rt.make_veth(
+                    "eth0",
+                    mtu=1500,
+                    peer_name="eth0",
+                    peer_mac="02:00:00:00:00:02",
+                    peer_namespace=other,
+                )
+            )
+
+    netns.run_in_namespace(first.outside, cable)
+    os.close(other)
+    for node in (first, second):
+        netns.run_in_namespace(node.outside, partial(_configure, node.address))
+
+
+def _configure(address: IPv4Address) -> None:
+    index = socket.if_nametoindex("eth0")
+    segment_as_on_a_wire("eth0")
+    with Channel() as channel:
+        channel.request(rt.set_link(1), rt.set_address(index, address, 24), rt.set_link(index))

@@ -1,0 +1,66 @@
+"""A node without root: its tasks' way to the machine's network lives on when pasta ends."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import subprocess
+from pathlib import Path
+
+from cluster.node.process import egress
+from dataplane.kernel.netns import create_namespace, delete_namespace, run_in_namespace
+from tests.prerequisites import TUN, program, requires
+
+pytestmark = requires(program("pasta"), TUN)
+
+
+def connect_machine() -> None:
+    for arguments in (
+        "link add eth0 type bridge",
+        "addr add 192.0.2.2/24 dev eth0",
+        "link set eth0 up mtu 1400",
+        "route add default via 192.0.2.1",
+    ):
+        subprocess.run(["ip", *arguments.split()], check=True)
+
+
+def end_pasta(node: Path) -> None:
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            command = (process / "cmdline").read_bytes().split(b"\0")
+            if command[0] == b"pasta" and os.fsencode(node) in command:
+                os.kill(int(process.name), signal.SIGKILL)
+
+
+async def wait_until_open(node: Path) -> None:
+    async with asyncio.timeout(10):
+        while not egress.is_open(node):
+            await asyncio.sleep(0.05)
+
+
+async def lose_and_regain(node: Path) -> None:
+    async with asyncio.TaskGroup() as group:
+        keeping = group.create_task(egress.keep(node))
+        await asyncio.sleep(0)  # it has seen that the way is open
+        end_pasta(node)
+        while egress.is_open(node):
+            await asyncio.sleep(0.01)
+        await wait_until_open(node)
+        keeping.cancel()
+
+
+def test_pasta_that_ends_is_replaced(tmp_path: Path) -> None:
+    machine, node = tmp_path / "machine", tmp_path / "node"
+    for path in (machine, node):
+        create_namespace(path)
+    run_in_namespace(machine, connect_machine)
+    try:
+        run_in_namespace(machine, lambda: egress.open_first(node))
+        assert egress.is_open(node)
+        run_in_namespace(machine, lambda: asyncio.run(lose_and_regain(node)))
+    finally:
+        end_pasta(node)
+        for path in (machine, node):
+            delete_namespace(path)

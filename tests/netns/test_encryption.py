@@ -1,0 +1,281 @@
+"""Encrypted networks: nothing of them leaves in clear, and nothing that is clear comes in."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import AsyncGenerator, Generator, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from dataplane.addressing import endpoint_mac, sealed_address
+from dataplane.driver import Tunnel
+from dataplane.kernel import netns
+from dataplane.kernel.encryption import read_tunnels
+from dataplane.kernel.names import SEALED_DEVICE, sealed_path
+from dataplane.kernel.netlink import dumps
+from dataplane.kernel.netlink import rtnetlink as rt
+from dataplane.kernel.netlink.channel import Channel
+from dataplane.kernel.rules.nftables import LibraryNft
+from dataplane.plan import VXLAN_PORT
+from tests.netns.conftest import NEEDS_TUNNELS
+from tests.netns.lab import Lab, connection, count, load, ping, tcp_ask, udp_count
+from tests.netns.lab import lab as make_lab
+from tests.netns.test_hostile import PORT, datagram, send, tunnelled
+from tests.netns.world import (
+    CLIENT,
+    PUBLISHED,
+    SEALED_PORT,
+    TCP_PORT,
+    VIP,
+    VNI,
+    Replica,
+    World,
+    underlay,
+)
+
+pytestmark = NEEDS_TUNNELS
+WEB = (Replica("a", 1, 11), Replica("b", 2, 12))
+WORLD = World(3, WEB, WEB, keys=())
+WITH_INGRESS = replace(WORLD, is_ingress_encrypted=True)
+SECRET = b"a secret that must not be seen"
+_ETH_P_ALL = 3
+_UDP = 17
+
+
+@pytest.fixture
+async def three(short_path: Path) -> AsyncGenerator[Lab]:
+    """Return three nodes and a client, as the fixture of that name does for other tests."""
+    async with make_lab(short_path) as made:
+        yield made
+
+
+async def seal(lab: Lab, world: World = WORLD) -> World:
+    """Apply a world twice: once for the keys, then with them."""
+    await lab.apply(world)
+    known = replace(world, keys=tuple(node.tunnel_key for node in lab.nodes.values()))
+    assert len(set(known.keys or ())) == len(lab.nodes)
+    await lab.apply(known)
+    return known
+
+
+@dataclass
+class Wire:
+    """What passes the bridge that all nodes are on."""
+
+    listener: socket.socket
+
+    def frames(self) -> Iterator[bytes]:
+        """Yield what has passed since the last call."""
+        while True:
+            try:
+                yield self.listener.recv(65536)
+            except BlockingIOError:
+                return
+
+    def ports(self) -> set[int]:
+        """Return the UDP ports that were sent to; a secret in clear fails the test."""
+        found: set[int] = set()
+        for frame in self.frames():
+            assert SECRET not in frame
+            if frame[12:14] == b"\x08\x00" and frame[23] == _UDP:
+                found.add(int.from_bytes(frame[36:38], "big"))
+        return found
+
+
+@contextmanager
+def wire(lab: Lab) -> Generator[Wire]:
+    listener = netns.open_socket_in(
+        lab.directory / "underlay", socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_ETH_P_ALL)
+    )
+    with listener:
+        listener.setblocking(False)
+        yield Wire(listener)
+
+
+async def say_secret(lab: Lab) -> None:
+    async with connection(lab.sandbox(WEB[0]), WEB[1].address, TCP_PORT) as (reader, writer):
+        await reader.readline()
+        writer.write(SECRET + b"\n")
+        assert await asyncio.wait_for(reader.readline(), 5) == SECRET + b"\n"
+
+
+async def test_only_encrypted_packets_are_on_the_wire(three: Lab) -> None:
+    await seal(three)
+    await three.serve(*WEB)
+    with wire(three) as seen:
+        await say_secret(three)
+        assert seen.ports() == {SEALED_PORT}
+
+
+async def test_virtual_addresses_and_large_transfers_work(three: Lab) -> None:
+    await seal(three)
+    await three.serve(*WEB)
+    names = {(await tcp_ask(three.sandbox(WEB[0]), VIP, TCP_PORT))[0] for _ in range(4)}
+    assert names == {"a", "b"}
+    data = (b"x" * 50_000 + b"\n") * 20
+    async with connection(three.sandbox(WEB[0]), WEB[1].address, TCP_PORT) as (reader, writer):
+        await reader.readline()
+        writer.write(data)
+        assert await asyncio.wait_for(reader.readexactly(len(data)), 20) == data
+
+
+async def test_published_ports_are_served_through_the_tunnels(three: Lab) -> None:
+    known = await seal(three, WITH_INGRESS)
+    await three.serve(*WEB)
+    with wire(three) as seen:
+        for node in three.nodes:
+            answers = await count(tcp_ask, three.client, underlay(node), PUBLISHED, 10)
+            assert answers == ({"a": 5, "b": 5}, {str(underlay(CLIENT))})
+            inside = three.nodes[node].namespace
+            found, _ = await count(tcp_ask, inside, underlay(3), PUBLISHED, 4)
+            assert found == {"a": 2, "b": 2}
+        assert seen.ports() == {SEALED_PORT}
+        assert await udp_count(three.client, underlay(3), PUBLISHED, 10) == (
+            {"a": 5, "b": 5},
+            {str(underlay(CLIENT))},
+        )
+        assert VXLAN_PORT not in seen.ports()
+    data = (b"x" * 50_000 + b"\n") * 10
+    async with connection(three.client, underlay(3), PUBLISHED) as (reader, writer):
+        await reader.readline()
+        writer.write(data)
+        assert await asyncio.wait_for(reader.readexactly(len(data)), 20) == data
+    assert set((await three.apply(known)).values()) == {0}
+
+
+async def test_the_ingress_network_is_encrypted_and_clear_again(three: Lab) -> None:
+    await three.apply(World(3, WEB, WEB))
+    await three.serve(*WEB)
+    for world in (await seal(three, WITH_INGRESS), World(3, WEB, WEB)):
+        await three.apply(world)
+        with wire(three) as seen:
+            answers, _ = await count(tcp_ask, three.client, underlay(3), PUBLISHED, 4)
+            assert answers == {"a": 2, "b": 2}
+            assert seen.ports() == {SEALED_PORT if world.is_ingress_encrypted else VXLAN_PORT}
+
+
+def unix_time() -> float:
+    return datetime.now(UTC).timestamp()
+
+
+def tunnels(lab: Lab, number: int) -> dict[bytes, Tunnel]:
+    """Return a node's tunnels by the other's key."""
+    found = read_tunnels(lab.nodes[number].directory / "netns", unix_time())
+    assert found is not None
+    return {tunnel.key: tunnel for tunnel in found.tunnels}
+
+
+async def test_a_node_whose_port_is_blocked_is_seen(three: Lab) -> None:
+    assert read_tunnels(three.nodes[1].directory / "netns", unix_time()) is None
+    hook = "type filter hook input priority 0"
+    rules = f"table ip t {{ chain c {{ {hook}; udp dport {SEALED_PORT} drop; }}; }}"
+    netns.run_in_namespace(three.nodes[3].namespace, lambda: LibraryNft().run(rules))
+    await seal(three)
+    await three.serve(*WEB)
+    await say_secret(three)
+    keys = {number: node.tunnel_key for number, node in three.nodes.items()}
+    for here, there in ((1, 2), (2, 1)):
+        found = tunnels(three, here)
+        assert found.keys() == set(keys.values()) - {keys[here]}
+        assert unix_time() - (found[keys[there]].handshake_at or 0) < 30
+        assert found[keys[there]].received_bytes > len(SECRET)
+        assert found[keys[3]].handshake_at is None
+        assert found[keys[3]].sent_bytes > found[keys[3]].received_bytes == 0
+
+
+async def test_the_sealed_namespace_has_one_way_out(three: Lab) -> None:
+    await seal(three)
+
+    def links() -> set[str]:
+        with Channel() as channel:
+            return {link.name for link in dumps.read_links(channel.dump(rt.list_links()))}
+
+    for node in three.nodes.values():
+        place = sealed_path(node.directory / "netns")
+        assert netns.run_in_namespace(place, links) == {"lo", SEALED_DEVICE}
+
+
+async def test_without_a_key_nothing_leaves(three: Lab) -> None:
+    await three.apply(WORLD)
+    with wire(three) as seen:
+        with pytest.raises(TimeoutError):
+            await ping(three.sandbox(WEB[0]), WEB[1].address, timeout_s=1.0)
+        assert seen.ports() == set()
+
+
+async def hears(lab: Lab, place: Path, payload: bytes) -> bool:
+    """Return whether a datagram for the victim's task arrives that is sent from `place`."""
+    victim = WEB[1]
+    with netns.open_socket_in(lab.sandbox(victim), socket.AF_INET, socket.SOCK_DGRAM) as listener:
+        listener.bind(("0.0.0.0", PORT))
+        listener.setblocking(False)
+        packet = datagram(WEB[0].address, victim.address, payload)
+        frame = tunnelled(VNI, endpoint_mac(victim.address), packet)
+        for target in (underlay(victim.node), sealed_address(victim.node)):
+            try:
+                send(place, frame, target, VXLAN_PORT)
+            except OSError:
+                continue  # no way there from here
+        try:
+            async with asyncio.timeout(0.5):
+                loop = asyncio.get_running_loop()
+                return await loop.sock_recv(listener, 100) == payload
+        except TimeoutError:
+            return False
+
+
+async def test_clear_frames_do_not_get_in(three: Lab) -> None:
+    """CVE-2023-28840, 28841 and 28842 of Swarm's encrypted networks."""
+    await seal(three)
+    for node in three.nodes.values():
+        assert not await hears(three, node.namespace, b"forged")
+    assert not await hears(three, three.client, b"forged")
+
+
+async def test_encrypted_network_stays_closed_after_a_firewall_flush(three: Lab) -> None:
+    """Moby's CVE-2026-115538 and CVE-2026-92542. No daemon runs that could restore the rules."""
+    await seal(three)
+    for node in three.nodes.values():
+        await node.kill()
+        netns.run_in_namespace(node.namespace, lambda: LibraryNft().run("flush ruleset"))
+    for place in (three.client, three.nodes[1].namespace, three.nodes[2].namespace):
+        assert not await hears(three, place, b"forged")
+    assert await hears(three, sealed_path(three.nodes[1].directory / "netns"), b"a member")
+
+
+async def test_a_node_sends_to_networks_that_it_is_in_only(three: Lab) -> None:
+    await seal(three)
+
+    def place(number: int) -> Path:
+        return sealed_path(three.nodes[number].directory / "netns")
+
+    assert await hears(three, place(1), b"a member")
+    assert not await hears(three, place(3), b"no member")
+
+
+async def test_traffic_goes_on_without_the_daemon(three: Lab) -> None:
+    known = await seal(three)
+    await three.serve(*WEB)
+    async with load(three.sandbox(WEB[0]), WEB[1].address, TCP_PORT) as steady:
+        for node in three.nodes.values():
+            await node.kill()
+        await steady.wait_until_answers(50)
+        for node in three.nodes.values():
+            await node.start()
+        assert set((await three.apply(known)).values()) == {0}
+        await steady.wait_until_answers(50)
+    assert steady.errors == []
+    assert known.keys == tuple(node.tunnel_key for node in three.nodes.values())
+
+
+async def test_nothing_is_left_of_the_last_encrypted_network(three: Lab) -> None:
+    await seal(three)
+    await three.apply(World(3))
+    for node in three.nodes.values():
+        assert not node.tunnel_key
+        assert not sealed_path(node.directory / "netns").exists()

@@ -1,0 +1,81 @@
+"""An edge on each entry node: replicas everywhere see the client's own address."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import tempfile
+from collections import Counter
+from collections.abc import Generator
+from ipaddress import IPv4Address
+from pathlib import Path
+
+from dataplane.addressing import GATEWAY_POOL
+from dataplane.ingress.client import Edge
+from dataplane.ingress.routes import EdgeBackend, EdgePort, EdgeRoute, Speech, Transparency
+from dataplane.kernel import netns
+from dataplane.kernel.node import prepare_for_edge
+from tests.netns.lab import Lab, count, tcp_ask
+from tests.netns.world import PUBLISHED, TCP_PORT, Replica, World, underlay
+from tests.unit.dataplane.ingress.authority import authority
+from tests.unit.dataplane.ingress.site import client_context
+
+WEB = (Replica("a", 1, 11), Replica("b", 2, 12), Replica("c", 3, 13))
+APP = authority().issue("app.test")
+HTTPS = 443
+BACKENDS = tuple(EdgeBackend(replica.gateway_address, TCP_PORT) for replica in WEB)
+PORTS = (EdgePort(HTTPS, (EdgeRoute("", BACKENDS, Speech.BYTES, APP.digest),)),)
+NODES = Transparency(frozenset(map(underlay, (1, 2, 3))), GATEWAY_POOL)
+
+
+@contextlib.contextmanager
+def edge(namespace: Path) -> Generator[Edge]:
+    """Run an edge on a node."""
+
+    def start(directory: Path) -> tuple[Edge, socket.socket]:
+        prepare_for_edge()
+        return Edge.start(directory), socket.create_server(("0.0.0.0", HTTPS))
+
+    # The path of a unix socket is short, and that of `tmp_path` may be long.
+    with tempfile.TemporaryDirectory() as name:
+        running, listener = netns.run_in_namespace(namespace, lambda: start(Path(name)))
+        try:
+            with listener:
+                running.apply(PORTS, (APP,), {HTTPS: listener}, NODES)
+            yield running
+        finally:
+            running.stop()
+
+
+async def ask(place: Path, entry: IPv4Address) -> tuple[str, str]:
+    """Return who answers a TLS client, and what address it saw."""
+    client = netns.open_socket_in(place, socket.AF_INET, socket.SOCK_STREAM)
+    client.setblocking(False)
+    async with asyncio.timeout(5):
+        await asyncio.get_running_loop().sock_connect(client, (str(entry), HTTPS))
+        reader, writer = await asyncio.open_connection(
+            sock=client, ssl=client_context(), server_hostname="app.test"
+        )
+        name, seen = (await reader.readline()).decode().split()
+    writer.close()
+    await writer.wait_closed()
+    return name, seen
+
+
+async def test_replicas_see_clients_through_the_edge(three: Lab) -> None:
+    await three.apply(World(3, WEB, WEB))
+    await three.serve(*WEB)
+    with contextlib.ExitStack() as stack:
+        for node in (1, 2):
+            stack.enter_context(edge(three.nodes[node].namespace))
+        for node in (1, 2):
+            answers = Counter([await ask(three.client, underlay(node)) for _ in range(30)])
+            assert answers == {(replica.name, "198.18.0.100"): 10 for replica in WEB}
+            # A node and a sandbox are served, too, with an address of the entry node.
+            for place in (three.nodes[3].namespace, three.sandbox(WEB[0])):
+                names = {(await ask(place, underlay(node)))[0] for _ in range(3)}
+                assert names == {"a", "b", "c"}
+            # The kernel's own path works beside it.
+            passed = await count(tcp_ask, three.client, underlay(node), PUBLISHED, 9)
+            assert passed == ({"a": 3, "b": 3, "c": 3}, {"198.18.0.100"})

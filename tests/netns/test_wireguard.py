@@ -1,0 +1,186 @@
+"""The speaker's process: real sockets, real tunnel devices, a daemon that comes and goes."""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+from collections.abc import Generator
+from pathlib import Path
+
+import pytest
+
+from dataplane.kernel import netns
+from dataplane.kernel.driver import KernelDriver
+from dataplane.kernel.netlink.channel import Channel
+from dataplane.kernel.netlink.rtnetlink import remove_link
+from dataplane.plan import NodePlan, Seal, Underlay
+from dataplane.sidecar.control_socket import CONNECTIONS_MAX
+from dataplane.wireguard.client import SOCKET, Speaker
+from dataplane.wireguard.messages import Status, decode_status
+from dataplane.wireguard.process import LOOK_S
+from tests.netns.conftest import NEEDS_TUNNELS
+from tests.netns.encrypted import SealedNode, two_sealed_nodes
+
+pytestmark = NEEDS_TUNNELS
+PORT = 7000
+Nodes = tuple[SealedNode, SealedNode]
+
+
+@pytest.fixture
+def nodes(short_path: Path) -> Generator[Nodes]:
+    with two_sealed_nodes(short_path) as made:
+        yield made
+
+
+def inner_socket(node: SealedNode, kind: int = socket.SOCK_DGRAM) -> socket.socket:
+    made = netns.open_socket_in(node.sealed, socket.AF_INET, kind)
+    made.bind((str(node.inside), PORT))
+    made.settimeout(10)
+    return made
+
+
+def join(nodes: Nodes) -> tuple[Speaker, Speaker]:
+    one, two = nodes
+    first, second = one.start_speaker(), two.start_speaker()
+    second.set_peers([one.as_peer(first.public_key())])
+    first.set_peers([two.as_peer(second.public_key())])
+    return first, second
+
+
+def ask_for(speaker: Speaker, seconds: float) -> None:
+    until = time.monotonic() + seconds
+    while time.monotonic() < until:
+        speaker.public_key()
+        time.sleep(0.02)
+
+
+def test_speakers_carry_packets_and_outlive_who_started_them(nodes: Nodes) -> None:
+    first, second = join(nodes)
+    with inner_socket(nodes[0]) as here, inner_socket(nodes[1]) as there:
+        for size in (0, 1, 15, 16, 1411, 1412, 4000):  # the last one in fragments
+            here.sendto(bytes(size), (str(nodes[1].inside), PORT))
+            assert there.recv(5000) == bytes(size)
+            there.sendto(bytes(size), (str(nodes[0].inside), PORT))
+            assert here.recv(5000) == bytes(size)
+
+        key = first.public_key()
+        first.close()
+        found = Speaker.find(nodes[0].directory)
+        assert found is not None
+        assert found.public_key() == key
+        (state,) = found.peers()
+        assert state.key == second.public_key()
+        assert state.endpoint == (nodes[1].address, 51900)
+        assert state.received_bytes > 6000
+        here.sendto(b"still", (str(nodes[1].inside), PORT))
+        assert there.recv(100) == b"still"
+        found.close()
+    second.close()
+
+
+def test_a_stream_arrives_whole_while_requests_are_answered(nodes: Nodes) -> None:
+    speakers = join(nodes)
+    total = 30_000_000
+    with (
+        inner_socket(nodes[1], socket.SOCK_STREAM) as listener,
+        inner_socket(nodes[0], socket.SOCK_STREAM) as client,
+    ):
+        listener.listen()
+        client.connect((str(nodes[1].inside), PORT))
+        server, _ = listener.accept()
+        if os.fork() == 0:
+            try:
+                client.sendall(os.urandom(1000) * (total // 1000))
+            finally:
+                os._exit(0)
+        client.close()
+        received, slowest_s = 0, 0.0
+        with server:
+            while data := server.recv(1 << 20):
+                received += len(data)
+                if received % 7 == 0:
+                    began = time.monotonic()
+                    speakers[1].peers()
+                    slowest_s = max(slowest_s, time.monotonic() - began)
+    os.wait()
+    assert received == total
+    assert slowest_s < 2
+    for speaker in speakers:
+        speaker.close()
+
+
+def test_a_stopped_speaker_leaves_everything_free(nodes: Nodes) -> None:
+    one, _ = nodes
+    for _ in range(3):  # the device's name and the port are free each time
+        speaker = one.start_speaker()
+        speaker.stop()
+    assert Speaker.find(one.directory) is None
+
+
+def test_several_clients_are_served_and_the_oldest_makes_room(nodes: Nodes) -> None:
+    one, _ = nodes
+    speakers = [one.start_speaker()]
+    for _ in range(CONNECTIONS_MAX):
+        found = Speaker.find(one.directory)
+        assert found is not None
+        speakers.append(found)
+    assert len({speaker.public_key() for speaker in speakers[1:]}) == 1
+    with pytest.raises(ConnectionError):
+        speakers[0].public_key()
+    for speaker in speakers:
+        speaker.close()
+
+
+def test_a_speaker_that_cannot_start_says_so(nodes: Nodes) -> None:
+    one, _ = nodes
+    with (one.directory / "no-socket").open("wb") as file, pytest.raises(OSError, match="see "):
+        Speaker.start(one.directory, file.fileno(), file.fileno())
+
+
+def test_a_speaker_ends_with_its_tunnel_device(nodes: Nodes) -> None:
+    one, _ = nodes
+    speaker = one.start_speaker()
+
+    def remove() -> None:
+        with Channel() as channel:
+            channel.request(remove_link("wg0"))
+
+    netns.run_in_namespace(one.sealed, remove)
+    with pytest.raises(ConnectionError):
+        ask_for(speaker, seconds=5)
+    speaker.close()
+    assert Speaker.find(one.directory) is None
+    assert "has gone" in (one.directory / "speaker.log").read_text()
+
+
+def test_a_speaker_that_nobody_can_find_ends(nodes: Nodes) -> None:
+    one, _ = nodes
+    speaker = one.start_speaker()
+    (one.directory / SOCKET).unlink()
+    with pytest.raises(ConnectionError):
+        ask_for(speaker, seconds=LOOK_S + 5)
+    speaker.close()
+    one.start_speaker().close()  # the device's name and the port are free
+
+
+async def test_unconfined_speaker_of_previous_release_is_reported(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    node, _ = nodes
+    monkeypatch.setattr("dataplane.kernel.encryption.open_wire", node.open_wire)
+    plan = NodePlan(underlay=Underlay(1, node.address), seal=Seal(PORT))
+    driver = KernelDriver(node.directory, node=node.outside)
+    try:
+        await driver.apply(plan)
+        await driver.warn_of_unconfined_speaker()
+        assert "reboot" not in caplog.text
+
+        def decode_old_status(document: bytes) -> Status:
+            return decode_status(document.replace(b', "confined": true', b""))
+
+        monkeypatch.setattr("dataplane.wireguard.client.decode_status", decode_old_status)
+        await driver.warn_of_unconfined_speaker()
+        assert "drain and reboot this node" in caplog.text
+    finally:
+        await driver.apply(NodePlan())

@@ -1,0 +1,140 @@
+"""Health checks on a test bench: what they mean for traffic, replacement and what people read."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from cluster.agent.tasks.health_monitor import OUTPUT_BYTES_MAX
+from cluster.allocation.records import Phase, decode_untrusted
+from cluster.model.container import HealthCheck
+from cluster.model.health import Health
+from cluster.model.task import TaskState
+from cluster.runtime.base import Exec, ExecSpec, Execution
+from tests.fakes.runtime import MemoryRuntime
+from tests.unit.agent.bench import Bench, wait_until
+from tests.unit.agent.objects import NET, A, assignment, info, task
+from tests.unit.virtual_time import virtual
+
+S = TaskState
+PASSES, FAILS, HANGS = "true", "echo no database; exit 1", "echo wait; sleep infinity"
+CHECK = HealthCheck(("CMD", "check"), interval_s=10.0, timeout_s=2.0, retries=3)
+
+
+class CheckedRuntime(MemoryRuntime):
+    """Every command that is executed in a task does what the test says."""
+
+    does = PASSES
+    executed = 0
+
+    async def execute(self, execution: Execution, spec: ExecSpec) -> Exec:
+        assert spec.command == ("check",)
+        self.executed += 1
+        return await super().execute(execution, ExecSpec(("sh", "-c", self.does)))
+
+
+class Checked(Bench):
+    """One task with a health check."""
+
+    def __init__(self, directory: Path, check: HealthCheck = CHECK) -> None:
+        super().__init__(directory)
+        self.runtime = self.checked = CheckedRuntime(clock_ns=lambda: 0)
+        self.task = task(1, health=check)
+
+    def phase(self) -> Phase | None:
+        value = self.ether.said_by(A, NET).get(self.task.id)
+        return None if value is None else decode_untrusted(value).phase
+
+
+@virtual
+async def test_a_task_runs_once_its_check_has_passed(tmp_path: Path) -> None:
+    bench = Checked(tmp_path)
+    bench.checked.does = FAILS
+    async with bench.worker() as worker:
+        worker.set_cluster_info(info())
+        worker.set_assignment(assignment(bench.task))
+        await asyncio.sleep(15)
+        assert bench.status(bench.task.id).state is S.STARTING
+        assert bench.status(bench.task.id).error == "health check failed: no database"
+        assert bench.phase() is Phase.STARTING
+        bench.checked.does = PASSES
+        await wait_until(lambda: bench.phase() is Phase.SERVING)
+        assert bench.status(bench.task.id).error == ""
+        assert worker.health(bench.task.id).health is Health.HEALTHY
+        assert [r.exit_code for r in worker.health(bench.task.id).results] == [1, 1, 1, 1, 0]
+
+
+@virtual
+async def test_an_unhealthy_task_gets_no_traffic_and_fails(tmp_path: Path) -> None:
+    bench = Checked(tmp_path)
+    async with bench.worker() as worker:
+        worker.set_cluster_info(info())
+        worker.set_assignment(assignment(bench.task))
+        await wait_until(lambda: bench.phase() is Phase.SERVING)
+        bench.checked.does = FAILS
+        await asyncio.sleep(25)
+        assert bench.status(bench.task.id).state is S.RUNNING
+        await wait_until(lambda: worker.health(bench.task.id).health is Health.UNHEALTHY)
+        assert await wait_until(lambda: bench.phase() is Phase.DRAINING) < 0.005
+        await wait_until(lambda: S.FAILED in bench.states(bench.task.id))
+    error = bench.status(bench.task.id).error
+    assert error == "task: non-zero exit (143): unhealthy container: no database"
+
+
+@virtual
+async def test_a_check_that_hangs_is_killed(tmp_path: Path) -> None:
+    bench = Checked(tmp_path)
+    bench.checked.does = HANGS
+    async with bench.worker() as worker:
+        worker.set_cluster_info(info())
+        worker.set_assignment(assignment(bench.task))
+        await wait_until(lambda: worker.health(bench.task.id).results)
+        (result,) = worker.health(bench.task.id).results
+        assert result.exit_code == -1
+        assert result.output.startswith("Health check exceeded timeout (2s)")
+        assert 1.9 < result.ended_at - result.began_at < 2.1
+
+
+@virtual
+async def test_a_restarted_daemon_goes_on_where_the_last_one_was(tmp_path: Path) -> None:
+    bench = Checked(tmp_path)
+    async with bench.worker() as worker:
+        worker.set_cluster_info(info())
+        worker.set_assignment(assignment(bench.task))
+        await wait_until(lambda: bench.phase() is Phase.SERVING)
+        await asyncio.sleep(2)  # it is on the disk
+    executed = bench.checked.executed
+    bench.reports.clear()
+    async with bench.worker() as worker:
+        worker.set_cluster_info(info())
+        await asyncio.sleep(35)
+        assert bench.checked.executed == executed + 3
+        assert worker.health(bench.task.id).health is Health.HEALTHY
+        assert bench.phase() is Phase.SERVING
+    assert bench.states(bench.task.id) in ([], [S.RUNNING])
+
+
+@virtual
+async def test_long_output_is_cut(tmp_path: Path) -> None:
+    bench = Checked(tmp_path)
+    bench.checked.does = f"echo {'ö' * OUTPUT_BYTES_MAX}"
+    async with bench.worker() as worker:
+        worker.set_cluster_info(info())
+        worker.set_assignment(assignment(bench.task))
+        await wait_until(lambda: worker.health(bench.task.id).results)
+        (result,) = worker.health(bench.task.id).results
+        assert len(result.output.encode()) == OUTPUT_BYTES_MAX
+
+
+@virtual
+async def test_nothing_is_checked_after_the_end(tmp_path: Path) -> None:
+    bench = Checked(tmp_path)
+    async with bench.worker() as worker:
+        worker.set_cluster_info(info())
+        worker.set_assignment(assignment(bench.task))
+        await wait_until(lambda: bench.phase() is Phase.SERVING)
+        bench.runtime.finish(bench.task.id, 0)
+        executed = bench.checked.executed
+        await asyncio.sleep(60)
+        assert bench.checked.executed == executed
+    assert bench.states(bench.task.id)[-1] is S.COMPLETE

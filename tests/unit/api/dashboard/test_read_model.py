@@ -1,0 +1,194 @@
+"""The read model's pure parts: what counts as wrong, and how reports become rows."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from ipaddress import IPv4Address
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cluster.allocation.records import EndpointRecord, Phase, RecordPort
+from cluster.api.dashboard import timeline
+from cluster.api.dashboard.merge import service_tables
+from cluster.api.dashboard.reports import Replica, ServiceReport, Traffic
+from cluster.api.dashboard.rows import BalancerRow, EventRow, ServiceRow, changes
+from cluster.api.dashboard.sampling import Owners, Totals, rates, traffic_by_service
+from cluster.api.dashboard.state import RECENT_S, ServiceRows, task_rows
+from cluster.api.dashboard.worker_snapshot import worker_snapshot
+from cluster.model.assignment import Assignment, ClusterInfo
+from cluster.model.ids import ClusterId, NetworkId, NodeId, ServiceId, TaskId
+from cluster.model.meta import Meta
+from cluster.model.node import Availability, Role
+from cluster.model.service import (
+    Endpoint,
+    Service,
+    ServiceMode,
+    ServiceSpec,
+    TaskSpec,
+    VirtualAddress,
+)
+from cluster.model.task import Attachment, Task, TaskState, TaskStatus
+from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import tasks_of
+from dataplane.addressing import GATEWAY_POOL
+from dataplane.plan import Protocol
+from tests.fakes.backend import make_node
+
+NODE, NET, WEB = NodeId("n1"), NetworkId("net"), ServiceId("s1")
+SERVICE = Service(
+    WEB,
+    ServiceSpec("web", TaskSpec("host")),
+    endpoint=Endpoint((), (VirtualAddress(NET, "10.0.0.99"),)),
+)
+RUNNING, FAILED = TaskStatus(TaskState.RUNNING), TaskStatus(TaskState.FAILED, error="exit 1")
+
+
+def task(number: int, status: TaskStatus = RUNNING, slot: int = 1) -> Task:
+    desired = TaskState.SHUTDOWN if status is FAILED else TaskState.RUNNING
+    return Task(
+        TaskId(f"t{number}"),
+        WEB,
+        "web",
+        SERVICE.spec.task,
+        slot,
+        NODE,
+        desired_state=desired,
+        status=status,
+        attachments=(Attachment(NET, f"10.0.0.{number}"),),
+        meta=Meta(created_at=number),
+    )
+
+
+def cluster(*tasks: Task, service: Service = SERVICE) -> Snapshot:
+    nodes = {NODE: make_node(NODE, "w1", Role.WORKER)}
+    return Snapshot(nodes=nodes, services={WEB: service}, tasks=tasks_of(tasks))
+
+
+def row_of(snapshot: Snapshot, *lost: str) -> ServiceRow:
+    rows = ServiceRows()
+    rows.update(snapshot, frozenset(lost), 1)
+    return rows.services[WEB]
+
+
+@pytest.mark.parametrize(
+    ("history", "expected"),
+    [
+        ([RUNNING], "ok: "),
+        ([TaskStatus(TaskState.COMPLETE)], "warning: 1 of its replicas are missing"),
+        ([], "warning: 1 of its replicas are missing"),
+        ([replace(RUNNING, error="timeout")], "critical: web.1 on w1 is unhealthy: timeout"),
+        ([replace(RUNNING, is_opening=True)], "warning: web.1 on w1 is starting"),
+        ([FAILED, TaskStatus(TaskState.READY)], "critical: web.1 on w1 is restarting: exit 1"),
+        ([FAILED, RUNNING], "warning: web.1 on w1 is running: restarted after exit 1"),
+        ([FAILED], "critical: web.1 on w1 has failed: exit 1"),
+        ([RUNNING, FAILED], "ok: "),  # start-first: the old task goes on
+    ],
+)
+def test_a_slot_is_judged_with_its_history(history: list[TaskStatus], expected: str) -> None:
+    row = row_of(cluster(*(task(number, status) for number, status in enumerate(history))))
+    assert f"{row.level}: {row.problem}" == expected
+
+
+def test_tasks_of_a_lost_node_are_not_ready() -> None:
+    row = row_of(cluster(task(1)), NODE)
+    assert (row.level, row.ready) == ("critical", 0)
+
+
+@pytest.mark.parametrize("mode", [ServiceMode.REPLICATED_JOB, ServiceMode.GLOBAL_JOB])
+def test_a_completed_job_is_fine(mode: ServiceMode) -> None:
+    job = replace(SERVICE, spec=replace(SERVICE.spec, mode=mode))
+    row = row_of(cluster(task(1, FAILED), task(2, TaskStatus(TaskState.COMPLETE)), service=job))
+    assert (row.level, row.ready, row.desired) == ("ok", 1, 1)
+
+
+def test_rows_are_kept_until_a_warning_expires() -> None:
+    rows, snapshot = ServiceRows(), cluster(task(1, FAILED), task(2))
+    rows.update(snapshot, frozenset(), 1)
+    first = rows.services
+    rows.update(snapshot, frozenset(), RECENT_S - 1)
+    assert rows.services is first
+    rows.update(snapshot, frozenset(), RECENT_S)
+    assert rows.services[WEB].level == "ok"
+
+
+TABLES = st.dictionaries(st.sampled_from("abcd"), st.lists(st.booleans(), max_size=1))
+
+
+@given(TABLES, TABLES)
+def test_changes_are_complete_and_minimal(old: dict[str, object], new: dict[str, object]) -> None:
+    found = changes({"t": old}, {"t": new}).get("t", {})
+    assert {key: row for key, row in (old | found).items() if row is not None} == new
+    assert all(old.get(key) != row for key, row in found.items())
+
+
+def test_balancers_are_compared_and_a_node_speaks_only_for_its_tasks() -> None:
+    snapshot, target = cluster(task(1), task(2, slot=2), task(3, FAILED, 3)), "net/10.0.0.99"
+    held = [["10.0.0.1", "10.0.0.2"], ["10.0.0.1", "10.0.0.3"]]
+    report = ServiceReport({target: held}, {"t1": Replica("healthy", "", "forged")}, [], None)
+    rows = task_rows(snapshot.tasks.values(), (), 0)
+
+    tables = service_tables(WEB, rows, {NodeId("n2"): report}, snapshot, GATEWAY_POOL)
+
+    expected = BalancerRow("n2", target, 2, ["web.1", "web.2", "web.3"], ["web.2"], ["web.3"])
+    assert list(tables["balancers"].values()) == [expected]
+    assert not tables["replicas"]
+
+
+def test_rates_survive_resets_and_missed_readings() -> None:
+    before: Totals = {("sent", "t1", "net"): 100, ("received", "t1", "net"): 900}
+    after: Totals = {
+        ("sent", "t1", "net"): 300,
+        ("received", "t1", "net"): 20,
+        ("connections", "t1", "net/vip"): 6,
+        ("connections", "missed", "net/vip"): 10**9,
+        ("sent", "missed", "net"): 10**9,
+    }
+    owners = Owners({"t1": "web", "missed": "web"}, {"net/vip": "db"})
+    assert traffic_by_service(rates(before, after, 2), owners) == {
+        "web": Traffic(received_bytes=10, sent_bytes=100, networks={"net": 110}, calls={"db": 3}),
+        "db": Traffic(connections=3),
+    }
+
+
+def test_a_worker_sees_replicas_elsewhere_through_gossip() -> None:
+    bare, other = EndpointRecord(TaskId("t2"), "web.1.t2", WEB, "web", Phase.SERVING), NodeId("n2")
+    inside = replace(bare, address=IPv4Address("10.0.0.2"), vip=IPv4Address("10.0.0.99"))
+    published = replace(
+        bare, gateway_address=IPv4Address("100.64.2.7"), ports=(RecordPort(Protocol.TCP, 8080, 80),)
+    )
+    own = Assignment(tasks={TaskId("t1"): task(1, FAILED)})
+    records = [("net", other, inside), ("ingress", other, published)]
+
+    row = row_of(worker_snapshot(ClusterInfo(ClusterId("c")), own, records))
+
+    assert (row.level, row.ready, row.desired) == ("ok", 1, 1)
+    assert (row.networks, row.ports) == ({"net": "10.0.0.99"}, ["8080:80/tcp"])
+
+
+def test_the_timeline_drops_its_oldest() -> None:
+    many = {str(at): EventRow(at, "fault", "", "") for at in range(timeline.EVENTS_MAX + 1)}
+    assert many.keys() - timeline.extended({}, many).keys() == {"0"}
+
+
+def test_a_global_task_that_failed_counts_only_while_its_node_should_run_one() -> None:
+    service = replace(SERVICE, spec=replace(SERVICE.spec, mode=ServiceMode.GLOBAL))
+    rows, snapshot = ServiceRows(), cluster(task(1, FAILED, slot=0), service=service)
+    rows.update(snapshot, frozenset(), 1)
+    assert (rows.services[WEB].level, rows.services[WEB].desired) == ("critical", 1)
+    node = snapshot.nodes[NODE]
+    drained = replace(node, spec=replace(node.spec, availability=Availability.DRAIN))
+    rows.update(replace(snapshot, nodes={NODE: drained}), frozenset(), 1)
+    assert (rows.services[WEB].level, rows.services[WEB].desired) == ("ok", 0)
+
+
+def test_a_balancer_row_is_bounded_and_names_global_tasks_by_node() -> None:
+    snapshot = cluster(task(1, slot=0))
+    held = [[f"{i}.{j}" for j in range(200)] for i in range(50)]
+    reports = {NODE: ServiceReport({"net/10.0.0.99": held}, {}, [], None)}
+    rows = task_rows(snapshot.tasks.values(), (), 0)
+    (row,) = service_tables(WEB, rows, reports, snapshot, GATEWAY_POOL)["balancers"].values()
+    assert isinstance(row, BalancerRow)
+    assert 0 < len(row.unexpected) < 1000
+    assert row.missing == ["web on w1"]

@@ -1,0 +1,153 @@
+"""The page's streams and actions."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import socket
+from typing import Any
+
+from aiohttp import ClientResponse
+
+from cluster.api.dashboard.collector import CONNECTIONS_MAX
+from cluster.api.dashboard.routes import STREAMS_MAX
+from cluster.api.http.access import ROLE_HEADER
+from cluster.dispatch.connections import DIAL_BACKS_MAX
+from cluster.model.ids import NodeId
+from cluster.model.node import Role
+from cluster.state.changes import PutNode
+from tests.fakes.backend import MemoryBackend, make_node
+from tests.unit.api.caller import ALICE, Caller, call_with, container, service_spec, serving
+
+LIVE, ACTIONS = "/hivewire/ui/live", "/hivewire/ui/actions"
+READER = {ROLE_HEADER: "read-only"}
+
+
+async def next_with(response: ClientResponse, table: str) -> Any:  # noqa: ANN401
+    """Return the next changes that concern a table."""
+    async for line in response.content:
+        if line.strip() and table in (found := json.loads(line[len("data:") :])["changes"]):
+            return found
+    raise AssertionError("the stream has ended")
+
+
+async def test_a_stream_has_everything_but_secrets_and_then_only_changes(api: Caller) -> None:
+    await api.post("/services/create", container(Env=["KEY=hunter2"], Args=["hunter2"]), 201)
+    async with api.client.get(LIVE) as response:
+        assert "hunter2" not in str(await next_with(response, "services"))
+        created = await api.post("/services/create", service_spec("db"), 201)
+        later = await next_with(response, "services")
+        assert (list(later["services"]), "nodes" in later) == ([created["ID"]], False)
+        await api.delete("/services/db")
+        assert (await next_with(response, "services"))["services"] == {created["ID"]: None}
+
+
+async def test_without_a_leader_it_shows_the_last_state(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    backend.has_leader = False
+    async with api.client.get(LIVE) as response:
+        source = (await next_with(response, "nodes"))["source"]["self"]
+    assert source["notice"] == "No manager leads the cluster."
+    assert source["stale_since"]
+
+
+class Connecting(MemoryBackend):
+    """A manager whose connections to other nodes end at the test."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.ends = asyncio.Queue[socket.socket]()
+
+    async def connect_node(self, node: NodeId) -> socket.socket:
+        assert node == "w1"
+        ours, theirs = socket.socketpair()
+        self.ends.put_nowait(theirs)
+        return ours
+
+
+async def test_viewers_share_one_connection_to_a_node_which_ends_with_the_last() -> None:
+    backend = Connecting()
+    async with serving(backend) as api:
+        await api.post("/swarm/init", {})
+        await backend.propose([PutNode(make_node(NodeId("w1"), "w1", Role.WORKER, 2))])
+        assert backend.ends.empty()
+        for viewer in [await api.client.get(LIVE), await api.client.get(LIVE)]:
+            reader, writer = await asyncio.open_unix_connection(sock=await backend.ends.get())
+            writer.write(b'HTTP/1.1 200 OK\r\n\r\n{"load":{"cpu":1},"traffic":{},"links":{}}\n')
+            await writer.drain()
+            assert (await next_with(viewer, "loads"))["loads"]["w1"]["cpu"] == 1
+            assert backend.ends.empty()
+            viewer.close()
+            with contextlib.suppress(ConnectionResetError):
+                await reader.read()
+            writer.close()
+
+
+def test_views_leave_connections_for_commands() -> None:
+    assert CONNECTIONS_MAX < DIAL_BACKS_MAX
+
+
+async def test_actions_need_the_flag_and_the_role(api: Caller, backend: MemoryBackend) -> None:
+    drain = {"action": "drain", "id": "n1"}
+    assert "--ui-actions" in await api.refused("POST", ACTIONS, 403, drain)
+    backend.allows_ui_actions = True
+    assert (await call_with(api, "POST", ACTIONS, READER, drain))[0] == 403
+    async with api.client.get(LIVE, headers=READER) as response:
+        assert (await next_with(response, "viewer"))["viewer"]["self"] == {"may_act": False}
+    async with api.client.post(ACTIONS, data=json.dumps(drain)) as forged:
+        assert forged.status == 400
+    for action, availability in (("drain", "drain"), ("activate", "active")):
+        await api.post(ACTIONS, drain | {"action": action})
+        assert (await api.get("/nodes/n1"))["Spec"]["Availability"] == availability
+
+
+async def test_an_action_changes_one_thing_once(api: Caller, backend: MemoryBackend) -> None:
+    backend.allows_ui_actions = True
+    await call_with(api, "POST", "/services/create", ALICE, container(Env=["A=b"]))
+    (first,) = backend.snapshot().services.values()
+    service = first
+    for action, expected in (("scale", (3, 0)), ("restart", (3, 1)), ("rollback", (3, 0))):
+        body = {"action": action, "id": "web", "version": service.meta.version, "replicas": 3}
+        await api.refused("POST", ACTIONS, 400, body | {"action": "scale", "replicas": -1})
+        await api.post(ACTIONS, body)
+        await api.refused("POST", ACTIONS, 409, body)
+        service = backend.snapshot().services[first.id]
+        assert (service.spec.replicas, service.spec.task.force_update) == expected
+        assert service.spec.task.registry_auth == first.spec.task.registry_auth != ""
+    assert service.spec.task == first.spec.task
+
+
+async def test_a_reader_gets_the_page_with_a_strict_policy(outside: Caller) -> None:
+    for name in ("", "app.js", "app.css", "icon.svg"):
+        async with outside.client.get(f"/hivewire/ui/{name}", headers=READER) as response:
+            assert response.headers["Content-Security-Policy"].startswith("default-src 'none'")
+            assert await response.read()
+    await outside.refused("GET", f"{LIVE}/..%2F..%2Fswarm", 404)
+
+
+async def test_readers_leave_views_for_administrators(api: Caller) -> None:
+    callers: list[dict[str, str]] = [*[READER] * STREAMS_MAX["service"], {}]
+    views = [await api.client.get(f"{LIVE}/x", headers=headers) for headers in callers]
+    for view in views:
+        view.close()
+    assert [view.status for view in views[-2:]] == [503, 200]
+
+
+async def test_log_lines_from_the_future_do_not_stay_the_newest() -> None:
+    backend, node = Connecting(), NodeId("w1")
+    async with serving(backend) as api:
+        await api.post("/swarm/init", {})
+        await backend.propose([PutNode(make_node(node, "w1", Role.WORKER, 2))])
+        await api.post("/services/create", service_spec(Mode={"Replicated": {"Replicas": 2}}), 201)
+        (task,) = (task for task in backend.snapshot().tasks.values() if task.node == node)
+        async with api.client.get(f"{LIVE}/{task.service}") as viewer:
+            with await backend.ends.get() as worker:
+                worker.sendall(
+                    b'HTTP/1.1 200 OK\r\n\r\n{"lines":[{"task":"%s","at":1e17,"text":""}],'
+                    b'"backends":{},"replicas":{},"certificate_expires_at":null}\n'
+                    % task.id.encode()
+                )
+                (line,) = (await next_with(viewer, "logs"))["logs"].values()
+        assert line["at"] <= backend.now()

@@ -1,0 +1,230 @@
+"""`docker run`: what it asks for, and a container's way from create to remove."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from dataclasses import replace
+from itertools import pairwise
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cluster.aio.task_group import TaskGroup
+from cluster.api.docker_json.run_spec import read_run
+from cluster.api.engine.container_events import container_events
+from cluster.control.standalone import ContainerRequest, decide
+from cluster.model.assignment import Assignment
+from cluster.model.container import Mount, MountKind, NodeNetwork
+from cluster.model.errors import ClusterError
+from cluster.model.task import Attachment, Task, TaskState, TaskStatus, container_id
+from cluster.state.changes import DeleteTask, PutTask, ReportStatus
+from tests.fakes.backend import MemoryBackend
+from tests.unit.api.caller import Caller, filters
+from tests.unit.api.engine.test_execs import JSON, taken_over
+
+
+def body(host: dict[str, object] | None = None, **more: object) -> dict[str, object]:
+    return {"Image": "host", "Cmd": ["sleep", "infinity"], "HostConfig": host or {}, **more}
+
+
+async def created(api: Caller, backend: MemoryBackend, name: str = "box", **host: object) -> Task:
+    made = await api.post("/containers/create", body(host), 201, name=name)
+    return next(t for t in backend.snapshot().tasks.values() if container_id(t.id) == made["Id"])
+
+
+async def test_from_create_to_remove(api: Caller, backend: MemoryBackend) -> None:
+    task = await created(api, backend)
+    (found,) = await api.get("/containers/json", all="1")
+    assert (found["Names"], found["State"], found["Labels"]) == (["/box"], "created", {})
+    await backend.start(task)
+    await api.post("/containers/box/start", expect=204)
+    await api.post("/containers/box/start", expect=304)
+    (found,) = await api.get("/containers/json", filters=filters(**{"is-task": ["false"]}))
+    assert found["State"] == "running"
+    assert await api.get("/tasks") == []
+    assert "runs once" in await api.refused("POST", "/containers/box/restart", 501)
+    assert "is running" in await api.refused("DELETE", "/containers/box", 409)
+    await api.delete("/containers/box", 204, force="1")
+    assert not backend.snapshot().tasks
+
+
+async def test_a_container_that_was_never_ready_was_not_created(
+    api: Caller, backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def prepare_and_give_up(request: ContainerRequest) -> None:
+        node = backend.membership().node
+        assert node is not None
+        await backend.commit(decide(backend.snapshot(), node, request, backend.now()))
+        asyncio.get_running_loop().call_later(0.05, gone.set)
+
+    async def remove() -> None:
+        await gone.wait()
+        await backend.commit([DeleteTask(task) for task in backend.snapshot().tasks])
+
+    gone = asyncio.Event()
+    monkeypatch.setattr(backend, "change_container", prepare_and_give_up)
+    async with TaskGroup() as group:
+        group.create_task(remove())
+        refused = await api.refused("POST", "/containers/create", 400, body(), name="box")
+    assert refused == "the container was removed before it was ready"
+
+
+async def test_a_container_that_went_by_itself_was_removed(
+    api: Caller, backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    task = await created(api, backend, AutoRemove=True)
+    await backend.start(task)
+    await api.post("/containers/box/start", expect=204)
+    stop = backend.runtime.stop
+
+    async def stop_and_remove(task_id: str, *, signal: str, grace_s: float) -> None:
+        await stop(task_id, signal=signal, grace_s=grace_s)
+        await backend.commit([DeleteTask(task.id)])
+
+    monkeypatch.setattr(backend.runtime, "stop", stop_and_remove)
+    await api.delete("/containers/box", 204, force="1")
+
+
+async def test_prune_takes_what_the_filters_say(api: Caller, backend: MemoryBackend) -> None:
+    for name, labels in (("kept", {"keep": "1"}), ("old", {})):
+        made = body(Labels=labels)
+        await api.post("/containers/create", made, 201, name=name)
+    for task in list(backend.snapshot().tasks.values()):
+        ended = TaskStatus(TaskState.COMPLETE, backend.now(), "finished")
+        await backend.commit([ReportStatus(task.id, task.node, ended)])
+    for wanted in ({"until": ["1h"]}, {"label": ["x"]}):
+        pruned = await api.post("/containers/prune", filters=filters(**wanted))
+        assert pruned["ContainersDeleted"] is None
+    assert len((await api.post("/containers/prune", filters=KEEP))["ContainersDeleted"]) == 1
+    (left,) = await api.get("/containers/json", all="1")
+    assert left["Names"] == ["/kept"]
+    assert "invalid filter" in await api.refused(
+        "POST", "/containers/prune", 400, filters=filters(name=["old"])
+    )
+
+
+KEEP = filters(**{"label!": ["keep"], "until": ["0s"]})
+
+
+async def test_why_a_container_does_not_start(api: Caller, backend: MemoryBackend) -> None:
+    backend.start_failure = 'exec: "nope": executable file not found in $PATH'
+    await created(api, backend)
+    refused = await api.refused("POST", "/containers/box/start", 400)
+    assert refused == backend.start_failure  # the client ends with 127 for these words
+    assert await api.post("/containers/box/wait") == {"StatusCode": 127}
+
+
+async def test_events(api: Caller, backend: MemoryBackend) -> None:
+    query = {"filters": filters(type=["container"])}
+    async with TaskGroup() as group, api.client.get("/events", params=query) as response:
+        watching = group.create_task(api.events.run())
+        await asyncio.sleep(0.05)  # the first look
+        task = await created(api, backend)
+        event = msgspec.json.decode(await response.content.readline())
+        watching.cancel()
+    assert (event["Action"], event["scope"]) == ("create", "local")
+    assert event["Actor"]["ID"] == container_id(task.id)
+
+
+async def test_what_happens_to_a_container(api: Caller, backend: MemoryBackend) -> None:
+    task = await created(api, backend)
+
+    def look(state: TaskState) -> Assignment:
+        status = TaskStatus(state, 1.0, exit_code=3)
+        return Assignment(tasks={task.id: replace(task, status=status)})
+
+    states = (TaskState.PREPARING, TaskState.READY, TaskState.RUNNING, TaskState.FAILED)
+    looks = [Assignment(), *map(look, states), Assignment()]
+    steps = [container_events(old, new, 1.0) for old, new in pairwise(looks)]
+    actions = [[event.action for event in events] for events in steps]
+    assert actions == [[], ["create"], ["start"], ["die"], ["destroy"]]
+    assert steps[3][0].attributes == {"image": "host", "name": "box", "exitCode": "3"}
+    at_once = container_events(looks[0], look(TaskState.FAILED), 1.0)
+    assert [event.action for event in at_once] == ["create", "start", "die"]
+
+
+async def test_who_attaches_before_the_start_misses_nothing(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    request = body(Cmd=["echo", "hello"])
+    made = await api.post("/containers/create", request, 201, name="box")
+    path = "/containers/box/attach?stdout=1&stderr=1&stream=1"
+    async with taken_over(api, path, {}) as (reader, _):
+        (task,) = backend.snapshot().tasks.values()
+        await backend.start(task)
+        await api.post("/containers/box/start", expect=204)
+        assert await reader.read() == b"\1\0\0\0\0\0\0\6hello\n"
+    assert made["Id"] == container_id(task.id)
+
+
+async def test_an_image_that_is_not_here_is_pulled_by_the_client(api: Caller) -> None:
+    refused = await api.refused("POST", "/containers/create", 404, body(Image="alpine"))
+    assert refused == "No such image: alpine"
+
+
+async def test_networks_have_to_be_attachable(api: Caller) -> None:
+    await api.post("/networks/create", {"Name": "inner"}, 201)
+    for name, status, text in (("inner", 403, "not manually attachable"), ("x", 400, "not found")):
+        request = body({"NetworkMode": name})
+        assert text in await api.refused("POST", "/containers/create", status, request)
+
+
+async def test_a_running_container_keeps_its_network(api: Caller, backend: MemoryBackend) -> None:
+    await api.post("/networks/create", {"Name": "shop", "Attachable": True}, 201)
+    task = await created(api, backend, NetworkMode="shop")
+    (network,) = (n for n in backend.snapshot().networks.values() if n.spec.name == "shop")
+    attachment = Attachment(network.id, "10.0.1.3")
+    await backend.commit([DeleteTask(task.id), PutTask(replace(task, attachments=(attachment,)))])
+    async with asyncio.timeout(1):  # nobody waits for its end
+        assert "in use" in await api.refused("DELETE", "/networks/shop", 400)
+
+
+def test_what_options_mean() -> None:
+    spec = read_run(
+        body(
+            {
+                "Binds": ["data:/data:ro", "/srv:/srv"],
+                "NetworkMode": "shop",
+                "Memory": 2**25,
+                "ExtraHosts": ["db:192.0.2.1"],
+            },
+            Env=["A=b"],
+            Tty=True,
+            NetworkingConfig={"EndpointsConfig": {"shop": {"Aliases": ["me"]}}},
+        )
+    )
+    assert spec.mounts == (
+        Mount(MountKind.VOLUME, "/data", "data", is_read_only=True),
+        Mount(MountKind.BIND, "/srv", "/srv", creates_source=True),
+    )
+    assert [(a.target, a.aliases) for a in spec.networks] == [("shop", ("me",))]
+    assert (spec.environment, spec.hosts) == ((("A", "b"),), (("192.0.2.1", "db"),))
+    assert (spec.options.has_tty, spec.limits.memory_bytes) == (True, 2**25)
+    assert read_run(body({"NetworkMode": "host"})).options.network is NodeNetwork.HOST
+
+
+@pytest.mark.parametrize(
+    ("host", "text"),
+    [
+        ({"Privileged": True}, "HostConfig.Privileged"),
+        ({"PortBindings": {"80/tcp": [{"HostPort": "80"}]}}, "--publish"),
+        ({"RestartPolicy": {"Name": "always"}}, "--restart always"),
+        ({"PidMode": "host"}, "PidMode"),
+        ({"NetworkMode": "container:x"}, "container:"),
+    ],
+)
+def test_what_is_not_offered_is_refused_by_name(host: dict[str, object], text: str) -> None:
+    with pytest.raises(ClusterError, match=text):
+        read_run(body(host))
+
+
+KEYS = ("Binds", "Mounts", "NetworkMode", "Tmpfs", "PortBindings", "Dns", "ExtraHosts", "Memory")
+
+
+@given(st.dictionaries(st.sampled_from(KEYS), JSON), JSON)
+def test_whatever_a_client_asks_for(host: dict[str, object], networks: object) -> None:
+    with suppress(ClusterError):
+        assert read_run(body(host, NetworkingConfig={"EndpointsConfig": networks})).image == "host"

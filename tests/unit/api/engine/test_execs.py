@@ -1,0 +1,192 @@
+"""Commands in containers, and the connections that their clients take over."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+import msgspec
+import pytest
+from aiohttp import ClientSession, UnixConnector
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cluster.api.docker_json.exec_spec import read_exec
+from cluster.api.engine import hijack
+from cluster.api.server import serve
+from cluster.model.errors import ClusterError
+from cluster.model.task import Task
+from tests.fakes.backend import MemoryBackend
+from tests.unit.api.caller import Caller, container
+
+HELLO = b"\1\0\0\0\0\0\0\6hello\n"
+
+
+@pytest.fixture(autouse=True)
+async def web(api: Caller, backend: MemoryBackend) -> Task:
+    """Return a running task."""
+    await api.post("/services/create", container(Args=["sleep", "infinity"]), 201)
+    (task,) = backend.snapshot().tasks.values()
+    await backend.start(task)
+    return task
+
+
+async def created(api: Caller, *command: str, **more: object) -> str:
+    """Return the id of a new exec."""
+    body = {"Cmd": command, "AttachStdout": True, "AttachStderr": True, **more}
+    return str((await api.post("/containers/web.1/exec", body, 201))["Id"])
+
+
+@asynccontextmanager
+async def taken_over(
+    api: Caller, path: str, body: object, socket: Path | None = None
+) -> AsyncGenerator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
+    """Lend a connection after its answer 101, as Docker's clients use it."""
+    if socket is None:
+        reader, writer = await asyncio.open_connection(api.client.host, api.client.port)
+    else:
+        reader, writer = await asyncio.open_unix_connection(socket)
+    data = msgspec.json.encode(body)
+    head = (f"POST {path} HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n"
+            f"Content-Type: application/json\r\nContent-Length: {len(data)}\r\n\r\n")  # fmt: skip
+    writer.write(head.encode() + data + b"early input")
+    answer = await reader.readuntil(b"\r\n\r\n")
+    assert answer.startswith(b"HTTP/1.1 101 UPGRADED\r\n")
+    if socket is None:
+        writer.write_eof()  # at once, as docker's command does without -i
+    yield reader, writer
+    writer.close()
+
+
+async def test_output_and_exit_code(api: Caller) -> None:
+    failures: list[object] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: failures.append(context))
+    exec_id = await created(api, "sh", "-c", "echo hello; exit 3")
+    async with taken_over(api, f"/exec/{exec_id}/start", {}) as (reader, _):
+        assert await reader.read() == HELLO
+    found = await api.get(f"/exec/{exec_id}/json")
+    assert (found["ExitCode"], found["Running"]) == (3, False)
+    assert not failures
+    assert "started already" in await api.refused("POST", f"/exec/{exec_id}/start", 409, {})
+
+
+async def test_a_client_that_does_not_take_the_connection_over(api: Caller) -> None:
+    exec_id = await created(api, "echo", "hello")
+    async with api.client.post(f"/exec/{exec_id}/start", json={}) as response:
+        assert await response.read() == HELLO
+
+
+async def test_a_client_that_goes_ends_its_command(
+    api: Caller, backend: MemoryBackend, tmp_path: Path
+) -> None:
+    socket = tmp_path / "socket"
+    async with serve(backend, socket), ClientSession(connector=UnixConnector(str(socket))) as http:
+        body = {"Cmd": ["sleep", "infinity"], "AttachStdout": True}
+        async with http.post("http://x/containers/web.1/exec", json=body) as response:
+            exec_id = (await response.json())["Id"]
+
+        async def is_running() -> bool:
+            async with http.get(f"http://x/exec/{exec_id}/json") as response:
+                return bool((await response.json())["Running"])
+
+        async with taken_over(api, f"/exec/{exec_id}/start", {}, socket) as (_, writer):
+            writer.write_eof()  # as with `docker exec < FILE`
+            assert await is_running()
+        async with asyncio.timeout(10):
+            while await is_running():
+                await asyncio.sleep(0.01)
+
+
+async def test_a_client_that_goes_at_once_is_no_error(
+    backend: MemoryBackend,
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(hijack, "HEAD_PAUSE_S", 0.1)
+    path = tmp_path / "socket"
+    async with serve(backend, path):
+        with socket.socket(socket.AF_UNIX) as client:
+            client.connect(str(path))
+            client.sendall(
+                b"POST /containers/web.1/attach?stdout=1 HTTP/1.1\r\nHost: x\r\n"
+                b"Connection: Upgrade\r\nUpgrade: tcp\r\n\r\n"
+            )
+            await asyncio.sleep(0.05)
+        await asyncio.sleep(0.1)  # the answer was not read: the connection is reset
+    assert not [record for record in caplog.records if record.levelname == "ERROR"]
+
+
+async def test_output_waits_until_a_slow_client_has_read_the_headers(
+    backend: MemoryBackend, tmp_path: Path
+) -> None:
+    """docker-py discards output that it receives together with the headers."""
+    path, body = tmp_path / "socket", {"Cmd": ["echo", "hello"], "AttachStdout": True}
+    async with serve(backend, path), ClientSession(connector=UnixConnector(str(path))) as session:
+        async with session.post("http://x/containers/web.1/exec", json=body) as response:
+            exec_id = (await response.json())["Id"]
+        with socket.socket(socket.AF_UNIX) as client:
+            client.connect(str(path))
+            client.sendall(
+                f"POST /exec/{exec_id}/start HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\n"
+                "Upgrade: tcp\r\nContent-Type: application/json\r\n"
+                "Content-Length: 2\r\n\r\n{}".encode()
+            )
+            await asyncio.sleep(10 * hijack.HEAD_PAUSE_S)
+            assert (await asyncio.to_thread(client.recv, 4096)).endswith(b"\r\n\r\n")
+            assert await asyncio.to_thread(client.recv, 4096) == HELLO
+
+
+async def test_a_detached_command(api: Caller) -> None:
+    exec_id = await created(api, "exit", "4")
+    await api.post(f"/exec/{exec_id}/start", {"Detach": True})
+    assert (await api.get(f"/exec/{exec_id}/json"))["ExitCode"] == 4
+
+
+async def test_what_cannot_be_started_has_a_shells_exit_code(
+    api: Caller, backend: MemoryBackend, web: Task
+) -> None:
+    exec_id = await created(api, "echo", "hello")
+    await backend.runtime.remove(web.id)
+    async with taken_over(api, f"/exec/{exec_id}/start", {}) as (reader, _):
+        assert b"is not running" in await reader.read()
+    assert (await api.get(f"/exec/{exec_id}/json"))["ExitCode"] == 126
+
+
+async def test_refusals(api: Caller) -> None:
+    assert "No exec command" in await api.refused("POST", "/containers/web.1/exec", 400, {})
+    privileged = {"Cmd": ["true"], "Privileged": True}
+    assert "not offered" in await api.refused("POST", "/containers/web.1/exec", 501, privileged)
+    assert "No such exec" in await api.refused("GET", "/exec/x/json", 404)
+    await api.refused("POST", "/containers/nobody/exec", 404, {"Cmd": ["true"]})
+
+
+JSON = st.recursive(
+    st.none() | st.booleans() | st.integers() | st.text(max_size=8),
+    lambda inner: st.lists(inner, max_size=3),
+    max_leaves=5,
+)
+KEYS = ("Cmd", "Env", "User", "WorkingDir", "Tty", "ConsoleSize", "AttachStdin", "Privileged")
+
+
+@given(st.dictionaries(st.sampled_from(KEYS), JSON))
+def test_whatever_a_client_asks_for(body: dict[str, object]) -> None:
+    with suppress(ClusterError):
+        assert read_exec(body).spec.command
+
+
+async def test_a_slow_client_gets_the_end_of_the_output(
+    api: Caller, backend: MemoryBackend, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(hijack, "LAST_OUTPUT_S", 0.01)
+    path, script = tmp_path / "socket", f"echo {'x' * 1000};" * 800 + "echo hello"
+    async with serve(backend, path), ClientSession(connector=UnixConnector(str(path))) as http:
+        body = {"Cmd": ["sh", "-c", script], "AttachStdout": True}
+        async with http.post("http://x/containers/web.1/exec", json=body) as response:
+            exec_id = (await response.json())["Id"]
+        async with taken_over(api, f"/exec/{exec_id}/start", {}, path) as (reader, _):
+            await asyncio.sleep(0.3)
+            assert (await reader.read())[-len(HELLO) :] == HELLO

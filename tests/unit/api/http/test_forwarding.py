@@ -1,0 +1,109 @@
+"""What a worker's API answers by asking a manager."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+
+import msgspec
+import pytest
+from aiohttp.test_utils import TestClient, TestServer
+
+from cluster.aio.task_group import TaskGroup
+from cluster.api.backend.interfaces import LocalState, ManagerPeer, Membership
+from cluster.api.engine.events import Events
+from cluster.api.http.forwarding import QUESTIONS_MAX
+from cluster.api.server import make_reading_app
+from cluster.dispatch.connections import API_CONNECTIONS_MAX
+from cluster.model.ids import NodeId
+from tests.fakes.backend import MemoryBackend
+from tests.unit.api.caller import Caller, container, filters, service_spec, serving
+
+
+@pytest.fixture
+def below() -> MemoryBackend:
+    """Return a worker."""
+    backend = MemoryBackend("n2")
+    managers = (ManagerPeer(NodeId("m"), "10.9.0.1:2377"),)
+    backend.set_membership(Membership(LocalState.ACTIVE, NodeId("w"), managers=managers))
+    return backend
+
+
+@pytest.fixture
+async def worker(
+    api: Caller, backend: MemoryBackend, below: MemoryBackend
+) -> AsyncGenerator[Caller]:
+    """Return the worker's API, below the manager `api`."""
+    del api
+    events = Events(backend)
+    async with (
+        TestClient(TestServer(make_reading_app(backend, events))) as below.managers,
+        serving(below) as caller,
+        TaskGroup() as group,
+    ):
+        running = [group.create_task(it.run()) for it in (events, caller.events)]
+        yield caller
+        for task in running:
+            task.cancel()
+
+
+async def test_reads_are_a_managers_answers(api: Caller, worker: Caller) -> None:
+    await api.post("/services/create", service_spec("web"), 201)
+    await api.post("/services/create", service_spec("db"), 201)
+    for path in ("/services", "/tasks", "/nodes", "/networks", "/v1.51/services/web"):
+        assert await worker.get(path) == await api.get(path)
+    (found,) = await worker.get("/services", filters=filters(name=["d"]))
+    assert found["Spec"]["Name"] == "db"
+    assert await worker.refused("GET", "/services/no", 404) == "service no not found"
+
+
+async def test_environments_stay_with_the_managers(api: Caller, worker: Caller) -> None:
+    spec = container(Env=["PASSWORD=x"], Dir="/srv") | {"Labels": {"Env": "test"}}
+    await api.post("/services/create", spec, 201)
+    for path in ("/services", "/services/web", "/tasks"):
+        assert "PASSWORD" in str(await api.get(path))
+        shown = str(await worker.get(path))
+        assert "/srv" in shown
+        assert "PASSWORD" not in shown
+    assert (await worker.get("/services/web"))["Spec"]["Labels"] == {"Env": "test"}
+
+
+async def test_data_of_configs_stays_with_the_managers(api: Caller, worker: Caller) -> None:
+    await api.post("/configs/create", {"Name": "page", "Data": "aHVzaA=="}, 201)
+    for path in ("/configs", "/configs/page"):
+        assert "aHVzaA==" in str(await api.get(path))
+        shown = str(await worker.get(path))
+        assert "page" in shown
+        assert "aHVzaA==" not in shown
+
+
+async def test_a_worker_changes_nothing_and_has_no_tokens(worker: Caller) -> None:
+    refused = await worker.refused("POST", "/services/create", 503, service_spec())
+    assert refused.startswith("This node is not a swarm manager. Worker nodes can't")
+    assert refused.endswith("Managers: 10.9.0.1.")
+    for path in ("/swarm", "/swarm/unlockkey", "/services/web/logs?stdout=1"):
+        await worker.refused("GET", path, 503)
+
+
+async def test_without_the_socket_a_worker_answers_as_dockers(
+    worker: Caller, below: MemoryBackend
+) -> None:
+    below.managers = None
+    assert "not a swarm manager" in await worker.refused("GET", "/services", 503)
+    assert [n["Scope"] for n in await worker.get("/networks")] == ["local"] * 3
+
+
+async def test_events_of_the_cluster_reach_those_who_listen_at_a_worker(
+    api: Caller, worker: Caller
+) -> None:
+    wanted = filters(type=["service"], label=["a=b"])
+    listening = worker.client.get("/events", params={"filters": wanted})
+    async with asyncio.timeout(5), listening as response:
+        await api.post("/services/create", service_spec("other"), 201)
+        await api.post("/services/create", service_spec("web", Labels={"a": "b"}), 201)
+        event = msgspec.json.decode(await response.content.readline())
+    assert (event["Action"], event["Actor"]["Attributes"]) == ("create", {"name": "web"})
+
+
+def test_a_worker_never_pushes_out_its_own_session() -> None:
+    assert QUESTIONS_MAX + 1 <= API_CONNECTIONS_MAX

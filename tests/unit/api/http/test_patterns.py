@@ -1,0 +1,87 @@
+"""Regular expressions in filters: as Python's where both can, and always in linear time."""
+
+from __future__ import annotations
+
+import re
+import time
+from random import Random
+
+import pytest
+
+from cluster.api.http.patterns import Pattern
+from cluster.model.errors import Invalid
+
+
+@pytest.mark.parametrize(
+    ("pattern", "name", "is_found"),
+    [
+        ("", "web", True),
+        ("eb", "web", True),
+        (r"^two\.", "two.1.abc", True),
+        (r"^two\.", "twos.1.abc", False),
+        ("shop_(app|db)", "shop_db.1", True),
+        ("shop_(app|db)$", "shop_db.1", False),
+        ("exa.t", "exact", True),
+        ("^[a-c_]+$", "ab_c", True),
+        ("^[^a-c]+$", "xay", False),
+        (r"^\w+\.\d{1,2}$", "web.12", True),
+        (r"^\w+\.\d{1,2}$", "web.123", False),
+        ("^(?:a|b)*?c{2}$", "ababcc", True),
+        ("^a{2,}$", "a", False),
+        ("^(|a)b?$", "a", True),
+        ("^$", "", True),
+        ("[]a]", "]", True),
+    ],
+)
+def test_finds_what_a_pattern_says(pattern: str, name: str, *, is_found: bool) -> None:
+    assert Pattern(pattern).is_in(name) is is_found
+
+
+def test_agrees_with_python() -> None:
+    rng = Random(7)
+
+    def some(depth: int) -> str:
+        match rng.randrange(8 if depth else 4):
+            case 0 | 1 | 2:
+                return rng.choice("aabb.^$")
+            case 3:
+                return rng.choice(["[ab]", "[^a]", r"\w", r"\."])
+            case 4 | 5:
+                return some(depth - 1) + some(depth - 1)
+            case 6:
+                return f"({some(depth - 1)}|{some(depth - 1)})"
+            case _:
+                return f"(?:{some(depth - 1)}){rng.choice(['*', '+', '?', '{1,2}', '*?'])}"
+
+    for _ in range(2000):
+        pattern = some(3)
+        text = "".join(rng.choices("ab.", k=rng.randrange(6)))
+        expected = re.search(pattern.replace("$", r"\Z"), text) is not None
+        assert Pattern(pattern).is_in(text) is expected, (pattern, text)
+
+
+@pytest.mark.parametrize(
+    "pattern",
+    [
+        "(a+)+$",
+        "(a|a)*$",
+        "(a*)*b",
+        ".*.*.*.*.*.*b",
+        "(a?){30}b",
+        "(((((){999}){999}){999}){999}){999}b",
+    ],
+)
+def test_no_pattern_keeps_a_daemon_busy(pattern: str) -> None:
+    started_at = time.process_time()
+    Pattern(pattern).is_in("a" * 200 + "!")
+    assert time.process_time() - started_at < 1
+
+
+@pytest.mark.parametrize(
+    "pattern",
+    ["(", ")", "a)", "(a", "[a", "*", "a**", "+a", "{", "\\", r"\b", r"\1", "(?i)a", "(?=a)",
+     "[[:alpha:]]", "[z-a]", "((a{99}){99}){99}", "(" * 500, "a" * 500],
+)  # fmt: skip
+def test_refuses_the_rest(pattern: str) -> None:
+    with pytest.raises(Invalid, match="invalid regular expression"):
+        Pattern(pattern)

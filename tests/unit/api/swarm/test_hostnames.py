@@ -1,0 +1,65 @@
+"""Services that bring a certificate for their names on the web."""
+
+from __future__ import annotations
+
+import base64
+
+from tests.fakes.backend import MemoryBackend
+from tests.unit.api.caller import Caller, service_spec
+from tests.unit.dataplane.ingress.authority import authority
+
+IN_2150 = 5_680_000_000.0
+
+
+def secret(*names: str) -> dict[str, object]:
+    pair = authority().issue(*names)
+    return {"Name": "site", "Data": base64.b64encode(pair.chain + pair.key).decode()}
+
+
+def web(name: str = "a.test", replicas: int = 1, **more: str) -> dict[str, object]:
+    labels = {"hivewire.https": name, "hivewire.https.port": "80", "hivewire.https.tls": "site"}
+    labels |= {f"hivewire.https.{key}": value for key, value in more.items()}
+    return service_spec(Labels=labels, Mode={"Replicated": {"Replicas": replicas}})
+
+
+async def version(api: Caller, path: str) -> str:
+    return str((await api.get(path))["Version"]["Index"])
+
+
+async def test_a_new_certificate_must_do_for_those_who_have_it(api: Caller) -> None:
+    await api.post("/secrets/create", secret("a.test"), 201)
+    await api.post("/services/create", web(), 201)
+    path = "/hivewire/secrets/site/replace"
+    words = await api.refused("POST", path, 400, secret("b.test"))
+    assert "is for b.test, not for a.test" in words
+    assert "has no certificate" in await api.refused("POST", path, 400, {"Data": "Mg=="})
+    await api.post(path, secret("a.test", "b.test"))
+
+
+async def test_an_expired_certificate_hinders_no_other_change(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    await api.post("/secrets/create", secret("a.test", "b.test"), 201)
+    await api.post("/services/create", web(), 201)
+    backend.set_time(IN_2150)
+    more = web(replicas=5)
+    await api.post("/services/web/update", more, version=await version(api, "/services/web"))
+    words = await api.refused(
+        "POST", "/services/web/update", 400, web("b.test"),
+        version=await version(api, "/services/web"),
+    )  # fmt: skip
+    assert "expired on 2120-01-01" in words
+
+
+async def test_balancers_are_the_same_for_all(api: Caller) -> None:
+    for name, balancers in (("a", "10.0.0.0/8"), ("b", ""), ("c", "10.0.0.0/8")):
+        spec = {**web(f"{name}.test", balancers=balancers, tls="passthrough"), "Name": name}
+        await api.post("/services/create", spec, 201)
+    spec = {**web("d.test", balancers="10.0.0.1", tls="passthrough"), "Name": "d"}
+    words = await api.refused("POST", "/services/create", 400, spec)
+    assert "service a has hivewire.https.balancers=10.0.0.0/8" in words
+
+
+async def test_a_rehearsal_knows_that_its_secret_is_to_come(api: Caller) -> None:
+    await api.post("/services/create", web(), 200, dryRun="true")
+    assert "secret site of label" in await api.refused("POST", "/services/create", 400, web())

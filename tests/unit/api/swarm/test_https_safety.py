@@ -1,0 +1,217 @@
+"""No order of changes drops a client CA or lets an HTTP/2 service answer for another one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import count
+from random import Random
+
+import pytest
+
+from cluster.agent.https_routes import edge_ports
+from cluster.cli.terminal.hostnames import shown_names
+from cluster.client.json_object import Document
+from cluster.control.orchestrator import decide
+from cluster.dispatch.assignments import cluster_info
+from cluster.model.acme_certificate import WebCertificate
+from cluster.model.https import Https
+from cluster.model.ids import FileId
+from cluster.model.service import Service, UpdateState, UpdateStatus
+from cluster.model.task import TaskState, TaskStatus
+from cluster.state.apply import apply
+from cluster.state.changes import Change, PutService, ReportStatus
+from dataplane.ingress.table import RouteTable
+from tests.fakes.backend import MemoryBackend
+from tests.unit.api.caller import Caller, container
+from tests.unit.api.swarm.test_hostnames import secret, version, web
+
+CONFLICT = "so browsers would send requests for other to web"
+MISSING = "secret ca of label hivewire.https.client-ca does not exist"
+CA = {**secret("ca.test"), "Name": "ca"}
+
+
+def other(hostname: str) -> dict[str, object]:
+    return {**web(hostname, tls="passthrough"), "Name": "other"}
+
+
+def with_ca(name: str) -> dict[str, object]:
+    return web("a.test", 1, **{"client-ca": name})
+
+
+def stored(backend: MemoryBackend) -> Service:
+    return next(it for it in backend.snapshot().services.values() if it.spec.name == "web")
+
+
+async def store_unchecked(backend: MemoryBackend, https: Https) -> None:
+    """Store settings as a race or a rollback by the previous release can."""
+    service = stored(backend)
+    changed = replace(service, spec=replace(service.spec, https=https))
+    await backend.propose([PutService(changed, expect=service.meta.version)])
+
+
+async def update_with_rollback(api: Caller, spec: dict[str, object]) -> None:
+    task = container(Env=["VERSION=2"])["TaskTemplate"]
+    spec = {**spec, "TaskTemplate": task, "UpdateConfig": {"FailureAction": "rollback"}}
+    await api.post("/services/web/update", spec, version=await version(api, "/services/web"))
+
+
+def fail_update(backend: MemoryBackend) -> UpdateStatus:
+    """Return the update status after the orchestrator has seen the new tasks fail."""
+    state, now, service = backend.snapshot(), backend.now(), stored(backend)
+    updating = replace(service, update_status=UpdateStatus(UpdateState.UPDATING, 0.0, ""))
+    state = replace(state, services={**state.services, service.id: updating})
+    failed = TaskStatus(state=TaskState.FAILED, timestamp=now)
+    reports = [ReportStatus(it.id, it.node, failed) for it in state.tasks.values() if it.node]
+    state = apply(state, reports, state.index + 1)
+    state = apply(state, decide(state, now, Random(1)), state.index + 1)
+    status = state.services[service.id].update_status
+    assert status is not None
+    return status
+
+
+async def test_site_is_not_served_while_client_ca_is_missing(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    await api.post("/secrets/create", secret("a.test"), 201)
+    await api.post("/services/create", web(), 201)
+    await store_unchecked(backend, Https(("a.test",), 80, "site", "ca"))
+    assert cluster_info(backend.snapshot()).https == ()
+    assert (await api.get("/services/web"))["HttpsError"] == MISSING
+    await api.refused("POST", "/secrets/create", 400, {"Name": "ca", "Data": "Mg=="})
+    created = await api.post("/secrets/create", CA, 201)
+    assert [it.client_ca for it in cluster_info(backend.snapshot()).https] == [created["ID"]]
+
+
+async def test_empty_client_ca_label_is_rejected(api: Caller) -> None:
+    await api.post("/secrets/create", secret("a.test"), 201)
+    assert "client-ca ''" in await api.refused("POST", "/services/create", 400, with_ca(""))
+
+
+async def test_rollback_pauses_when_previous_client_ca_is_missing(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    for each in (secret("a.test"), CA, {**CA, "Name": "new"}):
+        await api.post("/secrets/create", each, 201)
+    await api.post("/services/create", with_ca("ca"), 201)
+    await update_with_rollback(api, with_ca("new"))
+    assert fail_update(backend).state is UpdateState.ROLLBACK_STARTED
+    await api.delete("/secrets/ca", 204)
+    status = fail_update(backend)
+    assert status.state is UpdateState.PAUSED
+    assert status.message.endswith(MISSING)
+
+
+@pytest.mark.parametrize("is_h2_first", [True, False])
+@pytest.mark.parametrize(
+    ("certified", "hostname"),
+    [("b.test", "b.test"), ("*.test", "b.test"), ("b.test", "*.test"), ("*.test", "*.test")],
+)
+async def test_h2_is_rejected_when_certificate_covers_other_service(
+    api: Caller, certified: str, hostname: str, *, is_h2_first: bool
+) -> None:
+    await api.post("/secrets/create", secret("a.test", certified), 201)
+    first, second = (web(speaks="h2"), other(hostname))[:: 1 if is_h2_first else -1]
+    await api.post("/services/create", first, 201)
+    assert CONFLICT in await api.refused("POST", "/services/create", 400, second)
+
+
+async def test_h2_certificate_cannot_be_rotated_to_cover_other_service(api: Caller) -> None:
+    path = "/hivewire/secrets/site"
+    await api.post("/secrets/create", secret("*.test"), 201)
+    await api.post("/services/create", web(speaks="h2"), 201)
+    await api.post(f"{path}/replace", secret("a.test"))
+    await api.post("/services/create", other("*.test"), 201)
+    assert CONFLICT in await api.refused("POST", f"{path}/replace", 400, secret("*.test"))
+    assert CONFLICT in await api.refused("POST", f"{path}/rollback", 400)
+
+
+async def test_h2_conflict_cannot_return_by_update_or_rollback(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    await api.post("/secrets/create", secret("*.test"), 201)
+    await api.post("/services/create", web(speaks="h2"), 201)
+    await update_with_rollback(api, web())
+    await api.post("/services/create", other("b.test"), 201)
+    assert CONFLICT in fail_update(backend).message
+    path, at = "/services/web/update", await version(api, "/services/web")
+    assert CONFLICT in await api.refused("POST", path, 400, web(speaks="h2"), version=at)
+    assert CONFLICT in await api.refused("POST", path, 400, web(), version=at, rollback="previous")
+
+
+async def test_h2_does_not_use_older_acme_certificate_of_other_service(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    await api.post("/services/create", web(tls="passthrough"), 201)
+    await api.post("/services/create", other("b.test"), 201)
+    await store_unchecked(backend, Https(("a.test",), 80, speech="h2", is_automatic=True))
+    older = WebCertificate(("a.test", "b.test"), file=FileId("pair"), credential=b"pair")
+    state = replace(backend.snapshot(), certificates={older.key: older})
+    assert [it.names for it in cluster_info(state).https] == [("b.test",)]
+
+
+async def test_service_list_shows_why_site_is_not_served(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    await api.post("/services/create", web(tls="passthrough"), 201)
+    await store_unchecked(backend, Https(("a.test",), 80, client_ca="ca", is_automatic=True))
+    (listed,) = await api.get("/services")
+    assert shown_names(Document(listed), full=False) == [f"https://a.test (not served: {MISSING})"]
+
+
+@pytest.mark.parametrize(
+    "https",
+    [
+        Https(("a.test",), 80, "site", "gone"),
+        Https(("a.test",), 80, "gone"),
+        Https(("a.test",), 80, client_ca="site", is_automatic=True),
+    ],
+)
+async def test_withheld_hostname_is_not_routed_to_wildcard_of_other_service(
+    api: Caller, backend: MemoryBackend, https: Https
+) -> None:
+    await api.post("/secrets/create", secret("a.test"), 201)
+    await api.post("/services/create", web(), 201)
+    await api.post("/services/create", other("*.test"), 201)
+    await store_unchecked(backend, https)
+    sites, table = cluster_info(backend.snapshot()).https, RouteTable()
+    table.apply(edge_ports(sites, (), ())[0])
+    assert table.find("a.test") is not table.find("b.test")
+    assert stored(backend).id not in {site.service for site in sites}
+
+
+def synchronize_proposals(backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make two requests pass their checks before either of them commits."""
+    propose, both, calls = backend.propose, asyncio.Barrier(2), count()
+
+    async def wait_and_propose(changes: Sequence[Change]) -> int:
+        if next(calls) < both.parties:
+            await both.wait()
+        return await propose(changes)
+
+    monkeypatch.setattr(backend, "propose", wait_and_propose)
+
+
+@pytest.mark.parametrize(("hostname", "accepted"), [("b.test", 1), ("b.example", 2)])
+@pytest.mark.parametrize("action", ["create", "update", "rotate"])
+async def test_simultaneous_requests_cannot_create_h2_conflict(
+    api: Caller, backend: MemoryBackend, action: str, hostname: str, accepted: int
+) -> None:
+    await api.post("/secrets/create", secret("a.test" if action == "rotate" else "*.test"), 201)
+    path, body = "/services/create", web(speaks="h2")
+    if action == "update":
+        await api.post(path, web(), 201)
+        path = f"/services/web/update?version={await version(api, '/services/web')}"
+    elif action == "rotate":
+        await api.post(path, body, 201)
+        path, body = "/hivewire/secrets/site/replace", secret("*.test")
+    with pytest.MonkeyPatch.context() as patch:
+        synchronize_proposals(backend, patch)
+        responses = await asyncio.gather(
+            api.client.post(path, json=body),
+            api.client.post("/services/create", json=other(hostname)),
+        )
+    assert sum(response.ok for response in responses) == accepted
+    for response in responses:
+        assert response.ok or CONFLICT in await response.text()

@@ -1,0 +1,89 @@
+"""What clients ask of registries through a node."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from cluster.api.http.errors import Unauthorized
+from cluster.api.swarm.registries import refusal_of
+from cluster.images.error_messages import explain
+from cluster.images.reference import parse_reference
+from cluster.images.store import ImageStore
+from cluster.model.errors import Forbidden, NotFound, Unavailable
+from tests.fakes.backend import MemoryBackend
+from tests.prerequisites import IMAGES, requires
+from tests.registry.server import PASSWORD, USER, Registry
+from tests.unit.api.caller import ALICE, Caller, call_with
+
+
+class TestDistribution:
+    """`GET /distribution/NAME/json`."""
+
+    pytestmark = requires(IMAGES)
+
+    @pytest.fixture(autouse=True)
+    def _use_registry(self, backend: MemoryBackend, image_store: ImageStore) -> None:
+        backend.images = image_store
+
+    async def test_an_index_lists_its_platforms(self, outside: Caller, registry: Registry) -> None:
+        answer = await outside.get("/distribution/nginx:1.27/json")
+
+        index = registry.manifest("library/nginx", "1.27")
+        assert index is not None
+        assert answer["Descriptor"] == {
+            "mediaType": "application/vnd.oci.image.index.v1+json",
+            "digest": index.digest,
+            "size": len(index.content),
+        }
+        assert answer["Platforms"] == [
+            {"architecture": "amd64", "os": "linux"},
+            {"architecture": "arm64", "os": "linux"},
+        ]
+        pinned = f"/distribution/nginx:1.27@{index.digest}/json"
+        assert await outside.get(pinned) == answer
+
+    async def test_a_single_image_has_the_platform_of_its_configuration(
+        self, outside: Caller, registry: Registry
+    ) -> None:
+        index = registry.manifest("library/nginx", "1.27")
+        assert index is not None
+        first = json.loads(index.content)["manifests"][0]["digest"]
+        answer = await outside.get(f"/distribution/nginx@{first}/json")
+        assert answer["Descriptor"]["digest"] == first
+        assert answer["Platforms"] == [{"architecture": "amd64", "os": "linux"}]
+
+    async def test_refusals_have_the_registrys_words(
+        self, outside: Caller, registry: Registry
+    ) -> None:
+        missing = await outside.refused("GET", "/distribution/missing/x/json", 404)
+        assert missing.startswith("manifest for missing/x:latest not found: manifest unknown")
+        path = f"/distribution/{registry.address}/private/x/json"
+        assert "pull access denied" in await outside.refused("GET", path, 401)
+        assert (await call_with(outside, "GET", path, ALICE))[0] == 200
+        await outside.refused("GET", "/distribution/Nginx/json", 400)
+
+    async def test_login(self, outside: Caller, registry: Registry) -> None:
+        body = {"username": USER, "password": PASSWORD, "serveraddress": registry.address}
+        assert (await outside.post("/auth", body))["Status"] == "Login Succeeded"
+        text = await outside.refused("POST", "/auth", 401, {**body, "password": "x"})
+        assert text.startswith(f"login to {registry.address} failed: ")
+
+
+def test_each_refusal_has_its_status() -> None:
+    reference = parse_reference("shop/x")
+
+    def kind(words: str) -> type[Exception]:
+        return type(refusal_of(explain(f'level=fatal msg="{words}"', reference)))
+
+    assert kind("reading manifest latest in r/x: unauthorized: authentication required") is (
+        Unauthorized
+    )
+    assert kind("requested access to the resource is denied") is Forbidden
+    assert kind("reading manifest latest in r/x: manifest unknown") is NotFound
+    assert kind("dial tcp 127.0.0.1:1: connect: connection refused") is Unavailable
+
+
+async def test_search_is_refused(outside: Caller) -> None:
+    assert "not offered" in await outside.refused("GET", "/images/search", 501, term="x")

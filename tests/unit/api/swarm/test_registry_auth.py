@@ -1,0 +1,74 @@
+"""The passwords that nodes pull with: X-Registry-Auth of `service create` and `update`."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from cluster.model.ids import ServiceId
+from tests.fakes.backend import MemoryBackend
+from tests.registry.server import PASSWORD, USER
+from tests.unit.api.caller import ALICE, Caller, auth, call_with, container, service_spec
+
+
+async def create(api: Caller, headers: dict[str, str]) -> str:
+    status, answer = await call_with(api, "POST", "/services/create", headers, service_spec())
+    assert status == 201
+    return str(answer["ID"])
+
+
+async def update(
+    api: Caller, service: str, headers: dict[str, str], query: str = ""
+) -> tuple[int, Any]:
+    version = (await api.get(f"/services/{service}"))["Version"]["Index"]
+    path = f"/services/{service}/update?version={version}{query}"
+    return await call_with(api, "POST", path, headers, service_spec())
+
+
+async def test_nodes_pull_with_the_password_of_who_made_the_service(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    def kept() -> str:
+        return backend.snapshot().services[ServiceId(service)].spec.task.registry_auth
+
+    service = await create(api, ALICE)
+    assert kept() == ALICE["X-Registry-Auth"]
+    tasks = {task["ID"] for task in await api.get("/tasks")}
+    shown = json.dumps([await api.get(f"/services/{service}"), await api.get("/tasks")])
+    assert ALICE["X-Registry-Auth"] not in shown
+    assert PASSWORD not in shown
+
+    assert (await update(api, service, {}))[0] == 200
+    assert kept() == ALICE["X-Registry-Auth"], "an update without a password keeps the one before"
+    bob = auth(username="bob", password=USER)
+    assert (await update(api, service, bob))[0] == 200
+    assert kept() == bob["X-Registry-Auth"]
+    assert (await update(api, service, {}, "&registryAuthFrom=previous-spec"))[0] == 200
+    assert kept() == ALICE["X-Registry-Auth"]
+    assert {task["ID"] for task in await api.get("/tasks")} == tasks, "no task is replaced for it"
+
+    assert (await update(api, service, {}, "&registryAuthFrom=x"))[0] == 400
+    assert (await update(api, service, {"X-Registry-Auth": "bm8="}))[0] == 400
+
+
+async def test_who_is_nobody_sends_no_password(api: Caller, backend: MemoryBackend) -> None:
+    for nobody in (auth(), {"X-Registry-Auth": "bnVsbA=="}):
+        service = await create(api, nobody)
+        assert not backend.snapshot().services[ServiceId(service)].spec.task.registry_auth
+        await api.delete(f"/services/{service}")
+
+
+async def test_login_is_dropped_when_image_moves_to_another_registry(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    service = await create(api, {})
+
+    async def login_after(image: str, headers: dict[str, str]) -> str:
+        version = (await api.get(f"/services/{service}"))["Version"]["Index"]
+        path = f"/services/{service}/update?version={version}"
+        assert (await call_with(api, "POST", path, headers, container(Image=image)))[0] == 200
+        return backend.snapshot().services[ServiceId(service)].spec.task.registry_auth
+
+    assert await login_after("one.example/a", ALICE)
+    assert await login_after("one.example/b", {})
+    assert not await login_after("other.example/b", {})

@@ -1,0 +1,187 @@
+"""Secrets and configs, as Docker's clients write and read them."""
+
+from __future__ import annotations
+
+from base64 import b64encode, urlsafe_b64encode
+
+import pytest
+
+from cluster.model.secret_config import CONFIG_BYTES_MAX, SECRET_BYTES_MAX
+from tests.unit.api.caller import Caller, container, filters
+
+GOLANG = {"Name": "golang"}
+
+
+def spec(name: str, data: bytes = b"hush", **changes: object) -> dict[str, object]:
+    return {"Name": name, "Labels": {}, "Data": b64encode(data).decode(), **changes}
+
+
+async def create(
+    api: Caller, kind: str, name: str, data: bytes = b"hush", **changes: object
+) -> str:
+    answer = await api.post(f"/{kind}s/create", spec(name, data, **changes), 201)
+    return str(answer["ID"])
+
+
+def reference(kind: str, identifier: str, name: str, target: str = "") -> dict[str, object]:
+    file = {"Name": target or name, "UID": "1", "GID": "2", "Mode": 0o440}
+    return {"File": file, f"{kind}ID": identifier, f"{kind}Name": name}
+
+
+async def test_a_secret_shows_no_data(api: Caller) -> None:
+    secret = await create(api, "secret", "key", Labels={"a": "b"})
+    view = await api.get("/secrets/key")
+    assert view["ID"] == secret
+    assert view["Spec"] == {"Name": "key", "Labels": {"a": "b"}}
+    assert await api.get("/secrets", filters=filters(names=["key"], label=["a=b"])) == [view]
+    assert await api.get("/secrets", filters=filters(name=["other"])) == []
+    assert await api.get("/configs") == []
+
+
+async def test_a_config_is_read_back_as_it_was_written(api: Caller) -> None:
+    data = bytes(range(256))
+    await create(api, "config", "page", data=data, Templating={"Name": "golang"})
+    sent = spec("page", data, Templating={"Name": "golang"})
+    assert (await api.get("/configs/page"))["Spec"] == sent
+    sent["Name"], sent["Data"] = "same", urlsafe_b64encode(data).decode().rstrip("=")
+    await api.post("/configs/create", sent, 201)
+    assert (await api.get("/configs/same"))["Spec"]["Data"] == b64encode(data).decode()
+
+
+async def test_only_labels_change(api: Caller) -> None:
+    await create(api, "secret", "key")
+    version = str((await api.get("/secrets/key"))["Version"]["Index"])
+    await api.post("/secrets/key/update", {"Name": "key", "Labels": {"a": "b"}}, version=version)
+    assert (await api.get("/secrets/key"))["Spec"]["Labels"] == {"a": "b"}
+    text = await api.refused("POST", "/secrets/key/update", 500, spec("key"), version=version)
+    assert "update out of sequence" in text
+    version = str((await api.get("/secrets/key"))["Version"]["Index"])
+    await api.post("/secrets/key/update", spec("key"), version=version)  # `docker stack deploy`
+    version = str((await api.get("/secrets/key"))["Version"]["Index"])
+    other = spec("key", b"other")
+    text = await api.refused("POST", "/secrets/key/update", 400, other, version=version)
+    assert text.endswith("only updates to Labels are allowed")
+
+
+@pytest.mark.parametrize(
+    ("kind", "body", "status", "words"),
+    [
+        ("secret", spec("key", bytes(SECRET_BYTES_MAX)), 400, "secret data must be larger than 0"),
+        ("config", spec("key", bytes(CONFIG_BYTES_MAX)), 400, "and less than 1024000 bytes"),
+        ("config", spec("key", b""), 400, "must be larger than 0"),
+        ("secret", spec("-key"), 400, "invalid name, only 64 [a-zA-Z0-9-_.] characters"),
+        ("secret", spec("k" * 65), 400, "invalid name"),
+        ("secret", {"Name": "key", "Data": "a"}, 400, "no base64"),
+        ("secret", spec("key", Driver={"Name": "vault"}), 501, "plugins"),
+        ("config", spec("key", Templating={"Name": "jinja"}), 400, "'golang'"),
+        ("config", spec("key", b"{{if 1}}", Templating=GOLANG), 501, "{{if 1}} is not offered"),
+        (
+            "secret",
+            spec("key", b"{{hush}}", Templating=GOLANG),
+            501,
+            "of the secret is not offered",
+        ),
+        ("secret", spec("taken"), 409, "AlreadyExists desc = secret taken already exists"),
+    ],
+)
+async def test_what_is_refused(
+    api: Caller, kind: str, body: dict[str, object], status: int, words: str
+) -> None:
+    await create(api, "secret", "taken")
+    assert words in await api.refused("POST", f"/{kind}s/create", status, body)
+
+
+async def test_largest_are_taken(api: Caller) -> None:
+    await create(api, "secret", "key", data=bytes(SECRET_BYTES_MAX - 1))
+    await create(api, "config", "key", data=bytes(CONFIG_BYTES_MAX - 1))
+
+
+async def test_a_service_uses_them(api: Caller) -> None:
+    secret, config = await create(api, "secret", "key"), await create(api, "config", "page")
+    secrets, configs = (
+        [reference("Secret", secret, "key")],
+        [reference("Config", config, "page", "/srv/page")],
+    )
+    await api.post("/services/create", container(Secrets=secrets, Configs=configs), 201)
+    template = (await api.get("/services/web"))["Spec"]["TaskTemplate"]["ContainerSpec"]
+    assert (template["Secrets"], template["Configs"]) == (secrets, configs)
+    for kind, name in (("secret", "key"), ("config", "page")):
+        text = await api.refused("DELETE", f"/{kind}s/{name}", 400)
+        assert text == (
+            f"rpc error: code = InvalidArgument desc = {kind} '{name}' is in use by the following "
+            "service: web"
+        )
+    await api.delete("/services/web")
+    await api.delete("/secrets/key", 204)
+    assert await api.refused("GET", "/secrets/key", 404) == "secret key not found"
+
+
+async def in_use(api: Caller, service: str) -> str:
+    """Return the id of the secret that a service has."""
+    view = await api.get(f"/services/{service}")
+    (used,) = view["Spec"]["TaskTemplate"]["ContainerSpec"]["Secrets"]
+    assert used["SecretName"] == "key"
+    return str(used["SecretID"])
+
+
+async def test_new_data_goes_to_all_services_and_back(api: Caller) -> None:
+    first = await create(api, "secret", "key", Labels={"a": "b"})
+    for name in ("web", "db"):
+        body = container(Secrets=[reference("Secret", first, "key")])
+        await api.post("/services/create", {**body, "Name": name}, 201)
+    path = "/hivewire/secrets/key"
+    text = await api.refused("POST", f"{path}/rollback", 400, {})
+    assert text.endswith("secret key has no version to go back to")
+    answer = await api.post(f"{path}/replace", {"Data": "Mg=="})
+    second = answer["ID"]
+    assert len(answer["Services"]) == 2
+    assert await in_use(api, "web") == await in_use(api, "db") == second
+    assert (await api.get("/secrets/key"))["Spec"] == {"Name": "key", "Labels": {"a": "b"}}
+    assert (await api.get("/secrets/key@1"))["ID"] == first
+    await api.refused("POST", "/hivewire/secrets/key@1/replace", 400, {"Data": "Mg=="})
+
+    for expected in (first, second, first):  # each rollback undoes the one before
+        assert (await api.post(f"{path}/rollback", {}))["ID"] == expected
+        assert await in_use(api, "web") == (await api.get("/secrets/key"))["ID"] == expected
+
+    await api.post(f"{path}/replace", {"Data": "Mw=="})
+    assert [it["Spec"]["Name"] for it in await api.get("/secrets")] == ["key", "key@1"]
+    await api.refused("DELETE", "/secrets/key", 400)
+    await api.delete("/secrets/key@1", 204)
+
+
+async def test_an_earlier_version_that_a_service_went_back_to_is_kept(api: Caller) -> None:
+    first = await create(api, "secret", "key")
+    await api.post("/services/create", container(Secrets=[reference("Secret", first, "key")]), 201)
+    await api.post("/hivewire/secrets/key/replace", {"Data": "Mg=="})
+    service = await api.get("/services/web")
+    version = str(service["Version"]["Index"])
+    await api.post("/services/web/update", service["Spec"], version=version, rollback="previous")
+    assert await in_use(api, "web") == first
+    assert (await api.post("/hivewire/secrets/key/replace", {"Data": "Mw=="}))["Services"] == []
+    names = [it["Spec"]["Name"] for it in await api.get("/secrets")]
+    assert names == ["key", "key@1", "key@2"]
+
+
+async def test_a_name_that_was_removed_goes_on_counting(api: Caller) -> None:
+    await create(api, "config", "page")
+    for data in ("Mg==", "Mw=="):
+        await api.post("/hivewire/configs/page/replace", {"Data": data})
+        assert (await api.get("/configs/page"))["Spec"]["Data"] == data
+        await api.delete("/configs/page", 204)
+        await create(api, "config", "page")
+
+
+async def test_references_are_checked(api: Caller) -> None:
+    key = await create(api, "secret", "key")
+    for secrets, words in (
+        ([reference("Secret", "x", "gone")], "desc = secret not found: gone"),
+        ([reference("Secret", key, "key"), reference("Secret", key, "other", "key")],
+         "secret references 'key' and 'other' have a conflicting target: 'key'"),
+        ([{"SecretID": key, "SecretName": "key"}], "invalid file target name provided"),
+        ([{"SecretName": "key"}], "malformed secret reference"),
+        ([{**reference("Secret", key, "key"), "File": {"Name": "key", "UID": "bin"}}],
+         "'bin' is no number of a user"),
+    ):  # fmt: skip
+        body = container(Secrets=secrets)
+        assert words in await api.refused("POST", "/services/create", 400, body)

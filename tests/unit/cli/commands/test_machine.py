@@ -1,0 +1,97 @@
+"""`hivewire machine` against a machine that lies about its node ID."""
+
+from __future__ import annotations
+
+import json
+import socket
+from collections.abc import AsyncGenerator
+from contextlib import nullcontext
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from cluster.api.server import serve
+from cluster.cli.main import main
+from cluster.cli.provision.ssh import Remote, Result
+from cluster.model.ids import NodeId
+from cluster.model.node import Role
+from cluster.model.volume import VolumeBinding
+from cluster.state.changes import PutNode, PutVolumeBinding
+from tests.fakes.backend import MemoryBackend, make_node
+from tests.unit.cli.conftest import Shell
+
+OWN, VICTIM = NodeId("a" * 25), NodeId("b" * 25)
+
+
+@pytest.fixture
+async def claims(
+    shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncGenerator[list[str]]:
+    """Lead SSH to the worker OWN. Yield the IDs that it claims in turn; the last one stays."""
+    claimed: list[str] = []
+
+    def attempt(_remote: Remote, script: str, _stdin: bytes = b"") -> Result:
+        output = ""
+        if script.startswith("hivewire info"):
+            node = claimed.pop(0) if len(claimed) > 1 else claimed[0]
+            state = "active" if node else "inactive"
+            output = json.dumps({"Swarm": {"NodeID": node, "LocalNodeState": state}})
+        elif script.startswith("hivewire doctor"):
+            output = json.dumps({"Verdict": "ok", "Text": "1500 bytes pass"})
+        elif script.startswith("hivewire machine"):
+            arguments = ["-H", f"unix://{tmp_path / OWN[0]}", *script.split()[1:]]
+            output = CliRunner().invoke(main, arguments).output
+        return Result(0, output, "")
+
+    def connect(*_: object) -> nullcontext[Remote]:
+        return nullcontext(Remote("host", ()))
+
+    async def connect_node(node: NodeId) -> socket.socket:
+        connection = socket.socket(socket.AF_UNIX)
+        connection.connect(str(tmp_path / node[0]))
+        return connection
+
+    monkeypatch.setattr(Remote, "attempt", attempt)
+    monkeypatch.setattr("cluster.cli.commands.machine.connect", connect)
+    monkeypatch.setattr(shell.backend, "connect_node", connect_node)
+    for index, node in enumerate((OWN, VICTIM), 2):
+        await shell.backend.commit([PutNode(make_node(node, f"w{index}", Role.WORKER, index))])
+    async with serve(MemoryBackend(), tmp_path / "a"), serve(MemoryBackend(), tmp_path / "b"):
+        yield claimed
+
+
+@pytest.mark.parametrize(
+    ("command", "claimed", "error"),
+    [
+        ("rm --force", [VICTIM], "failed to prove"),
+        ("rm", [VICTIM[:5]], "another cluster"),
+        ("add --manager --force", [VICTIM], "failed to prove"),
+        ("add", ["", "", VICTIM], "expected the ID of a new node"),
+    ],
+)
+async def test_machine_changes_nothing_when_it_claims_another_node(
+    shell: Shell, claims: list[str], command: str, claimed: list[str], error: str
+) -> None:
+    claims.extend(claimed)
+    before = shell.backend.snapshot()
+    output = await shell.run("machine", *command.split(), "host", code=1)
+    assert shell.backend.snapshot() is before
+    assert error in output
+
+
+async def test_machine_rm_removes_the_proven_node(shell: Shell, claims: list[str]) -> None:
+    claims.append(OWN)
+    await shell.run("machine", "rm", "host")
+    assert shell.backend.snapshot().nodes.keys() & {OWN, VICTIM} == {VICTIM}
+
+
+@pytest.mark.parametrize("options", [(), ("--volumes",)])
+async def test_machine_rm_changes_nothing_when_volumes_are_bound(
+    shell: Shell, claims: list[str], options: tuple[str, ...]
+) -> None:
+    claims.append(OWN)
+    await shell.backend.commit([PutVolumeBinding(VolumeBinding("data", "db", 1, OWN, "w2"))])
+    before = shell.backend.snapshot()
+    assert "data (db.1)" in await shell.run("machine", "rm", *options, "host", code=1)
+    assert shell.backend.snapshot() is before

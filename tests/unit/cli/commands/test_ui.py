@@ -1,0 +1,89 @@
+"""`hivewire ui` admits only its own page; `hivewire top` prints the same tables."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import termios
+import threading
+from collections.abc import AsyncGenerator
+
+import pytest
+from aiohttp import ClientSession
+from yarl import URL
+
+from cluster.cli.commands.ui import BODY_BYTES_MAX, TOKEN_HEADER, PageServer
+from cluster.client.api import Client
+from tests.unit.cli.conftest import Shell
+
+
+@pytest.fixture
+async def links(shell: Shell) -> AsyncGenerator[list[str]]:
+    """Return the links that a running `hivewire ui` has printed so far."""
+    printed: list[str] = []
+    with PageServer(Client(f"unix://{shell.socket}"), 0, printed.append) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        yield printed
+        server.shutdown()
+
+
+async def test_a_link_works_once_and_opens_only_the_page(links: list[str]) -> None:
+    base, token = links[0].split("/#token=")
+
+    async def status(call: str, token: str, body: bytes | None = None) -> int:
+        method, path = call.split()
+        url, headers = URL(base + path, encoded=True), {TOKEN_HEADER: token}
+        async with http.request(method, url, headers=headers, data=body) as response:
+            return response.status
+
+    async with ClientSession() as http:
+        assert await status("GET /", "") == 200
+        async with http.post(f"{base}/session", headers={TOKEN_HEADER: token}) as response:
+            session = (await response.json())["session"]
+            assert not response.cookies
+        for call in ("POST /session", "GET /live", "GET /live/abc", "POST /actions"):
+            assert [await status(call, wrong) for wrong in ("", "é", token)] == [401] * 3
+        assert len(set(links)) == 2
+        for path in ("/swarm", "/../../swarm", "/live/../../../swarm", "/live/..%2F", "/actions"):
+            assert await status(f"GET {path}", session) == 404
+        assert await status("POST /actions", session, b"{}") == 403
+        for junk in (b"", b"\xff", b"[" * BODY_BYTES_MAX):
+            assert await status("POST /actions", session, junk) == 400
+
+
+async def test_a_taken_port_is_named(shell: Shell, links: list[str]) -> None:
+    assert "cannot listen" in await shell.run("ui", "--port", str(URL(links[0]).port), code=1)
+
+
+async def test_top_outside_of_a_cluster_says_so(outside: Shell) -> None:
+    assert "in no cluster" in await outside.run("top")
+
+
+@pytest.mark.parametrize("end", ["q", "SIGTERM"])
+async def test_top_fits_a_terminal_puts_problems_first_and_quits(shell: Shell, end: str) -> None:
+    for name in ("a" * 50 + "-end", *"bcdefghz"):
+        shell.backend.rejection = "bad\x1b]0;title\x07" if name == "z" else ""
+        await shell.run("service", "create", "-d", "--name", name, "host", "true")
+    ours, theirs = os.openpty()
+    settings = termios.tcgetattr(theirs)
+    top = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "cluster.cli.main", "-H", f"unix://{shell.socket}", "top"),
+        stdin=theirs,
+        stdout=theirs,
+        env={**os.environ, "LINES": "11", "COLUMNS": "80"},
+    )
+    os.close(theirs)
+    screen = b""
+    while b" more" not in screen:
+        screen += await asyncio.to_thread(os.read, ours, 4096)
+    if end == "q":
+        os.write(ours, b"q")
+    else:
+        top.terminate()
+
+    assert await top.wait() == (0 if end == "q" else 143)
+    assert all(part in screen for part in (b"a-end ", b"OUT B/S", b"6 more"))
+    assert b"z.1 on n1 is rejected: bad ]0;title" in screen
+    assert termios.tcgetattr(ours) == settings
+    os.close(ours)

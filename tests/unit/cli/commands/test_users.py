@@ -1,0 +1,159 @@
+"""The API over TCP: who gets in, and what each role may do."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncGenerator
+from contextlib import ExitStack
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from cluster.api.admin.metrics import Requests
+from cluster.api.engine.events import Events
+from cluster.api.http.access import READ_ONLY, ROLE_HEADER
+from cluster.api.http.request import API_VERSION
+from cluster.api.server import make_app, serve
+from cluster.ca.certificates import issue_for_api, new_request, new_root_ca
+from cluster.client.api import Client
+from cluster.client.errors import DaemonUnreachable, Refused
+from cluster.dispatch.connections import NODE_DIAL_BACKS_MAX
+from tests.fakes.backend import MemoryBackend
+from tests.unit.cli.conftest import Shell
+from tests.unit.free_port import free_port
+
+
+class Today(MemoryBackend):
+    """OpenSSL looks at the real clock."""
+
+    ahead_s = 0.0
+
+    def now(self) -> float:
+        return datetime.now(UTC).timestamp() + self.ahead_s
+
+
+@dataclass
+class Site:
+    shell: Shell
+    backend: Today
+    port: int
+    home: Path
+
+    def client(self, user: str) -> Client:
+        return Client(f"tcp://127.0.0.1:{self.port}", self.home / user)
+
+    async def get(self, user: str, path: str) -> str:
+        return str((await asyncio.to_thread(self.client(user).get, path)).raw())
+
+
+@pytest.fixture
+async def site(tmp_path: Path) -> AsyncGenerator[Site]:
+    backend, port = Today(), free_port()
+    shell = Shell(tmp_path / "d.sock", backend)
+    async with serve(backend, shell.socket, api_listen=("127.0.0.1", port)):
+        await shell.run("swarm", "init")
+        await shell.run("user", "add", "ann", "--role", "admin", "-o", str(tmp_path / "ann"))
+        await shell.run("user", "add", "rob", "--expiry", "1h", "-o", str(tmp_path / "rob"))
+        yield Site(shell, backend, port, tmp_path)
+
+
+async def test_users_are_listed_and_their_files_private(site: Site) -> None:
+    listed = await site.shell.run("user", "ls", "--format", "{{.Name}} {{.Role}}")
+    assert listed == "ann admin\nrob read-only\n"
+    assert (site.home / "ann/key.pem").stat().st_mode & 0o777 == 0o600
+    assert "exists" in await site.shell.run("user", "add", "ann", "-o", f"{site.home}/2", code=1)
+    assert not (site.home / "2").exists()
+
+
+async def test_a_reader_sees_no_passwords(site: Site) -> None:
+    await site.shell.run("service", "create", "-d", "-e", "KEY=hunter2", "host", "true")
+    assert "hunter2" in await site.get("ann", "/services")
+    assert "hunter2" not in await site.get("rob", "/services")
+    assert "SWMTKN" in await site.get("ann", "/swarm")
+    assert "SWMTKN" not in await site.get("rob", "/info")
+
+
+async def test_a_reader_follows_the_live_page(site: Site) -> None:
+    def first_event() -> bytes:
+        with site.client("rob").stream("/hivewire/ui/live") as response:
+            return response.readline()
+
+    assert b'"name":"n1"' in await asyncio.to_thread(first_event)
+
+
+async def test_a_reader_is_refused_every_other_call_whatever_role_he_claims(site: Site) -> None:
+    routes = make_app(site.backend, Events(site.backend), Requests()).router.routes()
+    calls = {
+        (it.method.replace("*", "POST"), it.resource.canonical) for it in routes if it.resource
+    }
+    allowed = {path.replace(":.+", "") for path in READ_ONLY}
+    assert allowed <= {path for _, path in calls}
+    rob = site.client("rob")
+
+    def attempt(method: str, path: str) -> int:
+        claim = {ROLE_HEADER: "admin"}
+        with pytest.raises(Refused) as refusal, rob.stream(path, method=method, headers=claim):
+            pass
+        return refusal.value.status
+
+    for method, path in calls:
+        if "{version}" not in path and (method not in ("GET", "HEAD") or path not in allowed):
+            assert await asyncio.to_thread(attempt, method, re.sub(r"{\w+}", "x", path)) == 403
+
+
+async def test_removal_ends_open_connections(site: Site) -> None:
+    def follow() -> None:
+        with site.client("rob").stream("/events") as events:
+            site.client("ann").delete("/hivewire/users/rob")
+            events.read()
+
+    with pytest.raises(DaemonUnreachable, match="broke off"):
+        await asyncio.to_thread(follow)
+    await site.shell.run("user", "add", "rob", "-o", str(site.home / "another"))
+    with pytest.raises(Refused, match="no user's any more"):
+        await site.get("rob", "/info")
+
+
+async def test_a_certificate_expires(site: Site) -> None:
+    await site.get("rob", "/info")
+    site.backend.ahead_s = 3601
+    with pytest.raises(Refused, match="no user's any more"):
+        await site.get("rob", "/info")
+
+
+async def test_strangers_get_no_answer(site: Site) -> None:
+    now, request = site.backend.now(), new_request()
+    forged = issue_for_api(new_root_ca(now), request.csr, name="ann", now=now, validity_s=3600)
+    (site.home / "rob/cert.pem").write_bytes(forged)
+    (site.home / "rob/key.pem").write_bytes(request.key)
+    with pytest.raises(DaemonUnreachable):
+        await site.get("rob", "/info")
+    reader, writer = await asyncio.open_connection("127.0.0.1", site.port)
+    writer.write(b"GET /info HTTP/1.1\r\n\r\n")
+    assert b"HTTP" not in await reader.read()
+    writer.close()
+    await site.get("ann", "/info")
+
+
+async def test_docker_learns_the_version_whatever_bytes_its_headers_hold(site: Site) -> None:
+    def ping() -> str | None:
+        with site.client("rob").stream("/_ping", headers={"User-Agent": "\xff"}) as response:
+            return response.getheader("Api-Version")
+
+    assert await asyncio.to_thread(ping) == API_VERSION
+
+
+async def test_readers_leave_connections_to_administrators(site: Site) -> None:
+    def crowd() -> None:
+        rob, passed_on = site.client("rob"), {"Hivewire-Proxied": "1.1 hivewire"}
+        with ExitStack() as stack:
+            for _ in range(NODE_DIAL_BACKS_MAX // 2):
+                stack.enter_context(rob.stream("/events", headers=passed_on))
+            with pytest.raises(Refused, match="read-only users hold"):
+                rob.get("/info", headers=passed_on)
+            site.client("ann").get("/info", headers=passed_on)
+
+    await asyncio.to_thread(crowd)

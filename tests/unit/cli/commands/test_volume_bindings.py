@@ -1,0 +1,85 @@
+"""The commands, warnings and refusals that concern volume bindings."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from cluster.model.ids import NodeId
+from cluster.model.node import NodeState, Role
+from cluster.model.volume import VolumeBinding
+from cluster.state.changes import PutNode, PutVolumeBinding
+from cluster.state.volumes import all_bindings
+from tests.fakes.backend import make_node
+from tests.unit.cli.conftest import Shell
+
+
+@pytest.fixture(autouse=True)
+async def bind_to_two_lost_workers(shell: Shell) -> None:
+    for slot in (1, 2):
+        node = make_node(NodeId(str(slot) * 25), f"w{slot}", Role.WORKER, slot + 1)
+        description = replace(node.description, engine_version="0.1.0")
+        node = replace(node, state=NodeState.DOWN, description=description)
+        binding = VolumeBinding("data", "db", slot, node.id, f"w{slot}")
+        await shell.backend.commit([PutNode(node), PutVolumeBinding(binding)])
+
+
+async def test_release_needs_one_node_and_confirmation(shell: Shell) -> None:
+    assert "--node" in await shell.run("volume", "release", "-f", "data", code=1)
+    assert "db.2" in await shell.run("volume", "release", "data", "--node=w2", stdin="n\n", code=1)
+    await shell.run("volume", "release", "data", "--node=w1", stdin="y\n")
+    assert [it.owner for it in all_bindings(shell.backend.snapshot())] == ["db.2"]
+
+
+async def test_drain_and_node_rm_name_the_volumes(shell: Shell) -> None:
+    assert "data (db.1)" in await shell.run("node", "update", "--availability=drain", "w1")
+    assert "data (db.1)" in await shell.run("node", "rm", "w1", code=1)
+    assert "volume release" in await shell.run("node", "rm", "--force", "w1")
+    await shell.run("volume", "release", "-f", "data", "--node=w1")
+
+
+async def test_promotion_is_refused_for_a_release_without_bindings(shell: Shell) -> None:
+    assert "Upgrade it first" in await shell.run("node", "promote", "w1", code=1)
+
+
+@pytest.mark.parametrize(
+    ("options", "code", "message"),
+    [
+        ("--mount src=data,dst=/d --update-order start-first", 0, "hivewire.at-most-one=false"),
+        ("--label hivewire.replacement-delay=30", 1, "expected a duration"),
+        ("--label hivewire.at-most-one=yes", 1, "expected true or false"),
+        ("--label hivewire.node-bound=true", 1, "expected a service with a bind mount"),
+        ("--container-label hivewire.at-most-one=true", 1, "expected it on a service"),
+    ],
+)
+async def test_setting_without_effect_is_reported(
+    shell: Shell, options: str, code: int, message: str
+) -> None:
+    assert message in await shell.run(
+        "service", "create", "-d", *options.split(), "nginx", code=code
+    )
+
+
+@pytest.mark.parametrize(
+    ("options", "is_warned"),
+    [
+        ("src=data", True),
+        ("src=data,ro", False),
+        ("src=data{{.Task.Slot}}", False),
+        ("src=data --replicas-max-per-node 1", False),
+        ("src=data --label hivewire.at-most-one=false", False),
+    ],
+)
+async def test_scaling_warns_if_replicas_could_share_a_volume(
+    shell: Shell, options: str, is_warned: bool
+) -> None:
+    create = f"service create -d --name db --mount dst=/d,{options} nginx"
+    assert "same node" not in await shell.run(*create.split())
+    assert ("same node" in await shell.run("service", "scale", "-d", "db=2")) is is_warned
+
+
+async def test_create_warns_if_another_service_writes_to_the_volume(shell: Shell) -> None:
+    for name, options, is_warned in (("db", "", False), ("backup", ",ro", False), ("pg", "", True)):
+        create = f"service create -d --name {name} --mount src=data,dst=/d{options} nginx"
+        assert ("service db also writes" in await shell.run(*create.split())) is is_warned

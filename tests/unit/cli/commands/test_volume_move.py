@@ -1,0 +1,163 @@
+"""`volume move` and `volume rm` between two API servers with real volume stores."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cluster.aio.reconcile import reconcile
+from cluster.api.admin.volume_client import VolumePeer
+from cluster.api.server import serve
+from cluster.cli.commands.volume import show_move
+from cluster.client.errors import Failure
+from cluster.client.json_object import Document
+from cluster.control.volume_moves import stop_users
+from cluster.model.errors import Unavailable
+from cluster.model.ids import NodeId
+from cluster.model.node import Role
+from cluster.model.volume import VolumeBinding
+from cluster.state.changes import AdvanceMove, Change, MoveStep, PutNode, PutVolumeBinding
+from cluster.volumes.catalog import Volume, data_directory
+from cluster.volumes.store import VolumeStore
+from tests.fakes.backend import MemoryBackend, make_node
+from tests.prerequisites import NAMESPACES, requires
+from tests.unit.api.caller import serving
+from tests.unit.cli.conftest import Shell
+
+WORKER = make_node(NodeId("w" * 25), "w1", Role.WORKER, 2)
+
+
+@pytest.fixture
+async def target(
+    shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncGenerator[VolumeStore]:
+    """Bind the volume `data` of a stopped service to the manager; yield a worker's store."""
+    manager, worker = shell.backend, MemoryBackend("w1")
+    manager.volumes = VolumeStore(tmp_path / "n1", manager.now)
+    worker.volumes = VolumeStore(tmp_path / "w1", worker.now)
+
+    async def connect(node: NodeId) -> socket.socket:
+        connection = socket.socket(socket.AF_UNIX)
+        connection.connect(str(tmp_path / "w.sock" if node == WORKER.id else shell.socket))
+        return connection
+
+    monkeypatch.setattr(manager, "connect_node", connect)
+    (own,) = manager.snapshot().nodes
+    await manager.commit(
+        [PutNode(WORKER), PutVolumeBinding(VolumeBinding("data", "db", 1, own, "n1"))]
+    )
+    await manager.volumes.create("data", {}, {})
+    await shell.run("service", "create", "-d", "--name=db", "--replicas=0", "nginx")
+    with manager.watch() as changed:
+        async with serve(worker, tmp_path / "w.sock"), asyncio.TaskGroup() as group:
+            loop = group.create_task(
+                reconcile(
+                    "moves",
+                    changed,
+                    manager.snapshot,
+                    lambda it: stop_users(it, 0, Random(0)),
+                    manager.commit,
+                )
+            )
+            yield worker.volumes
+            loop.cancel()
+    manager.volumes.close()
+    worker.volumes.close()
+
+
+async def test_move_needs_one_source_and_never_overwrites(
+    shell: Shell, target: VolumeStore
+) -> None:
+    await target.create("data", {}, {})
+    assert "--from" in await shell.run("volume", "move", "data", "w1", code=1)
+    assert "already has" in await shell.run("volume", "move", "--from=n1", "data", "w1", code=1)
+
+
+@requires(NAMESPACES)
+async def test_move_fails_if_the_source_changes(
+    shell: Shell, target: VolumeStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    get = VolumePeer.get
+
+    async def write_first(peer: VolumePeer, path: str, kind: type[object]) -> object:
+        if path.endswith("/digest"):
+            (data_directory(tmp_path / "n1", "data") / "late").touch()
+        return await get(peer, path, kind)
+
+    monkeypatch.setattr(VolumePeer, "get", write_first)
+    assert "differs" in await shell.run("volume", "move", "data", "w1", code=1)
+    assert not await target.volumes()
+    assert not shell.backend.snapshot().moves
+
+
+@requires(NAMESPACES)
+@pytest.mark.usefixtures("target")
+@pytest.mark.parametrize(
+    ("committed", "code", "stale"), [(MoveStep.COMPLETE, 0, "n1"), (MoveStep.ABORT, 1, "w1")]
+)
+async def test_move_reports_the_outcome_of_an_interrupted_commit(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch, committed: MoveStep, code: int, stale: str
+) -> None:
+    propose = shell.backend.propose
+
+    async def interrupted(changes: list[Change]) -> int:
+        (change,) = changes
+        if isinstance(change, AdvanceMove) and change.step is MoveStep.COMPLETE:
+            await propose([AdvanceMove(change.id, committed)])
+        return await propose(changes)
+
+    monkeypatch.setattr(shell.backend, "propose", interrupted)
+    await shell.run("volume", "move", "data", "w1", code=code)
+    assert f"{stale} stale copy" in await shell.run(
+        "volume", "ls", "--format={{.Node}} {{.Status}}"
+    )
+    monkeypatch.setattr(shell.backend, "propose", propose)
+    await shell.run("volume", "release", "-f", "--node", stale, "data")
+    assert "stale" not in await shell.run("volume", "ls")
+
+
+@pytest.mark.usefixtures("target")
+async def test_rm_and_prune_keep_the_volume_of_a_stopped_service(shell: Shell) -> None:
+    assert "service db" in await shell.run("volume", "rm", "-f", "data", code=1)
+    await shell.run("volume", "prune", "-f", "--all")
+    async with serving(shell.backend) as old_client:
+        await old_client.post("/v1.41/volumes/prune")
+    await shell.run("service", "rm", "db")
+    await shell.run("volume", "rm", "data")
+
+
+@pytest.mark.usefixtures("target")
+async def test_rm_needs_a_manager_unless_offline(shell: Shell) -> None:
+    shell.backend.has_leader = False
+    assert "--offline" in await shell.run("volume", "rm", "-f", "data", code=1)
+    await shell.run("volume", "rm", "--offline", "data")
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_progress_is_a_bar_only_on_a_terminal(
+    capsys: pytest.CaptureFixture[str], is_terminal: bool
+) -> None:
+    events = [
+        Document({"Status": "Copying", "CurrentBytes": n, "TotalBytes": 50}) for n in range(50)
+    ]
+    with pytest.raises(Failure, match="lost the connection"):
+        show_move(events, is_terminal=is_terminal)
+    output = capsys.readouterr().out
+    assert ("[====" in output, output.count("%")) == (is_terminal, 50 if is_terminal else 10)
+
+
+@given(st.sampled_from([b"", b'{"name":"', b'{"x":' + b"[" * 5000]), st.binary())
+async def test_any_response_of_a_node_is_decoded_or_rejected(start: bytes, rest: bytes) -> None:
+    async def body() -> AsyncIterator[bytes]:
+        yield start + rest
+
+    with suppress(Unavailable):
+        await VolumePeer(MemoryBackend(), WORKER).decode_untrusted(body(), Volume)

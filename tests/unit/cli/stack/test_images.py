@@ -1,0 +1,70 @@
+"""Images of services are written as Docker's client writes them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import pytest
+
+from cluster.cli.stack.images import Images
+from cluster.client.api import Client
+from cluster.client.errors import Refused
+from cluster.client.json_object import Document
+from cluster.compose.fields import IMAGE_LABEL, Json
+
+DIGEST = f"sha256:{'a' * 64}"
+ARM = {"Architecture": "", "OS": "linux"}
+AMD64 = {"Architecture": "amd64", "OS": "linux"}
+
+
+class Registry(Client):
+    """A daemon that knows every image but `gone`."""
+
+    def get(
+        self,
+        path: str,
+        query: Mapping[str, object] | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Document:
+        assert not query
+        assert not headers
+        if "gone" in path:
+            raise Refused(404, "no such image")
+        platforms = [{"architecture": it, "os": "linux"} for it in ("amd64", "arm")]
+        return Document({"Descriptor": {"digest": DIGEST}, "Platforms": platforms})
+
+
+def spec(image: str, platforms: object = None) -> Json:
+    placement = {"Platforms": platforms} if platforms else {}
+    task = {"ContainerSpec": {"Image": image}, "Placement": placement}
+    return {"Labels": {IMAGE_LABEL: image.partition("@")[0]}, "TaskTemplate": task}
+
+
+@pytest.mark.parametrize(
+    ("image", "pinned"),
+    [
+        ("redis", f"redis:latest@{DIGEST}"),
+        ("docker.io/library/redis:7", f"redis:7@{DIGEST}"),
+        (f"redis@{DIGEST}", f"redis@{DIGEST}"),
+    ],
+)
+def test_an_image_is_pinned_with_its_platforms(image: str, pinned: str) -> None:
+    found, _ = Images(Registry("unix:///none"), "always", has_login=False).pinned(spec(image))
+    assert found["TaskTemplate"] == spec(pinned, [AMD64, ARM])["TaskTemplate"]
+
+
+@pytest.mark.parametrize(("image", "resolve"), [("gone", "always"), ("redis", "changed")])
+def test_what_is_stored_stays_with_its_platforms(image: str, resolve: str) -> None:
+    stored = spec(f"{image}@{DIGEST}", [AMD64])
+    found, _ = Images(Registry("unix:///none"), resolve, has_login=False).pinned(
+        spec(image), Document(stored)
+    )
+    assert found == stored
+
+
+@pytest.mark.parametrize("image", ["host", "/srv/root", "gone", "No Image"])
+def test_what_no_registry_knows_is_for_any_machine(image: str) -> None:
+    found, _ = Images(Registry("unix:///none"), "always", has_login=False).pinned(
+        spec(image, [AMD64])
+    )
+    assert found == spec(image)

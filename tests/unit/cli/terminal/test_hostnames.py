@@ -1,0 +1,79 @@
+"""Names on the web, as `hivewire service` publishes and shows them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from cluster.api.engine.event_diff import events_between
+from cluster.model.acme_certificate import WebCertificate
+from cluster.model.ids import FileId
+from cluster.state.changes import PutCertificate
+from tests.unit.cli.conftest import Shell
+
+
+async def test_names_on_the_web_are_published_like_ports(shell: Shell) -> None:
+    site = "published=443,target=8080,host=a.org,tls=passthrough"
+    await shell.run("service", "create", "-d", "--name", "web", "-p", "8080:80", "-p", site, "-p",
+                    "host=b.org,proxy-protocol=2", "-l", "x=y", "host", "sleep")  # fmt: skip
+    first = {
+        "x": "y",
+        "hivewire.https": "a.org,b.org",
+        "hivewire.https.port": "8080",
+        "hivewire.https.tls": "passthrough",
+        "hivewire.https.proxy-protocol": "2",
+    }
+    assert _labels(shell) == first
+    for option, value, label, changed in (
+        ("add", "host=c.org,proxy-protocol=1", "", "a.org,b.org,c.org"),
+        ("rm", "host=a.org", "", "b.org,c.org"),
+        ("add", "host=c.org,target=90", ".port", "90"),
+    ):
+        await shell.run("service", "update", "-d", f"--publish-{option}", value, "web")
+        assert _labels(shell)[f"hivewire.https{label}"] == changed
+    for option, value, why in (
+        ("add", "host=c.org,published=80", "use published=443"),
+        ("add", "host=c.org,tsl=auto", "use published=443"),
+        ("rm", "host=a.org", "a.org is no name of the service: it has b.org, c.org"),
+    ):
+        text = await shell.run("service", "update", f"--publish-{option}", value, "web", code=2)
+        assert why in " ".join(text.split())
+    names = "--publish-rm", "host=b.org", "--publish-rm", "host=c.org"
+    await shell.run("service", "update", "-d", *names, "web")
+    assert _labels(shell) == {"x": "y"}
+
+
+async def test_a_name_with_a_certificate_that_the_cluster_orders(shell: Shell) -> None:
+    one, two = "target=80,host=a.org,tls=auto", "target=81,host=b.org"
+    create = "service", "create", "-d", "--name", "web", "-p", one
+    text = await shell.run(*create, "host", "sleep", code=1)
+    assert "needs an automatic certificate" in text
+    text = await shell.run(*create, "-p", two, "host", "sleep", code=2)
+    assert "all names of a service have the same target" in " ".join(text.split())
+
+
+async def test_why_there_is_no_certificate_is_shown(shell: Shell) -> None:
+    await shell.run("swarm", "update", "--acme-directory", "https://ca.test/dir", "--acme-agree")
+    names = "-p", "target=80,host=b.org", "-p", "host=a.org"
+    await shell.run("service", "create", "-d", "--name", "web", *names, "host", "sleep")
+    assert "https://b.org and 1 more (certificate pending)" in await shell.run("service", "ls")
+    before = shell.backend.snapshot()
+    failed = WebCertificate(("a.org", "b.org"), failures=1, error="a.org: no such name")
+    await shell.backend.propose([PutCertificate(failed)])
+    assert "and 1 more (certificate failed)" in await shell.run("service", "ls")
+    text = await shell.run("service", "update", "-d", "--label-add", "x=y", "web")
+    assert "Last failure: a.org: no such name" in text
+    after = shell.backend.snapshot()
+    events = [event.attributes for event in events_between(before, after, 0.0)]
+    told = {"name": "web", "certificate": "failed", "certificate.error": "a.org: no such name"}
+    assert told in events
+    issued = WebCertificate(("a.org", "b.org"), file=FileId("f"), credential=b"pem", expires_at=9.0)
+    await shell.backend.propose([PutCertificate(issued)])
+    (event,) = events_between(after, shell.backend.snapshot(), 0.0)
+    assert event.attributes == {"name": "web", "certificate": "issued"}
+    text = await shell.run("service", "ls", "--no-trunc")
+    assert "https://b.org, https://a.org\n" in text
+
+
+def _labels(shell: Shell) -> Mapping[str, str]:
+    (service,) = shell.backend.snapshot().services.values()
+    return service.spec.labels

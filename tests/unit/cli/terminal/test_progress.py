@@ -1,0 +1,106 @@
+"""How far a service is."""
+
+from __future__ import annotations
+
+import pytest
+
+from cluster.cli.terminal.progress import status_of
+from cluster.client.json_object import Document
+
+WEB = Document({"Spec": {"Mode": {"Replicated": {"Replicas": 2}}}})
+GLOBAL = Document({"Spec": {"Mode": {"Global": {}}}})
+UP = {"n1": "ready", "n2": "ready"}
+
+
+def task(
+    slot: int, state: str, *, at: int = 0, desired: str = "running", node: str = "n1", err: str = ""
+) -> Document:
+    return Document({
+        "Slot": slot, "NodeID": node, "CreatedAt": f"2026-01-01T00:00:{at:02d}Z",
+        "DesiredState": desired, "Status": {"State": state, "Err": err},
+    })  # fmt: skip
+
+
+def test_counts_running_tasks() -> None:
+    status = status_of(WEB, [task(1, "running"), task(2, "preparing")], UP)
+    assert (status.running, status.wanted, status.is_converged) == (1, 2, False)
+    assert status.slots == {"1": "running", "2": "preparing"}
+    assert status_of(WEB, [task(1, "running"), task(2, "running")], UP).is_converged
+
+
+def test_history_does_not_count() -> None:
+    tasks = [task(1, "running", desired="shutdown"), task(1, "starting", at=5), task(2, "running")]
+    assert not status_of(WEB, tasks, UP).is_converged
+
+
+def test_tasks_on_dead_nodes_do_not_count() -> None:
+    tasks = [task(1, "running"), task(2, "running", node="n2")]
+    assert not status_of(WEB, tasks, {"n1": "ready", "n2": "down"}).is_converged
+
+
+def test_errors_are_shown() -> None:
+    status = status_of(WEB, [task(1, "rejected", desired="shutdown", err="no such command")], UP)
+    assert status.slots == {"1": "no such command"}
+
+
+def test_global_services_want_what_was_scheduled() -> None:
+    assert not status_of(GLOBAL, [], UP).is_converged
+    tasks = [task(0, "running"), task(0, "starting", node="n2")]
+    status = status_of(GLOBAL, tasks, UP)
+    assert (status.running, status.wanted) == (1, 2)
+    assert status.slots == {"n1": "running", "n2": "starting"}
+
+
+def test_no_replicas_is_converged() -> None:
+    none = Document({"Spec": {"Mode": {"Replicated": {"Replicas": 0}}}})
+    assert status_of(none, [], UP).is_converged
+
+
+def restarting(condition: str, **policy: int) -> Document:
+    """Return a service of one replica with this restart policy."""
+    return Document({"Spec": {
+        "Mode": {"Replicated": {"Replicas": 1}},
+        "TaskTemplate": {"RestartPolicy": {"Condition": condition, **policy}},
+    }})  # fmt: skip
+
+
+DONE = [task(1, "complete", desired="shutdown")]
+HOUR_NS = 3600 * 10**9
+
+
+@pytest.mark.parametrize(
+    ("service", "is_done"),
+    [
+        (restarting("none"), True),
+        (restarting("on-failure"), True),
+        (restarting("any"), False),
+        (restarting("any", Delay=HOUR_NS), True),  # runs once an hour
+    ],
+)
+def test_what_runs_once_is_done_when_it_has_completed(service: Document, *, is_done: bool) -> None:
+    status = status_of(service, DONE, UP)
+    assert status.is_converged is is_done
+    assert status.slots == {"1": "complete"}
+    assert not status.failure
+
+
+def test_a_failed_task_that_no_other_follows_is_a_failure() -> None:
+    failed = [task(1, "failed", at=n, desired="shutdown", err="exit code 3") for n in range(2)]
+    assert status_of(restarting("none"), failed[:1], UP).failure == "exit code 3"
+    assert not status_of(restarting("on-failure"), failed, UP).failure
+    assert not status_of(restarting("on-failure", MaxAttempts=2), failed, UP).failure
+    assert status_of(restarting("on-failure", MaxAttempts=1), failed, UP).failure == "exit code 3"
+    follower = task(1, "running", at=9)
+    assert not status_of(restarting("on-failure", MaxAttempts=1), [*failed, follower], UP).failure
+
+
+def test_a_global_service_is_updated_on_every_node_that_runs_it() -> None:
+    old = [
+        task(0, "shutdown", desired="shutdown", node="n1"),
+        task(0, "running", node="n2"),
+        task(0, "running", desired="shutdown", node="n3"),
+        task(0, "running", node="n4"),
+    ]
+    nodes = {**UP, "n3": "ready", "n4": "down"}
+    status = status_of(GLOBAL, [task(0, "running", at=5)], nodes, old)
+    assert (status.running, status.wanted, status.is_converged) == (1, 3, False)

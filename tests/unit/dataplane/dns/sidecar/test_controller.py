@@ -1,0 +1,233 @@
+"""Real companions on the loopback: they outlive their daemon, and are replaced without a gap."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import socket
+import struct
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import dns.asyncquery
+import dns.message
+import pytest
+
+from dataplane.dns.server import Sockets, open_listening_sockets
+from dataplane.dns.sidecar.client import Client
+from dataplane.dns.sidecar.controller import LOG, Keeper
+from dataplane.plan import NodePlan
+from dataplane.sidecar.spawn import start_detached
+from tests.unit.dataplane.dns.test_zone import PLAN
+
+WAIT_S = 30.0
+
+
+class Node:
+    """Where a daemon keeps its companion; each sandbox has a port of its own on the loopback."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.ports: dict[str, int] = {}
+        self.gone: set[str] = set()
+
+    def open(self, sandbox_id: str) -> Sockets:
+        if sandbox_id in self.gone:
+            raise FileNotFoundError(sandbox_id)
+        udp, tcp = open_listening_sockets(("127.0.0.1", self.ports.get(sandbox_id, 0)))
+        self.ports[sandbox_id] = udp.getsockname()[1]
+        return udp, tcp
+
+    @asynccontextmanager
+    async def daemon(self, version: str = "one") -> AsyncGenerator[Keeper]:
+        """Run the daemon's part; in the end it goes as if killed, without a word."""
+        keeper = Keeper(self.directory, self.open, version=version)
+        async with asyncio.TaskGroup() as group:
+            running = group.create_task(keeper.run())
+            yield keeper
+            running.cancel()
+
+    def pids(self) -> set[int]:
+        """Return the running companions; the fixture puts the log's path in their arguments."""
+        log = bytes(self.directory / LOG)
+        return {int(entry.name) for entry in Path("/proc").glob("[0-9]*") if log in argv(entry)}
+
+    async def ask(self, sandbox: str, name: str = "web") -> str:
+        """Return the address of a name."""
+        query = dns.message.make_query(name, "A")
+        port = self.ports[sandbox]
+        answer = await dns.asyncquery.udp(query, "127.0.0.1", port=port, timeout=WAIT_S)
+        return answer.answer[0].to_text().rpartition(" ")[2]
+
+
+def argv(process: Path) -> list[bytes]:
+    try:
+        return (process / "cmdline").read_bytes().split(b"\0")
+    except OSError:
+        return []
+
+
+def target(link: Path) -> str:
+    try:
+        return str(link.readlink())
+    except OSError:
+        return ""
+
+
+async def wait_until(condition: Callable[[], bool]) -> None:
+    async with asyncio.timeout(WAIT_S):
+        while not condition():
+            await asyncio.sleep(0.01)
+
+
+async def apply(keeper: Keeper, plan: NodePlan) -> None:
+    await keeper.apply(plan)
+
+
+@pytest.fixture
+async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
+    start = partial(start_detached, arguments=[str(tmp_path / LOG)])
+    monkeypatch.setattr("dataplane.dns.sidecar.controller.start_detached", start)
+    made = Node(tmp_path)
+    yield made
+    for pid in made.pids():
+        os.kill(pid, signal.SIGKILL)
+
+
+async def test_names_outlive_the_daemon_and_the_next_one_goes_on(node: Node) -> None:
+    async with node.daemon() as keeper:
+        await apply(keeper, PLAN)
+        (first,) = node.pids()
+    assert await node.ask("in-red") == "10.0.0.2"
+    assert await node.ask("in-both") == "10.0.0.102"
+    assert os.getsid(first) != os.getsid(0)
+    assert target(Path(f"/proc/{first}/cwd")) == target(Path(f"/proc/{first}/root"))
+    async with node.daemon() as keeper:
+        node.gone = set(node.ports)  # the next daemon opens nothing
+        await apply(keeper, PLAN)
+        assert node.pids() == {first}
+        assert keeper.stats().sandboxes == 3
+        assert keeper.stats().answered == 2
+        await apply(keeper, NodePlan())
+        await wait_until(lambda: not node.pids())
+    assert [path.name for path in node.directory.iterdir()] == [LOG]
+
+
+async def test_a_companion_of_another_version_is_replaced_without_losing_a_question(
+    node: Node,
+) -> None:
+    async with node.daemon("one") as keeper:
+        await apply(keeper, PLAN)
+    old = node.pids()
+    asked = 0
+    enough = False
+
+    async def ask_on() -> None:
+        nonlocal asked
+        while not enough:
+            # One datagram each: what is lost is not asked again.
+            assert await node.ask("in-red") == "10.0.0.2"
+            asked += 1
+
+    async with asyncio.TaskGroup() as group:
+        for _ in range(4):
+            group.create_task(ask_on())
+        await wait_until(lambda: asked > 50)
+        async with node.daemon("two") as keeper:
+            await apply(keeper, PLAN)
+            await wait_until(lambda: not node.pids() & old)
+            replaced = asked
+            await wait_until(lambda: asked > replaced + 50)
+            assert len(node.pids()) == 1
+        enough = True
+
+
+async def test_what_a_restarted_daemon_remembers_replaces_no_names(node: Node) -> None:
+    remembered = replace(PLAN, networks=tuple(replace(n, names=()) for n in PLAN.networks))
+    async with node.daemon("one") as keeper:
+        await keeper.apply(remembered, is_early=True)
+        assert keeper.stats().sandboxes == 3, "nobody answers yet: it is better than nothing"
+        await apply(keeper, PLAN)
+    for version in ("one", "two"):
+        async with node.daemon(version) as keeper:
+            await keeper.apply(remembered, is_early=True)
+            assert await node.ask("in-red") == "10.0.0.2"
+
+
+async def test_one_that_was_killed_is_back_at_once(node: Node) -> None:
+    async with node.daemon() as keeper:
+        node.gone = {"alone"}
+        await apply(keeper, PLAN)
+        assert node.ports.keys() == {"in-red", "in-both"}, "one cannot be served, the others are"
+        (first,) = node.pids()
+        node.gone = set()
+        os.kill(first, signal.SIGKILL)
+        await wait_until(lambda: bool(node.pids() - {first}))
+        await apply(keeper, PLAN)  # returns when the round that has begun is over
+        assert await node.ask("in-red") == "10.0.0.2"
+        assert "alone" in node.ports
+
+
+async def test_one_that_hangs_is_killed(node: Node) -> None:
+    async with node.daemon() as keeper:
+        await apply(keeper, PLAN)
+    (hanging,) = node.pids()
+    os.kill(hanging, signal.SIGSTOP)
+    (path,) = node.directory.glob("*.sock")
+    client = Client(path, answer_s_max=0.05)
+    with pytest.raises(TimeoutError, match="killed it"):
+        await client.status()
+    client.close()
+    await wait_until(lambda: not node.pids())
+
+
+async def test_junk_on_its_socket_ends_only_the_connection(node: Node) -> None:
+    async with node.daemon() as keeper:
+        await apply(keeper, PLAN)
+    (path,) = node.directory.glob("*.sock")
+    assert path.stat().st_mode & 0o777 == 0o600
+    for junk in (b"{", b"[]", b'{"do": "names", "sandbox": ""}', struct.pack("64B", *range(64))):
+        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as stranger:
+            stranger.connect(str(path))
+            stranger.send(junk)
+            stranger.setblocking(False)
+            assert await asyncio.get_running_loop().sock_recv(stranger, 1) == b""
+    assert await node.ask("in-red") == "10.0.0.2"
+
+
+async def test_confined_process_forwards_to_the_resolvers_that_the_daemon_sends(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    loop, query = asyncio.get_running_loop(), dns.message.make_query("example.test", "A")
+    udp, tcp = open_listening_sockets(("127.0.0.1", 0))
+    udp.setblocking(False)
+
+    def read_resolvers(_: object) -> tuple[tuple[str, int], ...]:
+        return (udp.getsockname(),)
+
+    def respond(wire: bytes) -> dns.message.Message:
+        return dns.message.make_response(dns.message.from_wire(wire), recursion_available=True)
+
+    async def serve_tcp(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        wire = await reader.readexactly(int.from_bytes(await reader.readexactly(2)))
+        writer.write(respond(wire).to_wire(prepend_length=True))
+        writer.close()
+
+    async def serve_udp() -> None:
+        wire, source = await loop.sock_recvfrom(udp, 4096)
+        udp.sendto(respond(wire).to_wire(), source)
+
+    monkeypatch.setattr("dataplane.dns.resolv_conf.ResolvConf.read", read_resolvers)
+    with udp:
+        async with node.daemon() as keeper:
+            await apply(keeper, PLAN)
+        async with await asyncio.start_server(serve_tcp, sock=tcp), asyncio.TaskGroup() as group:
+            group.create_task(serve_udp())
+            for ask in (dns.asyncquery.udp, dns.asyncquery.tcp):
+                answer = await ask(query, "127.0.0.1", port=node.ports["in-red"], timeout=WAIT_S)
+                assert not answer.rcode()
+    assert not (node.directory / LOG).read_text()

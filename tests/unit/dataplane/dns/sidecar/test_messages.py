@@ -1,0 +1,48 @@
+"""What daemon and companion say to each other, and what must stay as it is for other versions."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from dataplane.dns.names import names_of
+from dataplane.dns.sidecar.messages import (
+    Do,
+    Request,
+    Status,
+    decode_names,
+    decode_request,
+    decode_status,
+    encode_names,
+    encode_request,
+    encode_status,
+)
+from tests.unit.dataplane.dns.test_zone import BLUE, PLAN, RED, address
+
+
+def test_everything_comes_back_as_it_was() -> None:
+    status = Status(frozenset({"a", "b"}), {"queries": 7})
+    assert decode_status(encode_status(status)) == status
+    for do in Do:
+        assert decode_request(encode_request(Request(do, "a"))) == Request(do, "a")
+    with pytest.raises(ValueError, match="dance"):
+        decode_request(b'{"do": "dance", "sandbox": ""}')
+
+
+def test_networks_that_are_known_are_not_sent_again() -> None:
+    alone = replace(PLAN.sandboxes[2], resolvers=(address(9),))
+    first = names_of(replace(PLAN, sandboxes=(PLAN.sandboxes[0], alone)), {})
+    whole = encode_names(first, {})
+    assert decode_names(whole, {}) == first
+    second = names_of(replace(PLAN, networks=(RED, replace(BLUE, names=()))), first.networks)
+    change = encode_names(second, first.networks)
+    assert b'"red": null' in change
+    assert decode_names(change, decode_names(whole, {}).networks) == second
+
+
+def test_how_a_companion_of_another_version_is_replaced() -> None:
+    assert encode_request(Request(Do.SOCKETS, "a")) == b'{"do": "sockets", "sandbox": "a"}'
+    assert encode_request(Request(Do.STATUS)) == b'{"do": "status", "sandbox": ""}'
+    assert encode_request(Request(Do.STOP)) == b'{"do": "stop", "sandbox": ""}'
+    assert decode_status(b'{"sandboxes": ["a"], "dns": {}}').sandboxes == {"a"}

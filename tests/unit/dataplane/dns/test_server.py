@@ -1,0 +1,307 @@
+"""The server over loopback sockets: plans, UDP, TCP, upstreams."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import replace
+from random import Random
+from typing import cast
+
+import dns.asyncquery
+import dns.flags
+import dns.message
+import dns.rcode
+import pytest
+
+from dataplane.dns.codec import Rcode
+from dataplane.dns.forwarder import Forwarder, Patience
+from dataplane.dns.names import names_of
+from dataplane.dns.server import DnsServer, open_listening_sockets
+from dataplane.plan import Name, NodePlan
+from tests.unit.dataplane.dns.test_zone import PLAN, RED, address
+from tests.unit.virtual_time import virtual
+
+LOOPBACK = ("127.0.0.1", 0)
+MANY = replace(
+    PLAN,
+    networks=(
+        replace(RED, names=(Name("tasks.web", tuple(address(n) for n in range(100))),)),
+        PLAN.networks[1],
+    ),
+)
+
+
+def fixed(*upstreams: tuple[str, int]) -> Callable[[], Sequence[tuple[str, int]]]:
+    return lambda: upstreams
+
+
+class Upstream(asyncio.DatagramProtocol):
+    """A resolver that answers what it is told to."""
+
+    def __init__(self, answer: Callable[[dns.message.Message], bytes | None]) -> None:
+        self.answer = answer
+        self.questions: list[str] = []
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast("asyncio.DatagramTransport", transport)
+
+    def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
+        message = dns.message.from_wire(data)
+        self.questions.append(message.question[0].name.to_text())
+        response = self.answer(message)
+        if response is not None:
+            self.transport.sendto(response, addr)
+
+
+def with_rcode(rcode: dns.rcode.Rcode) -> Callable[[dns.message.Message], bytes]:
+    def answer(message: dns.message.Message) -> bytes:
+        response = dns.message.make_response(message)
+        response.set_rcode(rcode)
+        return response.to_wire()
+
+    return answer
+
+
+def silence(_: dns.message.Message) -> None:
+    return None
+
+
+class Upstreams:
+    """Starts resolvers on the loopback."""
+
+    def __init__(self) -> None:
+        self._started: list[Upstream] = []
+
+    async def start(
+        self, answer: Callable[[dns.message.Message], bytes | None]
+    ) -> tuple[Upstream, tuple[str, int]]:
+        _, protocol = await asyncio.get_running_loop().create_datagram_endpoint(
+            lambda: Upstream(answer), local_addr=LOOPBACK
+        )
+        self._started.append(protocol)
+        return protocol, protocol.transport.get_extra_info("sockname")
+
+    def close(self) -> None:
+        for protocol in self._started:
+            protocol.transport.close()
+
+
+@pytest.fixture
+async def upstreams() -> AsyncIterator[Upstreams]:
+    upstreams = Upstreams()
+    yield upstreams
+    upstreams.close()
+    await asyncio.sleep(0)  # a transport closes its socket in the next turn
+
+
+@pytest.fixture
+async def server() -> AsyncIterator[DnsServer]:
+    server = DnsServer(fixed(), Random(1))
+    yield server
+    server.close()
+
+
+async def serve(server: DnsServer, plan: NodePlan) -> dict[str, int]:
+    """Serve all sandboxes of a plan, and return the loopback port of each."""
+    server.set_names(names_of(plan, {}))
+    ports: dict[str, int] = {}
+    for sandbox in plan.sandboxes:
+        udp, tcp = open_listening_sockets(LOOPBACK)
+        ports[sandbox.id] = udp.getsockname()[1]
+        await server.serve(sandbox.id, udp, tcp)
+    return ports
+
+
+async def udp(port: int, name: str, type_: str = "A") -> dns.message.Message:
+    query = dns.message.make_query(name, type_)
+    return await dns.asyncquery.udp(
+        query, "127.0.0.1", port=port, timeout=5, raise_on_truncation=False
+    )
+
+
+async def tcp(port: int, name: str) -> dns.message.Message:
+    query = dns.message.make_query(name, "A")
+    return await dns.asyncquery.tcp(query, "127.0.0.1", port=port, timeout=5)
+
+
+def count(message: dns.message.Message) -> int:
+    return sum(len(rrset) for rrset in message.answer)
+
+
+async def test_sandboxes_are_answered_from_the_plan(server: DnsServer) -> None:
+    ports = await serve(server, PLAN)
+    assert "10.0.0.2" in (await udp(ports["in-red"], "WEB")).answer[0].to_text()
+    assert "10.0.0.102" in (await udp(ports["in-both"], "web")).answer[0].to_text()
+    assert (await udp(ports["alone"], "web")).rcode() is dns.rcode.NXDOMAIN
+    assert server.stats().sandboxes == 3
+    assert server.stats().answered == 3
+
+
+async def test_names_are_swapped_and_sandboxes_without_any_are_closed(server: DnsServer) -> None:
+    ports = await serve(server, PLAN)
+    fewer = replace(MANY, sandboxes=(PLAN.sandboxes[0], PLAN.sandboxes[2]))
+    server.set_names(names_of(fewer, server.names.networks))
+    assert set(server.sandboxes) == {"in-red", "alone"}
+    assert (await udp(ports["in-red"], "web")).rcode() is dns.rcode.NXDOMAIN
+    with pytest.raises(ConnectionRefusedError):
+        await tcp(ports["in-both"], "web")
+
+
+async def test_what_does_not_fit_is_asked_again_over_tcp(server: DnsServer) -> None:
+    ports = await serve(server, MANY)
+    cut = await udp(ports["in-red"], "tasks.web")
+    assert cut.flags & dns.flags.TC
+    assert 0 < count(cut) < 100
+    assert count(await tcp(ports["in-red"], "tasks.web")) == 100
+
+
+async def test_junk_is_counted_and_ends_a_stream(server: DnsServer) -> None:
+    ports = await serve(server, PLAN)
+    port = ports["in-red"]
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
+        client.sendto(b"junk", ("127.0.0.1", port))
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    writer.write(b"\0\4junk")
+    assert await reader.read() == b""
+    writer.close()
+    assert count(await udp(port, "web")) == 1
+    assert server.stats().malformed == 2
+
+
+async def test_unknown_names_go_to_the_first_useful_upstream(upstreams: Upstreams) -> None:
+    refusing, first = await upstreams.start(with_rcode(dns.rcode.REFUSED))
+    knowing, second = await upstreams.start(with_rcode(dns.rcode.NXDOMAIN))
+    idle, third = await upstreams.start(silence)
+    server = DnsServer(fixed(first, second, third), Random(1))
+    ports = await serve(server, PLAN)
+    assert (await udp(ports["in-red"], "Example.com")).rcode() is dns.rcode.NXDOMAIN
+    assert refusing.questions == knowing.questions == ["Example.com."]
+    assert idle.questions == []
+    stats = server.stats()
+    assert (stats.forwarded, stats.upstream_failures, stats.in_flight) == (1, 1, 0)
+    server.close()
+
+
+async def test_a_sandbox_may_ask_resolvers_of_its_own(upstreams: Upstreams) -> None:
+    machines, first = await upstreams.start(with_rcode(dns.rcode.NXDOMAIN))
+    own, second = await upstreams.start(with_rcode(dns.rcode.NOERROR))
+    server = DnsServer(fixed(first), Random(1))
+    ports = await serve(server, PLAN)
+    names = names_of(PLAN, {})
+    views = {**names.views, "alone": replace(names.views["alone"], upstreams=(second,))}
+    server.set_names(replace(names, views=views))
+    assert (await udp(ports["alone"], "example.com")).rcode() is dns.rcode.NOERROR
+    assert (await udp(ports["in-red"], "example.com")).rcode() is dns.rcode.NXDOMAIN
+    server.set_names(names)
+    assert (await udp(ports["alone"], "example.com")).rcode() is dns.rcode.NXDOMAIN
+    assert (len(own.questions), len(machines.questions)) == (1, 2)
+    server.close()
+
+
+async def test_when_every_upstream_refuses_the_last_refusal_is_passed_on(
+    upstreams: Upstreams,
+) -> None:
+    _, refusing = await upstreams.start(with_rcode(dns.rcode.REFUSED))
+    _, failing = await upstreams.start(with_rcode(dns.rcode.SERVFAIL))
+    server = DnsServer(fixed(failing, refusing), Random(1))
+    ports = await serve(server, PLAN)
+    assert (await udp(ports["in-red"], "example.com")).rcode() is dns.rcode.REFUSED
+    server.close()
+
+
+async def test_upstreams_that_are_silent_or_not_there_are_passed_over(upstreams: Upstreams) -> None:
+    mute, silent = await upstreams.start(silence)
+    _, knowing = await upstreams.start(with_rcode(dns.rcode.NOERROR))
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as unused:
+        unused.bind(LOOPBACK)
+        nobody: tuple[str, int] = unused.getsockname()
+    answers: asyncio.Queue[object] = asyncio.Queue()
+    query = dns.message.make_query("example.com", "A").to_wire()
+    patience = Patience(turn_s=0.02)
+    forwarder = Forwarder(fixed(nobody, silent, knowing), Random(1), patience=patience)
+    forwarder.forward(query, answers.put_nowait)
+    response = await answers.get()
+    assert isinstance(response, bytes)
+    assert response[:2] == query[:2]
+    assert forwarder.failures == 2
+    assert forwarder.in_flight == 0
+    asked = len(mute.questions)
+    for _ in range(3):  # who was silent is not waited for any more
+        forwarder.forward(query, answers.put_nowait)
+        assert isinstance(await answers.get(), bytes)
+    assert len(mute.questions) == asked == 1
+    hopeless = Forwarder(fixed(nobody), Random(1))
+    hopeless.forward(query, answers.put_nowait)
+    assert await answers.get() is Rcode.SERVFAIL
+
+
+@virtual
+async def test_a_question_takes_only_so_long_and_the_next_one_less() -> None:
+    clock = asyncio.get_running_loop().time
+    answers: asyncio.Queue[object] = asyncio.Queue()
+    query = dns.message.make_query("example.com", "A").to_wire()
+    patience = Patience(timeout_s=0.5, turn_s=0.1, down_timeout_s=0.02)
+    with contextlib.ExitStack() as stack:
+        silent = [stack.enter_context(socket.create_server(LOOPBACK)) for _ in range(3)]
+        for listener in silent:  # takes questions over UDP as well, and never answers
+            udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+            stack.enter_context(udp).bind(listener.getsockname())
+        forwarder = Forwarder(
+            fixed(*(s.getsockname() for s in silent)), Random(1), patience=patience
+        )
+        for limit_s in (0.5, 0.02, 0.02):
+            begun = clock()
+            forwarder.forward(query, answers.put_nowait)
+            assert await answers.get() is Rcode.SERVFAIL
+            assert clock() - begun == pytest.approx(limit_s)
+        begun = clock()
+        assert await forwarder.forward_stream(query) is Rcode.SERVFAIL
+        assert clock() - begun == pytest.approx(0.02)
+    assert forwarder.in_flight == 0
+
+
+async def test_an_upstream_that_is_back_is_used_at_once(upstreams: Upstreams) -> None:
+    first, where = await upstreams.start(silence)
+    answers: asyncio.Queue[object] = asyncio.Queue()
+    query = dns.message.make_query("example.com", "A").to_wire()
+    patience = Patience(timeout_s=0.05, turn_s=0.01, down_timeout_s=5.0)
+    forwarder = Forwarder(fixed(where), Random(1), patience=patience)
+    forwarder.forward(query, answers.put_nowait)
+    assert await answers.get() is Rcode.SERVFAIL
+    first.answer = with_rcode(dns.rcode.NOERROR)
+    forwarder.forward(query, answers.put_nowait)
+    assert isinstance(await answers.get(), bytes)
+
+
+async def test_the_oldest_of_too_many_questions_is_given_up(upstreams: Upstreams) -> None:
+    _, silent = await upstreams.start(silence)
+    answers: list[tuple[int, object]] = []
+
+    def ask(number: int) -> None:
+        query = bytes([0, number]) + b"\1" + b"\0" * 20
+        forwarder.forward(query, lambda answer: answers.append((number, answer)))
+
+    forwarder = Forwarder(fixed(silent), Random(1), exchanges_max=2)
+    for number in range(4):
+        ask(number)
+        assert forwarder.in_flight <= 2
+    assert answers == [(0, Rcode.SERVFAIL), (1, Rcode.SERVFAIL)]
+    forwarder.close()
+    assert forwarder.in_flight == 0
+
+
+async def test_streams_are_forwarded_as_streams() -> None:
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        data = await reader.readexactly(int.from_bytes(await reader.readexactly(2)))
+        response = with_rcode(dns.rcode.NXDOMAIN)(dns.message.from_wire(data))
+        writer.write(len(response).to_bytes(2) + response)
+        writer.close()
+
+    async with await asyncio.start_server(answer, *LOOPBACK) as resolver:
+        server = DnsServer(fixed(resolver.sockets[0].getsockname()), Random(1))
+        ports = await serve(server, PLAN)
+        assert (await tcp(ports["in-red"], "x.org")).rcode() is dns.rcode.NXDOMAIN
+    server.close()

@@ -1,0 +1,137 @@
+"""A real edge process on the loopback, with replicas in the test and real TLS clients."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import ssl
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from ipaddress import IPv4Address, IPv4Network
+from pathlib import Path
+
+from dataplane.ingress.client import Edge
+from dataplane.ingress.routes import Credential, EdgeBackend, EdgePort, EdgeRoute
+from tests.unit.dataplane.ingress.authority import authority
+
+LOOPBACK = "127.0.0.1"
+Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+
+
+class Site:
+    """One edge with one port."""
+
+    def __init__(self, edge: Edge) -> None:
+        self.edge = edge
+        self.port = 0
+        self.balancers: tuple[IPv4Network, ...] = ()
+        self.proofs: tuple[str, ...] = ()
+        self._writers: list[asyncio.StreamWriter] = []
+
+    def apply(self, *routes: EdgeRoute, credentials: tuple[Credential, ...] = ()) -> None:
+        """Serve these routes."""
+        ordered = tuple(sorted(routes, key=lambda route: route.name))
+        if self.port:
+            self.edge.apply((self._port(ordered),), credentials, {})
+            return
+        with socket.create_server((LOOPBACK, 0), backlog=1024) as listener:
+            self.port = listener.getsockname()[1]
+            self.edge.apply((self._port(ordered),), credentials, {self.port: listener})
+
+    def _port(self, routes: tuple[EdgeRoute, ...]) -> EdgePort:
+        return EdgePort(self.port, routes, self.balancers, self.proofs)
+
+    async def connect(
+        self,
+        name: str = "app.test",
+        context: ssl.SSLContext | None = None,
+        source: str = LOOPBACK,
+    ) -> Streams:
+        """Connect as a TLS client."""
+        client = await asyncio.open_connection(
+            LOOPBACK,
+            self.port,
+            ssl=context or client_context(),
+            server_hostname=name,
+            local_addr=(source, 0),
+        )
+        self._writers.append(client[1])
+        return client
+
+    async def connect_plain(self) -> Streams:
+        """Connect without TLS."""
+        client = await asyncio.open_connection(LOOPBACK, self.port)
+        self._writers.append(client[1])
+        return client
+
+    async def close(self) -> None:
+        """Let all clients go."""
+        await _close(self._writers)
+
+    async def ask(self, request: bytes, name: str = "app.test") -> bytes:
+        """Return all that a new connection answers."""
+        reader, writer = await self.connect(name)
+        writer.write(request)
+        return await reader.read()
+
+    def failures(self, name: str = "") -> dict[str, int]:
+        """Return what went wrong, by reason."""
+        return dict(next(it.failures for it in self.edge.stats() if it.name == name))
+
+
+@asynccontextmanager
+async def running_site(directory: Path) -> AsyncGenerator[Site]:
+    """Run an edge."""
+    site = Site(Edge.start(directory))
+    try:
+        yield site
+    finally:
+        await site.close()
+        site.edge.stop()
+
+
+@asynccontextmanager
+async def replica(
+    serve: Serve, context: ssl.SSLContext | None = None
+) -> AsyncGenerator[EdgeBackend]:
+    """Run a replica."""
+    writers: list[asyncio.StreamWriter] = []
+
+    async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writers.append(writer)
+        with contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
+            await serve(reader, writer)
+        writer.close()
+
+    async with await asyncio.start_server(accept, LOOPBACK, ssl=context) as server:
+        yield EdgeBackend(IPv4Address(LOOPBACK), server.sockets[0].getsockname()[1])
+        await _close(writers)
+
+
+async def _close(writers: list[asyncio.StreamWriter]) -> None:
+    for writer in writers:
+        writer.close()
+        with contextlib.suppress(OSError):
+            await writer.wait_closed()
+
+
+def client_context(*, alpn: tuple[str, ...] = ()) -> ssl.SSLContext:
+    """Return what a client needs that trusts the tests' authority."""
+    context = ssl.create_default_context(cadata=authority().pem.decode())
+    if alpn:
+        context.set_alpn_protocols(list(alpn))
+    return context
+
+
+def answering(text: str) -> Serve:
+    """Return a web server that answers each request with `text` and the head it got."""
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        while True:
+            head = await reader.readuntil(b"\r\n\r\n")
+            body = text.encode() + b"\n" + head
+            writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
+
+    return serve

@@ -1,0 +1,171 @@
+"""A balancer in front, and replicas that want to know who asks: both by the PROXY protocol."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import ssl
+from collections.abc import AsyncGenerator
+from contextlib import ExitStack
+from ipaddress import IPv4Address, IPv4Network
+from pathlib import Path
+
+import pytest
+
+from dataplane.ingress.proxy_protocol import (
+    LOCAL_HEADER,
+    Ends,
+    read_proxy_header_untrusted,
+    write_proxy_header,
+)
+from dataplane.ingress.routes import EdgeBackend, EdgeRoute, Speech
+from tests.prerequisites import program, requires
+from tests.unit.dataplane.ingress.authority import authority
+from tests.unit.dataplane.ingress.site import (
+    LOOPBACK,
+    Site,
+    Streams,
+    answering,
+    client_context,
+    replica,
+    running_site,
+)
+
+APP = authority().issue("app.test")
+GET = b"GET / HTTP/1.1\r\nHost: app.test\r\n\r\n"
+HAPROXY = """
+defaults
+ timeout connect 5s
+ timeout client 5s
+ timeout server 5s
+listen behind
+ mode http
+ bind 127.0.0.1:{behind} accept-proxy
+ http-request return status 200 content-type text/plain lf-string "%[src] %[dst_port]"
+listen before
+ mode tcp
+ bind 127.0.0.1:{before}
+ server edge 127.0.0.1:{edge} {option}
+"""
+CLIENT = Ends("192.0.2.7", 50000, "198.51.100.1", 8443)
+
+
+@pytest.fixture
+async def site(tmp_path: Path) -> AsyncGenerator[Site]:
+    async with running_site(tmp_path) as running:
+        running.balancers = (IPv4Network("127.0.0.0/8"),)
+        yield running
+
+
+async def telling(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Send back the PROXY header, in hexadecimal, and what came after it."""
+    data = b""
+    while (header := read_proxy_header_untrusted(data)) is None:
+        data += await reader.read(1000)
+    data = data[header.size_bytes :] or await reader.read(1000)
+    body = f"{header.ends}\n".encode() + data
+    writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
+
+
+async def ask(site: Site, *pieces: bytes) -> bytes:
+    """Return what the name answers when these come before the TLS handshake."""
+    reader, writer = await site.connect_plain()
+    for piece in pieces:
+        writer.write(piece)
+        await asyncio.sleep(0.01)
+    await writer.start_tls(client_context(), server_hostname="app.test")
+    return await _exchange((reader, writer))
+
+
+async def _exchange(client: Streams) -> bytes:
+    client[1].write(GET)
+    head = await client[0].readuntil(b"\r\n\r\n")
+    return await client[0].readexactly(int(head.split(b"Content-Length: ")[1].split(b"\r")[0]))
+
+
+@pytest.mark.parametrize("version", [1, 2])
+async def test_replicas_know_the_client_of_a_balancer(site: Site, version: int) -> None:
+    async with replica(answering("one")) as one:
+        route = EdgeRoute("app.test", (one,), Speech.HTTP, APP.digest)
+        site.apply(route, credentials=(APP,))
+        header = write_proxy_header(version, CLIENT)
+        for pieces in ((header,), (header[:9], header[9:])):
+            body = await ask(site, *pieces)
+            assert b"\r\nX-Forwarded-For: 192.0.2.7\r\n" in body
+            assert b"\r\nX-Forwarded-Port: 8443\r\n" in body
+        assert b"\r\nX-Forwarded-For: 127.0.0.1\r\n" in await ask(site, LOCAL_HEADER)
+
+
+@pytest.mark.parametrize("version", [1, 2])
+@pytest.mark.parametrize("speech", [Speech.HTTP, Speech.BYTES])
+async def test_connections_to_replicas_begin_with_a_header(
+    site: Site, speech: Speech, version: int
+) -> None:
+    async with replica(telling) as one:
+        route = EdgeRoute("app.test", (one,), speech, APP.digest, version)
+        site.apply(route, credentials=(APP,))
+        ends, _, request = (await ask(site, write_proxy_header(2, CLIENT))).partition(b"\n")
+        assert ends.decode() == str(CLIENT)
+        assert request.startswith(GET[:16])
+        site.balancers = ()
+        site.apply(route, credentials=(APP,))
+        ends, _, _ = (await _exchange(await site.connect())).partition(b"\n")
+        assert f"client='{LOOPBACK}'" in ends.decode()
+        assert f"server_port={site.port})" in ends.decode()
+
+
+async def test_balancers_must_and_others_must_not(site: Site) -> None:
+    async with replica(answering("one")) as one:
+        route = EdgeRoute("app.test", (one,), Speech.HTTP, APP.digest)
+        site.apply(route, credentials=(APP,))
+        with pytest.raises(ssl.SSLError, match=r"(?i)decode.error"):
+            await site.connect()
+        site.balancers = (IPv4Network("192.0.2.0/24"),)
+        site.apply(route, credentials=(APP,))
+        assert await _exchange(await site.connect())
+        with pytest.raises((ssl.SSLError, ConnectionError)):
+            await ask(site, write_proxy_header(1, CLIENT))
+    assert site.failures() == {"proxy_header": 1, "malformed_hello": 1}
+
+
+async def test_redirects_behind_a_balancer(site: Site) -> None:
+    site.apply(EdgeRoute("", (), Speech.REDIRECT))
+    for header, status in ((write_proxy_header(1, CLIENT), b" 301 "), (b"", b" 400 ")):
+        reader, writer = await site.connect_plain()
+        writer.write(header + GET)
+        assert status in (await reader.read())[:20]
+
+
+@requires(program("haproxy"))
+@pytest.mark.parametrize(("version", "option"), [(1, "send-proxy-v2"), (2, "send-proxy")])
+async def test_haproxy_agrees_on_both_sides(
+    site: Site, tmp_path: Path, version: int, option: str
+) -> None:
+    with ExitStack() as free:
+        sockets = [free.enter_context(socket.create_server((LOOPBACK, 0))) for _ in range(2)]
+        before, behind = (int(one.getsockname()[1]) for one in sockets)
+    backend = EdgeBackend(IPv4Address(LOOPBACK), behind)
+    site.apply(
+        EdgeRoute("app.test", (backend,), Speech.BYTES, APP.digest, version), credentials=(APP,)
+    )
+    file = tmp_path / "haproxy.cfg"
+    file.write_text(HAPROXY.format(before=before, behind=behind, edge=site.port, option=option))
+    haproxy = await asyncio.create_subprocess_exec("haproxy", "-db", "-f", file)
+    try:
+        answer = b""
+        async with asyncio.timeout(10):
+            while not answer:
+                with contextlib.suppress(OSError):
+                    reader, writer = await asyncio.open_connection(
+                        LOOPBACK, before, local_addr=("127.0.0.9", 0),
+                        ssl=client_context(), server_hostname="app.test",
+                    )  # fmt: skip
+                    writer.write(GET)
+                    answer = await reader.readuntil(b"\r\n\r\n") + await reader.read(100)
+                    writer.close()
+                await asyncio.sleep(0.02)
+    finally:
+        haproxy.kill()
+        await haproxy.wait()
+    assert answer.endswith(f"\r\n\r\n127.0.0.9 {before}".encode())

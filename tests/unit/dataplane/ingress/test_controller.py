@@ -1,0 +1,73 @@
+"""The daemon's keeper of its edge."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from pathlib import Path
+
+import pytest
+
+from dataplane.ingress import client
+from dataplane.ingress.client import Edge
+from dataplane.ingress.controller import Keeper
+from dataplane.ingress.routes import EdgePort, EdgeRoute, Speech
+from dataplane.sidecar.spawn import kill, process_id, start_detached
+from tests.unit.dataplane.ingress.authority import authority
+from tests.unit.dataplane.ingress.site import LOOPBACK, Site, answering, replica
+from tests.unit.free_port import free_port
+
+APP = authority().issue("app.test")
+
+
+@pytest.fixture
+def port() -> int:
+    return free_port()
+
+
+async def test_an_edge_that_ends_is_replaced(
+    tmp_path: Path, port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dataplane.ingress.controller.LOOK_S", 0.01)
+    keeper = Keeper(tmp_path)
+    async with replica(answering("one")) as one, asyncio.TaskGroup() as group:
+        route = EdgeRoute("app.test", (one,), Speech.HTTP, "mine")
+        await keeper.apply((EdgePort(port, (route,)),), {"mine": APP}, None)
+        keeping = group.create_task(keeper.run())
+        first = process_id(tmp_path / client.SOCKET)
+        kill(tmp_path / client.SOCKET)
+        async with asyncio.timeout(10):
+            while not await keeper.stats() or process_id(tmp_path / client.SOCKET) == first:
+                await asyncio.sleep(0.01)
+        keeping.cancel()
+    with socket.create_connection((LOOPBACK, port)):
+        await keeper.apply((), {}, None)
+
+
+async def test_an_edge_of_another_version_is_replaced(tmp_path: Path, port: int) -> None:
+    program = Path(client.__file__).with_name("__main__.py")
+    start_detached(program, tmp_path / client.SOCKET, tmp_path / client.LOG, ["old"])
+    old = Edge.find(tmp_path)
+    assert old is not None
+    keeper = Keeper(tmp_path)
+    async with replica(answering("one")) as one:
+        ports = (EdgePort(port, (EdgeRoute("app.test", (one,), Speech.HTTP, "mine"),)),)
+        with socket.create_server((LOOPBACK, port)) as listener:
+            old.apply((EdgePort(port, ()),), (), {port: listener}, None)
+        old.close()
+        await keeper.apply(ports, {"mine": APP}, None)
+        new = Edge.find(tmp_path)
+        assert new is not None
+        assert new.is_current()
+        site = Site(new)
+        site.port = port
+        _, writer = await site.connect()
+        assert writer.get_extra_info("peercert")
+        await keeper.apply(ports, {"mine": APP}, None)
+        assert new.stats()[0].connections == 1
+        assert await keeper.stats() == new.stats()
+        await site.close()
+        new.close()
+        await keeper.apply((), {}, None)
+    assert Edge.find(tmp_path) is None
+    assert await keeper.stats() == ()

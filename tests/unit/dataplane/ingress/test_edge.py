@@ -1,0 +1,342 @@
+"""A real edge with real TLS clients: who is served, by whom, and what the others get."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from collections import Counter
+from collections.abc import AsyncGenerator
+from contextlib import ExitStack
+from ipaddress import IPv4Address
+from pathlib import Path
+
+import pytest
+
+from dataplane.ingress.acceptor import ADDRESS_GREETINGS_MAX
+from dataplane.ingress.client import LOG, Edge
+from dataplane.ingress.responses import CHALLENGE_PATH
+from dataplane.ingress.routes import Credential, EdgeBackend, EdgePort, EdgeRoute, Speech
+from tests.unit.dataplane.ingress.authority import authority
+from tests.unit.dataplane.ingress.site import (
+    LOOPBACK,
+    Site,
+    Streams,
+    answering,
+    client_context,
+    replica,
+    running_site,
+)
+
+GET = b"GET / HTTP/1.1\r\nHost: app.test\r\n\r\n"
+APP = authority().issue("app.test")
+NOBODY = EdgeBackend(IPv4Address(LOOPBACK), 1)
+"""Refuses connections."""
+
+
+@pytest.fixture
+async def site(tmp_path: Path) -> AsyncGenerator[Site]:
+    async with running_site(tmp_path) as running:
+        yield running
+    assert not (tmp_path / LOG).read_text()
+
+
+async def ask(client: Streams, request: bytes = GET) -> bytes:
+    """Return the body that a web server answers."""
+    reader, writer = client
+    writer.write(request)
+    head = await reader.readuntil(b"\r\n\r\n")
+    return await reader.readexactly(int(head.split(b"Content-Length: ")[1].split(b"\r\n")[0]))
+
+
+def get(host: str, target: str = "/") -> bytes:
+    return f"GET {target} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode()
+
+
+def web(*backends: EdgeBackend, name: str = "app.test") -> EdgeRoute:
+    return EdgeRoute(name, tuple(sorted(backends)), Speech.HTTP, APP.digest)
+
+
+async def test_replicas_serve_in_turn_and_know_the_client(site: Site) -> None:
+    async with replica(answering("one")) as one, replica(answering("two")) as two:
+        site.apply(web(one, two), credentials=(APP,))
+        bodies = [await ask(await site.connect()) for _ in range(6)]
+        assert Counter(body.split(b"\n")[0] for body in bodies) == {b"one": 3, b"two": 3}
+        assert b"\r\nX-Forwarded-For: 127.0.0.1\r\n" in bodies[0]
+        client = await site.connect()
+        assert len({(await ask(client)).split(b"\n")[0] for _ in range(3)}) == 1
+    (counted,) = site.edge.stats()
+    assert (counted.connections, counted.requests, counted.failures) == (7, 9, {})
+
+
+async def test_the_edge_outlives_its_daemon(site: Site, tmp_path: Path) -> None:
+    async with replica(answering("one")) as one:
+        site.apply(web(one), credentials=(APP,))
+        client = await site.connect()
+        site.edge.close()
+        found = Edge.find(tmp_path)
+        assert found is not None
+        site.edge = found
+        assert found.ports() == {site.port}
+        assert await ask(client)
+        found.apply((), (), {})
+        assert not found.ports()
+        with pytest.raises(ConnectionError):
+            await site.connect()
+        assert await ask(client)  # it goes on
+
+
+async def test_the_next_edge_takes_over_without_a_gap(site: Site, tmp_path: Path) -> None:
+    async with replica(answering("one")) as one:
+        site.apply(web(one), credentials=(APP,))
+        old = await site.connect()
+        assert site.edge.is_current()
+        listeners = site.edge.retire()
+        async with asyncio.TaskGroup() as group:
+            waiting = group.create_task(site.connect())
+            await asyncio.sleep(0.01)
+            site.edge = Edge.start(tmp_path)
+            with listeners[site.port]:
+                site.edge.apply((EdgePort(site.port, (web(one),)),), (APP,), listeners)
+        assert await ask(waiting.result())
+        assert await ask(old)
+
+
+async def test_a_retired_edge_serves_a_client_that_had_only_connected(
+    site: Site, tmp_path: Path
+) -> None:
+    async with replica(answering("one")) as one:
+        site.apply(web(one), credentials=(APP,))
+        reader, writer = await site.connect_plain()
+        assert await ask(await site.connect())  # so the one before it was accepted, too
+        site.edge.retire()[site.port].close()
+        site.edge = Edge.start(tmp_path)
+        await writer.start_tls(client_context(), server_hostname="app.test")
+        assert await ask((reader, writer))
+
+
+async def test_new_certificates_and_replicas_drop_no_connection(site: Site) -> None:
+    async with replica(answering("one")) as one, replica(answering("two")) as two:
+        site.apply(web(one), credentials=(APP,))
+        old = await site.connect()
+        renewed = authority().issue("app.test")
+        route = EdgeRoute("app.test", (two,), Speech.HTTP, renewed.digest)
+        site.apply(route, credentials=(renewed,))
+        new = await site.connect()
+        assert (await ask(old)).startswith(b"one")
+        assert (await ask(new)).startswith(b"two")
+        assert _serial(old) != _serial(new)
+
+
+def _serial(client: Streams) -> object:
+    return client[1].get_extra_info("peercert")["serialNumber"]
+
+
+async def test_failing_replicas_are_passed_over(site: Site) -> None:
+    async with replica(answering("one")) as one, replica(answering("two")) as two:
+        site.apply(web(one, two, NOBODY), credentials=(APP,))
+        bodies = [await ask(await site.connect()) for _ in range(20)]
+    assert len(bodies) == 20
+    assert site.failures("app.test") == {"passed_over": 1}
+
+
+async def test_clients_without_a_replica_are_told(site: Site) -> None:
+    site.apply(web(NOBODY), EdgeRoute("*.test", (), Speech.BYTES, APP.digest), credentials=(APP,))
+    answer = await site.ask(GET)
+    assert answer.startswith(b"HTTP/1.1 503 ")
+    assert b"\r\nProxy-Status: hivewire; error=connection_refused\r\n" in answer
+    context = client_context()
+    context.check_hostname = False
+    reader, _ = await site.connect("b.test", context)
+    with pytest.raises(ConnectionResetError):
+        await reader.read()
+    assert site.failures("app.test") == {"passed_over": 1, "connection_refused": 1}
+    assert site.failures("*.test") == {"no_replica": 1}
+
+
+async def test_names_choose_certificate_and_route(site: Site) -> None:
+    any_name = authority().issue("*.app.test", "other.test")
+    async with replica(answering("one")) as one, replica(answering("two")) as two:
+        wild = EdgeRoute("*.app.test", (two,), Speech.HTTP, any_name.digest)
+        site.apply(web(one), wild, credentials=(APP, any_name))
+        assert (await ask(await site.connect("app.test"))).startswith(b"one")
+        assert (await ask(await site.connect("b.app.test"), get("b.app.test"))).startswith(b"two")
+        with pytest.raises(ssl.SSLError, match=r"(?i)unrecognized.name"):
+            await site.connect("other.test")
+    assert site.failures() == {"unknown_name": 1}
+
+
+async def test_client_certificates_are_demanded(site: Site, tmp_path: Path) -> None:
+    closed = authority().issue("closed.test", client_ca=authority("staff").pem)
+    async with replica(answering("one")) as one:
+        route = EdgeRoute("closed.test", (one,), Speech.HTTP, closed.digest)
+        site.apply(web(one), route, credentials=(APP, closed))
+        assert await ask(await site.connect())
+        for context in (client_context(), _with_certificate("test", tmp_path)):
+            with pytest.raises((ssl.SSLError, ConnectionError)):
+                await ask(await site.connect("closed.test", context))
+        staff = await site.connect("closed.test", _with_certificate("staff", tmp_path))
+        assert await ask(staff, get("closed.test"))
+    assert site.failures("closed.test") == {"handshake": 2}
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "survives"),
+    [("", "staff", False), ("staff", "test", False), ("staff", "test staff", True)],
+)
+async def test_connection_is_closed_unless_new_client_ca_verified_it(
+    site: Site, tmp_path: Path, before: str, after: str, *, survives: bool
+) -> None:
+    def require(issuers: str) -> None:
+        bundle = b"".join(authority(name).pem for name in issuers.split())
+        pair = authority().issue("app.test", client_ca=bundle)
+        site.apply(EdgeRoute("app.test", (one,), Speech.HTTP, pair.digest), credentials=(pair,))
+
+    async with replica(answering("one")) as one:
+        require(before)
+        client = await site.connect(context=_with_certificate("staff", tmp_path))
+        assert await ask(client)
+        require(after)
+        if survives:
+            assert await ask(client)
+        else:
+            with pytest.raises((asyncio.IncompleteReadError, ConnectionError)):
+                await ask(client)
+
+
+def _with_certificate(issuer: str, directory: Path) -> ssl.SSLContext:
+    credential = authority(issuer).issue("me")
+    file = directory / issuer
+    file.write_bytes(credential.key + credential.chain)
+    context = client_context()
+    context.load_cert_chain(file)
+    return context
+
+
+async def test_tls_passes_by_name(site: Site, tmp_path: Path) -> None:
+    file = tmp_path / "own"
+    own = authority().issue("own.test")
+    file.write_bytes(own.key + own.chain)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(file)
+    async with replica(answering("own"), context) as backend:
+        site.apply(EdgeRoute("own.test", (backend,), Speech.BYTES))
+        body = await ask(await site.connect("own.test"))
+    assert body == b"own\n" + GET
+
+
+async def test_http2_is_agreed_on_where_the_replica_speaks_it(site: Site) -> None:
+    async with replica(answering("one")) as one:
+        site.apply(EdgeRoute("", (one,), Speech.H2, APP.digest), web(one), credentials=(APP,))
+        for name, offered, agreed in (
+            ("app.test", ("h2", "http/1.1"), "http/1.1"),
+            ("other.test", ("h2", "http/1.1"), "h2"),
+        ):
+            context = client_context(alpn=offered)
+            context.check_hostname = False
+            _, writer = await site.connect(name, context)
+            assert writer.get_extra_info("ssl_object").selected_alpn_protocol() == agreed
+        with pytest.raises(ssl.SSLError, match=r"(?i)no.application.protocol"):
+            await site.connect("other.test", client_context(alpn=("http/1.1",)))
+
+
+@pytest.mark.parametrize(
+    ("request_", "status", "location"),
+    [
+        (b"GET /a?b HTTP/1.1\r\nHost: App.test:80\r\n\r\n", 301, b"https://app.test/a?b"),
+        (
+            b"POST / HTTP/1.1\r\nHost: app.test\r\nContent-Length: 9\r\n\r\n",
+            308,
+            b"https://app.test/",
+        ),
+        (b"GET / HTTP/1.1\r\nHost: other.test\r\n\r\n", 404, None),
+        (b"GET / HTTP/1.1\r\n\r\n", 400, None),
+    ],
+)
+async def test_requests_without_tls_are_sent_to_https(
+    site: Site, request_: bytes, status: int, location: bytes | None
+) -> None:
+    site.apply(EdgeRoute("app.test", (), Speech.REDIRECT))
+    reader, writer = await site.connect_plain()
+    writer.write(request_[:20])
+    await asyncio.sleep(0.01)
+    writer.write(request_[20:])
+    answer = await reader.read()
+    assert answer.startswith(b"HTTP/1.1 %d " % status)
+    assert location is None or b"\r\nLocation: " + location + b"\r\n" in answer
+
+
+async def test_authorities_get_their_proof_without_tls(site: Site) -> None:
+    site.proofs = ("token.print",)
+    site.apply(EdgeRoute("", (), Speech.REDIRECT))
+    for token, expected in (("token", b"\r\n\r\ntoken.print"), ("other", b" 301 ")):
+        reader, writer = await site.connect_plain()
+        path = f"{CHALLENGE_PATH}{token}"
+        writer.write(f"GET {path} HTTP/1.1\r\nHost: a.test\r\n\r\n".encode())
+        assert expected in await reader.read()
+
+
+async def test_malformed_requests_are_answered(site: Site) -> None:
+    async with replica(answering("one")) as one:
+        site.apply(web(one), credentials=(APP,))
+        assert (await site.ask(b"GET / HTTP/1.1\nHost: a\r\n\r\n")).startswith(b"HTTP/1.1 400 ")
+        assert await ask(await site.connect())
+    assert site.failures("app.test") == {"malformed_request": 1}
+
+
+async def test_request_is_rejected_when_host_is_not_the_services(site: Site) -> None:
+    async with replica(answering("one")) as one:
+        other = web(NOBODY, name="other.app.test")
+        site.apply(web(one), web(one, name="*.app.test"), other, credentials=(APP,))
+        for request, status in (
+            (get("APP.test.:8443"), 200),
+            (get("www.app.test"), 200),
+            (get("app.test", "https://app.test/x"), 200),
+            (get("evil.example"), 421),
+            (get("other.app.test"), 421),
+            (get("app.test", "HTTP://evil.example/"), 421),
+            (get("app.test", "https://app.test@evil.example/"), 400),
+            (get("app.test", "ftp://evil.example/"), 400),
+            (get("app.test:evil.example"), 400),
+            (get("evil#.app.test"), 400),
+        ):
+            reader, writer = client = await site.connect()
+            assert await ask(client)
+            writer.write(request)
+            assert (await reader.readline()).startswith(b"HTTP/1.1 %d " % status), request
+    assert site.failures("app.test") == {"misdirected_request": 3, "malformed_request": 4}
+
+
+async def test_key_and_certificates_may_be_in_one(site: Site) -> None:
+    both = APP.key + APP.chain
+    credential = Credential(both, both)
+    async with replica(answering("one")) as one:
+        route = EdgeRoute("app.test", (one,), Speech.HTTP, credential.digest)
+        site.apply(route, credentials=(credential,))
+        assert await ask(await site.connect())
+
+
+async def test_a_useless_credential_costs_only_its_name(site: Site) -> None:
+    broken = authority().issue("broken.test")
+    mixed = Credential(broken.chain, APP.key)
+    async with replica(answering("one")) as one:
+        route = EdgeRoute("broken.test", (one,), Speech.HTTP, mixed.digest)
+        site.apply(web(one), route, credentials=(APP, mixed))
+        for _ in range(2):
+            with pytest.raises(ssl.SSLError, match=r"(?i)internal.error"):
+                await site.connect("broken.test")
+        assert await ask(await site.connect())
+    assert site.failures("broken.test") == {"credential": 2}
+
+
+async def test_one_address_cannot_keep_the_others_out(site: Site) -> None:
+    async with replica(answering("one")) as one:
+        site.apply(web(one), credentials=(APP,))
+        with ExitStack() as silent:
+            for _ in range(ADDRESS_GREETINGS_MAX):
+                silent.enter_context(socket.create_connection((LOOPBACK, site.port)))
+            with pytest.raises(ConnectionError):
+                await site.connect()
+            assert site.failures() == {"too_many_of_address": 1}
+            assert await ask(await site.connect(source="127.0.0.2"))
+        assert await ask(await site.connect())

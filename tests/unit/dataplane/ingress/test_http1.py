@@ -1,0 +1,182 @@
+"""Editing request heads: what a replica gets, however the bytes are cut."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from dataplane.ingress.http1 import HEAD_BYTES_MAX, Heads, MalformedRequest
+
+SET = (
+    b"X-Forwarded-For: 192.0.2.7\r\nX-Forwarded-Proto: https\r\nX-Forwarded-Port: 443\r\n"
+    b'Forwarded: for=192.0.2.7;proto=https;host="a.test"\r\nX-Forwarded-Host: a.test\r\n'
+)
+GET = b"GET /x?y HTTP/1.1\r\nHost: a.test\r\nAccept: */*\r\n\r\n"
+POST = b"POST / HTTP/1.1\r\nHost: a.test\r\nContent-Length: 5\r\n\r\nGET /"
+CHUNKED = (
+    b"PUT / HTTP/1.1\r\nhost: a.test\r\nTransfer-Encoding: chunked\r\n\r\n"
+    b"5;x=y\r\nGET /\r\nA\r\n\r\n\r\n\r\n\r\n\r\n\r\n0\r\nDigest: x\r\n\r\n"
+)
+UPGRADE = b"GET /ws HTTP/1.1\r\nHost: a.test\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n"
+
+
+def heads() -> Heads:
+    return Heads("192.0.2.7", 443, lambda _: True)
+
+
+def edited(request: bytes) -> bytes:
+    """Return a sound request as a replica should get it."""
+    line_end = request.index(b"\n") + 1
+    return request[:line_end] + SET + request[line_end:]
+
+
+def test_says_who_asks_in_every_request() -> None:
+    requests = GET, POST, CHUNKED, GET
+    sent = b"".join(requests)
+    expected = b"".join(map(edited, requests))
+    assert heads().feed_untrusted(sent) == expected
+    for size in (1, 2, 3, 7, 50):
+        editor = heads()
+        parts = [sent[at : at + size] for at in range(0, len(sent), size)]
+        assert b"".join(map(editor.feed_untrusted, parts)) == expected
+        assert editor.requests == len(requests)
+        assert not editor.is_partial
+
+
+def test_removes_what_clients_claim() -> None:
+    claims = (
+        b"X-Forwarded-For: 10.0.0.1\r\nx-forwarded-proto: http\r\nX_Forwarded_For: 10.0.0.1\r\n"
+        b"X-Real-IP: 10.0.0.1\r\nForwarded: for=10.0.0.1\r\nX-FORWARDED-Client-Cert: x\r\n"
+        b"Upgrade: h2c\r\n"
+    )
+    assert heads().feed_untrusted(GET[:-2] + claims + b"\r\n") == edited(GET)
+
+
+@pytest.mark.parametrize(
+    "name", [b"X.Forwarded.For", b"x~real+ip", b"Transfer_Encoding", b"Content.Length"]
+)
+def test_reserved_field_is_removed_with_any_punctuation(name: bytes) -> None:
+    assert heads().feed_untrusted(GET[:-2] + name + b": 1\r\n\r\n") == edited(GET)
+
+
+@pytest.mark.parametrize("name", [b"X-Forwarded-For", b"X.Real.IP", b"Host", b"Content-Length"])
+def test_reserved_field_is_removed_from_trailers(name: bytes) -> None:
+    assert heads().feed_untrusted(CHUNKED[:-2] + name + b": 1\r\n\r\n") == edited(CHUNKED)
+
+
+def test_names_ipv6_clients_as_the_standards_want() -> None:
+    passed = Heads("2001:db8::1", 443, lambda _: True).feed_untrusted(GET)
+    assert b"X-Forwarded-For: 2001:db8::1\r\n" in passed
+    assert b'Forwarded: for="[2001:db8::1]";' in passed
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        b"GET /\r\n\r\n",
+        b"GET / HTTP/2.0\r\n\r\n",
+        b"CONNECT a.test:443 HTTP/1.1\r\n\r\n",
+        b"GET / HTTP/1.1\r\nHost : a.test\r\n\r\n",
+        b"GET / HTTP/1.1\r\nHost: a.test\r\n b\r\n\r\n",
+        b"GET / HTTP/1.1\r\nHost: a.test\nX: y\r\n\r\n",
+        b"GET / HTTP/1.1\r\nHost: a.test\rX: y\r\n\r\n",
+        b"GET / HTTP/1.1\r\nHost: a.test\0\r\n\r\n",
+        b"GET / HTTP/1.1\r\nHost: a.test\r\nHost: a.test\r\n\r\n",
+        b'GET / HTTP/1.1\r\nHost: a";for=x\r\n\r\n',
+        b"GET / HTTP/1.1\r\nConnection: X-Forwarded-For\r\n\r\n",
+        b"GET / HTTP/1.1\r\nConnection: close\r\nConnection: x-forwarded-for\r\n\r\n",
+        b"GET / HTTP/1.1\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n",
+        b"GET / HTTP/1.1\r\nContent-Length: +1\r\n\r\n",
+        b"GET / HTTP/1.1\r\nContent-Length: \xb2\r\n\r\n",
+        b"GET / HTTP/1.1\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n",
+        b"GET / HTTP/1.1\r\nTransfer-Encoding: gzip, chunked\r\n\r\n",
+        b"GET / HTTP/1.0\r\nTransfer-Encoding: chunked\r\n\r\n",
+        b"PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n0x1\r\n",
+        b"PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n1\nG",
+        b"PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nGET /\r\n",
+        b"PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\nX: y\n\r\n",
+        b"GET /" + b"x" * HEAD_BYTES_MAX,
+        b"GET / HTTP/1.1\r\nCookie: " + b"x" * HEAD_BYTES_MAX + b"\r\n\r\n",
+    ],
+)
+def test_refuses_what_others_may_read_differently(request_: bytes) -> None:
+    with pytest.raises(MalformedRequest):
+        heads().feed_untrusted(request_)
+
+
+def test_other_protocols_pass_once_the_replica_agrees() -> None:
+    editor = heads()
+    assert editor.feed_untrusted(UPGRADE + b"early") == edited(UPGRADE)
+    assert editor.awaits_answer
+    for part in (b"HTTP/1.", b"1 101", b" Switching"):
+        editor.read_answer(part)
+    assert editor.feed_untrusted(b"\x81\x00") == b"early\x81\x00"
+
+
+def test_a_declined_upgrade_leaves_later_requests_edited() -> None:
+    editor = heads()
+    assert editor.feed_untrusted(UPGRADE + GET) == edited(UPGRADE)
+    editor.read_answer(b"HTTP/1.1 200 OK")
+    assert not editor.awaits_answer
+    assert editor.feed_untrusted(b"") == edited(GET)
+
+
+def test_a_later_upgrade_waits_for_a_connection_of_its_own() -> None:
+    editor = heads()
+    assert editor.feed_untrusted(GET + UPGRADE) == edited(GET)
+    assert editor.needs_connection
+    editor.reconnected()
+    assert editor.feed_untrusted(b"") == edited(UPGRADE)
+
+
+def feed_all(editor: Heads, data: bytes) -> bytes:
+    passed = editor.feed_untrusted(data)
+    while editor.has_backlog:
+        passed += editor.feed_untrusted(b"")
+    return passed
+
+
+def test_tiny_chunks_are_parsed_in_bounded_steps() -> None:
+    request = CHUNKED.replace(b"5;x", b"1\r\nx\r\n" * 10_000 + b"5;x")
+    editor = heads()
+    first = editor.feed_untrusted(request)
+    assert len(first) < 2000
+    assert first + feed_all(editor, b"") == edited(request)
+
+
+def test_empty_lines_are_bounded_per_request() -> None:
+    assert heads().feed_untrusted((b"\r\n" + GET) * 10) == edited(GET) * 10
+    with pytest.raises(MalformedRequest):
+        heads().feed_untrusted(b"\r\n" * 10)
+
+
+def test_trailers_are_bounded_in_total() -> None:
+    with pytest.raises(MalformedRequest):
+        heads().feed_untrusted(CHUNKED[:-2] + b"X: %b\r\n" % (b"x" * 1000) * 40)
+
+
+def check_any_cut(data: bytes, rng: Random) -> None:
+    """Hold an editor to it: the same bytes in other pieces give the same requests."""
+    whole, pieces = heads(), heads()
+    try:
+        expected = feed_all(whole, data)
+    except MalformedRequest:
+        expected = None
+    passed, at = b"", 0
+    try:
+        while at < len(data):
+            size = rng.randint(1, 1 + len(data) // 3)
+            passed += feed_all(pieces, data[at : at + size])
+            at += size
+    except MalformedRequest:
+        assert expected is None
+    else:
+        assert passed == expected
+
+
+def test_any_cut_gives_the_same() -> None:
+    rng = Random(1)
+    for data in (GET + POST + CHUNKED + GET, UPGRADE + GET, GET + UPGRADE):
+        for _ in range(300):
+            check_any_cut(data, rng)

@@ -1,0 +1,70 @@
+"""Decrypted requests never follow a route that was installed for encrypted connections."""
+
+from __future__ import annotations
+
+import select
+import socket
+import ssl
+from collections.abc import Generator
+from contextlib import ExitStack, suppress
+from ipaddress import IPv4Address
+
+import pytest
+
+from dataplane.ingress.routes import EdgeBackend, EdgePort, EdgeRoute, Speech
+from tests.unit.dataplane.ingress.site import LOOPBACK, client_context
+from tests.unit.dataplane.ingress.stepped import SteppedProxy
+
+REQUEST = b"GET / HTTP/1.1\r\nHost: app.test\r\n\r\n"
+UPGRADE = REQUEST[:-2] + b"Connection: upgrade\r\nUpgrade: websocket\r\n\r\n"
+
+
+@pytest.fixture
+def rig() -> Generator[SteppedProxy]:
+    with ExitStack() as stack:
+        made = SteppedProxy(stack)
+        made.serve(Speech.HTTP)
+        yield made
+
+
+def drain(rig: SteppedProxy, names: tuple[str, ...] = ("app.test", "other.test")) -> socket.socket:
+    """Replace all routes with ones that forward, and return the listener of the other node."""
+    node = rig.stack.enter_context(socket.create_server((LOOPBACK, 0)))
+    backend = EdgeBackend(IPv4Address(LOOPBACK), node.getsockname()[1])
+    routes = tuple(EdgeRoute(name, (backend,), Speech.FORWARD) for name in names)
+    rig.proxy.apply([EdgePort(port, routes) for port in rig.proxy.ports], [], {})
+    return node
+
+
+def test_handshake_in_progress_reaches_the_task_after_a_drain(rig: SteppedProxy) -> None:
+    client = client_context().wrap_socket(
+        rig.dial(), server_hostname="app.test", do_handshake_on_connect=False
+    )
+    with suppress(ssl.SSLWantReadError):
+        rig.stack.enter_context(client).do_handshake()
+    rig.until(lambda: socket.socket.recv(client, 1, socket.MSG_PEEK))
+    node = drain(rig)
+    rig.until(client.do_handshake)
+    client.send(REQUEST)
+    assert b"x-forwarded-for" in rig.receive(rig.accept()).lower()
+    assert not select.select([node], [], [], 0)[0]
+
+
+@pytest.mark.parametrize("names", [("app.test",), ()], ids=["drained", "removed"])
+def test_upgrade_closes_a_connection_whose_route_is_gone(
+    rig: SteppedProxy, names: tuple[str, ...]
+) -> None:
+    client, task = rig.connect()
+    node = drain(rig, names)
+    rig.transfer(client, task, REQUEST)
+    client.send(UPGRADE)
+    assert rig.receive(client) == b""
+    assert not select.select([node], [], [], 0)[0]
+
+
+def test_foreign_host_is_rejected_after_a_drain(rig: SteppedProxy) -> None:
+    client, _ = rig.connect()
+    drain(rig)
+    client.send(REQUEST.replace(b"app", b"other"))
+    assert b" 421 " in rig.receive(client)
+    assert sum(route.connections for route in rig.proxy.stats()) == 1

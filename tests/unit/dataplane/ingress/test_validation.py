@@ -1,0 +1,49 @@
+"""An authority that validates a name gets the proof; everybody else gets the site."""
+
+from __future__ import annotations
+
+import socket
+import ssl
+from contextlib import closing
+from pathlib import Path
+
+from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.x509 import load_pem_x509_certificate
+
+from dataplane.ingress.client import Edge
+from dataplane.ingress.routes import Credential, EdgePort, EdgeRoute, Speech
+from tests.unit.dataplane.ingress.authority import authority
+
+NAME = "app.test"
+
+
+def certificate_at(port: int, *protocols: str) -> tuple[bytes | None, str | None]:
+    """Return what a client is shown that speaks these, and what it agreed on."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.set_alpn_protocols([*protocols])
+    with (
+        socket.create_connection(("127.0.0.1", port), timeout=5) as plain,
+        context.wrap_socket(plain, server_hostname=NAME) as client,
+    ):
+        return client.getpeercert(binary_form=True), client.selected_alpn_protocol()
+
+
+def test_a_challenge_is_answered_beside_the_site(tmp_path: Path) -> None:
+    site, proof = (authority().issue(NAME) for _ in range(2))
+    routes = (
+        EdgeRoute(f"acme-tls/1 {NAME}", (), Speech.ACME, proof.digest),
+        EdgeRoute(NAME, (), Speech.HTTP, site.digest),
+    )
+    with closing(Edge.start(tmp_path)) as edge, socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+        try:
+            edge.apply((EdgePort(port, routes),), (site, proof), {port: listener})
+            assert certificate_at(port, "acme-tls/1") == (der(proof), "acme-tls/1")
+            assert certificate_at(port, "h2", "http/1.1") == (der(site), "http/1.1")
+        finally:
+            edge.stop()
+
+
+def der(credential: Credential) -> bytes:
+    return load_pem_x509_certificate(credential.chain).public_bytes(Encoding.DER)

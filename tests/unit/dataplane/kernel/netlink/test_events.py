@@ -1,0 +1,65 @@
+"""Which notifications of the kernel concern us; they have the form of the requests."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from ipaddress import IPv4Address, IPv4Network
+
+from dataplane.kernel.names import ROUTE_TABLE
+from dataplane.kernel.netlink import rtnetlink as rt
+from dataplane.kernel.netlink.codec import Message, Received, attribute_text
+from dataplane.kernel.netlink.events import is_firewall_change, is_routing_change
+
+ADDRESS = IPv4Address("192.0.2.1")
+SUBNET = IPv4Network("192.0.2.0/24")
+MAC = "02:00:00:00:00:01"
+DEVICES = {1: "eth0", 2: "vx-ing"}
+
+
+def told(message: Message, port: int = 7) -> Received:
+    return Received(message.type, message.flags, 1, message.body, port)
+
+
+def names(index: int) -> str:
+    return DEVICES.get(index, "")
+
+
+def changes(index: int) -> list[Message]:
+    return [
+        rt.remove_link(DEVICES[index]),
+        rt.remove_address(index, ADDRESS, 24),
+        rt.remove_route(SUBNET, index=index),
+        rt.set_route(SUBNET, index=index),
+        rt.remove_neighbour(index, ADDRESS),
+        rt.set_tunnel_entry(index, MAC, ADDRESS),
+    ]
+
+
+def test_changes_concern_our_devices_only() -> None:
+    assert all(is_routing_change(told(message), names) for message in changes(2))
+    assert not any(is_routing_change(told(message), names) for message in changes(1))
+    # All that is in a namespace of ours is ours.
+    assert all(is_routing_change(told(message), None) for message in changes(1))
+
+
+def test_what_comes_and_goes_by_itself_is_no_change() -> None:
+    resolved = told(rt.set_neighbour(2, ADDRESS, MAC), port=0)
+
+    assert not is_routing_change(resolved, names)
+    assert not is_routing_change(told(rt.set_link(2)), None)  # it is up
+
+
+def test_only_our_routing_rule_counts() -> None:
+    rule = rt.remove_rule(mark=1, mask=1, table=ROUTE_TABLE, priority=ROUTE_TABLE)
+    other = rt.remove_rule(mark=1, mask=1, table=ROUTE_TABLE, priority=1)
+
+    assert is_routing_change(told(rule), names)
+    assert not is_routing_change(told(other), names)
+
+
+def test_only_our_firewall_table_counts() -> None:
+    rule_is_gone = Received((10 << 8) | 8, 0, 1, bytes(4) + attribute_text(1, "hivewire"))
+
+    assert is_firewall_change(rule_is_gone)
+    assert not is_firewall_change(replace(rule_is_gone, body=bytes(4) + attribute_text(1, "nat")))
+    assert not is_firewall_change(told(rt.remove_link("vx-ing")))

@@ -1,0 +1,44 @@
+"""What the kernel's WireGuard answers, read."""
+
+from __future__ import annotations
+
+import struct
+
+from dataplane.driver import Tunnel
+from dataplane.kernel.netlink.codec import Received, attribute, nested
+from dataplane.kernel.netlink.wireguard import read_public_key, read_tunnels
+
+OWN, FIRST, SECOND = b"o" * 32, b"a" * 32, b"b" * 32
+
+
+def peer(key: bytes, seconds: int, received: int, sent: int) -> bytes:
+    """Return a peer as `get_peer` of the kernel's netlink.c packs it."""
+    return nested(
+        0,
+        attribute(1, key),
+        attribute(6, struct.pack("=qq", seconds, 500_000_000 if seconds else 0)),
+        attribute(8, struct.pack("=Q", sent)),
+        attribute(7, struct.pack("=Q", received)),
+        nested(9),
+    )
+
+
+def answer(*attributes: bytes) -> Received:
+    return Received(0x20, 2, 1, b"\0\1\0\0" + b"".join(attributes))
+
+
+def test_peers_of_several_messages() -> None:
+    rest = nested(0, attribute(1, FIRST), nested(9))
+    dump = [
+        answer(attribute(4, OWN), nested(8, peer(FIRST, 1_700_000_000, 7 << 32, 5))),
+        answer(nested(8, rest, peer(SECOND, 0, 0, 148))),
+    ]
+    assert read_public_key(dump) == OWN
+    assert list(read_tunnels(dump)) == [
+        Tunnel(FIRST, 1_700_000_000.5, 7 << 32, 5),
+        Tunnel(SECOND, None, 0, 148),
+    ]
+
+
+def test_a_device_without_peers() -> None:
+    assert list(read_tunnels([answer(attribute(4, OWN))])) == []

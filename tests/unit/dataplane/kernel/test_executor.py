@@ -1,0 +1,12 @@
+"""What is said of operations that failed, or that repaired something."""
+
+from __future__ import annotations
+
+from typing import get_args
+
+from dataplane import diff
+from dataplane.kernel.executor import SUBJECTS
+
+
+def test_every_operation_has_a_subject() -> None:
+    assert set(get_args(diff.Operation)) == SUBJECTS.keys()

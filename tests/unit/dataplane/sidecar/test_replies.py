@@ -1,0 +1,160 @@
+"""Replies of a compromised sidecar neither crash nor exhaust the daemon."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import socket
+from collections.abc import AsyncGenerator, Callable, Sequence
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dataplane.dns.server import DnsStats, Sockets
+from dataplane.dns.sidecar import channel
+from dataplane.dns.sidecar import messages as dns
+from dataplane.dns.sidecar.controller import RETRY_S, Keeper
+from dataplane.ingress import messages as proxy
+from dataplane.ingress.client import Edge
+from dataplane.memfd import memfd_create
+from dataplane.sidecar import ipc
+from dataplane.wireguard import messages as wireguard
+from tests.unit.dataplane.dns.test_zone import PLAN
+
+KEY = "00" * 32
+PEER = {"key": KEY, "endpoint": None, "last_handshake_s_ago": 1.5, "received_bytes": 7}
+REPLIES: dict[Callable[[bytes], object], str] = {
+    dns.decode_status: '{"sandboxes": ["text"], "dns": {"text": 7}}',
+    proxy.decode_status: '{"ports": [7], "routes": [[7, "text", 7, 7, {"text": 7}]]}',
+    wireguard.decode_status: json.dumps(
+        {"key": KEY, "peers": [{**PEER, "sent_bytes": 7}], "dropped": {"text": 7}}
+    ),
+}
+INVALID = {
+    "7": ['"x"', "null", "-1", "NaN", "9" * 400, "[" * 100_000],
+    "1.5": ['"x"', "NaN", "1e300", "9" * 400],
+    '"text"': ["0", r'"\ud800"', r'"forged\nlog line"', json.dumps("x" * 10_000)],
+    '{"text": 7}': ["null", "[]", json.dumps(dict.fromkeys(range(1000), 0))],
+    KEY: ["00", KEY * 2],
+}
+VALUES = st.recursive(
+    st.none() | st.integers() | st.floats() | st.text(max_size=3),
+    lambda inner: st.lists(inner) | st.dictionaries(st.text(max_size=3), inner),
+    max_leaves=4,
+)
+
+
+def substitutions(reply: str, old: str, new: str) -> list[bytes]:
+    starts = (at for at in range(len(reply)) if reply.startswith(old, at))
+    return [(reply[:at] + new + reply[at + len(old) :]).encode() for at in starts]
+
+
+@pytest.mark.parametrize("decode", REPLIES, ids=["dns", "proxy", "wireguard"])
+def test_invalid_value_is_rejected_in_every_field(decode: Callable[[bytes], object]) -> None:
+    decode(REPLIES[decode].encode())
+    for old, values in INVALID.items():
+        for new in values:
+            for reply in substitutions(REPLIES[decode], old, new):
+                with pytest.raises(ValueError, match="status"):
+                    decode(reply)
+
+
+@given(st.sampled_from([*INVALID, "null", *REPLIES.values()]), VALUES)
+def test_decoders_raise_only_value_error(old: str, value: object) -> None:
+    for decode, valid in REPLIES.items():
+        for reply in substitutions(valid, old, json.dumps(value)):
+            with contextlib.suppress(ValueError):
+                decode(reply)
+
+
+def listen(path: Path) -> socket.socket:
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+    listener.bind(str(path))
+    listener.listen()
+    return listener
+
+
+@pytest.mark.parametrize(
+    "reply",
+    [b"", b'{"ports": [1, 2], "routes": []}', b'{"ports": [], "routes": []}'.ljust(9 << 20)],
+    ids=["malformed", "listener-is-no-socket", "too-large"],
+)
+def test_invalid_handover_raises_os_error_and_leaks_nothing(tmp_path: Path, reply: bytes) -> None:
+    path = tmp_path / Edge.socket_name
+    with (
+        listen(path) as listener,
+        contextlib.closing(Edge(path)) as edge,
+        listener.accept()[0] as sidecar,
+        os.fdopen(memfd_create("canary")) as file,
+    ):
+        ipc.send(sidecar, reply, [file.fileno()] * 2)
+        with pytest.raises(OSError, match=r"status|non-socket|at most"):
+            edge.retire()
+    assert not has_canary()
+
+
+def test_oversized_reply_is_rejected(tmp_path: Path) -> None:
+    path = tmp_path / Edge.socket_name
+    with (
+        listen(path) as listener,
+        contextlib.closing(Edge(path)) as edge,
+        listener.accept()[0] as sidecar,
+    ):
+        ipc.send(sidecar, b'{"ports": [], "routes": []}'.ljust(9 << 20))
+        with pytest.raises(OSError, match="at most"):
+            edge.ports()
+
+
+def has_canary() -> bool:
+    return any("memfd:canary" in os.path.realpath(it) for it in Path("/proc/self/fd").iterdir())
+
+
+@contextlib.asynccontextmanager
+async def hostile_dns(
+    directory: Path, descriptors: Sequence[int] = ()
+) -> AsyncGenerator[tuple[Keeper, asyncio.Queue[float]]]:
+    """Yield a keeper whose sidecar disconnects after each reply, and the times of the replies."""
+    status = dns.Status(frozenset(it.id for it in PLAN.sandboxes), {"queries": 1, "unknown": 2})
+    times = asyncio.Queue[float]()
+
+    async def serve(listener: socket.socket) -> None:
+        while True:
+            with await channel.accept(listener) as connection:
+                for descriptor in (await channel.receive(connection))[1]:
+                    os.close(descriptor)
+                channel.send(connection, dns.encode_status(status), descriptors)
+                times.put_nowait(asyncio.get_running_loop().time())
+
+    def no_sockets(sandbox: str) -> Sockets:
+        raise FileNotFoundError(sandbox)
+
+    keeper = Keeper(directory, no_sockets, version="v")
+    with listen(directory / "companion-v.sock") as listener:
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(serve(listener)), group.create_task(keeper.run())]
+            await keeper.apply(PLAN)
+            yield keeper, times
+            for task in tasks:
+                task.cancel()
+
+
+async def test_unknown_dns_counter_is_ignored(tmp_path: Path) -> None:
+    async with hostile_dns(tmp_path) as (keeper, _):
+        assert keeper.stats() == DnsStats(queries=1)
+
+
+async def test_unrequested_descriptors_are_closed(tmp_path: Path) -> None:
+    with os.fdopen(memfd_create("canary")) as file:
+        async with hostile_dns(tmp_path, [file.fileno()]):
+            pass
+    assert not has_canary()
+
+
+async def test_repeated_disconnects_are_rate_limited(tmp_path: Path) -> None:
+    async with hostile_dns(tmp_path) as (_, times):
+        first, _second, third = [await times.get() for _ in range(3)]
+    assert third - first > RETRY_S / 2

@@ -1,0 +1,112 @@
+"""Devices that send each other datagrams in virtual time, over a network that tests can spoil."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable
+from heapq import heappop, heappush
+from ipaddress import IPv4Address
+from random import Random
+
+from dataplane.wireguard.device import Device
+from dataplane.wireguard.macs import Address
+from dataplane.wireguard.messages import PeerState, SealedPeer
+
+DELAY_S = 0.01
+
+
+def packet(source: int, destination: int, text: bytes = b"") -> bytes:
+    """Return an IPv4 packet between the inner addresses of two ends."""
+    size = 20 + len(text)
+    ends = inner(source).packed + inner(destination).packed
+    return struct.pack("!BBH", 0x45, 0, size) + bytes(8) + ends + text
+
+
+def inner(number: int) -> IPv4Address:
+    """Return the address of an end inside."""
+    return IPv4Address("10.255.0.0") + number
+
+
+class End:
+    """A device and where it is."""
+
+    def __init__(self, number: int, seed: int) -> None:
+        self.number = number
+        self.device = Device(Random(f"{seed} {number}").randbytes)
+        self.address: Address = (f"198.18.0.{number}", 51900)
+        self.received: list[bytes] = []
+        """What its tunnel was given: the texts of packets."""
+
+    def as_peer(self, *, is_found: bool = True, keepalive_s: int = 0) -> SealedPeer:
+        """Return what others know of it."""
+        host, port = self.address
+        endpoint = (IPv4Address(host), port) if is_found else None
+        return SealedPeer(self.device.public_key, inner(self.number), endpoint, keepalive_s)
+
+
+class Link:
+    """A network of ends."""
+
+    def __init__(self, ends: int = 2, seed: int = 0) -> None:
+        self.now = 1000.0
+        self.ends = [End(number, seed) for number in range(1, ends + 1)]
+        self.is_cut = False
+        self.loses: Callable[[], bool] = lambda: False
+        """Whether the next datagram is lost."""
+        self.delay_s: Callable[[], float] = lambda: DELAY_S
+        self.sent: list[tuple[float, End, bytes]] = []
+        """Every datagram."""
+        self._under_way: list[tuple[float, int, Address, Address, bytes]] = []
+
+    def introduce(self, keepalive_s: int = 0) -> None:
+        """Let all ends know each other."""
+        for end in self.ends:
+            others = [o.as_peer(keepalive_s=keepalive_s) for o in self.ends if o is not end]
+            end.device.set_peers(others, self.now)
+            self.collect()
+
+    def send(self, source: End, destination: End, text: bytes = b"") -> None:
+        """Let the tunnel of one end send a packet to another."""
+        source.device.send([packet(source.number, destination.number, text)], self.now)
+        self.collect()
+
+    def inject(self, target: End, datagram: bytes, source: Address) -> None:
+        """Deliver a datagram at once."""
+        for received in target.device.receive_untrusted(
+            memoryview(datagram), len(datagram), source, self.now
+        ):
+            target.received.append(received[20:])
+        self.collect()
+
+    def run(self, seconds: float) -> None:
+        """Let time pass."""
+        end_at = self.now + seconds
+        while True:
+            arrival = self._under_way[0][0] if self._under_way else end_at
+            self.now = min(end_at, arrival, *(end.device.wake_at for end in self.ends))
+            if self.now == end_at:
+                return
+            while self._under_way and self._under_way[0][0] <= self.now:
+                _, _, source, destination, datagram = heappop(self._under_way)
+                for end in self.ends:
+                    if end.address == destination:
+                        self.inject(end, datagram, source)
+            for end in self.ends:
+                if end.device.wake_at <= self.now:
+                    end.device.tick(self.now)
+            self.collect()
+
+    def collect(self) -> None:
+        """Put on the way what devices want to send."""
+        for end in self.ends:
+            for burst in end.device.take_outgoing():
+                for datagram in burst.datagrams:
+                    self.sent.append((self.now, end, datagram))
+                    if not self.is_cut and not self.loses():
+                        arrival = self.now + self.delay_s()
+                        way = (arrival, len(self.sent), end.address, burst.address, datagram)
+                        heappush(self._under_way, way)
+
+    def state(self, end: End) -> PeerState:
+        """Return how the first peer of an end is."""
+        return end.device.peers(self.now)[0]

@@ -1,0 +1,309 @@
+"""Two devices in virtual time: what the protocol promises when networks do not."""
+
+from __future__ import annotations
+
+from ipaddress import IPv4Address
+from random import Random
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dataplane.wireguard.macs import HANDSHAKES_PER_S
+from dataplane.wireguard.messages import SealedPeer
+from dataplane.wireguard.noise import INITIATION, RESPONSE
+from dataplane.wireguard.peer import QUEUED_MAX
+from dataplane.wireguard.session import TRANSPORT
+from tests.unit.dataplane.wireguard.link import DELAY_S, End, Link, inner, packet
+
+
+def met() -> tuple[Link, End, End]:
+    """Return two ends that have a session."""
+    link = Link()
+    link.introduce()
+    link.run(1)
+    return link, link.ends[0], link.ends[1]
+
+
+def count(link: Link, kind: int, since: float = 0) -> int:
+    return sum(datagram[0] == kind for at, _, datagram in link.sent if at >= since)
+
+
+def test_peers_that_know_each_other_meet_at_once() -> None:
+    link, one, two = met()
+    link.send(one, two, b"hello")
+    link.send(two, one, b"you too")
+    link.run(DELAY_S * 1.5)
+
+    assert (one.received, two.received) == ([b"you too"], [b"hello"])
+    assert link.state(one).last_handshake_s_ago is not None
+    assert not one.device.dropped
+    assert not two.device.dropped
+
+
+def test_packets_wait_for_the_handshake() -> None:
+    link = Link()
+    one, two = link.ends
+    two.device.set_peers([one.as_peer(is_found=False)], link.now)
+    one.device.set_peers([two.as_peer()], link.now)
+    texts = [str(number).encode() for number in range(QUEUED_MAX + 5)]
+    for text in texts:
+        link.send(one, two, text)
+    link.send(two, one, b"too early")
+    link.run(1)
+
+    assert two.received == texts[5:]
+    assert one.device.dropped == {"queue": 5}
+    assert two.device.dropped == {"no_endpoint": 1}
+    link.send(two, one, b"now it is known")
+    link.run(1)
+    assert one.received == [b"now it is known"]
+
+
+def test_lost_handshake_messages_are_sent_again_for_90_seconds() -> None:
+    link = Link()
+    one, two = link.ends
+    link.is_cut = True
+    link.introduce()
+    link.send(one, two, b"old")
+    link.run(200)
+    assert 2 * 17 <= count(link, INITIATION) <= 2 * 19
+
+    tried, link.is_cut = len(link.sent), False
+    link.run(200)
+    assert len(link.sent) == tried
+    link.send(one, two, b"new")
+    link.run(1)
+    assert two.received == [b"new"]
+
+
+def test_a_session_in_use_is_renewed_every_two_minutes_and_loses_nothing() -> None:
+    link, one, two = met()
+    began = link.now
+    for second in range(1000):
+        link.send(one, two, str(second).encode())
+        link.send(two, one, str(second).encode())
+        link.run(1)
+    link.run(1)
+
+    assert one.received == two.received == [str(second).encode() for second in range(1000)]
+    assert 7 <= count(link, INITIATION, began) <= 9
+    assert link.state(one).last_handshake_s_ago is not None
+
+
+def test_an_idle_session_is_silent_and_then_forgotten() -> None:
+    link, one, two = met()
+    link.run(60)
+    before = len(link.sent)
+    link.run(3600)
+    assert len(link.sent) == before
+
+    link.send(one, two, b"after an hour")
+    link.run(1)
+    assert two.received == [b"after an hour"]
+
+
+def test_packets_that_are_not_answered_are_confirmed_after_10_seconds() -> None:
+    link, one, two = met()
+    link.run(30)
+    link.send(one, two, b"only this")
+    before = len(link.sent)
+    link.run(9.9)
+    assert len(link.sent) == before
+    link.run(30)
+    ((_, sender, keepalive),) = link.sent[before:]
+    assert (sender, len(keepalive)) == (two, 32)
+
+
+def test_persistent_keepalives_keep_a_path_open() -> None:
+    link = Link()
+    link.introduce(keepalive_s=25)
+    link.run(1000)
+    assert 70 <= count(link, TRANSPORT) <= 100
+    assert all(link.state(end).last_handshake_s_ago is not None for end in link.ends)
+
+
+def test_a_keepalive_that_is_set_later_begins_at_once() -> None:
+    link, one, two = met()
+    link.run(60)
+    before = len(link.sent)
+    one.device.set_peers([two.as_peer(is_found=False, keepalive_s=25)], link.now)
+    link.run(101)
+    assert len(link.sent) == before + 5
+
+
+def test_a_peer_that_has_lost_its_session_is_greeted_after_15_seconds() -> None:
+    link, one, two = met()
+    link.run(10)
+    two.device.set_peers([], link.now)  # all keys are gone ...
+    two.device.set_peers([one.as_peer(is_found=False)], link.now)
+    link.send(one, two, b"lost")
+    link.run(14.9)
+    link.send(one, two, b"lost too")
+    link.run(1)
+    link.send(one, two, b"heard")
+    link.run(1)
+    assert two.received == [b"heard"]
+
+
+def test_a_peer_is_answered_where_it_was_heard_last() -> None:
+    link, one, two = met()
+    one.address = ("198.18.7.7", 1234)
+    link.send(two, one, b"lost")
+    link.send(one, two, b"moved")
+    link.run(1)
+    link.send(two, one, b"found")
+    link.run(1)
+
+    assert one.received == [b"found"]
+    assert link.state(two).endpoint == (IPv4Address("198.18.7.7"), 1234)
+
+
+def test_a_repeated_datagram_neither_arrives_nor_moves_the_peer() -> None:
+    link, one, two = met()
+    link.send(one, two, b"once")
+    link.run(1)
+    for _, sender, datagram in list(link.sent):
+        if sender is one:
+            link.inject(two, datagram, ("198.18.66.66", 666))
+    link.run(1)
+
+    assert two.received == [b"once"]
+    assert link.state(two).endpoint == (IPv4Address(one.address[0]), one.address[1])
+    assert two.device.dropped["replayed"] >= 2
+
+
+def test_a_peer_speaks_only_for_its_own_address() -> None:
+    link, one, two = met()
+    one.device.send([packet(9, two.number, b"not mine")], link.now)
+    one.device.send([b"\x60" + packet(1, two.number, b"version 6")[1:]], link.now)
+    one.device.send([packet(1, 7, b"nobody")], link.now)
+    link.collect()
+    link.run(1)
+
+    assert two.received == []
+    assert two.device.dropped == {"foreign_source": 1}
+    assert one.device.dropped == {"no_peer": 2}
+
+
+def test_unknown_keys_are_not_answered() -> None:
+    link = Link(3)
+    one, two, three = link.ends
+    one.device.set_peers([two.as_peer(is_found=False)], link.now)
+    three.device.set_peers([one.as_peer()], link.now)
+    link.collect()
+    link.run(1)
+    assert count(link, RESPONSE) == 0
+    assert one.device.dropped == {"unknown_key": 1}
+
+    # A wrong key for the right address: the first MAC is wrong already.
+    wrong = SealedPeer(two.device.public_key, inner(1), one.as_peer().endpoint)
+    three.device.set_peers([wrong], link.now)
+    link.collect()
+    link.run(1)
+    assert one.device.dropped == {"unknown_key": 1, "mac": 1}
+
+
+def test_a_clock_that_went_back_is_refused_until_it_has_caught_up() -> None:
+    link, one, two = met()
+    late = Link()
+    late.now = link.now - 500
+    late.ends[0].device.set_peers([two.as_peer()], late.now)
+    ((_, data),) = [(b.address, b.datagrams[0]) for b in late.ends[0].device.take_outgoing()]
+    link.run(1)
+    link.inject(two, data, one.address)
+    assert two.device.dropped == {"replayed": 1}
+
+
+def test_set_peers_again_changes_nothing_and_a_change_greets_at_once() -> None:
+    link, one, two = met()
+    before = len(link.sent)
+    one.device.set_peers([two.as_peer()], link.now)
+    link.collect()
+    assert len(link.sent) == before
+
+    two.address = ("198.18.7.7", 1)
+    one.device.set_peers([two.as_peer()], link.now)
+    link.collect()
+    assert len(link.sent) == before + 1
+    link.run(1)
+    link.send(one, two, b"there you are")
+    link.run(1)
+    assert two.received == [b"there you are"]
+
+
+def test_a_key_that_is_none_does_not_hinder_others() -> None:
+    link = Link()
+    one, two = link.ends
+    one.device.set_peers([SealedPeer(bytes(32), inner(5)), two.as_peer()], link.now)
+    assert [peer.key for peer in one.device.peers(link.now)] == [two.device.public_key]
+
+
+def test_under_load_known_peers_get_through_by_a_cookie() -> None:
+    link, one, two = met()
+    three = Link(3, seed=5).ends[2]
+    link.ends.append(three)
+    flood = Link(1, seed=9).ends[0]
+    flood.device.set_peers([two.as_peer()], 0)
+    (burst,) = flood.device.take_outgoing()
+
+    three.device.set_peers([two.as_peer()], link.now)
+    two.device.set_peers([one.as_peer(), three.as_peer(is_found=False)], link.now)
+    link.collect()
+    for _ in range(60):  # 6 seconds of 1,000 datagrams each
+        for _ in range(100):
+            link.inject(two, burst.datagrams[0], ("198.18.66.66", 666))
+        link.run(0.1)
+    link.send(three, two, b"through")
+    link.run(1)
+
+    assert two.received == [b"through"]
+    assert two.device.dropped["unknown_key"] <= 7 * HANDSHAKES_PER_S
+
+
+@given(st.integers(0, 10**6), st.sampled_from([0.0, 0.1, 0.4]))
+def test_whatever_the_network_does_packets_arrive_once_and_peers_meet_again(
+    seed: int, loss: float
+) -> None:
+    rng = Random(seed)
+    link = Link(3, seed)
+    link.loses = lambda: rng.random() < loss
+    link.delay_s = lambda: rng.uniform(0.001, 0.5)
+    link.introduce()
+    sent: dict[End, set[bytes]] = {end: set() for end in link.ends}
+    for number in range(150):
+        source, destination = rng.sample(link.ends, 2)
+        text = b"%d" % number
+        sent[destination].add(text)
+        link.send(source, destination, text)
+        if rng.random() < 0.3 and link.sent:
+            _, sender, datagram = rng.choice(link.sent)
+            link.inject(rng.choice(link.ends), datagram, sender.address)
+        link.run(rng.expovariate(0.5))
+    for end in link.ends:
+        assert len(end.received) == len(set(end.received))
+        assert set(end.received) <= sent[end]
+
+    link.loses = lambda: False
+    for _ in range(30):  # sessions that one side has lost are noticed by silence
+        for end in link.ends:
+            for other in link.ends:
+                if other is not end:
+                    link.send(end, other, b"last")
+        link.run(1)
+    for end in link.ends:
+        assert end.received[-2:] == [b"last", b"last"]
+
+
+@pytest.mark.parametrize("size", [0, 1, 15, 31, 32, 64, 92, 148])
+def test_junk_is_counted_and_changes_nothing(size: int) -> None:
+    link, one, two = met()
+    rng = Random(size)
+    for kind in range(6):
+        if size:
+            junk = bytes([kind]) + rng.randbytes(size - 1)
+            link.inject(one, junk, two.address)
+            assert sum(one.device.dropped.values()) == kind + 1
+    link.send(one, two, b"still here")
+    link.run(1)
+    assert two.received == [b"still here"]

@@ -1,0 +1,53 @@
+"""What daemon and speaker say to each other, and how datagrams are put together."""
+
+from __future__ import annotations
+
+from ipaddress import IPv4Address
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dataplane.wireguard.messages import (
+    Do,
+    PeerState,
+    Request,
+    SealedPeer,
+    Status,
+    decode_request,
+    decode_status,
+    encode_request,
+    encode_status,
+)
+from dataplane.wireguard.udp import SEGMENTS_MAX, TRAIN_BYTES_MAX, trains
+
+KEY, HOST = bytes(range(32)), IPv4Address("198.18.0.1")
+
+
+def test_everything_comes_back_as_it_was() -> None:
+    peers = (SealedPeer(KEY, HOST, (HOST, 51900), 25), SealedPeer(KEY, HOST))
+    for request in (Request(Do.SET_PEERS, peers), Request(Do.STATUS), Request(Do.STOP)):
+        assert decode_request(encode_request(request)) == request
+    states = (PeerState(KEY, None, None, 0, 0), PeerState(KEY, (HOST, 1), 1.5, 2, 3))
+    status = Status(KEY, states, {"load": 4})
+    assert decode_status(encode_status(status)) == status
+
+
+@pytest.mark.parametrize("document", [b"{}", b"[]"])
+def test_junk_is_no_message(document: bytes) -> None:
+    with pytest.raises(ValueError, match="no request"):
+        decode_request(document)
+    with pytest.raises(ValueError, match="no status"):
+        decode_status(document)
+
+
+@given(st.lists(st.sampled_from([32, 96, 1472, 9000, 65507]), max_size=200))
+def test_trains_keep_order_and_the_kernels_limits(sizes: list[int]) -> None:
+    datagrams = [bytes(size) for size in sizes]
+    made = list(trains(datagrams))
+    assert [datagram for train in made for datagram in train] == datagrams
+    for train in made:
+        assert len(train) <= SEGMENTS_MAX
+        assert sum(map(len, train)) <= TRAIN_BYTES_MAX
+        assert all(len(datagram) == len(train[0]) for datagram in train[:-1])
+        assert len(train[-1]) <= len(train[0])

@@ -1,0 +1,136 @@
+"""The handshake and its MACs, against recorded bytes and against itself."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from random import Random
+
+import pytest
+
+from dataplane.wireguard.macs import (
+    COOKIES_PER_S_MAX,
+    HANDSHAKES_PER_S,
+    HANDSHAKES_PER_S_MAX,
+    MACS_BYTES,
+    Admission,
+    Checker,
+    Stamper,
+    Verdict,
+    hchacha20,
+)
+from dataplane.wireguard.noise import (
+    Identity,
+    Initiation,
+    MalformedMessage,
+    read_initiation_untrusted,
+    respond,
+    stamp_of,
+)
+from dataplane.wireguard.session import Session
+from tests.unit.dataplane.wireguard import known
+
+SOURCE = ("198.18.0.1", 51900)
+
+
+def begin(identity: Identity = known.OURS, index: int = known.INDEX) -> Initiation:
+    ephemeral = known.EPHEMERAL if identity is known.OURS else known.FLOODER_EPHEMERAL
+    return Initiation(
+        identity, known.THEIRS, index=index, ephemeral=ephemeral, stamp=stamp_of(100.0)
+    )
+
+
+def test_an_initiator_speaks_as_recorded() -> None:
+    initiation = begin()
+    assert Stamper(known.THEIRS).put_macs(initiation.message, 0) == known.INITIATION
+
+    keys = initiation.finish_untrusted(known.RESPONSE[:-MACS_BYTES])
+    session = Session(keys, initiation.index, 0, is_initiator=True)
+
+    assert Checker(known.OURS.public, Random(1).randbytes).has_first(known.RESPONSE)
+    assert session.seal([b""], 0) == [known.KEEPALIVE]
+    assert b"hello" in known.opened(session, known.HELLO)
+
+
+def test_a_responder_speaks_as_recorded() -> None:
+    received = read_initiation_untrusted(known.OURS, known.THEIR_INITIATION[:-MACS_BYTES])
+    assert received.key == known.THEIRS
+    message, keys = respond(
+        received, index=known.RESPONDER_INDEX, ephemeral=known.RESPONDER_EPHEMERAL
+    )
+    session = Session(keys, known.RESPONDER_INDEX, 0, is_initiator=False)
+
+    assert Stamper(known.THEIRS).put_macs(message, 0) == known.OUR_RESPONSE
+    assert b"again" in known.opened(session, known.AGAIN)
+
+
+def test_a_recorded_cookie_is_used_until_it_is_old() -> None:
+    stamper = Stamper(known.THEIRS)
+    message = begin(known.FLOODER, 7).message
+    stamper.put_macs(message, 0)
+    stamper.take_cookie_untrusted(known.COOKIE_REPLY, 0)
+
+    assert stamper.put_macs(message, 119)[-16:] != bytes(16)
+    assert stamper.put_macs(message, 120)[-16:] == bytes(16)
+
+
+def test_hchacha20_as_in_the_draft() -> None:
+    nonce = bytes.fromhex("000000090000004a0000000031415927")
+    assert hchacha20(bytes(range(32)), nonce).hex() == (
+        "82413b4227b27bfed30e42508a877d73a0f9e4d58a74a853c12ec41326d3ecdc"
+    )
+
+
+def test_a_cookie_is_for_one_address_and_one_message() -> None:
+    rng = Random(2)
+    them = Identity(rng.randbytes(32))
+    checker, stamper = Checker(them.public, rng.randbytes), Stamper(them.public)
+    first = stamper.put_macs(begin().message, 0)
+    assert checker.has_first(first)
+    assert not checker.has_second(first, SOURCE, 0)
+
+    reply = checker.cookie_reply(first, SOURCE, 0)
+    with pytest.raises(MalformedMessage):
+        Stamper(them.public).take_cookie_untrusted(reply, 0)
+    stamper.take_cookie_untrusted(reply, 0)
+    second = stamper.put_macs(begin(index=8).message, 1)
+
+    assert checker.has_second(second, SOURCE, 1)
+    assert not checker.has_second(second, ("198.18.0.1", 51901), 1)
+    assert not checker.has_second(second, SOURCE, 121)
+    with pytest.raises(MalformedMessage):  # the reply was to the message before
+        stamper.take_cookie_untrusted(reply, 1)
+
+
+def test_work_of_a_second_is_bounded() -> None:
+    admission = Admission()
+    verdicts = [admission.judge(0.5, has_cookie=False) for _ in range(5000)]
+    assert verdicts.count(Verdict.ANSWER) == HANDSHAKES_PER_S
+    assert verdicts.count(Verdict.SEND_COOKIE) == COOKIES_PER_S_MAX
+
+    verdicts = [admission.judge(0.9, has_cookie=True) for _ in range(5000)]
+    assert verdicts.count(Verdict.ANSWER) == HANDSHAKES_PER_S_MAX - HANDSHAKES_PER_S
+    assert admission.judge(1.5, has_cookie=False) == Verdict.ANSWER
+
+
+def test_changed_messages_are_refused_and_the_right_one_still_counts() -> None:
+    rng = Random(3)
+    initiation = begin()
+    reads: list[tuple[bytes, Callable[[bytes], object]]] = [
+        (known.RESPONSE[:-MACS_BYTES], initiation.finish_untrusted),
+        (known.THEIR_INITIATION[:-MACS_BYTES], partial(read_initiation_untrusted, known.OURS)),
+    ]
+    for message, read in reads:
+        for _ in range(40):
+            changed = bytearray(message)
+            changed[rng.randrange(12, len(changed))] ^= 1 << rng.randrange(8)
+            if changed[43] & 0x80 == message[43] & 0x80:  # the top bit of a point has no meaning
+                with pytest.raises(MalformedMessage):
+                    read(bytes(changed))
+        read(message)
+
+
+@pytest.mark.parametrize("key", [bytes(32), b"\x01" + bytes(31), b"short"])
+def test_a_key_that_shares_no_secret_is_refused(key: bytes) -> None:
+    with pytest.raises(MalformedMessage):
+        known.OURS.shared_with(key)

@@ -1,0 +1,85 @@
+"""Sessions: counters, replays, padding and limits."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dataplane.wireguard.noise import MalformedMessage, Replayed, TransportKeys
+from dataplane.wireguard.session import (
+    REJECT_AFTER_MESSAGES,
+    REKEY_AFTER_MESSAGES,
+    REPLAY_WINDOW,
+    ReplayGuard,
+    Session,
+)
+from tests.unit.dataplane.wireguard.known import opened
+
+ONE, TWO = bytes(range(32)), bytes(range(32, 64))
+
+
+def pair() -> tuple[Session, Session]:
+    return (
+        Session(TransportKeys(ONE, TWO, 20), 10, 0, is_initiator=True),
+        Session(TransportKeys(TWO, ONE, 10), 20, 0, is_initiator=False),
+    )
+
+
+@given(st.lists(st.binary(max_size=100), max_size=10))
+def test_packets_come_out_as_they_went_in_but_for_padding(packets: list[bytes]) -> None:
+    sender, receiver = pair()
+    for packet, datagram in zip(packets, sender.seal(packets, 1440), strict=True):
+        text = opened(receiver, datagram)
+        assert text.startswith(packet)
+        assert len(text) == -(-len(packet) // 16) * 16
+
+
+def test_nothing_is_padded_beyond_the_longest_packet() -> None:
+    sender, _ = pair()
+    assert [len(d) - 32 for d in sender.seal([bytes(1385), bytes(1390)], 1390)] == [1390, 1390]
+
+
+def test_a_repeated_or_changed_datagram_is_refused() -> None:
+    sender, receiver = pair()
+    (datagram,) = sender.seal([b"packet"], 16)
+    for at in range(8, len(datagram)):  # the index was looked up before
+        changed = bytearray(datagram)
+        changed[at] ^= 1
+        with pytest.raises(MalformedMessage):
+            opened(receiver, bytes(changed))
+    opened(receiver, datagram)
+    with pytest.raises(Replayed):
+        opened(receiver, datagram)
+
+
+counters = st.one_of(
+    st.integers(0, 40),
+    st.integers(REPLAY_WINDOW - 5, REPLAY_WINDOW + 40),
+    st.integers(3 * REPLAY_WINDOW, 3 * REPLAY_WINDOW + 40),
+)
+
+
+@given(st.lists(counters, max_size=200))
+def test_the_replay_guard_accepts_each_counter_of_the_window_once(arriving: list[int]) -> None:
+    guard, accepted, newest = ReplayGuard(), set[int](), -1
+    for counter in arriving:
+        is_new = counter not in accepted and counter > newest - REPLAY_WINDOW
+        assert guard.accept(counter) == is_new
+        if is_new:
+            accepted.add(counter)
+            newest = max(newest, counter)
+
+
+def test_sessions_end() -> None:
+    sender, receiver = pair()
+    assert not sender.is_due(120)
+    assert sender.is_due(120.1)
+    assert not receiver.is_due(170)  # who began the handshake begins the next one
+    assert sender.is_usable(179.9)
+    assert not sender.is_usable(180)
+
+    receiver.sent = REKEY_AFTER_MESSAGES + 1
+    assert receiver.is_due(0)
+    receiver.sent = REJECT_AFTER_MESSAGES
+    assert not receiver.is_usable(0)

@@ -1,0 +1,440 @@
+"""Assignments: what a node is told, differences, pages, and how a node puts them together."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import pairwise
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cluster.allocation.issue import Issuer
+from cluster.allocation.tokens import Verifier, new_key
+from cluster.dispatch.assignments import (
+    PAGE_OBJECTS,
+    View,
+    assignment_of,
+    concerned,
+    diff_pages,
+    difference,
+    full_pages,
+    is_same,
+    managers_in,
+    patch,
+    sources_of,
+    view_of,
+)
+from cluster.dispatch.inbox import AssignmentInbox, OutOfStep
+from cluster.dispatch.messages import (
+    AssignmentDiff,
+    FullAssignment,
+    ManagerAddress,
+    Removed,
+    encode,
+)
+from cluster.model.acme_certificate import Challenge, ChallengeType, Order, WebCertificate
+from cluster.model.assignment import (
+    Allocation,
+    Assignment,
+    FileContent,
+    HttpsInfo,
+    ServiceInfo,
+)
+from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
+from cluster.model.container import FileReference
+from cluster.model.https import Https
+from cluster.model.ids import ClusterId, FileId, NetworkId, NodeId, ServiceId, TaskId
+from cluster.model.meta import Meta
+from cluster.model.network import Network, NetworkSpec
+from cluster.model.node import Node, NodeDescription, NodeSpec, NodeState, Role
+from cluster.model.secret_config import ClusterFile, FileKind
+from cluster.model.service import (
+    Endpoint,
+    EndpointMode,
+    PortSpec,
+    Service,
+    ServiceSpec,
+    TaskSpec,
+)
+from cluster.model.task import Attachment, Task, TaskState, TaskStatus
+from cluster.state.apply import apply
+from cluster.state.changes import ReportStatus
+from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import tasks_of
+
+N1, N2 = NodeId("n1"), NodeId("n2")
+SPEC = TaskSpec("host", ("true",))
+
+
+def task(number: int, node: NodeId | None = N1, service: str = "s1", **more: object) -> Task:
+    made = Task(
+        TaskId(f"t{number}"),
+        ServiceId(service),
+        "web",
+        SPEC,
+        slot=number,
+        node=node,
+        status=TaskStatus(TaskState.ASSIGNED),
+        attachments=(Attachment(NetworkId(f"w{number % 3}"), f"10.0.0.{number}"),),
+    )
+    return replace(made, **more)  # type: ignore[arg-type]
+
+
+def network(number: int) -> Network:
+    return Network(NetworkId(f"w{number}"), NetworkSpec(f"net{number}"), 4097 + number)
+
+
+def snapshot_of(
+    tasks: Sequence[Task], index: int = 1, services: Sequence[Service] = ()
+) -> Snapshot:
+    return Snapshot(
+        index=index,
+        networks={n.id: n for n in map(network, range(4))},
+        services={s.id: s for s in services},
+        tasks=tasks_of(tasks),
+    )
+
+
+def test_a_node_gets_its_tasks_with_their_networks_and_services() -> None:
+    service = Service(ServiceId("s1"), ServiceSpec("web", SPEC), endpoint=Endpoint())
+    other = Service(ServiceId("s2"), ServiceSpec("db", SPEC))
+    tasks = [task(1), task(2, N2), task(4), task(5, None)]
+    view = view_of(snapshot_of(tasks, services=[service, other]))
+    assignment = assignment_of(view, N1, Issuer())
+    assert list(assignment.tasks) == ["t1", "t4"]
+    assert list(assignment.networks) == ["w1"]
+    assert assignment.services == {
+        ServiceId("s1"): ServiceInfo(
+            ServiceId("s1"), "web", EndpointMode.VIP, Endpoint(), restart_labels=()
+        )
+    }
+    assert assignment_of(view, NodeId("stranger"), Issuer()) == Assignment()
+
+
+def test_a_task_that_is_not_assigned_yet_is_nothing_to_run() -> None:
+    """A global service's task has its node from the start."""
+    pending = task(1, status=TaskStatus(TaskState.PENDING))
+    assert assignment_of(view_of(snapshot_of([pending])), N1, Issuer()) == Assignment()
+
+
+def test_tasks_outlive_the_service_and_network_that_they_name() -> None:
+    view = view_of(Snapshot(tasks=tasks_of([task(1)])))
+    assert assignment_of(view, N1, Issuer()) == Assignment(tasks={TaskId("t1"): task(1)})
+
+
+def test_a_node_gets_the_secrets_and_configs_of_its_tasks() -> None:
+    files = {
+        FileId(name): ClusterFile(FileId(name), FileKind.SECRET, name, name.encode() * 9)
+        for name in ("s1", "s2", "s3", "s4")
+    }
+
+    def using(number: int, name: str, node: NodeId = N1, **more: object) -> Task:
+        spec = replace(SPEC, secrets=(FileReference(FileId(name), name, name),))
+        return replace(task(number, node, spec=spec), **more)  # type: ignore[arg-type]
+
+    ended = TaskStatus(TaskState.FAILED)
+    tasks = [
+        using(1, "s1"),
+        using(2, "s2", node=N2),
+        using(3, "s3", status=ended),
+        using(4, "s4", desired_state=TaskState.SHUTDOWN),
+        using(5, "gone"),
+    ]
+    before = view_of(snapshot_of(tasks))
+    view = view_of(replace(before.snapshot, files=files), before)
+    assert not is_same(sources_of(view, N1), sources_of(before, N1))
+    assignment = assignment_of(view, N1, Issuer())
+    assert assignment.files == {FileId("s1"): FileContent(b"s1" * 9)}
+    pages = list(full_pages(1, assignment))
+    assert [bool(page.page.files) for page in pages] == [False, True]
+    changes = difference(assignment, assignment_of(before, N1, Issuer()))
+    assert changes is not None
+    assert changes.removed == Removed(files=(FileId("s1"),))
+    assert "s1s1" not in repr(assignment)
+
+
+KEY = new_key(bytes(32))
+
+
+def allocating(tasks: Sequence[Task], **more: object) -> Snapshot:
+    """Return the state of a cluster with a key, one node and one service."""
+    service = Service(ServiceId("s1"), ServiceSpec("web", SPEC), endpoint=Endpoint())
+    made = replace(
+        snapshot_of(tasks, services=[service]),
+        cluster=Cluster(
+            ClusterId("c"), ClusterSpec(), b"", b"", JoinTokens("", ""), allocation_keys=(KEY,)
+        ),
+        nodes={N1: Node(N1, NodeSpec(Role.WORKER), NodeDescription("h"), index=3)},
+    )
+    return replace(made, **more)  # type: ignore[arg-type]
+
+
+def test_nodes_answer_an_authority_and_serve_a_name_once_it_has_a_certificate() -> None:
+    https = Https(("b.org", "a.org"), 80, is_automatic=True)
+    web = Service(ServiceId("s1"), ServiceSpec("web", SPEC, https=https))
+    before = view_of(allocating([], services={web.id: web}))
+    assert before.info.https == ()
+
+    challenge = Challenge("a.org", "url", FileId("proof"), b"proof")
+    ordered = WebCertificate(
+        ("a.org", "b.org"), order=Order("url", "finalize", b"key", (challenge,))
+    )
+    validated = HttpsInfo(ServiceId(""), ("acme-tls/1 a.org",), "acme-tls/1", FileId("proof"))
+    during = view_of(replace(before.snapshot, certificates={ordered.key: ordered}), before)
+    assert N1 in concerned(during, before)
+    assert not is_same(sources_of(during, N1), sources_of(before, N1))
+    assert during.info.https == (validated,)
+    assert assignment_of(during, N1, Issuer()).files == {FileId("proof"): FileContent(b"proof")}
+
+    by_http = replace(challenge, credential=b"token.print", type=ChallengeType.HTTP)
+    clear = replace(ordered, order=Order("url", "finalize", b"key", (by_http,)))
+    view = view_of(replace(before.snapshot, certificates={clear.key: clear}), before)
+    assert (view.info.https, view.info.web_proofs) == ((), ("token.print",))
+    gone = replace(view.snapshot, services={})
+    assert view_of(gone, view).info.web_proofs == ()
+
+    issued = replace(ordered, file=FileId("pair"), credential=b"pair", order=None)
+    after = view_of(replace(before.snapshot, certificates={issued.key: issued}), during)
+    assert after.info.https == (HttpsInfo(web.id, https.names, "http", FileId("pair")),)
+    assert assignment_of(after, N1, Issuer()).files == {FileId("pair"): FileContent(b"pair")}
+
+
+def test_a_service_that_gets_one_more_name_is_served_by_the_others_meanwhile() -> None:
+    https = Https(("a.org", "b.org", "new.org"), 80, is_automatic=True)
+    web = Service(ServiceId("s1"), ServiceSpec("web", SPEC, https=https))
+    ab, a = (
+        WebCertificate(names, file=FileId(f"pair{life}"), credential=b"pair", expires_at=life)
+        for names, life in ((("a.org", "b.org"), 2.0), (("a.org",), 1.0))
+    )
+    certificates = {it.key: it for it in (a, ab)}
+    view = view_of(allocating([], services={web.id: web}, certificates=certificates))
+    assert view.info.https == (HttpsInfo(web.id, ("a.org", "b.org"), "http", ab.file),)
+
+
+def test_a_node_is_told_what_it_may_publish_and_the_public_key_only() -> None:
+    view = view_of(allocating([task(1)]))
+    assignment = assignment_of(view, N1, Issuer())
+    assert view.info.allocation_keys == (KEY.public,)
+    assert list(assignment.allocations) == ["t1"]
+    verifier = Verifier(view.info.cluster, view.info.allocation_keys)
+    for made in assignment.allocations[TaskId("t1")]:
+        assert made.scope == "w1"
+        assert verifier.is_allocated_untrusted(N1, made.scope, made.key, made.body, made.token)
+    for message in (view.info, next(full_pages(1, assignment))):
+        assert KEY.secret not in encode(message)
+
+
+@pytest.mark.parametrize(
+    ("ended", "more"),
+    [(TaskStatus(TaskState.FAILED), {}), (TaskStatus(TaskState.RUNNING), {"services": {}})],
+)
+def test_a_task_that_is_over_is_drained_with_what_it_has(
+    ended: TaskStatus, more: dict[str, object]
+) -> None:
+    issuer = Issuer()
+    before = assignment_of(view_of(allocating([task(1)])), N1, issuer)
+    after = assignment_of(view_of(allocating([task(1, status=ended)], **more)), N1, issuer)
+    assert after.allocations == {}
+    changes = difference(before, after)
+    assert changes is None or changes.removed.services
+    if changes is not None:
+        assert patch(before, changes).allocations == before.allocations
+    gone = difference(before, Assignment())
+    assert gone is not None
+    assert patch(before, gone) == Assignment()
+
+
+def test_a_new_port_changes_the_allocations_only() -> None:
+    issuer = Issuer()
+    old = task(1, gateway_host=5)
+    before = assignment_of(view_of(allocating([old])), N1, issuer)
+    port = Endpoint((PortSpec("tcp", 80, 8080),), allocation=9)
+    service = Service(ServiceId("s1"), ServiceSpec("web", SPEC), endpoint=port)
+    told = assignment_of(view_of(allocating([old], services={service.id: service})), N1, issuer)
+    changes = difference(before, told)
+    assert changes is not None
+    assert changes.changed.tasks == {}
+    assert [a.scope for a in changes.changed.allocations[old.id]] == ["w1", "ingress"]
+    assert patch(before, changes) == told
+
+
+def test_the_last_port_that_is_unpublished_is_a_difference() -> None:
+    """Of a task without networks, which has nothing else to publish."""
+    issuer = Issuer()
+    alone = task(1, gateway_host=5, attachments=())
+    port = Endpoint((PortSpec("tcp", 80, 8080),), allocation=9)
+    service = Service(ServiceId("s1"), ServiceSpec("web", SPEC), endpoint=port)
+    open_ = assignment_of(view_of(allocating([alone], services={service.id: service})), N1, issuer)
+    closed = assignment_of(view_of(allocating([alone])), N1, issuer)
+    changes = difference(open_, closed)
+    assert changes is not None
+    assert patch(open_, changes).allocations == {alone.id: ()}
+
+
+def test_a_node_is_concerned_by_its_own_tasks_and_their_services_and_networks() -> None:
+    tasks = [task(1), task(2, N2, service=ServiceId("s2"))]
+    members = {n: Node(n, NodeSpec(Role.WORKER), NodeDescription(n)) for n in (N1, N2)}
+    before = view_of(allocating(tasks, nodes=members))
+    old = before.snapshot
+    same = view_of(replace(old, index=2), before)
+    assert same.info is before.info
+    assert list(concerned(same, before)) == []
+
+    running = ReportStatus(TaskId("t2"), N2, TaskStatus(TaskState.RUNNING))
+    other = replace(old.services[ServiceId("s1")], spec=ServiceSpec("other", SPEC))
+    subnet = replace(old.networks[NetworkId("w1")], subnet="10.9.0.0/24")
+    for snapshot, nodes in (
+        (apply(old, [running], 2), [N2]),
+        (replace(old, services={other.id: other}), [N1]),
+        (replace(old, networks={**old.networks, subnet.id: subnet}), [N1, N2]),
+        (replace(old, files={}), [N1, N2]),
+    ):
+        view = view_of(snapshot, before)
+        assert sorted(concerned(view, before)) == nodes
+        assert not is_same(sources_of(view, nodes[0]), sources_of(before, nodes[0]))
+        if nodes == [N2]:
+            assert is_same(sources_of(view, N1), sources_of(before, N1))
+
+
+def test_the_clusters_facts() -> None:
+    node = Node(
+        N1,
+        NodeSpec(Role.MANAGER),
+        NodeDescription("h"),
+        index=3,
+        address="192.0.2.1",
+        manager_address="192.0.2.1:2377",
+        state=NodeState.READY,
+    )
+    worker = replace(node, id=N2, spec=NodeSpec(Role.WORKER), manager_address="", index=4)
+    info = view_of(Snapshot(nodes={N2: worker, N1: node})).info
+    assert [n.id for n in info.nodes] == [N1, N2]
+    assert (info.nodes[0].index, info.nodes[0].hostname) == (3, "h")
+    assert managers_in(info) == (ManagerAddress(N1, "192.0.2.1:2377"),)
+
+
+def test_the_tasks_own_status_is_no_difference() -> None:
+    old = Assignment(tasks={TaskId("t1"): task(1)})
+    running = task(1, status=TaskStatus(TaskState.RUNNING, 5.0), meta=Meta(version=9))
+    assert difference(old, Assignment(tasks={TaskId("t1"): running})) is None
+    stopping = replace(running, desired_state=TaskState.SHUTDOWN)
+    changed = difference(old, Assignment(tasks={TaskId("t1"): stopping}))
+    assert changed is not None
+    assert changed.changed.tasks == {TaskId("t1"): stopping}
+
+
+numbers = st.sets(st.integers(1, 9))
+specs = st.sampled_from([SPEC, TaskSpec("other")])
+bodies = st.sampled_from([b"1", b"2"])
+
+
+@st.composite
+def assignments(draw: st.DrawFn) -> Assignment:
+    tasks = [task(n, spec=draw(specs)) for n in sorted(draw(numbers))]
+    networks = [
+        replace(network(n), subnet=draw(st.sampled_from(["a", "b"]))) for n in draw(numbers)
+    ]
+    return Assignment(
+        tasks={t.id: t for t in tasks},
+        networks={n.id: n for n in networks},
+        allocations={t.id: (Allocation("w1", t.id, draw(bodies), b""),) for t in tasks},
+    )
+
+
+@given(assignments(), assignments())
+def test_a_difference_makes_the_new_of_the_old(old: Assignment, new: Assignment) -> None:
+    changes = difference(old, new)
+    if changes is None:
+        assert old == new
+    else:
+        assert patch(old, changes) == new
+    assert difference(new, new) is None
+
+
+@given(st.lists(assignments(), min_size=1, max_size=4))
+def test_a_node_puts_the_pages_together(history: list[Assignment]) -> None:
+    inbox = AssignmentInbox()
+    inbox.begin_session()
+    for page in full_pages(1, history[0]):
+        inbox.receive(page)
+    sequence = 1
+    for at, (old, new) in enumerate(pairwise(history), 2):
+        changes = difference(old, new)
+        if changes is not None:
+            for part in diff_pages(sequence, at, changes):
+                inbox.receive(part)
+            sequence = at
+    assert inbox.assignment == history[-1]
+    assert inbox.sequence == sequence
+
+
+def test_large_assignments_come_in_pages_tasks_last() -> None:
+    tasks = {t.id: t for t in (task(n) for n in range(250))}
+    networks = {n.id: n for n in (network(n) for n in range(3))}
+    pages = list(full_pages(1, Assignment(tasks=tasks, networks=networks)))
+    assert len(pages) == 3
+    assert all(len(p.page.tasks) + len(p.page.networks) <= PAGE_OBJECTS for p in pages)
+    assert pages[0].page.networks == networks
+    assert [p.is_last for p in pages] == [False, False, True]
+    inbox = AssignmentInbox()
+    assert inbox.receive(pages[0]) is None
+    assert inbox.assignment is None
+    inbox.begin_session()
+    for page in pages:
+        inbox.receive(page)
+    assert inbox.assignment == Assignment(tasks=tasks, networks=networks)
+
+
+def test_nothing_at_all_is_one_page() -> None:
+    assert list(full_pages(1, Assignment())) == [FullAssignment(1, Assignment(), is_last=True)]
+    inbox = AssignmentInbox()
+    assert inbox.receive(FullAssignment(1, Assignment(), is_last=True)) == Assignment()
+
+
+def test_what_does_not_fit_is_not_taken() -> None:
+    inbox = AssignmentInbox()
+    with pytest.raises(OutOfStep):
+        inbox.receive(AssignmentDiff(1, 2, Assignment(), Removed(), is_last=True))
+    inbox.receive(FullAssignment(5, Assignment(), is_last=True))
+    with pytest.raises(OutOfStep):
+        inbox.receive(AssignmentDiff(4, 6, Assignment(), Removed(), is_last=True))
+    inbox.begin_session()
+    with pytest.raises(OutOfStep):
+        inbox.receive(AssignmentDiff(5, 6, Assignment(), Removed(), is_last=True))
+    with pytest.raises(OutOfStep, match="assignment 4 came after 5"):
+        inbox.receive(FullAssignment(4, Assignment(), is_last=True))
+    inbox.forget_sequence()
+    assert inbox.receive(FullAssignment(4, Assignment(), is_last=True)) == Assignment()
+
+
+def test_views_can_be_empty() -> None:
+    assert view_of(Snapshot()) == View(Snapshot(), view_of(Snapshot()).info)
+
+
+@pytest.mark.parametrize("value", [None, "false", "true"])
+def test_only_the_service_label_allows_link_local(value: str | None) -> None:
+    label = "hivewire.allow-link-local"
+    spec = ServiceSpec("web", SPEC, labels={} if value is None else {label: value})
+    container = task(2, service="t2", spec=replace(SPEC, labels={label: "true"}))
+    snapshot = snapshot_of([task(1), container], services=[Service(ServiceId("s1"), spec)])
+    services = assignment_of(view_of(snapshot), N1, Issuer()).services
+    assert {s.id: s.allows_link_local for s in services.values()} == {
+        "s1": value == "true",
+        "t2": False,
+    }
+
+
+def test_manager_does_not_keep_the_allocations_of_deleted_tasks() -> None:
+    issuer, permanent, deleted = Issuer(), task(1), task(2)
+
+    def allocations(other: Task) -> dict[TaskId, tuple[Allocation, ...]]:
+        return assignment_of(view_of(allocating([permanent, other])), N1, issuer).allocations
+
+    before = allocations(deleted)
+    for number in range(3, 20):
+        allocations(task(number))
+    after = allocations(deleted)
+    assert after[permanent.id] is before[permanent.id]
+    assert after[deleted.id] is not before[deleted.id]

@@ -1,0 +1,119 @@
+"""Managers reach the APIs of nodes: tickets, bounds, and bytes that arrive whole."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from datetime import UTC, datetime
+from pathlib import Path
+from random import Random
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cluster.dispatch.channel import CloseCode
+from cluster.dispatch.connections import NODE_DIAL_BACKS_MAX
+from cluster.dispatch.messages import DialBack, Hello, encode
+from cluster.dispatch.reverse_tunnel import DialBacks
+from cluster.dispatch.splice import CREDIT, DATA, DATA_BYTES_MAX, END, WINDOW, splice
+from cluster.model.errors import FailedPrecondition, Forbidden
+from cluster.model.ids import NodeId
+from cluster.model.node import Role
+from tests.fakes.channel import channel_pair
+from tests.unit.dispatch.control_plane import REGISTRATION, Manager, World, running
+
+NODE = NodeId("n1")
+BULK = Random(1).randbytes(5 * WINDOW * DATA_BYTES_MAX)
+End = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+
+async def spliced(group: asyncio.TaskGroup) -> list[End]:
+    """Return the client's and the server's end of a spliced connection."""
+    ends: list[End] = []
+    for channel, is_client in zip(channel_pair(), (True, False), strict=True):
+        ours, theirs = socket.socketpair()
+        group.create_task(splice(channel, ours, is_client=is_client))
+        ends.append(await asyncio.open_unix_connection(sock=theirs))
+    return ends
+
+
+async def test_an_answer_follows_the_end_of_the_request() -> None:
+    async with asyncio.TaskGroup() as group:
+        (from_server, client), (from_client, server) = await spliced(group)
+        client.write(BULK)
+        client.write_eof()
+        server.write(await from_client.read())
+        server.close()
+        assert await from_server.read() == BULK
+        client.close()
+
+
+async def test_a_client_that_goes_is_noticed_though_the_server_reads_nothing() -> None:
+    async with asyncio.TaskGroup() as group:
+        (_, client), (_, server) = await spliced(group)
+        client.write(BULK)
+        for _ in range(1000):
+            await asyncio.sleep(0)
+        assert client.transport.get_write_buffer_size() > len(BULK) / 4
+        client.transport.abort()
+    server.close()
+
+
+@given(st.lists(st.sampled_from([CREDIT, END, DATA, DATA + b"x"]) | st.binary(max_size=3)))
+def test_any_messages_end_in_a_closed_connection(messages: list[bytes]) -> None:
+    async def run() -> None:
+        near, far = channel_pair()
+        ours, theirs = socket.socketpair()
+        for message in messages:
+            await far.send(message)
+        await far.close(CloseCode.NORMAL, "")
+        with theirs:
+            await splice(near, ours, is_client=True)
+        assert ours.fileno() < 0
+
+    asyncio.run(run())
+
+
+async def test_a_ticket_is_good_once_and_for_its_node_only() -> None:
+    sent: asyncio.Queue[DialBack] = asyncio.Queue()
+    dial_backs = DialBacks(lambda _, request: sent.put(request))
+    thief, right, again = (channel_pair()[0] for _ in range(3))
+    async with asyncio.TaskGroup() as group:
+        connecting = group.create_task(dial_backs.connect(NODE))
+        ticket = (await sent.get()).ticket
+        await dial_backs.accept(NodeId("n2"), ticket, thief)
+        group.create_task(dial_backs.accept(NODE, ticket, right))
+        with await connecting:
+            await dial_backs.accept(NODE, ticket, again)
+            assert [it.closed_with is None for it in (thief, right, again)] == [False, True, False]
+
+
+async def test_connections_never_take_the_place_of_a_session() -> None:
+    async def ask(node: NodeId, request: DialBack) -> None:
+        group.create_task(dial_backs.accept(node, request.ticket, channel_pair()[0]))
+
+    dial_backs = DialBacks(ask)
+    for _ in range(2):  # places come back
+        async with asyncio.TaskGroup() as group:
+            held = [await dial_backs.connect(NODE) for _ in range(NODE_DIAL_BACKS_MAX)]
+            with pytest.raises(FailedPrecondition, match="at most"):
+                await dial_backs.connect(NODE)
+            for connection in held:
+                connection.close()
+
+
+async def test_workers_reach_nobody_and_old_ones_are_not_asked(tmp_path: Path) -> None:
+    world = World(tmp_path, lambda: datetime.now(UTC).timestamp(), heartbeat_period_s=5.0)
+    worker = world.certify(Role.WORKER)
+    async with running(Manager(world)) as manager, worker.peers() as peers:
+        await world.add_node(worker, Role.WORKER)
+        session = await peers.open_session(manager.at)
+        await session.send(encode(Hello(REGISTRATION)))
+        for _ in ("welcome", "facts", "assignment"):
+            await session.receive()
+        with pytest.raises(Forbidden, match="not a manager"):
+            await peers.connect_through(manager.at, worker.node)
+        with pytest.raises(FailedPrecondition, match="upgrade it"):
+            await manager.dial_backs.connect(worker.node)
+        await session.close(CloseCode.NORMAL, "")

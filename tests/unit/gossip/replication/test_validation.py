@@ -1,0 +1,247 @@
+"""Whose records are taken, one by one and as whole logs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from gossip.messages import WHOLE, Delta, Digest, DigestEntry, Head, Record, Stage, Stamp, Update
+from gossip.protocol import Machine
+from gossip.signatures import head_mark, head_of, rank
+from tests.unit.gossip.insider import Insider
+from tests.unit.gossip.pair import make_machine, records
+
+STAMP = Stamp(50, 1)
+
+
+class _Owner(Insider):
+    """A member with a log in scope net."""
+
+    def delta(self, *updates: Update, start: int = 0, gc: int = 0, end: int | None = None) -> Delta:
+        found = tuple(update.record for update in updates)
+        last = max((r.version for r in found), default=0) if end is None else end
+        head = self.head(found, last, gc)
+        return Delta("net", "z", STAMP, start, last, gc, found, head)
+
+    def head(self, found: tuple[Record, ...], maximum: int, gc: int, *, hlc: int = 1) -> Head:
+        head = head_of(found, maximum=maximum, gc=gc, hlc=hlc)
+        return self.signatures.sign_head("net", STAMP, head)
+
+
+@pytest.fixture
+def a() -> Machine:
+    return make_machine("a", "yz")
+
+
+@pytest.fixture
+def z(a: Machine) -> _Owner:
+    owner = _Owner()
+    owner.join(a)
+    return owner
+
+
+def _seen(machine: Machine) -> dict[str, bytes]:
+    return {key: value for (_, key), value in records(machine, "net").items()}
+
+
+def _position(machine: Machine) -> tuple[int, int]:
+    entries = [e for e in machine.positions("net") if e.owner == "z"]
+    return (entries[0].maximum, entries[0].gc) if entries else (0, 0)
+
+
+FORGERIES: tuple[Callable[[Update], Update], ...] = (
+    lambda u: replace(u, record=replace(u.record, signature=b"")),
+    lambda u: replace(u, record=replace(u.record, value=b"x")),
+    lambda u: replace(u, record=replace(u.record, key="other")),
+    lambda u: replace(u, record=replace(u.record, version=2)),
+    lambda u: replace(u, stamp=Stamp(50, 2)),
+    lambda u: replace(u, scope="net2"),
+)
+
+
+@pytest.mark.parametrize("forge", FORGERIES)
+def test_record_that_its_owner_did_not_sign_changes_nothing(
+    a: Machine, z: _Owner, forge: Callable[[Update], Update]
+) -> None:
+    a.attach("net2", now=0.0)
+    forged = forge(z.write("k", 1))
+    z.tell(a, forged, replace(z.delta(forged), scope=forged.scope, stamp=forged.stamp, head=None))
+
+    assert _seen(a) == {}
+    assert _position(a) == (0, 0)
+    assert a.counters.refused_forged == 2
+
+
+def test_a_known_record_costs_no_check(a: Machine, z: _Owner) -> None:
+    update = z.write("k", 1)
+    z.tell(a, update)
+    checked = a.counters.checked
+    for _ in range(10):
+        z.tell(a, update, z.write("k", 1, b"other"))
+
+    assert a.counters.checked == checked
+    assert _seen(a) == {"k": b"v"}
+
+
+def test_a_thousand_records_cost_one_check(a: Machine, z: _Owner) -> None:
+    checked = a.counters.checked
+    updates = [z.write(f"k{n}", n + 1) for n in range(1000)]
+    z.tell(a, z.delta(*updates))
+
+    assert len(_seen(a)) == 1000
+    assert a.counters.checked == checked + 1
+    assert _position(a) == (1000, 0)
+    z.tell(a, z.delta(*updates))
+    assert a.counters.checked == checked + 1
+
+
+def test_what_a_head_does_not_prove_counts_record_by_record(a: Machine, z: _Owner) -> None:
+    first, second, third = z.write("k", 1), z.write("l", 2), z.write("m", 3)
+    whole = z.delta(first, second, third)
+    z.tell(a, replace(whole, records=(first.record, third.record)))
+
+    assert _seen(a) == {"k": b"v", "m": b"v"}
+    assert _position(a) == (1, 0)  # the second may not pass for known
+    z.tell(a, second)
+    assert _position(a) == (3, 0)
+
+
+def test_records_cannot_be_left_out_of_a_snapshot(a: Machine, z: _Owner) -> None:
+    first, second = z.write("k", 1), z.write("l", 2)
+    z.tell(a, z.delta(first, second))
+    for forged in (
+        Delta("net", "z", STAMP, 0, 9, 0, ()),
+        replace(z.delta(first), end=9),
+        replace(z.delta(first), end=9, head=replace(z.delta(first).head or _NONE, maximum=9)),
+        replace(z.delta(first, second), gc=2),
+        Delta("net", "z", STAMP, 2, 9, 9, (), replace(z.head((), 9, 9), signature=b"x" * 64)),
+    ):
+        z.tell(a, forged)
+
+    assert _seen(a) == {"k": b"v", "l": b"v"}
+    assert _position(a) == (2, 0)
+
+
+_NONE = Head(0, 0, 0, b"", 0)
+
+
+def test_a_head_that_another_has_signed_is_forged(a: Machine, z: _Owner) -> None:
+    y = _Owner("y")
+    y.meet(a)
+    update = z.write("k", 1)
+    delta = z.delta(update)
+    head = y.head((update.record,), 1, 0)
+    y.tell(a, replace(delta, records=(replace(update.record, signature=b""),), head=head))
+
+    assert _seen(a) == {}
+    assert _position(a) == (0, 0)
+    assert a.counters.refused_forged == 2
+
+
+def test_a_head_alone_closes_gaps(a: Machine, z: _Owner) -> None:
+    updates = z.write("k", 2), z.write("l", 4)  # the first and the third were replaced
+    z.tell(a, *updates)
+    assert _position(a) == (0, 0)
+    head = z.head(tuple(u.record for u in updates), 4, 0)
+    z.tell(a, Delta("net", "z", STAMP, 4, 4, 0, (), head))
+
+    assert _position(a) == (4, 0)
+
+
+def test_an_old_head_takes_nothing_back(a: Machine, z: _Owner) -> None:
+    first = z.write("k", 1)
+    old = z.delta(first)
+    gone = z.write("k", 2, None)
+    z.tell(a, first, gone)
+    assert _seen(a) == {}
+    z.tell(a, old, replace(old, start=1, records=()))
+
+    assert _seen(a) == {}
+    assert _position(a) == (2, 0)
+
+
+def test_what_a_head_has_proven_no_single_record_changes(a: Machine, z: _Owner) -> None:
+    z.tell(a, z.delta(z.write("k", 2), z.write("l", 4)))
+    z.tell(a, z.write("k", 2, b"other"), z.write("k", 3, b"other"), z.write("m", 1))
+
+    assert _seen(a) == {"k": b"v", "l": b"v"}
+    z.tell(a, z.write("k", 5, b"new"))
+    assert _seen(a) == {"k": b"new", "l": b"v"}
+
+
+def _two_logs(z: _Owner) -> tuple[Delta, Delta]:
+    """Return two logs of one version, the second with the later head."""
+    first, second = z.delta(z.write("k", 1, b"1")), z.delta(z.write("k", 1, b"2"))
+    return first, replace(second, head=z.head(second.records, 1, 0, hlc=2))
+
+
+def _asked(z: _Owner, machine: Machine) -> list[Digest]:
+    said = [message for message, _ in z.heard(machine)]
+    return [m for m in said if isinstance(m, Digest) and m.stage is Stage.PULL]
+
+
+def test_of_two_logs_of_one_version_the_one_with_the_later_head_is_right(
+    a: Machine, z: _Owner
+) -> None:
+    first, second = _two_logs(z)
+    z.tell(a, first)
+    a.datagrams_to_send()
+    z.tell(a, replace(second, start=1, records=()))
+    (asked,) = _asked(z, a)
+    assert asked.entries == (DigestEntry("z", STAMP, proved=WHOLE),)
+    assert _seen(a) == {"k": b"1"}
+    z.tell(a, second)
+    assert _seen(a) == {"k": b"2"}
+    z.tell(a, first, replace(first, start=1, records=()))
+
+    assert _seen(a) == {"k": b"2"}
+    assert _asked(z, a) == []
+
+
+_HLCS = st.integers(0, 2**64 - 1) | st.integers(2**48 - 2, 2**48 + 1)
+_HEADS = st.builds(Head, st.just(1), st.just(0), st.just(1), st.binary(min_size=32), _HLCS)
+
+
+@given(_HEADS, _HEADS)
+def test_what_digests_tell_of_two_heads_agrees_with_which_is_taken(one: Head, other: Head) -> None:
+    """Else one node would tell of its log for ever, and the other never take it."""
+    earlier, later = sorted((one, other), key=rank)
+
+    assert head_mark(earlier) <= head_mark(later)
+
+
+def test_a_log_that_contradicts_itself_is_asked_for_now_and_then(a: Machine, z: _Owner) -> None:
+    first, second = _two_logs(z)
+    z.tell(a, first)
+    for _ in range(20):
+        z.tell(a, replace(second, start=1, records=()))
+
+    assert len(_asked(z, a)) == 3
+
+
+def test_a_head_that_comes_before_its_records_asks_for_nothing(a: Machine, z: _Owner) -> None:
+    z.tell(a, z.delta(z.write("k", 1)))
+    whole = z.delta(z.write("k", 1), z.write("l", 2), z.write("m", 3))
+    z.tell(a, replace(whole, start=3, records=()))
+    z.tell(a, z.write("o", 4), replace(whole, start=1, records=whole.records[1:]))
+
+    assert _asked(z, a) == []
+
+
+def test_heads_are_signed_at_most_once_a_second_and_never_at_rest() -> None:
+    a = make_machine("a")
+    a.attach("net", now=0.0)
+    for tick in range(100):
+        a.publish("net", "k", b"%d" % tick, now=tick / 50)
+        a.handle_timer(now=tick / 50)
+    a.handle_timer(now=3.0)
+    signed = a.counters.signed
+    assert signed <= 1 + 100 + 1 + 3  # attachment, records, heads of both
+    for tick in range(60):
+        a.handle_timer(now=4.0 + tick)
+
+    assert a.counters.signed == signed

@@ -1,0 +1,200 @@
+"""What follows from what is said of members: a node looks for itself, and believes nobody."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from gossip.messages import LEFT_KEY, NODES, Accusation, Ping, Stamp, State
+from gossip.protocol import Machine
+from gossip.views import MemberChanged, SecretShared
+from tests.unit.gossip.insider import Insider
+from tests.unit.gossip.pair import (
+    address,
+    exchange,
+    listed,
+    make_machine,
+    meet,
+    member,
+    records,
+    run,
+)
+
+
+def _three() -> tuple[Machine, Machine, Machine]:
+    a, b, c = (make_machine(name) for name in "abc")
+    for machine in (a, b, c):
+        machine.attach("net", now=0.0)
+        machine.publish("net", "k", b"v", now=0.0)
+    meet(a, b, c, also="z")
+    run(a, b, c, start=0.0, end=2.0)
+    assert len(records(a, "net")) == 3
+    a.events()
+    return a, b, c
+
+
+def _accuse(z: Insider, machine: Machine, subject: Machine, accuser: str, now: float) -> None:
+    name, life, _ = subject.introduction
+    z.tell(machine, Accusation(name, life, accuser), now=now)
+
+
+def test_accusations_kill_nobody_who_answers() -> None:
+    """However many there are, and in whose name."""
+    a, b, c = _three()
+    z = Insider()
+    z.meet(a, now=2.0)
+    suspected = 0
+    for second in range(2, 60):
+        for accuser in "zbc":
+            _accuse(z, a, b, accuser, second)
+        run(a, b, c, start=second, end=second + 1)
+        suspected += MemberChanged("b", State.SUSPECT) in a.events()
+    view = member(a, "b")
+
+    assert view is not None
+    assert view.state is State.ALIVE
+    assert suspected == 0
+    assert len(records(a, "net")) == 3
+
+
+def test_an_accused_that_does_not_answer_is_dead_sooner() -> None:
+    found: list[float] = []
+    for is_accused in (False, True):
+        a, b, c = _three()
+        z = Insider()
+        z.meet(a, now=2.0)
+        for tenth in range(20, 1000):
+            if is_accused and tenth % 10 == 0:
+                _accuse(z, a, b, "c", tenth / 10)
+                _accuse(z, a, b, "z", tenth / 10)
+            run(a, c, start=tenth / 10, end=tenth / 10 + 0.1)
+            if MemberChanged("b", State.DEAD) in a.events():
+                found.append(tenth / 10)
+                break
+
+    assert found[1] < found[0]
+
+
+def test_a_liar_gains_fifty_probes_a_second() -> None:
+    names = [chr(number) for number in range(1000, 1700)]
+    a, z = make_machine("a"), Insider()
+    a.set_list([*listed(names), *listed("z")], now=0.0)
+    a.meet([make_machine(name) for name in names])
+    z.meet(a)
+    a.datagrams_to_send()
+    lives = {view.node_id: view.life for view in a.members()}
+    for _ in range(3):
+        z.tell(a, *(Accusation(name, lives[name], "z") for name in names), now=1.0)
+
+    assert a.stats().counters.suspicions == 512
+    assert len(a.datagrams_to_send()) == 512, "each is probed at once"
+    assert a.stats().suspect == 0
+
+
+def test_who_is_not_listed_is_not_heard() -> None:
+    a, b, c = _three()
+    z = Insider()  # nobody has met it
+    a.set_list(listed("ac"), now=2.0)
+    assert a.events()[0] == MemberChanged("b", State.LEFT)
+    assert set(records(a, "net")) == {("a", "k"), ("c", "k")}
+    a.datagrams_to_send()
+    strangers = a.counters.strangers
+    for stranger in (z, Insider("b")):
+        stranger.tell(a, stranger.hello(question=1), Ping(1), now=2.0)
+        assert not stranger.tell_frame(a, now=2.0)
+    assert a.counters.strangers == strangers + 4
+    assert a.datagrams_to_send() == []
+    run(a, b, c, start=2.0, end=10.0)
+
+    assert member(a, "b") is None
+    assert set(records(a, "net")) == {("a", "k"), ("c", "k")}
+
+
+def test_a_missing_member_is_greeted_at_once_when_the_managers_list_another_key() -> None:
+    """Without its secret it was deaf to all greetings, and they had become rare."""
+    a, _, c = _three()
+    run(a, c, start=2.0, end=200.0)
+    assert MemberChanged("b", State.DEAD) in a.events()
+    new = [replace(one, public=b"new") if one.node_id == "b" else one for one in listed("abc")]
+    a.datagrams_to_send()
+    for nodes, is_greeted in ((listed("abc"), False), (new, True), (new, False)):
+        a.set_list(nodes, now=200.0)
+        a.handle_timer(now=200.0)
+
+        assert (address("b") in [to for _, to in a.datagrams_to_send()]) is is_greeted
+
+
+def test_another_cluster_is_not_heard() -> None:
+    a, b = make_machine("a"), make_machine("b", cluster_id="other")
+    meet(a, b)
+
+    assert member(a, "b") is None
+    assert a.counters.unauthentic > 0
+
+
+def test_a_leaver_has_left_by_its_own_word_alone() -> None:
+    a, b, c = _three()
+    z = Insider()
+    z.join(a, now=2.0)
+    forged = z.write(LEFT_KEY, 9, b"", scope=NODES)
+    z.tell(a, type(forged)(NODES, "c", Stamp(c.introduction[1], 0), forged.record), now=2.0)
+    b.leave(now=2.0)
+    run(a, b, c, start=2.0, end=2.5)
+    states = {view.node_id: view.state for view in a.members()}
+
+    assert states == {"a": State.ALIVE, "b": State.LEFT, "c": State.ALIVE, "z": State.ALIVE}
+    assert b.members()[0].state is State.LEFT
+    assert ("b", "k") not in records(a, "net")
+    run(a, b, c, start=2.5, end=10.0)
+    assert member(a, "b").state is State.LEFT  # type: ignore[union-attr]  # seen above
+
+
+def test_the_dead_are_back_at_once_with_their_records() -> None:
+    a, b, _ = _three()
+    run(a, start=2.0, end=60.0)
+    assert a.stats().dead == 2
+    assert set(records(a, "net")) == {("a", "k")}
+    for now in (60.0, 60.1, 60.2):
+        b.handle_timer(now=now)
+        exchange(a, b, now=now)
+
+    assert set(records(a, "net")) == {("a", "k"), ("b", "k")}
+
+
+def test_sleeping_makes_nobody_suspect() -> None:
+    a, b = make_machine("a"), make_machine("b")
+    meet(a, b)
+    a.handle_timer(now=1.0)
+    a.datagrams_to_send()
+    a.handle_timer(now=60.0)
+
+    assert a.counters.stalls == 1
+    assert a.stats().suspect == 0
+    assert a.stats().health == 1
+
+
+def test_two_machines_with_one_secret_raise_an_alarm_now_and_then() -> None:
+    """A life that has ended is back."""
+    a = make_machine("a", "z")
+    lives = Insider(life=50), Insider(life=60)
+    lives[0].meet(a, now=1.0)
+    lives[1].meet(a, now=20.0)
+    assert SecretShared("z") not in a.events(), "a restart is none"
+    alarms = 0
+    for turn in range(20):
+        lives[turn % 2].meet(a, now=30.0 + 10 * turn)
+        alarms += a.events().count(SecretShared("z"))
+
+    assert alarms == 3
+    assert a.counters.identity_conflicts == 20
+
+
+def test_a_restarted_member_is_not_suspected_for_what_it_was_asked_before() -> None:
+    for tenth in range(10):
+        a, b, c = _three()
+        killed_at = 2.0 + tenth / 10
+        run(a, b, c, start=2.0, end=killed_at)
+        run(a, c, start=killed_at, end=killed_at + 0.3)
+        a.events()
+        run(a, make_machine("b", "abc", run=2), c, start=killed_at + 0.3, end=killed_at + 3.0)
+
+        assert MemberChanged("b", State.SUSPECT) not in a.events()

@@ -1,0 +1,230 @@
+"""Probes, step by step: who is asked, whom that fails, and what it says of this node itself."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from gossip.keys import Envelope, node_tag
+from gossip.messages import Nack, Ping, PingRequest
+from tests.unit.gossip.detecting import CONFIG, Bench
+from tests.unit.gossip.pair import address
+
+
+def _other(name: str) -> str:
+    return "c" if name == "b" else "b"
+
+
+def test_answered_probe_fails_nobody() -> None:
+    bench = Bench("b")
+    name, ping = bench.start_probe()
+    bench.ack(ping.sequence, name)
+    bench.run_until(1.9)
+
+    assert bench.failures == []
+    assert bench.answered == ["b"]
+    assert bench.prober.health == 0
+
+
+def test_unanswered_probe_asks_helpers_then_fails() -> None:
+    bench = Bench("bcd")
+    name, _ = bench.start_probe()
+    bench.run_until(bench.now + 0.99)
+    requests = bench.requests()
+    assert set(requests) == {"b", "c", "d"} - {name}
+    assert all(request.target == name for request in requests.values())
+    bench.run_until(bench.now + 1.0)
+
+    assert bench.failures == [name]
+    assert bench.prober.health == 1  # two helpers said nothing: the fault may be here
+
+
+@pytest.mark.parametrize(("nacks", "health"), [(2, 0), (1, 1)])
+def test_nacks_of_all_helpers_clear_this_node_of_blame(nacks: int, health: int) -> None:
+    bench = Bench("bcd")
+    name, ping = bench.start_probe()
+    bench.run_until(bench.now + 0.9)
+    for helper in sorted(bench.requests())[:nacks]:
+        bench.prober.take_nack(Nack(ping.sequence), bench.core.members.known(helper))
+    bench.run_until(bench.now + 1.0)
+
+    assert bench.failures == [name]
+    assert bench.prober.health == health
+
+
+def test_numbers_of_probes_cannot_be_guessed_from_earlier_ones() -> None:
+    """Or a liar that is suspected answers before it is asked."""
+    bench = Bench("b")
+    name, first = bench.start_probe()
+    bench.ack(first.sequence, name)
+    _, second = bench.next_probe()
+
+    assert abs(second.sequence - first.sequence) > 1000
+
+
+def test_suspects_are_told_so_and_whoever_is_told_slows_down_once_an_interval() -> None:
+    bench = Bench("b")
+    bench.suspect("b")
+    _, ping = bench.start_probe()
+    assert ping.is_suspect
+    for _ in range(5):
+        bench.prober.answer(ping, bench.core.members.known("b"), address("b"), now=5.0)
+
+    assert bench.prober.health == 1
+
+
+def test_health_is_bounded_and_stretches_interval_and_timeout() -> None:
+    bench = Bench("bcd")
+    for _ in range(20):
+        bench.prober.stalled()
+    assert bench.prober.health == 7
+    bench.start_probe()
+    bench.run_until(bench.now + 8 * CONFIG.probe_timeout_s - 0.01)
+    assert not bench.requests()
+    bench.run_until(bench.now + 8 * CONFIG.probe_timeout_s)
+    assert len(bench.requests()) == 2
+    bench.run_until(bench.now + 8 * CONFIG.probe_interval_s - 0.01)
+    assert bench.failures == []
+    bench.run_until(bench.now + 8 * CONFIG.probe_interval_s)
+
+    assert len(bench.failures) == 1
+    assert bench.prober.health == 7
+
+
+@pytest.mark.parametrize(
+    ("round_trip_s", "wait_s"), [(0.0001, 0.05), (0.02, 0.08), (0.1, 0.4), (0.3, 0.5)]
+)
+def test_helpers_are_asked_after_four_round_trips(round_trip_s: float, wait_s: float) -> None:
+    bench = Bench("bc")
+    for name in "bc":
+        bench.reachability.measured(name, round_trip_s)
+    bench.start_probe()
+    bench.run_until(bench.now + wait_s - 0.001)
+    assert not bench.requests()
+    bench.run_until(bench.now + wait_s)
+
+    assert len(bench.requests()) == 1
+
+
+def test_what_the_target_answers_through_a_helper_counts() -> None:
+    bench = Bench("bcd")
+    bench.start_probe()
+    bench.run_until(bench.now + 0.5)
+    bench.ack_through(next(iter(bench.requests().values())))
+    bench.run_until(bench.now + 1.0)
+
+    assert bench.failures == []
+    assert bench.core.counters.probes_relayed == 1
+
+
+LIES: tuple[Callable[[Bench, str, Ping], None], ...] = (
+    lambda bench, name, ping: bench.ack(ping.sequence, _other(name)),
+    lambda bench, name, ping: bench.ack(ping.sequence ^ 1, name),
+)
+
+
+@pytest.mark.parametrize("lie", LIES)
+def test_nobody_answers_for_another(lie: Callable[[Bench, str, Ping], None]) -> None:
+    bench = Bench("bcd")
+    name, ping = bench.start_probe()
+    lie(bench, name, ping)
+    bench.run_until(bench.now + 1.0)
+
+    assert bench.failures == [name]
+
+
+def test_member_that_only_helpers_reach_is_flagged_until_it_answers_itself() -> None:
+    bench = Bench("bcd")
+    ridden: list[str] = []
+    bench.prober.on_probe = lambda name, _now: ridden.append(name)
+    target, ping = bench.start_probe()
+    name = target
+    for _ in range(5):  # it is probed again and again
+        bench.run_until(bench.now + 0.6)
+        bench.ack_through(next(iter(bench.requests().values())))
+        name, ping = bench.next_probe()
+        assert name == target or bench.paths
+    assert bench.paths == [(target, True)]
+    assert ridden[:-1] == [target], "nothing rides on probes that may be lost"
+    assert bench.reachability.relay_only() == 1
+    while name != target:
+        bench.ack(ping.sequence, name)
+        name, ping = bench.next_probe()
+    bench.ack(ping.sequence, name, after_s=0.7)  # late, but its own
+    bench.next_probe()
+
+    assert bench.paths == [(target, True), (target, False)]
+    assert bench.failures == []
+
+
+def test_a_suspect_is_asked_eight_times_before_its_time_is_up() -> None:
+    """Of these four times through helpers, too."""
+    bench = Bench("bcdefgh")
+    for accuser in ("me", "c", "d"):
+        bench.suspect("b", accuser)
+    bench.prober.check("b", now=0.0)
+    bench.prober.check("b", now=0.0)
+    bench.run_until(3.99)
+    said = bench.sent()
+
+    assert sum(isinstance(message, Ping) for message, _ in said) == 8
+    assert sum(isinstance(message, PingRequest) for message, _ in said) >= 4 * 3
+    bench.run_until(4.0)
+    bench.assert_only_death("b", 4.0)
+
+
+def _request(bench: Bench, target: str, requester: str, now: float = 0.0) -> int:
+    """Let a member ask for help; return how many packets are passed on."""
+    request = PingRequest(77, target, b"sealed")
+    bench.prober.take_request(request, bench.core.members.known(requester), now=now)
+    passed_on, bench.outbox.passed_on = bench.outbox.passed_on, []
+    return len(passed_on)
+
+
+def _pass_on(bench: Bench, sender: str, receiver: str) -> list[tuple[bytes, tuple[str, int]]]:
+    envelope = Envelope(node_tag(sender), node_tag(receiver), b"", 1)
+    bench.prober.pass_on(b"answer", envelope)
+    passed_on, bench.outbox.passed_on = bench.outbox.passed_on, []
+    return passed_on
+
+
+def test_helper_passes_answers_back_or_says_that_there_is_none() -> None:
+    bench = Bench("bcd")
+    assert _request(bench, "b", "c") == 1
+    assert _pass_on(bench, "b", "c") == [(b"answer", address("c"))]
+    bench.run_until(CONFIG.probe_timeout_s)
+    assert bench.sent() == []
+    assert _request(bench, "b", "d", now=1.0) == 1
+    bench.run_until(1.0 + 0.8 * CONFIG.probe_timeout_s)
+    assert bench.sent() == [(Nack(77), address("d"))]
+
+    # The requester may be slow, and wait much longer than the helper's timeout.
+    assert _pass_on(bench, "b", "d") == [(b"answer", address("d"))]
+    bench.run_until(10.0)
+    assert _pass_on(bench, "b", "d") == []
+
+
+def test_helper_passes_nothing_on_that_nobody_asked_for_nor_to_who_is_not_listed() -> None:
+    bench = Bench("bcd")
+    assert _request(bench, "x", "c") == 0
+    assert _request(bench, "b", "c") == 1
+    for sender, receiver in ("bd", "dc", "xb", "bx", "xy"):
+        assert _pass_on(bench, sender, receiver) == []
+
+
+def test_one_request_is_good_for_few_packets() -> None:
+    bench = Bench("bc")
+    _request(bench, "b", "c")
+
+    assert sum(len(_pass_on(bench, *ends)) for ends in ("bc", "cb") * 10) == 8
+
+
+def test_one_that_asks_for_much_help_leaves_some_to_others() -> None:
+    names = "bcdefgh"
+    bench = Bench(names)
+    asked = {n: sum(_request(bench, "b", n) for _ in range(1000)) for n in names[1:]}
+    assert asked == {"c": 64, "d": 64, "e": 64, "f": 64, "g": 0, "h": 0}
+    bench.run_until(10.0)
+
+    assert _request(bench, "b", "g", now=10.0) == 1

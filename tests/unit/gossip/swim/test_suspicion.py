@@ -1,0 +1,134 @@
+"""Suspicions: how long each lasts, and what shortens, postpones and ends it."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from gossip.swim.suspicion import Isolation
+from tests.unit.gossip.detecting import CONFIG, Bench
+
+_AFTER_S = CONFIG.isolated_after_s
+
+
+@pytest.mark.parametrize("confirmations", [0, 1, 2, 3])
+def test_suspicion_shrinks_with_confirmations(confirmations: int) -> None:
+    """Eight live nodes: shortest 4 s, longest 24 s, two confirmations wanted."""
+    bench = Bench("bcdefgh")
+    bench.suspect("b")
+    for accuser in "cdefgh"[:confirmations]:
+        bench.suspect("b", accuser)
+        assert not bench.suspect("b", accuser)
+    bench.run_until(100.0)
+
+    share = min(1.0, math.log(confirmations + 1) / math.log(3))
+    bench.assert_only_death("b", 24 - 20 * share)
+
+
+@pytest.mark.parametrize(("others", "wanted"), [(1, 0), (2, 1), (3, 2), (7, 2)])
+def test_only_live_members_are_expected_to_confirm(others: int, wanted: int) -> None:
+    """K = min(alpha - 2, live others - 1): the dead, whose number is 4 here, confirm nothing."""
+    bench = Bench("bcdefgh"[:others] + "wxyz")
+    for name in "wxyz":
+        bench.bury(name)
+    bench.suspect("b")
+    for accuser in "cdefgh"[:wanted]:
+        assert bench.suspicions.deadline("b") != pytest.approx(4.0)
+        bench.suspect("b", accuser)
+
+    assert bench.suspicions.deadline("b") == pytest.approx(4.0)
+
+
+def test_cleared_suspicion_does_not_end_a_later_one_early() -> None:
+    bench = Bench("bcde")
+    bench.suspect("b")
+    bench.suspicions.clear("b")
+    assert bench.suspicions.deadline("b") is None
+    bench.suspect("b", now=20.0)
+    bench.run_until(100.0)
+
+    bench.assert_only_death("b", 44.0)
+
+
+def test_node_that_slept_gives_suspects_the_time_back() -> None:
+    bench = Bench("b")
+    bench.suspect("b")
+    bench.suspicions.postpone(50.0, now=50.0)
+    bench.run_until(100.0)
+
+    bench.assert_only_death("b", 54.0)
+
+
+@given(st.lists(st.floats(0.0, 10.0), max_size=20), st.floats(0.0, 10.0))
+def test_only_what_is_too_long_of_each_silence_is_lost(silences: list[float], rest: float) -> None:
+    isolation = Isolation(_AFTER_S)
+    now = 5.0
+    assert isolation.lost_s(now) == 0, "who never heard anybody is not isolated"
+    isolation.heard(now)
+    for silence in silences:
+        now += silence
+        isolation.heard(now)
+
+    lost = [max(0.0, silence - _AFTER_S) for silence in [*silences, rest]]
+    assert isolation.lost_s(now + rest) == pytest.approx(sum(lost), abs=1e-9)
+
+
+def test_sleep_is_no_silence() -> None:
+    isolation = Isolation(_AFTER_S)
+    isolation.heard(1.0)
+    isolation.slept(50.0)
+
+    assert isolation.lost_s(53.0) == 0
+    assert isolation.lost_s(55.0) == pytest.approx(2.0)
+
+
+def test_suspects_get_the_time_that_a_node_was_isolated() -> None:
+    bench = Bench("bcdefgh")
+    bench.suspicions.isolation.heard(0.0)
+    bench.suspect("b")
+    bench.run_until(12.0)
+    for now in range(12, 60):
+        bench.run_until(now)
+        bench.suspicions.isolation.heard(now)
+
+    bench.assert_only_death("b", 24.0 + 10.0)
+
+
+def test_whoever_stays_isolated_is_cut_off_and_waits_for_twice_the_longest_suspicion() -> None:
+    bench = Bench("bcdefgh")
+    bench.suspicions.isolation.heard(0.0)
+    bench.suspect("b")
+    bench.run_until(47.9)
+    assert not bench.deaths
+    bench.run_until(100.0)
+
+    bench.assert_only_death("b", 48.0)
+
+
+def test_nobody_waits_for_a_word_of_those_it_suspects() -> None:
+    bench = Bench("bc")
+    bench.suspicions.isolation.heard(0.0)
+    bench.suspect("b")
+    bench.suspect("c", now=10.0)
+    bench.run_until(100.0)
+
+    assert [name for name, _ in bench.deaths] == ["b", "c"]
+    assert bench.deaths[0][1] <= 24.0 + CONFIG.probe_interval_s
+
+
+def test_end_that_recedes_wakes_the_node_once_an_interval() -> None:
+    """The suspicion would end a moment after the node became isolated."""
+    bench = Bench("bcdefgh", config=replace(CONFIG, isolated_after_s=24.0 - 1e-9))
+    bench.suspicions.isolation.heard(0.0)
+    bench.suspect("b")
+    wakes = 0
+    while bench.timers.due < 40.0:
+        bench.timers.fire(bench.timers.due)
+        wakes += 1
+
+    assert 10 <= wakes <= 20
+    assert not bench.deaths

@@ -1,0 +1,166 @@
+"""What is removed from a store, and what stays whoever uses it."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import UTC, datetime
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from cluster.aio.task_group import TaskGroup
+from cluster.images.gc import Collector
+from cluster.images.image import Image, ImageFailure
+from cluster.images.inventory import KEEP_S
+from cluster.images.locks import locked
+from cluster.images.store import LOCK, ImageStore
+from cluster.linux.atomic_file import write_private
+from cluster.model.errors import Conflict
+from tests.prerequisites import IMAGES, requires
+from tests.unit.trees import nest
+
+pytestmark = requires(IMAGES)
+
+
+def now() -> float:
+    return datetime.now(UTC).timestamp()
+
+
+async def start_task(store: ImageStore, image: Image, record: Path) -> None:
+    """Hold an image as a task does."""
+    write_private(record, msgspec.json.encode(image))
+    await store.hold(record.name, image, record)
+
+
+def is_whole(image: Image) -> bool:
+    return all(Path(layer).is_dir() for layer in image.layers)
+
+
+def files(store: ImageStore) -> set[str]:
+    """Return what the store holds of images: layers, blobs, names, pulls."""
+    found = (path for folder in ("layers", "blobs/sha256", "names", "pulls", "uses")
+             for path in (store.directory / folder).glob("*"))  # fmt: skip
+    return {str(path.relative_to(store.directory)) for path in found}
+
+
+async def test_a_removed_image_leaves_nothing_but_shared_layers(image_store: ImageStore) -> None:
+    other = await image_store.ensure("redis:7")
+    Collector(image_store).collect(now())
+    before = files(image_store)
+    await image_store.ensure("nginx:1.27")
+    removed = Collector(image_store).remove("nginx:1.27", is_forced=False)
+
+    assert removed.names[0] == "nginx:1.27"
+    assert len(removed.ids) == 1
+    assert removed.freed_bytes > 0
+    assert files(image_store) == before
+    assert image_store.find("redis:7") == other
+
+
+async def test_what_another_daemons_task_uses_stays(
+    image_store: ImageStore, tmp_path: Path
+) -> None:
+    image = await image_store.ensure("nginx:1.27")
+    record = tmp_path / "task1"
+    await start_task(image_store, image, record)
+    other_daemon = Collector(ImageStore(image_store.directory))
+
+    with pytest.raises(Conflict, match="container task1 is using"):
+        other_daemon.remove("nginx:1.27", is_forced=False)
+    assert not other_daemon.prune(lambda _: True).names
+    assert not other_daemon.collect(now() + 2 * KEEP_S).names
+    assert not other_daemon.remove("nginx:1.27", is_forced=True).ids
+    assert is_whole(image)
+
+    record.unlink()
+    assert other_daemon.collect(now()).freed_bytes > 0
+    assert not is_whole(image)
+    assert not files(image_store)
+
+
+async def test_images_that_nobody_uses_go_after_a_while(
+    image_store: ImageStore, tmp_path: Path
+) -> None:
+    used = await image_store.ensure("nginx:1.27")
+    await start_task(image_store, used, tmp_path / "task1")
+    idle = await image_store.ensure("redis:7")
+    collector = Collector(image_store)
+
+    assert not collector.collect(now()).names
+    assert collector.collect(now() + KEEP_S + 60).names[0] == "redis:7"
+    assert (is_whole(used), is_whole(idle)) == (True, False)
+
+
+async def test_a_task_is_told_when_its_image_went_meanwhile(
+    image_store: ImageStore, tmp_path: Path
+) -> None:
+    image = await image_store.ensure("nginx:1.27")
+    Collector(image_store).remove("nginx:1.27", is_forced=False)
+    with pytest.raises(ImageFailure, match="removed while the task was prepared"):
+        await start_task(image_store, image, tmp_path / "task1")
+
+
+async def test_interrupted_pulls_are_removed_and_others_are_left_alone(
+    image_store: ImageStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cluster.images.gc.WAIT_S", 0.0)
+    await image_store.ensure("nginx:1.27")
+    collector = Collector(image_store)
+    pulls, blobs = image_store.directory / "pulls", image_store.directory / "blobs/sha256"
+    (blobs / "fetched").write_text("of a pull")
+    (image_store.directory / "layers/begun.new").mkdir()
+    for name in ("dead", "alive"):
+        (pulls / name).mkdir()
+        (pulls / f"{name}.lock").touch()
+
+    async with locked(pulls / "alive.lock"):
+        collector.collect(now())
+        assert {path.name for path in pulls.iterdir()} == {"alive", "alive.lock"}
+        assert (blobs / "fetched").exists()
+        assert not (image_store.directory / "layers/begun.new").exists()
+    async with locked(image_store.directory / LOCK, is_shared=True):
+        collector.collect(now())
+        assert (blobs / "fetched").exists(), "somebody unpacks"
+    collector.collect(now())
+    assert not (blobs / "fetched").exists()
+    assert not list(pulls.iterdir())
+    assert image_store.find("nginx:1.27")
+
+
+async def test_a_daemon_removes_now_and_then(
+    image_store: ImageStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cluster.images.gc.PERIOD_S", 0.01)
+    image = await image_store.ensure("nginx:1.27")
+    async with asyncio.timeout(10), TaskGroup() as group:
+        running = group.create_task(Collector(image_store).run(lambda: now() + 2 * KEEP_S))
+        while is_whole(image):
+            await asyncio.sleep(0.01)
+        running.cancel()
+    assert image_store.find("nginx:1.27") is None
+
+
+def test_deeply_nested_layer_is_removed(image_store: ImageStore) -> None:
+    layer = Path(image_store.layers.path("unused"))
+    layer.mkdir(parents=True)
+    nest(layer, 1100)
+    Collector(image_store).collect(now())
+    assert not files(image_store)
+
+
+async def test_collector_continues_after_unexpected_error(
+    image_store: ImageStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cluster.images.gc.PERIOD_S", 0)
+    rounds = asyncio.Semaphore(0)
+
+    def failing_clock() -> float:
+        rounds.release()
+        raise RecursionError
+
+    async with TaskGroup() as group:
+        running = group.create_task(Collector(image_store).run(failing_clock))
+        for _ in range(2):
+            await rounds.acquire()
+        running.cancel()

@@ -1,0 +1,117 @@
+"""Helper processes inside the root of an image or a task, tested in a throwaway root."""
+
+from __future__ import annotations
+
+import bz2
+import gzip
+import lzma
+import subprocess
+import sys
+import tarfile
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from pathlib import Path
+from subprocess import PIPE
+
+import pytest
+
+from cluster.linux.confinement import helper_command
+from cluster.runtime import archiver
+from cluster.runtime.remount import remount
+from tests.prerequisites import USER_NAMESPACES, requires
+from tests.registry.packing import Blob, Entry, archive
+
+pytestmark = pytest.mark.usefixtures("canary")
+
+TASK = """
+from cluster.linux.syscalls import *
+unshare(CLONE_NEWNS)
+mount("root", "root", "", MS_BIND)
+mount("tmpfs", "root/protected", "tmpfs", MS_RDONLY)
+os.chdir("root")
+pivot_root(".", ".")
+unmount(".", MNT_DETACH)
+"""
+HELPER = """
+from cluster.linux.confinement import *
+leaked = os.open("/", os.O_RDONLY)
+confine({root}, FILE_CAPABILITIES)
+sys.path.append("/")
+with contextlib.suppress(ImportError):
+    import planted
+"""
+
+
+@contextmanager
+def paused_after(program: str) -> Generator[int]:
+    """Run a program, and yield the PID of its process, which waits until the block ends."""
+    script = f"import os, sys\n{program}\nprint('ready', flush=True)\nsys.stdin.read()"
+    command = [sys.executable, "-S", "-c", script]
+    environment = {"PYTHONPATH": str(Path(__file__).parents[3])}
+    with subprocess.Popen(command, stdin=PIPE, stdout=PIPE, env=environment) as process:
+        assert process.stdout is not None
+        assert process.stdout.readline() == b"ready\n"
+        yield process.pid
+
+
+@pytest.fixture
+def task(tmp_path: Path) -> Generator[int]:
+    """Return the PID of a process whose root is `tmp_path/root`."""
+    (tmp_path / "root/protected").mkdir(parents=True)
+    (tmp_path / "root/planted.py").write_text("print('imported')")
+    with paused_after(TASK) as pid:
+        yield pid
+
+
+def mounts(pid: int) -> dict[str, set[str]]:
+    lines = map(str.split, Path(f"/proc/{pid}/mountinfo").read_text().splitlines())
+    return {fields[4]: set(fields[5].split(",")) for fields in lines}
+
+
+@pytest.mark.parametrize("root", ["image_root('root')", "task_root({task})"])
+def test_confined_process_has_only_file_access_to_its_root(task: int, root: str) -> None:
+    with paused_after(HELPER.format(root=root.format(task=task))) as pid:
+        process = Path(f"/proc/{pid}")
+        status = (process / "status").read_text().splitlines()
+        assert {"NoNewPrivs:\t1", "CapPrm:\t000000000000001b"} <= {*status}
+        assert {it.name for it in (process / "fd").iterdir()} == {"0", "1", "2"}
+        assert {it.name for it in (process / "cwd").iterdir()} == {"planted.py", "protected"}
+        assert mounts(pid)["/"] >= {"nodev", "noexec"}
+        assert "noexec" not in mounts(task)["/"]
+
+
+@pytest.mark.parametrize("compress", [gzip.compress, bz2.compress, lzma.compress])
+def test_cp_stays_inside_task_and_creates_no_devices(
+    task: int, tmp_path: Path, canary: Path, compress: Callable[[bytes], bytes]
+) -> None:
+    (tmp_path / "root/out").symlink_to("../" * 20)
+    content = archive([Entry("disk", kind=tarfile.BLKTYPE), Entry(f"out{canary}", b"inside")])
+    subprocess.run(archiver.command(task, "unpack", "/"), input=compress(content), check=True)
+    assert not (tmp_path / "root/disk").exists()
+    packed = subprocess.check_output(archiver.command(task, "pack", f"/out{canary.parent}"))
+    assert b"inside" in packed
+
+
+async def test_socket_renewal_does_not_unmount_other_mounts(task: int, tmp_path: Path) -> None:
+    (tmp_path / "root/socket").symlink_to("/protected")
+    (tmp_path / "api").touch()
+    assert await remount(task, tmp_path / "api", "/socket")
+    assert "/protected" in mounts(task)
+
+
+@requires(USER_NAMESPACES)
+def test_layers_are_unpacked_and_copied_in_a_user_namespace(tmp_path: Path) -> None:
+    def run(*arguments: str, content: bytes = b"") -> None:
+        subprocess.run(["unshare", "-Ur", *helper_command(*arguments)], input=content, check=True)
+
+    lower = archive([Entry("data/gone"), Entry("data/kept", uid=1000, mode=0o755)])
+    upper = archive([Entry("data/.wh.gone"), Entry("data/device", kind=tarfile.CHRTYPE)])
+    for name, below, content in (("lower", "", lower), ("upper", "lower/diff", upper)):
+        (tmp_path / name).mkdir()
+        arguments = ("unpack", name, below, Blob(content).digest, "0")
+        run("cluster.images.unpack", *arguments, content=content)
+    volume = tmp_path / "volume"
+    volume.mkdir()
+    layers = (f"{tmp_path}/upper/diff", f"{tmp_path}/lower/diff")
+    run("cluster.volumes.copier", "/data", str(volume), *layers)
+    assert [(it.name, it.stat().st_mode & 0o777) for it in volume.iterdir()] == [("kept", 0o755)]

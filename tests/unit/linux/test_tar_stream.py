@@ -1,0 +1,86 @@
+"""Tar streams come back as they went, and a hostile one stays inside its destination."""
+
+from __future__ import annotations
+
+import io
+import os
+import tarfile
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from tarfile import DIRTYPE, LNKTYPE, REGTYPE, SYMTYPE
+from typing import cast
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from cluster.linux.tar_stream import PIECE_BYTES, Destination, pack, unpack_untrusted
+
+PATHS = st.lists(st.sampled_from(["a", "b", "..", "kept", "out"]), max_size=3).map("/".join)
+KINDS = st.sampled_from([REGTYPE, DIRTYPE, SYMTYPE, LNKTYPE])
+
+
+def test_a_tree_comes_back_without_set_id_bits(tmp_path: Path) -> None:
+    tree, copy, stream = tmp_path / "tree", tmp_path / "copy", io.BytesIO()
+    (tree / "bin").mkdir(parents=True)
+    (tree / "bin/su").write_text("x")
+    (tree / "bin/su").chmod(0o4751)
+    (tree / "hard").hardlink_to(tree / "bin/su")
+    (tree / "soft").symlink_to("/bin/su")
+    pack(str(tree), "tree", stream)
+    unpack_untrusted(io.BytesIO(stream.getvalue()), Destination(copy, "tree", copy))
+    assert (copy / "hard").read_text() == "x"
+    assert (copy / "bin/su").stat().st_mode & 0o7777 == 0o751
+    assert (copy / "soft").readlink() == Path("/bin/su")
+
+
+@given(st.lists(st.tuples(KINDS, PATHS, PATHS), max_size=6))
+@example([(SYMTYPE, "", "."), (REGTYPE, "kept", "")])
+@example([(SYMTYPE, "a", ".."), (DIRTYPE, "a", ""), (REGTYPE, "a/kept", "")])
+@example([(SYMTYPE, "a", "../kept"), (LNKTYPE, "b", "out/a"), (REGTYPE, "b", "")])
+@example(
+    [(SYMTYPE, "a", "a"), (SYMTYPE, "b", ".."), (SYMTYPE, "c", "a/../b"), (REGTYPE, "c/kept", "")]
+)
+def test_nothing_outside_changes(entries: list[tuple[bytes, str, str]]) -> None:
+    stream = io.BytesIO()
+    with tarfile.open(fileobj=stream, mode="w") as archive:
+        for kind, name, link in entries:
+            entry = tarfile.TarInfo(f"out/{name}")
+            entry.type, entry.linkname, entry.mode = kind, link, 0o777
+            archive.addfile(entry)
+    with tempfile.TemporaryDirectory() as name:
+        kept, out = Path(name, "kept"), Path(name, "out")
+        kept.write_text("mine")
+        before = kept.stat(), kept.parent.stat().st_mode
+        with suppress(OSError):
+            unpack_untrusted(io.BytesIO(stream.getvalue()), Destination(out, "out", out))
+        assert (kept.stat(), kept.parent.stat().st_mode) == before
+        assert set(kept.parent.iterdir()) <= {kept, out}
+
+
+def test_a_file_may_be_deleted_while_its_tree_is_packed(tmp_path: Path) -> None:
+    class Deleting(io.BytesIO):
+        def write(self, data: object) -> int:
+            (tmp_path / "b").unlink(missing_ok=True)
+            return super().write(cast("bytes", data))
+
+    for name in "abc":
+        (tmp_path / name).write_bytes(bytes(2 * PIECE_BYTES))
+    pack(str(tmp_path), "top", stream := Deleting())
+    with tarfile.open(fileobj=io.BytesIO(stream.getvalue())) as archive:
+        assert archive.getnames() == ["top", "top/a", "top/c"]
+
+
+def test_special_file_swapped_in_is_not_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The FIFO stands for a device that a task creates between unlink(2) and open(2)."""
+    source, target, stream = tmp_path / "source", tmp_path / "target", io.BytesIO()
+    source.write_text("content")
+    pack(str(source), "top", stream)
+    os.mkfifo(target)
+    with target.open("r+b", buffering=0), monkeypatch.context() as patch:
+        patch.setattr(os, "unlink", os.lstat)
+        with pytest.raises(OSError, match="not a regular file"):
+            unpack_untrusted(io.BytesIO(stream.getvalue()), Destination(target, "top", tmp_path))

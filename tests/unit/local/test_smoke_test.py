@@ -1,0 +1,27 @@
+"""A local cluster that cannot run a task says so before it is called ready."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from cluster.api.backend.interfaces import InitRequest
+from cluster.api.server import serve
+from cluster.local.daemons import LocalCluster
+from cluster.local.layout import make_layout
+from cluster.local.smoke_test import try_out
+from cluster.model.errors import ClusterError
+from tests.fakes.backend import MemoryBackend
+
+
+async def test_the_tasks_own_words_are_the_reason(tmp_path: Path) -> None:
+    layout = make_layout(tmp_path, 1, 0)
+    (manager,) = layout.nodes
+    layout.data_root(manager).mkdir()
+    backend = MemoryBackend()
+    await backend.swarm_init(InitRequest())
+    backend.rejection = "mount /proc: Operation not permitted"
+    async with serve(backend, layout.socket(manager)):
+        with pytest.raises(ClusterError, match=r"no task can run here: mount /proc: Operation"):
+            await try_out(LocalCluster(layout), manager)

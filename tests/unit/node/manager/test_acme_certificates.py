@@ -1,0 +1,72 @@
+"""The leader's loop for certificates: waits for nodes, and stores why it failed."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from cluster.model.acme_certificate import Challenge, WebCertificate
+from cluster.model.cluster import Acme, Cluster, ClusterSpec, JoinTokens
+from cluster.model.https import Https
+from cluster.model.ids import ClusterId, NodeId, ServiceId
+from cluster.model.node import Node, NodeDescription, NodeSpec, NodeState, Role
+from cluster.model.service import Service, ServiceSpec, TaskSpec
+from cluster.node.manager.acme_certificates import SPREAD_S_MAX, WebCertificates
+from cluster.state.changes import PutCluster, PutNode, PutService
+from cluster.store.proposer import Proposer
+from cluster.store.replica import Replica
+from tests.fakes.consensus import LocalConsensus
+from tests.unit.acme.directory import Directory
+
+
+def node(name: str, index: int, state: NodeState) -> Node:
+    made = Node(NodeId(name), NodeSpec(Role.WORKER), NodeDescription(name), index, state=state)
+    return replace(made, address=name)
+
+
+async def test_validation_waits_for_the_nodes_that_are_up(caplog: pytest.LogCaptureFixture) -> None:
+    asked: list[str] = []
+
+    async def probe(address: str, _: Challenge) -> bool:
+        asked.append(address)
+        return address != "late"
+
+    replica = Replica()
+    proposer = Proposer(LocalConsensus(replica))
+    states = {"a": NodeState.READY, "late": NodeState.READY, "dead": NodeState.DOWN}
+    await proposer.propose([PutNode(node(n, i, s)) for i, (n, s) in enumerate(states.items())])
+    loop = WebCertificates(replica, proposer, lambda: 0.0, probe)
+    directory = Directory()
+    placed = await loop.advance(directory, WebCertificate(("a.org",)), 5.0)
+    assert await loop.advance(directory, placed, 6.0) == placed
+    assert sorted(asked) == ["a", "late"]
+    answered = await loop.advance(directory, placed, 5.0 + SPREAD_S_MAX)
+    assert answered.order is not None
+    assert answered.order.is_answered
+    assert "going on without: nodes=late" in caplog.text
+
+
+async def test_why_there_is_no_certificate_is_stored_and_logged(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    replica = Replica()
+    proposer = Proposer(LocalConsensus(replica))
+    spec = ClusterSpec(acme=Acme("http://127.0.0.1:1/dir", is_agreed=True))
+    https = Https(("a.org",), 80, is_automatic=True)
+    await proposer.propose([
+        PutCluster(Cluster(ClusterId("c"), spec, b"", b"", JoinTokens("", ""), ())),
+        PutService(Service(ServiceId("s"), ServiceSpec("web", TaskSpec("host"), https=https))),
+    ])  # fmt: skip
+    async with asyncio.TaskGroup() as group:
+        running = group.create_task(WebCertificates(replica, proposer, lambda: 5.0).run())
+        async with asyncio.timeout(10):
+            while not replica.snapshot().certificates:
+                await asyncio.sleep(0.01)
+        running.cancel()
+    (found,) = replica.snapshot().certificates.values()
+    assert found.error.startswith("http://127.0.0.1:1/dir: Cannot connect")
+    assert (found.failures, found.retry_at) == (1, 15.0)
+    assert replica.snapshot().cluster is not None
+    assert "certificate failed, will retry: names=a.org retry_s=10" in caplog.text

@@ -1,0 +1,21 @@
+"""Whose votes the leader takes back."""
+
+from __future__ import annotations
+
+from cluster.model.ids import NodeId
+from cluster.model.node import Node, NodeDescription, NodeSpec, Role
+from cluster.node.manager.voter_cleanup import unwanted_votes
+from cluster.state.snapshot import Snapshot
+from tests.unit.node.founded import MADE
+
+
+def test_only_managers_vote() -> None:
+    roles = {"a": Role.MANAGER, "b": Role.WORKER, "c": Role.WORKER}
+    nodes = {
+        NodeId(i): Node(NodeId(i), NodeSpec(role), NodeDescription(i)) for i, role in roles.items()
+    }
+    snapshot = Snapshot(cluster=MADE.cluster, nodes=nodes)
+    assert unwanted_votes(snapshot, {"a", "b", "removed"}) == [
+        "b",
+        "removed",
+    ]

@@ -1,0 +1,216 @@
+"""Which addresses a node takes, and what it refuses before it has changed anything."""
+
+from __future__ import annotations
+
+import socket
+from dataclasses import replace
+from ipaddress import IPv4Network
+from pathlib import Path
+
+import pytest
+
+from cluster.api.backend.interfaces import InitRequest, JoinRequest, LocalState
+from cluster.model.errors import ClusterError, Conflict, Invalid
+from cluster.model.ids import ClusterId, NodeId
+from cluster.node.member import addresses
+from cluster.node.node import Node
+from cluster.node.process.open_files import LIMIT_MIN
+from cluster.node.storage.config import NodeConfig
+from cluster.node.storage.state_file import MembershipRecord
+from tests.unit.free_port import free_port
+
+INTERFACES = {
+    "lo": ("127.0.0.1",),
+    "eth0": ("10.0.0.1", "10.0.0.2", "192.168.7.1"),
+    "eth1": ("172.16.0.1",),
+}
+ANYWHERE = ("0.0.0.0", 2377)
+ELSEWHERE = "192.0.2.7"
+"""TEST-NET-1 (RFC 5737): no machine's."""
+
+
+@pytest.mark.parametrize(
+    ("asked", "chosen"),
+    [
+        ("10.0.0.2", "10.0.0.2"),
+        ("192.168.7.1", "192.168.7.1"),
+        ("eth0", "10.0.0.1"),
+        ("127.0.0.5", "127.0.0.5"),
+        ("", "172.16.0.9"),
+    ],
+)
+def test_data_path_is_any_address_of_this_machine(asked: str, chosen: str) -> None:
+    assert addresses.choose_data_path(asked, "172.16.0.9", INTERFACES) == chosen
+
+
+def test_data_path_of_another_machine_is_refused() -> None:
+    with pytest.raises(Invalid, match=r"192.0.2.7 is not on any interface"):
+        addresses.choose_data_path(ELSEWHERE, "10.0.0.1", INTERFACES)
+
+
+@pytest.mark.parametrize(
+    ("asked", "chosen"),
+    [
+        ("10.0.0.2", ("10.0.0.2", 2377)),
+        ("eth1:4000", ("172.16.0.1", 4000)),
+        ("192.168.7.1:99", ("192.168.7.1", 99)),
+    ],
+)
+def test_any_address_of_this_machine_is_advertised(asked: str, chosen: tuple[str, int]) -> None:
+    assert addresses.choose_advertised(asked, ANYWHERE, INTERFACES) == chosen
+
+
+def test_an_address_that_is_translated_is_advertised_and_kept() -> None:
+    assert addresses.choose_advertised(ELSEWHERE, ANYWHERE, INTERFACES) == (ELSEWHERE, 2377)
+    assert addresses.is_translated(ELSEWHERE, INTERFACES)
+    assert not addresses.is_translated("10.0.0.2", INTERFACES)
+    assert not addresses.is_translated("127.0.0.9", INTERFACES)
+    record = replace(RECORD, address=ELSEWHERE, data_address=ELSEWHERE, device="", data_device="")
+    assert addresses.follow(record, INTERFACES) == record
+
+
+def test_one_interface_with_several_addresses_leaves_no_doubt_which_is_meant() -> None:
+    one = {"lo": ("127.0.0.1",), "eth0": ("10.0.0.1", "10.0.0.2")}
+    assert addresses.choose_advertised("", ANYWHERE, one) == ("10.0.0.1", 2377)
+    with pytest.raises(Invalid, match=r"10.0.0.1 on eth0 and 172.16.0.1 on eth1"):
+        addresses.choose_advertised("", ANYWHERE, INTERFACES)
+
+
+@pytest.mark.parametrize(
+    ("used", "chosen"),
+    [
+        ((), "100.64.0.0/12"),
+        (("192.168.0.0/16", "10.0.0.0/24"), "100.64.0.0/12"),
+        (("100.64.1.0/24",), "10.224.0.0/12"),
+        (("100.101.102.103/32",), "10.224.0.0/12"),
+        (("100.64.1.0/24", "10.0.0.0/8"), "172.16.0.0/12"),
+        (("100.64.1.0/24", "10.0.0.0/8", "172.17.0.0/16"), "240.0.0.0/12"),
+    ],
+)
+def test_a_cluster_takes_a_gateway_pool_that_its_first_machine_does_not_use(
+    used: tuple[str, ...], chosen: str
+) -> None:
+    networks = [IPv4Network(text) for text in used]
+    assert addresses.choose_gateway_pool("", ("10.0.0.0/8",), networks) == chosen
+
+
+def test_a_gateway_pool_that_was_asked_for_must_be_free() -> None:
+    networks = [IPv4Network("10.16.3.0/24")]
+    asked = "10.32.0.0/12"
+    assert addresses.choose_gateway_pool(asked, ("10.0.0.0/8",), networks) == asked
+    with pytest.raises(Invalid, match=r"overlaps 10\.16\.3\.0/24"):
+        addresses.choose_gateway_pool("10.16.0.0/12", ("10.0.0.0/8",), networks)
+    with pytest.raises(Invalid, match=r"overlaps 10\.33\.0\.0/16"):
+        addresses.choose_gateway_pool(asked, ("10.33.0.0/16",), networks)
+
+
+RECORD = MembershipRecord(
+    cluster=ClusterId("c"),
+    node=NodeId("n"),
+    listen="10.0.0.1:2377",
+    address="10.0.0.1",
+    control_port=2377,
+    data_address="172.16.0.1",
+    device="eth0",
+    data_device="eth1",
+    managers=(),
+)
+
+
+def test_a_node_stays_at_addresses_that_the_machine_has() -> None:
+    assert addresses.follow(RECORD, INTERFACES) == RECORD
+    bridged = {"br0": ("10.0.0.1",), "eth1": ("172.16.0.9", "172.16.0.1")}
+    assert addresses.follow(RECORD, bridged) == replace(RECORD, device="br0")
+
+
+def test_a_node_moves_to_the_new_address_of_its_device() -> None:
+    moved = addresses.follow(RECORD, {"eth0": ("10.0.0.77",), "eth1": ("172.16.0.1",)})
+    assert moved == replace(RECORD, listen="10.0.0.77:2377", address="10.0.0.77")
+    assert addresses.follow(moved, {"eth0": ("10.0.0.77",), "eth1": ("172.16.0.1",)}) == moved
+
+
+def test_a_node_does_not_move_to_another_device() -> None:
+    with pytest.raises(Invalid, match=r"10\.0\.0\.1 any more.*eth0 has no other: give the address"):
+        addresses.follow(RECORD, {"docker0": ("172.17.0.1",), "eth1": ("172.16.0.1",)})
+
+
+def check_unchanged(node: Node, data_root: Path) -> None:
+    assert node.membership().state is LocalState.INACTIVE
+    assert not list(data_root.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("request_", "why"),
+    [
+        (InitRequest(listen_address=f"{ELSEWHERE}:2377"), "listen address 192.0.2.7 is not on any"),
+        (
+            InitRequest(advertise_address="127.0.0.1", data_path_address=ELSEWHERE),
+            "data path address 192.0.2.7 is not on any",
+        ),
+    ],
+)
+async def test_init_with_an_address_of_another_machine_changes_nothing(
+    tmp_path: Path, request_: InitRequest, why: str
+) -> None:
+    node = Node(NodeConfig(data_root=tmp_path, run_root=tmp_path), LIMIT_MIN)
+    with pytest.raises(Invalid, match=why):
+        await node.swarm_init(request_)
+    check_unchanged(node, tmp_path)
+
+
+@pytest.mark.parametrize("kind", ["control", "gossip", "gossip udp"])
+async def test_init_with_a_taken_port_changes_nothing(tmp_path: Path, kind: str) -> None:
+    type_ = socket.SOCK_DGRAM if kind == "gossip udp" else socket.SOCK_STREAM
+    with socket.socket(socket.AF_INET, type_) as other:
+        other.bind(("127.0.0.1", 0))
+        if type_ is socket.SOCK_STREAM:
+            other.listen()
+        taken, free = int(other.getsockname()[1]), free_port()
+        control, gossip = (taken, free) if kind == "control" else (free, taken)
+        node = Node(
+            NodeConfig(data_root=tmp_path, run_root=tmp_path, gossip_port=gossip),
+            LIMIT_MIN,
+        )
+        wish = InitRequest(
+            listen_address=f"127.0.0.1:{control}", advertise_address=f"127.0.0.1:{control}"
+        )
+        with pytest.raises(Conflict, match=f"port {taken}/.* is taken"):
+            await node.swarm_init(wish)
+    check_unchanged(node, tmp_path)
+
+
+@pytest.mark.parametrize("is_rootless", [False, True])
+async def test_the_udp_port_that_a_node_uses_outside_must_be_free(
+    tmp_path: Path, is_rootless: bool
+) -> None:
+    own_namespace = Path("/proc/self/ns/net") if is_rootless else None
+    config = NodeConfig(
+        data_root=tmp_path, run_root=tmp_path, gossip_port=free_port(), node_namespace=own_namespace
+    )
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
+        other.bind(("127.0.0.1", 0))
+        taken = int(other.getsockname()[1])
+        free = InitRequest(listen_address=f"127.0.0.1:{free_port()}", advertise_address="127.0.0.1")
+        wish = (
+            replace(free, encrypted_path_port=taken)
+            if is_rootless
+            else replace(free, data_path_port=taken)
+        )
+        with pytest.raises(Conflict, match=f"port {taken}/udp .* is taken"):
+            await Node(config, LIMIT_MIN).swarm_init(wish)
+    check_unchanged(Node(config, LIMIT_MIN), tmp_path)
+
+
+async def test_join_with_an_address_of_another_machine_asks_no_manager(tmp_path: Path) -> None:
+    node = Node(NodeConfig(data_root=tmp_path, run_root=tmp_path), LIMIT_MIN)
+    with socket.create_server(("127.0.0.1", 0)) as manager:
+        manager.setblocking(False)
+        remote = (f"127.0.0.1:{manager.getsockname()[1]}",)
+        for wish in (
+            JoinRequest(remote, "SWMTKN-1-x", listen_address=ELSEWHERE),
+            JoinRequest(remote, "SWMTKN-1-x", data_path_address=ELSEWHERE),
+        ):
+            with pytest.raises(ClusterError, match=r"192.0.2.7 is not on any"):
+                await node.swarm_join(wish)
+        with pytest.raises(BlockingIOError):
+            manager.accept()

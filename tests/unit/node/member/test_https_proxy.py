@@ -1,0 +1,53 @@
+"""What a node says of its edge: whose clients got no replica, and when certificates end."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from cluster.acme.crypto import validity
+from cluster.node.member.https_proxy import WARN_AGAIN_S, WARNINGS_MAX, WebEdge, expiries, unserved
+from dataplane.ingress.messages import Failure, RouteStats
+from dataplane.ingress.routes import Credential, EdgePort, EdgeRoute, Speech
+from tests.unit.dataplane.ingress.authority import authority
+
+
+def counted(name: str, **failures: int) -> RouteStats:
+    return RouteStats(443, name, failures=failures)
+
+
+def test_clients_without_a_replica_since_the_last_look() -> None:
+    before = counted("a.org", no_replica=2, handshake=1), counted("b.org", no_replica=1)
+    after = (
+        counted("a.org", no_replica=5, handshake=9),
+        counted("b.org", no_replica=1),
+        counted("c.org", connection_refused=4),
+        counted("acme-tls/1 a.org", no_replica=1),
+    )
+    assert unserved(before, after) == {
+        ("a.org", Failure.NO_REPLICA): 3,
+        ("c.org", Failure.CONNECTION_REFUSED): 4,
+    }
+
+
+def test_warnings_are_few(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    edge = WebEdge(tmp_path)
+    edge.warn({("a.org", Failure.CONNECTION_REFUSED): 4}, 0.0)
+    assert caplog.messages == [
+        "its tasks do not listen on the port of label hivewire.https.port: name=a.org clients=4"
+    ]
+    many = {(f"{number}.org", Failure.NO_REPLICA): 1 for number in range(2 * WARNINGS_MAX)}
+    for at, number in ((1.0, WARNINGS_MAX), (2.0, 2 * WARNINGS_MAX), (3.0, 2 * WARNINGS_MAX)):
+        edge.warn(many, at)
+        assert len(caplog.messages) == 1 + number
+    edge.warn({("a.org", Failure.CONNECTION_REFUSED): 4}, WARN_AGAIN_S)
+    assert len(caplog.messages) == 2 + 2 * WARNINGS_MAX
+
+
+def test_each_name_has_the_end_of_its_certificate() -> None:
+    pair = authority().issue("a.org")
+    names = {"a.org": "pair", "b.org": "broken", "c.org": ""}
+    port = EdgePort(443, tuple(EdgeRoute(n, (), Speech.HTTP, c) for n, c in names.items()))
+    found = expiries((port,), {"pair": pair, "broken": Credential(b"", b"")})
+    assert found == {"a.org": validity(pair.chain)[1]}

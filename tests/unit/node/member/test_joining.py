@@ -1,0 +1,68 @@
+"""A node joins until it is in: with the same key, unless what it was by that key was removed."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from cluster.api.backend.interfaces import JoinRequest
+from cluster.ca.certificates import certificate_digest_untrusted
+from cluster.ca.rotation import next_root
+from cluster.ca.tokens import parse_token_untrusted
+from cluster.model.errors import Forbidden, Unavailable
+from cluster.node.node import Node
+from cluster.node.process.open_files import LIMIT_MIN
+from cluster.node.storage.config import NodeConfig
+from cluster.state.changes import Change, DeleteNode
+from cluster.store.proposer import Proposer
+from tests.fakes.consensus import LocalConsensus
+from tests.unit.dispatch.control_plane import Manager, World, running
+from tests.unit.free_port import free_port
+from tests.unit.node.founded import MADE
+
+
+class LosingProposer(Proposer):
+    """Commits, and loses the outcome while `loses`."""
+
+    loses = False
+
+    async def propose(self, changes: Sequence[Change]) -> int:
+        index = await super().propose(changes)
+        if self.loses:
+            raise Unavailable("the outcome is unknown")
+        return index
+
+
+async def test_a_key_whose_node_was_removed_is_replaced(tmp_path: Path) -> None:
+    world = World(tmp_path / "world", lambda: datetime.now(UTC).timestamp())
+    world.proposer = proposer = LosingProposer(LocalConsensus(world.replica))
+    node = Node(
+        NodeConfig(data_root=tmp_path, run_root=tmp_path, gossip_port=free_port()),
+        LIMIT_MIN,
+    )
+    async with running(Manager(world)) as manager:
+        wish = JoinRequest(
+            (manager.address,), world.cluster.join_tokens.worker, listen_address="127.0.0.1:2377"
+        )
+        known = set(world.snapshot().nodes)
+        for _ in range(2):  # the second time, by another key
+            proposer.loses = True
+            with pytest.raises(Unavailable, match="the outcome is unknown"):
+                await node.swarm_join(wish)
+            proposer.loses = False
+            (ghost,) = set(world.snapshot().nodes) - known
+            await world.propose(DeleteNode(ghost, timestamp=world.clock()))
+            with pytest.raises(Forbidden, match=f"node {ghost} was removed .* join again"):
+                await node.swarm_join(wish)
+
+
+def test_a_new_token_names_the_root_that_signs(tmp_path: Path) -> None:
+    """Managers show that one to who joins: also while another is on its way out."""
+    following = replace(next_root(b"", b"", MADE.cluster.meta.created_at), is_signing=True)
+    node = Node(NodeConfig(data_root=tmp_path, run_root=tmp_path), LIMIT_MIN)
+    token = parse_token_untrusted(node.new_join_token(replace(MADE.cluster, next_ca=following)))
+    assert token.ca_digest == certificate_digest_untrusted(following.root.certificate)

@@ -1,0 +1,217 @@
+"""What a daemon tells Prometheus: all that its parts count, documented, in a form that parses."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+from collections.abc import Iterator, Mapping
+from itertools import count
+from pathlib import Path
+from typing import Any, get_type_hints
+
+from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_open
+from prometheus_client.parser import text_string_to_metric_families as parse_text
+
+from cluster.agent.plan_loop import PlanStats
+from cluster.agent.worker import WorkerStats
+from cluster.api.admin.metrics import API
+from cluster.api.backend.exposition import Family, Kind, collect, render
+from cluster.api.backend.interfaces import LocalTunnels
+from cluster.consensus.core import CoreStats
+from cluster.consensus.network.transport import MeshStats
+from cluster.consensus.node import NodeStats
+from cluster.dispatch.client import ClientStats
+from cluster.dispatch.listener import PortStats
+from cluster.dispatch.server import ServerStats
+from cluster.dispatch.statuses import StatusStats
+from cluster.model.conditions import Condition, Resource, Sample
+from cluster.model.ids import NodeId
+from cluster.model.task import TaskState
+from cluster.node.manager.runner import ManagerStats
+from cluster.node.member.agent import AgentStats
+from cluster.node.member.conditions import ConditionStats
+from cluster.node.member.https_proxy import EdgeStats
+from cluster.node.metrics.catalog import CATALOGUE, families
+from cluster.node.metrics.https_proxy import EDGE, NAMES_MAX
+from cluster.node.metrics.process import ProcessStats, read_process
+from cluster.node.metrics.tunnels import NODES_MAX
+from cluster.state.snapshot import Snapshot
+from dataplane.dns.server import DnsStats
+from dataplane.driver import DriverStats, Tunnel
+from dataplane.ingress.messages import RouteStats
+from gossip.peer import PeerStats
+from gossip.views import Counters, GossipStats, ShellCounters
+
+DOCUMENT = Path(__file__).parents[4] / "docs" / "metrics.md"
+SUBJECTS = (*CATALOGUE, ("API", API))
+NOT_TOLD = {"ticks"}
+"""Counts that tell an operator nothing."""
+
+
+class Filler:
+    """Makes statistics in which every number is another one."""
+
+    def __init__(self) -> None:
+        self.numbers: dict[int, str] = {}
+        self._next = count(1001)
+
+    def fill(self, kind: type[Any], **given: object) -> Any:  # noqa: ANN401
+        """Return a value of a dataclass, its plain numbers filled in."""
+        hints = get_type_hints(kind)
+        for field in dataclasses.fields(kind):
+            if field.name not in given and hints[field.name] in (int, float):
+                number = next(self._next)
+                given[field.name] = number
+                if field.name not in NOT_TOLD:
+                    self.numbers[number] = f"{kind.__name__}.{field.name}"
+        return kind(**given)
+
+
+def everything(fill: Filler) -> list[Family]:
+    agent = AgentStats(
+        session=fill.fill(ClientStats, manager=NodeId("m"), last_error=""),
+        driver=fill.fill(DriverStats),
+        dns=fill.fill(DnsStats),
+        edge=EdgeStats(
+            (
+                fill.fill(RouteStats, port=443, name="a.org", failures={"handshake": 4}),
+                RouteStats(443, "", failures={"unknown_name": 2}),
+                RouteStats(443, "acme-tls/1 a.org", failures={"handshake": 1}),
+                RouteStats(80, "", 3, 3, {"unknown_name": 1}),
+            ),
+            {"a.org": 1.9e9},
+        ),
+        conditions=ConditionStats(
+            tuple(fill.fill(Sample, resource=resource) for resource in Resource),
+            frozenset({Condition.DISK_PRESSURE}),
+        ),
+        gossip=PeerStats(
+            fill.fill(GossipStats, counters=fill.fill(Counters)),
+            fill.fill(ShellCounters),
+        ),
+        worker=fill.fill(WorkerStats, tasks={TaskState.RUNNING: 5}, plan=fill.fill(PlanStats)),
+    )
+    mesh = fill.fill(MeshStats, sessions_out=("a", "b"), sessions_in=(), refused={"FULL": 2})
+    raft = fill.fill(
+        NodeStats,
+        is_leader=True,
+        leader_id="m",
+        disk_id="d",
+        core=fill.fill(CoreStats),
+        mesh=mesh,
+    )
+    sessions = fill.fill(ServerStats, statuses=fill.fill(StatusStats))
+    manager = ManagerStats(raft, fill.fill(PortStats), sessions, Snapshot(index=12))
+    tunnels = LocalTunnels(
+        read_at=1.7e9,
+        is_kernel=False,
+        by_node={
+            NodeId("b"): fill.fill(Tunnel, key=b"k", handshake_at=None),
+            NodeId("c"): fill.fill(Tunnel, key=b"l", handshake_at=1.7e9),
+        },
+        names={NodeId("b"): "web1", NodeId("c"): "web2"},
+        dropped={"mac": 3},
+    )
+    return families(fill.fill(ProcessStats), agent, manager, tunnels)
+
+
+def values(found: list[Family]) -> Mapping[str, float]:
+    return {
+        f"{s.name}{sorted(s.labels.items()) or ''}": s.value
+        for family in parse_text(render(found))
+        for s in family.samples
+    }
+
+
+def test_everything_that_is_counted_is_told() -> None:
+    fill = Filler()
+    told = {round(value) for value in values(everything(fill)).values()}
+    in_ms = {number for number, name in fill.numbers.items() if name.endswith("_ms")}
+    untold = {fill.numbers[n] for n in fill.numbers.keys() - told - in_ms}
+    assert not untold, "add them to cluster/node/metrics"
+
+
+def test_both_formats_parse_and_agree() -> None:
+    found = everything(Filler())
+    text = {s.name: s.value for f in parse_text(render(found)) for s in f.samples}
+    opened = {s.name: s.value for f in parse_open(render(found, is_open=True)) for s in f.samples}
+    assert text == opened
+
+
+def test_values() -> None:
+    told = values(everything(Filler()))
+    assert told["hivewire_worker_tasks[('state', 'running')]"] == 5
+    assert told["hivewire_worker_tasks[('state', 'failed')]"] == 0
+    assert told["hivewire_raft_sessions[('direction', 'out')]"] == 2
+    assert told["hivewire_raft_refused_total[('reason', 'full')]"] == 2
+    assert told["hivewire_session_connected"] == 1
+    assert told["hivewire_cluster_state_index"] == 12
+    assert told["hivewire_edge_connections_total[('name', '')]"] == 3
+    assert told["hivewire_edge_failures_total[('name', ''), ('reason', 'unknown_name')]"] == 3
+    assert told["hivewire_edge_failures_total[('name', 'a.org'), ('reason', 'handshake')]"] == 4
+    assert told["hivewire_edge_certificate_expiry_timestamp_seconds[('name', 'a.org')]"] == 1.9e9
+
+
+def test_many_names_are_few_labels() -> None:
+    names = [f"{number:04}.org" for number in range(NAMES_MAX + 5)]
+    routes = tuple(RouteStats(443, name, 1, 1, {"handshake": 1}) for name in names)
+    found = collect(EDGE, EdgeStats(routes, {name: 9.0 + at for at, name in enumerate(names)}))
+    assert {len(family.samples) for family in found} == {NAMES_MAX + 1}
+    last = {family.name: family.samples[-1][1] for family in found}
+    assert last == {
+        "hivewire_edge_connections_total": 5,
+        "hivewire_edge_requests_total": 5,
+        "hivewire_edge_failures_total": 5,
+        "hivewire_edge_certificate_expiry_timestamp_seconds": 9.0 + NAMES_MAX,
+    }
+
+
+def test_a_node_that_never_answered_is_seen() -> None:
+    told = values(everything(Filler()))
+    assert told["hivewire_tunnel_nodes[('state', 'silent')]"] == 1
+    stamp = "hivewire_tunnel_last_handshake_timestamp_seconds"
+    assert told[f"{stamp}[('hostname', 'web1'), ('node', 'b')]"] == 0
+    assert told[f"{stamp}[('hostname', 'web2'), ('node', 'c')]"] == 1.7e9
+    assert told["hivewire_tunnel_dropped_total[('reason', 'mac')]"] == 3
+
+
+def test_series_of_tunnels_are_limited() -> None:
+    nodes = [NodeId(f"{number:05}") for number in range(5000)]
+    tunnel = Tunnel(b"", 1.0, 1, 1)
+    local = LocalTunnels(1.0, True, dict.fromkeys(nodes, tunnel), dict.fromkeys(nodes, "n"))
+    told = values(families(read_process(), None, None, local))
+    assert sum("node'" in name for name in told) == 3 * NODES_MAX
+    assert told["hivewire_tunnel_nodes[('state', 'answered')]"] == 5000
+
+
+def test_outside_a_cluster_the_process_is_told() -> None:
+    told = values(families(read_process(), None, None))
+    assert told["process_resident_memory_bytes"] > 1 << 20
+    assert 0 < told["process_open_fds"] < 10_000
+    assert told["process_cpu_seconds_total"] > 0
+    assert told["process_start_time_seconds"] > 1e9
+    assert not any(name.startswith("hivewire_gossip") for name in told)
+
+
+def test_names_are_unique_and_units_are_base_units() -> None:
+    names = [metric.name for _, metrics in SUBJECTS for metric in metrics]
+    assert len(set(names)) == len(names)
+    assert not [n for n in names if n.endswith(("_ms", "_milliseconds", "_kb", "_count", "_sum"))]
+    kinds = {metric.kind for _, metrics in SUBJECTS for metric in metrics}
+    assert kinds == set(Kind)
+
+
+def test_documentation_lists_every_metric() -> None:
+    text = DOCUMENT.read_text()
+    expected = text.partition("\n## ")[0] + "".join(_tables())
+    if os.environ.get("REWRITE"):
+        DOCUMENT.write_text(expected)
+    assert text == expected, "run this test with REWRITE=1 and read the difference"
+
+
+def _tables() -> Iterator[str]:
+    for subject, metrics in SUBJECTS:
+        yield f"\n## {subject}\n| metric | type | labels | meaning |\n|---|---|---|---|\n"
+        for metric in metrics:
+            labels = ", ".join(f"`{label}`" for label in metric.labels)
+            yield f"| `{metric.name}` | {metric.kind} | {labels} | {metric.help} |\n"

@@ -1,0 +1,98 @@
+"""The alert rules and the dashboard in deploy/monitoring/ use metrics and commands that exist."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cluster.api.backend.exposition import Kind, collect
+from cluster.compose.reader import read_yaml
+from cluster.node.metrics.manager import CLUSTER
+from tests.prerequisites import program, requires
+from tests.unit import test_advice
+from tests.unit.control.world import World
+from tests.unit.node.metrics.test_metrics import SUBJECTS, Filler, everything, values
+
+ROOT = Path(__file__).parents[4]
+ALERTS = ROOT / "deploy/monitoring/alerts.yml"
+CASES = ROOT / "tests/data/alerts-test.yml"
+RULES = read_yaml(ALERTS.read_text(), "", "").at("groups").items()[0].at("rules").items()
+DASHBOARD: Any = json.loads(ALERTS.with_name("dashboard.json").read_text())
+TARGETS = [target for panel in DASHBOARD["panels"] for target in panel.get("targets", ())]
+PROMETHEUS_LABELS = {"job", "instance", "le", "alertname", "alertstate"}
+
+needs_promtool = requires(program("promtool"))
+
+
+def promtool(*arguments: str | Path) -> None:
+    done = subprocess.run(["promtool", *arguments], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@needs_promtool
+def test_every_alert_fires_when_it_should() -> None:
+    promtool("check", "rules", "--lint-fatal", ALERTS)
+    promtool("test", "rules", CASES)
+    tested = set(re.findall(r'alertname="(\w+)"', CASES.read_text()))
+    assert tested == {rule.at("alert").text() for rule in RULES}
+
+
+@needs_promtool
+def test_every_query_of_the_dashboard_parses(tmp_path: Path) -> None:
+    queries = [target["expr"].replace("$__rate_interval", "1m") for target in TARGETS]
+    variables = {variable["name"] for variable in DASHBOARD["templating"]["list"]}
+    assert set(re.findall(r"\$(\w+)", " ".join(queries))) <= variables
+    rules = [{"record": f"query{n}", "expr": query} for n, query in enumerate(queries)]
+    (tmp_path / "rules").write_text(json.dumps({"groups": [{"name": "all", "rules": rules}]}))
+    promtool("check", "rules", tmp_path / "rules")
+
+
+def test_every_metric_and_label_exists() -> None:
+    labels = {
+        metric.name + ("_bucket" if metric.kind is Kind.HISTOGRAM else ""): metric.labels
+        for _, metrics in SUBJECTS
+        for metric in metrics
+    }
+    series = values(everything(Filler()))
+    texts = [f"{target['expr']} {target.get('legendFormat')}" for target in TARGETS]
+    texts += (f"{r.at('expr').text()} {r.at('annotations').at('summary').text()}" for r in RULES)
+    texts += (variable["query"] for variable in DASHBOARD["templating"]["list"])
+    for text in texts:
+        known = set(PROMETHEUS_LABELS)
+        for name, matchers in re.findall(r"((?:hivewire|process)_\w+)(\{.*?\})?", text):
+            known.update(labels[name])
+            for pair in re.findall(r'(\w+)="(\w+)"', matchers):
+                assert f"{name}{[pair]}" in series
+        used = re.findall(r"(?:by \(|on \(|\{\{(?: \$labels\.)?)([\w, ]+)", text)
+        assert set(re.findall(r"\w+", " ".join(used))) <= known, text
+
+
+def test_every_alert_names_commands_that_exist() -> None:
+    for rule in RULES:
+        commands = test_advice.QUOTED.findall(rule.at("annotations").at("description").text())
+        assert commands, rule.at("alert").text()
+        for command in commands:
+            test_advice.test_hivewire_has_what_messages_name(command)
+
+
+@pytest.mark.parametrize(
+    ("options", "state", "degraded"),
+    [
+        ("replicas=1", "running", 0),
+        ("replicas=2", "running", 1),
+        ("replicas=1", "complete", 1),
+        ("replicas=1 restart=none", "complete", 0),
+        ("replicas=1 restart=none", "failed", 1),
+        ("replicas=2 mode=replicated-job", "running", 0),
+    ],
+)
+def test_degraded_services(options: str, state: str, degraded: int) -> None:
+    world = World()
+    world.handle(f"cluster\nnode a\nservice web {options}\ndecide\nreport web.1#1 {state}\ndecide")
+    told = values(collect(CLUSTER, world.snapshot))
+    assert told["hivewire_cluster_services_degraded"] == degraded

@@ -1,0 +1,29 @@
+"""The descriptors of a daemon suffice for all that may be open at a time."""
+
+from __future__ import annotations
+
+import pytest
+
+from cluster.dispatch.admission import INDEX_MAX
+from cluster.dispatch.connections import PortLimits
+from cluster.node.process.fd_limits import share_out
+from cluster.node.process.open_files import LIMIT_MAX, LIMIT_MIN
+
+
+@pytest.mark.parametrize("limit", [LIMIT_MIN, 4096, 20_000, LIMIT_MAX])
+def test_the_parts_are_no_more_than_the_whole(limit: int) -> None:
+    budget = share_out(limit)
+    assert budget.total <= limit
+    assert budget.own >= 256
+    assert 0 < budget.sessions < budget.port.workers
+    assert min(budget.port.handshakes, budget.port.strangers, budget.port.raft) >= 30
+
+
+def test_a_thousand_nodes_need_no_more_than_4096() -> None:
+    assert share_out(4096).sessions >= 1000
+
+
+def test_the_usual_limit_is_enough_for_the_largest_cluster() -> None:
+    budget = share_out(LIMIT_MAX)
+    assert budget.port == PortLimits()
+    assert budget.sessions >= INDEX_MAX

@@ -1,0 +1,125 @@
+"""Backups: opened by their key alone, whole or not at all; written when one is due."""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import os
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cluster.consensus.recovery import Remains
+from cluster.control.certificates import ca_rotation
+from cluster.model.cluster import Cluster, NextCa, RootCa
+from cluster.model.errors import Invalid, Unavailable
+from cluster.model.node import Availability
+from cluster.model.volume import VolumeBinding
+from cluster.node.manager.backup_schedule import keep_backups, name_of
+from cluster.node.storage.backup import Backup, format_key, open_untrusted, seal
+from cluster.node.storage.config import BackupPlan
+from cluster.node.storage.recovery import pause_if_volumes_are_missing
+from cluster.node.storage.state_file import MembershipRecord
+from cluster.state.apply import apply
+from cluster.state.changes import PutCluster, PutVolumeBinding
+from cluster.state.codec import encode_snapshot
+from cluster.state.snapshot import Snapshot
+from cluster.volumes.catalog import data_directory
+from tests.unit.node.founded import MADE
+from tests.unit.virtual_time import virtual
+
+RECORD = MembershipRecord(
+    cluster=MADE.cluster.id,
+    node=MADE.node.id,
+    listen="0.0.0.0:2377",
+    address="192.0.2.1",
+    control_port=2377,
+    data_address="192.0.2.1",
+    device="eth0",
+    data_device="eth0",
+    managers=((MADE.node.id, "192.0.2.1:2377"),),
+)
+STATE = encode_snapshot(apply(Snapshot(), MADE.changes, 3))
+BACKUP = Backup(1.7e9, RECORD, MADE.credentials, b"s" * 32, Remains(3, 1, ("disk",)), STATE)
+KEY = MADE.cluster.effective_backup_key
+SEALED = seal(BACKUP, KEY)
+
+
+def test_round_trip() -> None:
+    assert open_untrusted(SEALED, f" {format_key(KEY)}\n") == BACKUP
+    assert MADE.cluster.ca_key not in SEALED
+
+
+@pytest.mark.parametrize(
+    ("key", "why"),
+    [
+        (format_key(bytes(32)), "wrong key, or damaged"),
+        ("", "begins with HWKEY-1-"),
+        ("HWKEY-1-!", "begins with HWKEY-1-"),
+        ("HWKEY-1-" + "z" * 60, "begins with HWKEY-1-"),
+    ],
+)
+def test_wrong_keys(key: str, why: str) -> None:
+    with pytest.raises(Invalid, match=why):
+        open_untrusted(SEALED, key)
+
+
+@given(st.integers(0, len(SEALED) - 1), st.integers(1, 255))
+def test_a_damaged_file_is_refused(place: int, bits: int) -> None:
+    damaged = bytearray(SEALED)
+    damaged[place] ^= bits
+    for data in (bytes(damaged), SEALED[:place]):
+        with pytest.raises(Invalid, match="cannot be used"):
+            open_untrusted(data, format_key(KEY))
+
+
+@virtual
+async def test_a_backup_is_written_when_one_is_due(tmp_path: Path) -> None:
+    plan = BackupPlan(tmp_path, every_s=100.0, kept=2)
+    now = 1.7e9
+    for age_s in (300, 200, 150):
+        old = tmp_path / name_of(now - age_s)
+        old.touch()
+        os.utime(old, (now - age_s, now - age_s))
+    answers: list[bytes | Unavailable] = [Unavailable("no leader"), b"sealed"]
+
+    async def make() -> bytes:
+        answer = answers.pop(0)
+        if isinstance(answer, Unavailable):
+            raise answer
+        return answer
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout(90.0):
+            await keep_backups(plan, make, lambda: now)
+    kept = {name: (tmp_path / name).exists() for name in map(name_of, (now - 200, now - 150, now))}
+    assert list(kept.values()) == [False, True, True]
+    assert (tmp_path / name_of(now)).read_bytes() == b"sealed"
+
+
+@pytest.mark.parametrize("is_upgraded", [False, True])
+def test_backup_key_survives_ca_rotation(*, is_upgraded: bool) -> None:
+    cluster = MADE.cluster
+    derived = hmac.digest(cluster.ca_key, b"hivewire backup", "sha256")
+    if is_upgraded:
+        cluster = Cluster(cluster.id, cluster.spec, b"", cluster.ca_key, cluster.join_tokens)
+    rotating = replace(cluster, next_ca=NextCa(RootCa(b"new", b"new key"), is_signing=True))
+    (change,) = ca_rotation.decide(Snapshot(cluster=rotating), lambda _: cluster.join_tokens)
+    assert isinstance(change, PutCluster)
+    assert change.cluster.ca_key == b"new key"
+    assert change.cluster.effective_backup_key == cluster.effective_backup_key
+    assert (cluster.effective_backup_key == derived) is is_upgraded
+
+
+def test_restored_manager_is_paused_only_if_it_lacks_a_bound_volume(tmp_path: Path) -> None:
+    node = MADE.node.id
+    binding = PutVolumeBinding(VolumeBinding("data", "db", 1, node, "m1"))
+    snapshot = apply(Snapshot(), [*MADE.changes, binding], 3)
+    restored = apply(snapshot, pause_if_volumes_are_missing(snapshot, node, tmp_path), 4)
+    assert restored.nodes[node].spec.availability is Availability.PAUSE
+    data_directory(tmp_path, "data").mkdir(parents=True)
+    assert not pause_if_volumes_are_missing(snapshot, node, tmp_path)

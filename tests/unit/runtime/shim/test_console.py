@@ -1,0 +1,126 @@
+"""Clients that are attached to a task, and one that breaks every rule."""
+
+from __future__ import annotations
+
+import os
+import select
+import socket
+import threading
+from collections.abc import AsyncGenerator, Generator
+from contextlib import aclosing, contextmanager
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from cluster.model.logs import LogStream
+from cluster.runtime.attachment import Attachment, attach
+from cluster.runtime.shim import console
+from cluster.runtime.shim.console import Console
+
+
+class Supervision:
+    """Serves a console whose task copies its input to its output, as `cat` does."""
+
+    def __init__(self, directory: Path) -> None:
+        self.poll = select.poll()
+        self.heard, keyboard = os.pipe2(os.O_NONBLOCK)
+        self.console = Console(str(directory), self.poll, keyboard=keyboard, has_terminal=False)
+        self.poll.register(self.heard, select.POLLIN)
+        self.is_over = False
+
+    def run(self) -> None:
+        """Serve until the input has ended."""
+        while not self.is_over:
+            self.step(timeout_ms=2000)
+        self.close()
+
+    def close(self) -> None:
+        self.console.close()
+        os.close(self.heard)
+
+    def step(self, timeout_ms: int = 0) -> None:
+        for descriptor, events in self.poll.poll(timeout_ms):
+            if descriptor != self.heard:
+                self.console.serve(descriptor, events)
+            elif data := os.read(self.heard, 1000):
+                self.console.show(console.STDOUT, data)
+            else:
+                self.is_over = True
+
+
+@contextmanager
+def serving(supervision: Supervision) -> Generator[None]:
+    thread = threading.Thread(target=supervision.run)
+    thread.start()
+    yield
+    thread.join(5)
+    assert not thread.is_alive()
+
+
+async def until(client: Attachment, last: bytes) -> AsyncGenerator[tuple[LogStream, bytes]]:
+    async with aclosing(client.output()) as output:
+        async for stream, data in output:
+            yield stream, data
+            if data == last:
+                return
+
+
+async def test_what_is_typed_comes_back(tmp_path: Path) -> None:
+    supervision = Supervision(tmp_path)
+    with serving(supervision):
+        client = await attach(tmp_path)
+        await client.write(b"hello")
+        async with aclosing(client.output()) as output:
+            assert await anext(output) == (LogStream.STDOUT, b"hello")
+        await client.close_input()
+    await client.close()
+
+
+async def test_the_first_client_sees_the_latest_of_what_was_written_before(tmp_path: Path) -> None:
+    supervision = Supervision(tmp_path)
+    for _ in range(100):
+        supervision.console.show(console.STDOUT, bytes(1000))
+    supervision.console.show(console.STDERR, b"$ ")
+    with serving(supervision):
+        client = await attach(tmp_path)
+        seen = [len(data) async for _, data in until(client, b"$ ")]
+        assert 60 <= len(seen) <= 66
+        await client.close_input()
+    await client.close()
+
+
+def test_a_client_that_does_not_read_holds_the_task_up(tmp_path: Path) -> None:
+    supervision = Supervision(tmp_path)
+    client = socket.socket(socket.AF_UNIX)
+    client.connect(str(tmp_path / console.SOCKET))
+    client.sendall(console.HEADER.pack(console.WATCH, 0))
+    supervision.step()
+    supervision.step()
+    sent = 0
+    for _ in range(10_000):
+        supervision.console.show(console.STDERR, bytes(1000))
+        sent += 1000 + console.HEADER.size
+        if supervision.console.is_busy:
+            break
+    while sent:
+        sent -= len(client.recv(sent))
+        supervision.step()
+    assert not supervision.console.is_busy
+    client.close()
+    supervision.close()
+
+
+@given(st.binary(max_size=200))
+@settings(max_examples=100, deadline=None)
+def test_whatever_a_client_sends(tmp_path_factory: pytest.TempPathFactory, junk: bytes) -> None:
+    directory = tmp_path_factory.mktemp("c")
+    supervision = Supervision(directory)
+    client = socket.socket(socket.AF_UNIX)
+    client.connect(str(directory / console.SOCKET))
+    client.sendall(junk)
+    client.close()
+    for _ in range(5):
+        supervision.step()
+    supervision.close()

@@ -1,0 +1,174 @@
+"""Further commands in running tasks, in processes and in containers."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from cluster.images.image import ImageConfig
+from cluster.linux import syscalls
+from cluster.model.container import ContainerOptions, Ulimit
+from cluster.model.logs import LogStream
+from cluster.runtime.base import ExecSpec, Execution, RuntimeFailure
+from cluster.runtime.supervised import SupervisedRuntime
+from tests.images import DirectoryImages, copy_programs, directory_image
+from tests.prerequisites import OTHER_USERS, requires
+
+SHELL = ("sh", "-c")
+OWN_NAMESPACES = {
+    str(Path(f"/proc/self/ns/{name}").readlink()) for name in ("mnt", "pid", "uts", "ipc")
+}
+needs_users = requires(OTHER_USERS)
+
+
+@pytest.fixture(scope="session")
+def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    root = tmp_path_factory.mktemp("root")
+    copy_programs(root, "sh", "sleep", "cat", "id", "stty", "tty", "readlink", "grep")
+    root.chmod(0o755)
+    (root / "etc").mkdir()
+    (root / "etc/passwd").write_text("root:x:0:0::/root:/bin/sh\napp:x:1000:1000::/srv:/bin/sh\n")
+    (root / "srv").mkdir()
+    return root
+
+
+class Task:
+    """A running task; `run` executes a shell in it."""
+
+    def __init__(self, runtime: SupervisedRuntime, execution: Execution) -> None:
+        self.runtime = runtime
+        self.execution = execution
+
+    async def run(self, script: str, sent: bytes = b"", user: str = "") -> tuple[int, str]:
+        """Return the exit code and both outputs, the second one in brackets."""
+        spec = ExecSpec((*SHELL, script), has_input=bool(sent), user=user)
+        command = await self.runtime.execute(self.execution, spec)
+        try:
+            if sent:
+                await command.write(sent)
+                await command.close_input()
+            written = {LogStream.STDOUT: b"", LogStream.STDERR: b""}
+            async for stream, data in command.output():
+                written[stream] += data
+            out, errors = (text.decode() for text in written.values())
+            return await command.wait(), out + (f"[{errors}]" if errors else "")
+        finally:
+            await command.close()
+
+
+@pytest.fixture(params=["host", "directory", "container"])
+async def task(
+    request: pytest.FixtureRequest, tmp_path: Path, root: Path, _namespaces: None
+) -> AsyncIterator[Task]:
+    config = ImageConfig(environment=(("COLOUR", "blue"),), working_directory="/srv")
+    images = DirectoryImages(tools=directory_image([root], config))
+    runtime = SupervisedRuntime(tmp_path / "tasks", images=images)
+    execution = Execution(
+        f"x{os.getpid()}{request.param}",
+        "web.1",
+        {"host": "host", "directory": str(root), "container": "tools"}[request.param],
+        ("sleep", "1000"),
+        environment=(("SHAPE", "round"),),
+        options=ContainerOptions(has_no_new_privileges=True, ulimits=(Ulimit("nofile", 500, 600),)),
+    )
+    await runtime.prepare(execution)
+    await runtime.start(execution, None)
+    yield Task(runtime, execution)
+    await runtime.remove(execution.task_id)
+    await runtime.close()
+
+
+async def test_a_command_is_in_the_task(task: Task) -> None:
+    assert await task.run("echo $SHAPE; echo no >&2; exit 3") == (3, "round\n[no\n]")
+    assert await task.run("cat", b"typed") == (0, "typed")
+    code, namespaces = await task.run(
+        "for n in mnt pid uts ipc net; do readlink /proc/$$/ns/$n; done"
+    )
+    assert code == 0
+    assert not OWN_NAMESPACES & set(namespaces.split())
+
+
+async def test_it_has_the_privileges_of_the_task(task: Task) -> None:
+    show = "grep -E '^(Cap(Prm|Eff|Bnd)|NoNewPrivs|Seccomp):' /proc/{}/status"
+    first = "1" if task.execution.image == "tools" else "2"
+    assert await task.run(show.format("$$")) == await task.run(show.format(first))
+    limits = "cat /proc/{}/limits"
+    assert await task.run(limits.format("$$")) == await task.run(limits.format(first))
+
+
+async def test_a_terminal(task: Task) -> None:
+    spec = ExecSpec((*SHELL, "read _; stty size; tty; kill -INT 0"), has_tty=True)
+    command = await task.runtime.execute(task.execution, spec)
+    command.resize(40, 120)
+    await command.write(b"\n")
+    text = b"".join([data async for _, data in command.output()])
+    assert text.split() == [b"40", b"120", b"/dev/pts/0"]
+    assert await command.wait() == 130
+    await command.close()
+
+
+async def test_who_hangs_up_ends_the_command(task: Task) -> None:
+    command = await task.runtime.execute(task.execution, ExecSpec(("sleep", "1000")))
+    pidfd = syscalls.pidfd_open(command.pid)
+    await command.close()
+    ended = asyncio.Event()
+    asyncio.get_running_loop().add_reader(pidfd, ended.set)
+    await asyncio.wait_for(ended.wait(), 5)
+    asyncio.get_running_loop().remove_reader(pidfd)
+    os.close(pidfd)
+
+
+async def test_what_cannot_be_started_says_why(task: Task) -> None:
+    with pytest.raises(RuntimeFailure, match='exec: "nope": executable file not found'):
+        await task.runtime.execute(task.execution, ExecSpec(("nope",)))
+    await task.runtime.stop(task.execution.task_id, signal="SIGKILL", grace_s=1)
+    with pytest.raises(RuntimeFailure, match="is not running"):
+        await task.runtime.execute(task.execution, ExecSpec(("true",)))
+
+
+@needs_users
+async def test_another_user(task: Task) -> None:
+    _, text = await task.run("id -u; echo $HOME", user="1000")
+    assert text.split()[0] == "1000"
+
+
+async def test_an_image_says_where_commands_run(task: Task) -> None:
+    if task.execution.image == "tools":
+        assert await task.run("pwd; echo $COLOUR") == (0, "/srv\nblue\n")
+
+
+async def test_no_task_can_overwrite_the_interpreter_that_it_was_started_by(task: Task) -> None:
+    flags = os.statvfs(f"/proc/{task.runtime.pid(task.execution.task_id)}/exe").f_flag
+    assert flags & os.ST_RDONLY
+
+
+@pytest.mark.usefixtures("_namespaces")
+async def test_options_of_containers(tmp_path: Path, root: Path) -> None:
+    images = DirectoryImages(tools=directory_image([root]))
+    runtime = SupervisedRuntime(tmp_path / "tasks", images=images)
+    options = ContainerOptions(
+        groups=("1234",),
+        ulimits=(Ulimit("nofile", 50, 60),),
+        capabilities_dropped=("ALL",),
+        capabilities_added=("CAP_KILL",),
+        sysctls=(("kernel.msgmax", "5000"),),
+        is_read_only=True,
+        oom_score_adjustment=7,
+    )
+    execution = Execution(
+        f"x{os.getpid()}options", "web.1", "tools", ("sleep", "1000"), options=options
+    )
+    await runtime.prepare(execution)
+    await runtime.start(execution, None)
+    task = Task(runtime, execution)
+    status = await task.run("grep -E '^(CapEff|Groups)' /proc/1/status; cat /proc/1/oom_score_adj")
+    assert status == (0, "Groups:\t0 1234 \nCapEff:\t0000000000000020\n7\n")
+    assert await task.run("cat /proc/sys/kernel/msgmax") == (0, "5000\n")
+    assert "50                   60" in (await task.run("grep 'open files' /proc/1/limits"))[1]
+    assert "Read-only" in (await task.run("echo > /file"))[1]
+    await runtime.remove(execution.task_id)
+    await runtime.close()

@@ -1,0 +1,29 @@
+"""All names of a directory, by what is mounted where."""
+
+from __future__ import annotations
+
+import pytest
+
+from cluster.volumes.path_aliases import names_of
+
+ROOT = "22 1 8:1 / / rw shared:1 - ext4 /dev/sda1 rw"
+VAR = "23 22 8:2 / /var rw - ext4 /dev/sda2 rw"
+
+
+@pytest.mark.parametrize(
+    ("mounts", "expected"),
+    [
+        ([ROOT], []),
+        ([ROOT, VAR], []),
+        ([ROOT, VAR, "30 22 8:2 / /mnt/a\\040b rw - ext4 /dev/sda2 rw"], ["/mnt/a b/lib/hivewire"]),
+        ([ROOT, VAR, "30 22 8:2 /lib /srv rw - ext4 /dev/sda2 rw"], ["/srv/hivewire"]),
+        ([ROOT, VAR, "30 22 8:2 /lib/hivewire /srv rw - ext4 /dev/sda2 rw"], ["/srv"]),
+        ([ROOT, VAR, "30 22 8:2 /lib/hivewire/raft /srv rw - ext4 /dev/sda2 rw"], ["/srv"]),
+        ([ROOT, VAR, "30 22 8:2 /lib/other /srv rw - ext4 /dev/sda2 rw"], []),
+        ([ROOT, "30 22 8:1 / /host rw - ext4 /dev/sda1 rw"], ["/host/var/lib/hivewire"]),
+    ],
+)
+def test_every_mount_that_shows_a_directory_gives_it_a_name(
+    mounts: list[str], expected: list[str]
+) -> None:
+    assert names_of("/var/lib/hivewire", "\n".join(mounts)) == ["/var/lib/hivewire", *expected]
