@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 import sys
 
-from bench.peers import PeerMissing
+from bench.peers import PeerMissingError
 from bench.report import machine, say
 
 NAMES = (
@@ -47,7 +47,7 @@ def main() -> int:
         say(f"== {name}")
         try:
             importlib.import_module(f"bench.{name}").main()
-        except PeerMissing as error:
+        except PeerMissingError as error:
             say(f"cannot run: {error}")
             failed = 1
     return failed

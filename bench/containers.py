@@ -24,7 +24,7 @@ from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.images.store import ImageStore
 from cluster.local.client import Api
 from cluster.local.lifecycle import start, stop
-from cluster.runtime.base import ExecSpec, Execution
+from cluster.runtime.base import ExecSpec, RunSpec
 from cluster.runtime.stats import usage_of
 from cluster.runtime.supervised import SupervisedRuntime
 from tests.registry.server import running_registry, write_registries_conf
@@ -58,7 +58,7 @@ async def _measure_runtime(directory: Path) -> None:
     disk = 0
     for number in range(ROUNDS):
         for kind, (name, seconds) in enumerate(started.items()):
-            task = Execution(f"b{os.getpid()}x{number}x{kind}", "b", name, ("sleep", "1000"))
+            task = RunSpec(f"b{os.getpid()}x{number}x{kind}", "b", name, ("sleep", "1000"))
             seconds.append(await _time(partial(_start, runtime, task)))
             supervisor = runtime.pid(task.task_id)
             memory[name].append(usage_of(supervisor).memory_bytes + _pss(supervisor))
@@ -81,12 +81,12 @@ async def _time(action: Callable[[], Awaitable[None]]) -> float:
     return time.perf_counter() - begin
 
 
-async def _start(runtime: SupervisedRuntime, task: Execution) -> None:
+async def _start(runtime: SupervisedRuntime, task: RunSpec) -> None:
     await runtime.prepare(task)
     await runtime.start(task, None)
 
 
-async def _execute(runtime: SupervisedRuntime, task: Execution) -> None:
+async def _execute(runtime: SupervisedRuntime, task: RunSpec) -> None:
     command = await runtime.execute(task, ExecSpec(("true",)))
     await command.wait()
     await command.close()

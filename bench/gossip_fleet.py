@@ -29,7 +29,7 @@ from bench.certificates import CLUSTER, make_certificates
 from cluster.ca.files import CertificateDirectory
 from cluster.ca.tls import node_of_untrusted, tls_contexts
 from cluster.model.ids import NodeId
-from gossip.peer import GossipConfig, Listed, Peer, SecretKeys, State
+from gossip.peer import GossipConfig, MemberEntry, Peer, SecretKeys, State
 
 _LOOK_S = 0.05
 _START_S = 60.0
@@ -177,7 +177,7 @@ class Fleet:
             while line := await reader.readline():
                 at, *ports = line.decode().split()
                 listed = [
-                    Listed(node, "127.0.0.1", int(port), "127.0.0.1", _keys(n).public)
+                    MemberEntry(node, "127.0.0.1", int(port), "127.0.0.1", _keys(n).public)
                     for n, (node, port) in enumerate(zip(self._nodes, ports, strict=True))
                 ]
                 if watching is not None:

@@ -17,8 +17,8 @@ from random import Random
 from cluster.aio.task_group import TaskGroup
 from cluster.ca.certificates import PeerIdentity
 from cluster.control.incremental import IncrementalBatch
-from cluster.control.liveness import Evidence
-from cluster.dispatch.channel import ChannelClosed, CloseCode
+from cluster.control.liveness import LivenessInputs
+from cluster.dispatch.channel import ChannelClosedError, CloseCode
 from cluster.dispatch.messages import (
     MANAGER_MESSAGES,
     AssignmentDiff,
@@ -32,7 +32,7 @@ from cluster.dispatch.messages import (
     decode_from_manager_untrusted,
     encode,
 )
-from cluster.dispatch.requests import SightingReport
+from cluster.dispatch.requests import LivenessReport
 from cluster.dispatch.server import SessionServer
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
 from cluster.model.ids import ClusterId, NetworkId, NodeId, ServiceId, new_id
@@ -146,9 +146,9 @@ class SimulatedCluster:
             rng=self._rng,
         )
 
-        def evidence(since: float) -> Evidence:
+        def evidence(since: float) -> LivenessInputs:
             live = {n: it for n, it in sessions.sightings().items() if n not in self._dead}
-            return Evidence(since, live, self._dead)
+            return LivenessInputs(since, live, self._dead)
 
         leader = Leader(
             replica=self.replica,
@@ -193,7 +193,7 @@ class SimulatedCluster:
         return running == service.spec.replicas
 
 
-async def _forward(_: SightingReport) -> None:
+async def _forward(_: LivenessReport) -> None:
     return None
 
 
@@ -228,7 +228,7 @@ class _Agent:
         """Return what the node says next."""
         data = await self._answers.get()
         if data is None:
-            raise ChannelClosed(None, "the node is gone")
+            raise ChannelClosedError(None, "the node is gone")
         return data
 
     async def close(self, code: CloseCode, reason: str) -> None:

@@ -21,7 +21,7 @@ from bench.growth import SIZES
 from bench.growth_cluster import at_rest
 from bench.report import value
 from cluster.agent import planner
-from cluster.agent.gossip_view import Endpoint, Reading
+from cluster.agent.gossip_view import DecodedRecords, Endpoint
 from cluster.agent.plan_cache import Memo
 from cluster.allocation.build import compose
 from cluster.allocation.issue import Issuer
@@ -110,7 +110,7 @@ def _view(snapshot: Snapshot) -> planner.View:
             for place, record in compose(task, service, theirs.networks, subnet):
                 serving = replace(record, phase=Phase.SERVING)
                 endpoints[place.scope].append(Endpoint(other.id, serving))
-    reading = Reading(
+    reading = DecodedRecords(
         {other.id: other.data_address for other in others},
         {scope: tuple(endpoints[scope]) for scope in (*own.networks, INGRESS_SCOPE)},
     )

@@ -19,8 +19,8 @@ from bench.peers import need, running
 from bench.report import ratio, say
 from bench.web import SERVERS, haproxy_config, servers, wrk
 from dataplane.addressing import GATEWAY_POOL, gateway_subnet
-from dataplane.ingress.client import SOCKET, Edge
-from dataplane.ingress.routes import EdgeBackend, EdgePort, EdgeRoute, Speech
+from dataplane.ingress.client import SOCKET, ProxyClient
+from dataplane.ingress.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.sidecar.spawn import process_id
 from tests.unit.dataplane.ingress.authority import authority
@@ -77,15 +77,15 @@ async def _main() -> None:
         ratio(kind, ours, peers)
 
 
-def _start(directory: Path) -> Edge:
+def _start(directory: Path) -> ProxyClient:
     """Start an edge in this network namespace."""
     pair = authority().issue("app.test")
     base = gateway_subnet(2, GATEWAY_POOL).network_address
-    backends = tuple(EdgeBackend(base + 1 + int(name[1:]), SERVER_PORT) for name in SERVERS)
-    route = EdgeRoute("", backends, Speech.HTTP, pair.digest)
-    edge = Edge.start(directory)
+    backends = tuple(ProxyBackend(base + 1 + int(name[1:]), SERVER_PORT) for name in SERVERS)
+    route = ProxyRoute("", backends, ProtocolMode.HTTP, pair.digest)
+    edge = ProxyClient.start(directory)
     with socket.create_server((str(node_address(1)), _EDGE_PORT), backlog=4096) as listener:
-        edge.apply((EdgePort(_EDGE_PORT, (route,)),), (pair,), {_EDGE_PORT: listener})
+        edge.apply((ProxyPort(_EDGE_PORT, (route,)),), (pair,), {_EDGE_PORT: listener})
     return edge
 
 

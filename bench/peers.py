@@ -16,14 +16,14 @@ START_TIMEOUT_S = 20.0
 STOP_TIMEOUT_S = 5.0
 
 
-class PeerMissing(Exception):
+class PeerMissingError(Exception):
     """A peer is not installed."""
 
 
 def need(command: str) -> None:
     """Raise PeerMissing unless a program is on PATH."""
     if not shutil.which(command):
-        raise PeerMissing(f"{command} is not installed: run the benchmark with `make bench`")
+        raise PeerMissingError(f"{command} is not installed: run the benchmark with `make bench`")
 
 
 def free_ports(count: int) -> list[int]:

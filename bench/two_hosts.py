@@ -28,15 +28,15 @@ from dataplane.kernel.names import INGRESS_DEVICE
 from dataplane.plan import (
     OVERLAY_MTU,
     SEAL_BYTES,
+    EncryptedPeer,
     Interface,
     Network,
     NodePlan,
     Peer,
     RemoteEndpoint,
     Sandbox,
-    Seal,
-    SealedNode,
     Underlay,
+    WireGuardConfig,
 )
 
 PORT, SEALED_PORT = 5200, 7947
@@ -86,7 +86,7 @@ def plan(index: int, own: IPv4Address, other: IPv4Address, key: bytes) -> NodePl
         peers=(Peer(far, other),),
         networks=networks,
         sandboxes=(Sandbox(_SANDBOX, interfaces, gateway),),
-        seal=Seal(SEALED_PORT, (SealedNode(far, other, key),) if key else ()),
+        seal=WireGuardConfig(SEALED_PORT, (EncryptedPeer(far, other, key),) if key else ()),
     )
 
 

@@ -29,7 +29,7 @@ from aiohttp import web
 
 from bench.growth_cluster import at_rest
 from bench.idle import daemon_pid, watch
-from bench.peers import PeerMissing
+from bench.peers import PeerMissingError
 from bench.report import say, value
 from cluster.api.backend.interfaces import LocalState, Membership
 from cluster.api.dashboard import sampling
@@ -67,7 +67,7 @@ PAGE = Path(sampling.__file__).with_name("page")
 def main() -> None:
     """Measure and print."""
     if not (shutil.which("chromium") and (PAGE / "node_modules").exists()):
-        raise PeerMissing("needs Chromium and Node.js: run `make setup-browser ui`")
+        raise PeerMissingError("needs Chromium and Node.js: run `make setup-browser ui`")
     with tempfile.TemporaryDirectory(prefix="hw-") as directory:
         asyncio.run(_measure_large(Path(directory)))
     _measure_real()
@@ -161,7 +161,7 @@ async def _measure_large(directory: Path) -> None:
                 command = ("node", PAGE / "test/watch.js", path, f"#/{view}/{service.id}")
                 browser = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE)
                 if not (browser.stdin and browser.stdout and await browser.stdout.readline()):
-                    raise PeerMissing("the browser did not start")
+                    raise PeerMissingError("the browser did not start")
                 value(f"ui_{view}_cpu_percent", await _change(manager, service))
                 browser.stdin.close()
                 *delays_ms, busy_ms = map(float, (await browser.communicate())[0].split())

@@ -2,7 +2,7 @@
 
 `operations(found, wanted)` first makes room where something new needs what something old holds,
 then makes what is missing, then turns rules over to it, then forgets the flows of what went away
-(`ForgetGone` and `ForgetUnbalanced` may come later), and only then removes. So a backend exists
+(`FlushRemovedBackends` and `FlushUnbalanced` may come later), and only then removes. So a backend exists
 before the first rule names it and is out of every rule before it goes.
 
 Invariants: `operations(s, s) == ()`; every operation may be performed again, and over what an
@@ -17,19 +17,19 @@ from dataplane.addressing import Address
 from dataplane.plan import Peer, Protocol, RemoteEndpoint, VirtualService
 from dataplane.state import (
     Base,
+    EncryptionState,
     IngressRules,
     NetworkState,
     NodeState,
     Port,
     SandboxState,
-    SealState,
     Segment,
     Uplink,
 )
 
 
 @dataclass(frozen=True, slots=True)
-class MakeBase:
+class CreateBase:
     """Make the gateway device, the ingress tunnel device and their routing."""
 
     base: Base
@@ -37,7 +37,7 @@ class MakeBase:
 
 @dataclass(frozen=True, slots=True)
 class RemoveBase:
-    """Remove what `MakeBase` and `SetRules` made."""
+    """Remove what `CreateBase` and `SetRules` made."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,21 +57,21 @@ class DropPeers:
 
 
 @dataclass(frozen=True, slots=True)
-class SetSeal:
+class SetEncryption:
     """Make this node's end of the encrypted tunnels as wanted; its key stays, if it has one."""
 
-    before: SealState | None
+    before: EncryptionState | None
     """None: unknown, or there is none."""
-    after: SealState
+    after: EncryptionState
 
 
 @dataclass(frozen=True, slots=True)
-class RemoveSeal:
-    """Undo `SetSeal`."""
+class RemoveEncryption:
+    """Undo `SetEncryption`."""
 
 
 @dataclass(frozen=True, slots=True)
-class MakeNetwork:
+class CreateNetwork:
     """Make a network's namespace and bridge."""
 
     network: str
@@ -110,14 +110,14 @@ class DropRemotes:
 
 
 @dataclass(frozen=True, slots=True)
-class MakeSandbox:
+class CreateSandbox:
     """Make a sandbox's namespace, with loopback only."""
 
     sandbox: str
 
 
 @dataclass(frozen=True, slots=True)
-class Plug:
+class Attach:
     """Make, or replace, one interface of a sandbox."""
 
     sandbox: str
@@ -126,7 +126,7 @@ class Plug:
 
 
 @dataclass(frozen=True, slots=True)
-class Unplug:
+class Detach:
     """Remove one interface of a sandbox."""
 
     sandbox: str
@@ -177,7 +177,7 @@ class Flow:
 
 
 @dataclass(frozen=True, slots=True)
-class ForgetFlows:
+class FlushFlows:
     """Let the next packet of these connections be balanced anew."""
 
     sandbox: str | None
@@ -186,7 +186,7 @@ class ForgetFlows:
 
 
 @dataclass(frozen=True, slots=True)
-class ForgetGone:
+class FlushRemovedBackends:
     """Reset a sandbox's connections to endpoints that are gone.
 
     There is no hurry, it may come after all else: where an endpoint's task ended, not its node,
@@ -198,7 +198,7 @@ class ForgetGone:
 
 
 @dataclass(frozen=True, slots=True)
-class ForgetUnbalanced:
+class FlushUnbalanced:
     """Let datagrams be balanced whose flows began while there was no backend, or no rule yet.
 
     Whoever goes on sending would keep such a flow for ever. There is no need to wait for it.
@@ -213,26 +213,26 @@ class ForgetUnbalanced:
 
 
 Operation = (
-    MakeBase
+    CreateBase
     | RemoveBase
     | AddPeers
     | DropPeers
-    | SetSeal
-    | RemoveSeal
-    | MakeNetwork
+    | SetEncryption
+    | RemoveEncryption
+    | CreateNetwork
     | SetSegment
     | RemoveNetwork
     | AddRemotes
     | DropRemotes
-    | MakeSandbox
-    | Plug
-    | Unplug
+    | CreateSandbox
+    | Attach
+    | Detach
     | RemoveSandboxes
     | SetServices
     | SetRules
-    | ForgetFlows
-    | ForgetGone
-    | ForgetUnbalanced
+    | FlushFlows
+    | FlushRemovedBackends
+    | FlushUnbalanced
 )
 
 
@@ -258,7 +258,7 @@ def _base(found: NodeState, wanted: NodeState) -> list[Operation]:
     made: list[Operation] = []
     known = found.peers
     if found.base != wanted.base:
-        made.append(MakeBase(wanted.base))
+        made.append(CreateBase(wanted.base))
         known = frozenset[Peer]()
     if missing := wanted.peers - known:
         made.append(AddPeers(wanted.base, tuple(sorted(missing, key=_by_index))))
@@ -270,7 +270,7 @@ def _seal(found: NodeState, wanted: NodeState) -> list[Operation]:
         return []
     # One that was found otherwise than wanted is not known: it says another address.
     is_known = found.seal is not None and found.seal.address == wanted.seal.address
-    return [SetSeal(found.seal if is_known else None, wanted.seal)]
+    return [SetEncryption(found.seal if is_known else None, wanted.seal)]
 
 
 def _networks(found: NodeState, wanted: NodeState) -> list[Operation]:
@@ -278,7 +278,7 @@ def _networks(found: NodeState, wanted: NodeState) -> list[Operation]:
     for name, network in wanted.networks.items():
         current = found.networks.get(name)
         if current is None:
-            made.append(MakeNetwork(name))
+            made.append(CreateNetwork(name))
             current = NetworkState(None)
         known = current.remotes
         if network.segment is not None and current.segment != network.segment:
@@ -294,14 +294,14 @@ def _sandboxes(found: NodeState, wanted: NodeState) -> list[Operation]:
     for name, sandbox in wanted.sandboxes.items():
         current = found.sandboxes.get(name)
         if current is None:
-            made.append(MakeSandbox(name))
+            made.append(CreateSandbox(name))
             current = SandboxState()
         surplus = current.interfaces.keys() - sandbox.interfaces.keys()
         # Before the new ones: an address or a default route may only be there once.
-        made.extend(Unplug(name, number) for number in sorted(surplus))
+        made.extend(Detach(name, number) for number in sorted(surplus))
         for number, interface in sandbox.interfaces.items():
             if current.interfaces.get(number) != interface:
-                made.append(Plug(name, number, interface))
+                made.append(Attach(name, number, interface))
     return made
 
 
@@ -336,9 +336,9 @@ def _flows(found: NodeState, wanted: NodeState) -> list[Operation]:
             continue
         moved = _datagram_flows(before.services or (), sandbox.services or ())
         if flows := [flow for flow in moved if flow.backend not in wanted.avoided] + released:
-            forgotten.append(ForgetFlows(name, tuple(flows)))
+            forgotten.append(FlushFlows(name, tuple(flows)))
         if vips := _served(sandbox.services) - _served(before.services):
-            forgotten.append(ForgetUnbalanced(name, vips=vips))
+            forgotten.append(FlushUnbalanced(name, vips=vips))
         flows = [
             Flow(address)
             for network, address in sorted(gone)
@@ -348,12 +348,12 @@ def _flows(found: NodeState, wanted: NodeState) -> list[Operation]:
             )
         ]
         if flows:
-            forgotten.append(ForgetGone(name, tuple(flows)))
+            forgotten.append(FlushRemovedBackends(name, tuple(flows)))
     moved = _port_flows(found.rules, wanted.rules)
     if flows := [flow for flow in moved if flow.backend not in wanted.avoided] + released:
-        forgotten.append(ForgetFlows(None, tuple(flows)))
+        forgotten.append(FlushFlows(None, tuple(flows)))
     if ports := _served_ports(wanted.rules) - _served_ports(found.rules):
-        forgotten.append(ForgetUnbalanced(None, ports=ports))
+        forgotten.append(FlushUnbalanced(None, ports=ports))
     return forgotten
 
 
@@ -467,7 +467,7 @@ def _removals(found: NodeState, wanted: NodeState) -> tuple[list[Operation], lis
             is_early = network.segment is not None and network.segment.vni in vnis
             (early if is_early else late).append(RemoveNetwork(name))
     if wanted.seal is None and found.seal is not None:
-        late.append(RemoveSeal())
+        late.append(RemoveEncryption())
     if wanted.base is None:
         if found.base is not None:
             late.insert(0, RemoveBase())

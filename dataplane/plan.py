@@ -56,7 +56,7 @@ class Peer:
 
 
 @dataclass(frozen=True, slots=True)
-class SealedNode:
+class EncryptedPeer:
     """Another node that this one has an encrypted tunnel with."""
 
     index: int
@@ -67,12 +67,12 @@ class SealedNode:
 
 
 @dataclass(frozen=True, slots=True)
-class Seal:
+class WireGuardConfig:
     """This node's encrypted tunnels: WireGuard, with each node that has told its key."""
 
     port: int
     """UDP port, here and on every peer."""
-    peers: tuple[SealedNode, ...] = ()
+    peers: tuple[EncryptedPeer, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,7 +197,7 @@ class NodePlan:
     networks: tuple[Network, ...] = ()
     sandboxes: tuple[Sandbox, ...] = ()
     ports: tuple[PublishedPort, ...] = ()
-    seal: Seal | None = None
+    seal: WireGuardConfig | None = None
     """None: the cluster has no encrypted network."""
     proxy_ports: frozenset[tuple[Protocol, int]] = frozenset()
     """The only ports of this node's own ingress address that other nodes may connect to."""

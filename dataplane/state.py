@@ -24,6 +24,7 @@ from dataplane.addressing import (
 from dataplane.plan import (
     OVERLAY_MTU,
     SEAL_BYTES,
+    EncryptedPeer,
     Network,
     NodePlan,
     Peer,
@@ -31,7 +32,6 @@ from dataplane.plan import (
     PublishedPort,
     RemoteEndpoint,
     Sandbox,
-    SealedNode,
     VirtualService,
 )
 
@@ -118,7 +118,7 @@ class Base:
 
 
 @dataclass(frozen=True, slots=True)
-class SealState:
+class EncryptionState:
     """This node's end of the encrypted tunnels, in a namespace that has no other way out or in."""
 
     address: Address
@@ -127,7 +127,7 @@ class SealState:
     """UDP port, on the node itself and on every peer."""
     mtu: int
     vxlan_port: int
-    peers: frozenset[SealedNode]
+    peers: frozenset[EncryptedPeer]
     members: frozenset[tuple[Address, int]]
     """Sealed address of a node, and VNI of a network that it may send to."""
 
@@ -171,7 +171,7 @@ class NodeState:
     sandboxes: Mapping[str, SandboxState] = field(default_factory=dict[str, SandboxState])
     rules: IngressRules | None = None
     """As found: None when there are none, or others than wanted."""
-    seal: SealState | None = None
+    seal: EncryptionState | None = None
     """The same."""
     is_observed: bool = False
     """Read back from the kernel: what was there before is not known."""
@@ -239,7 +239,7 @@ def _sealed(peers: Iterable[Peer]) -> frozenset[Peer]:
     return frozenset(Peer(peer.index, sealed_address(peer.index)) for peer in peers)
 
 
-def _seal(plan: NodePlan, base: Base) -> SealState | None:
+def _seal(plan: NodePlan, base: Base) -> EncryptionState | None:
     if plan.seal is None:
         return None
     members = {
@@ -250,7 +250,7 @@ def _seal(plan: NodePlan, base: Base) -> SealState | None:
     }
     if base.is_encrypted:
         members |= {(peer.address, INGRESS_VNI) for peer in _sealed(plan.peers)}
-    return SealState(
+    return EncryptionState(
         address=sealed_address(base.index),
         port=plan.seal.port,
         mtu=base.mtu + VXLAN_BYTES - SEAL_BYTES,

@@ -141,7 +141,7 @@ def read_envelope_untrusted(packet: bytes) -> Envelope:
     return Envelope(*fields)
 
 
-class Sealer:
+class PacketCipher:
     """Seals as one node, in one life."""
 
     def __init__(self, node_id: str, cluster_id: str, salt: bytes) -> None:
@@ -164,4 +164,4 @@ class Sealer:
         return cipher.decrypt(header[-12:], packet[_HEADER.size :], header + self._cluster)
 
 
-__all__ = ["Cipher", "Envelope", "InvalidTag", "NodeKeys", "Sealer", "SecretKeys"]
+__all__ = ["Cipher", "Envelope", "InvalidTag", "NodeKeys", "PacketCipher", "SecretKeys"]

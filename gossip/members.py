@@ -22,7 +22,7 @@ WINDOWS_MAX = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Listed:
+class MemberEntry:
     """One node, as the managers' list has it."""
 
     node_id: str
@@ -38,7 +38,7 @@ class Listed:
 class Member:
     """One listed node."""
 
-    listed: Listed
+    listed: MemberEntry
     node_id: str
     tag: bytes
     address: Address
@@ -136,7 +136,7 @@ class Members:
         """Return the members that are not up."""
         return list(self._gone.values())
 
-    def set_list(self, listed: Iterable[Listed], *, now: float) -> list[Member]:
+    def set_list(self, listed: Iterable[MemberEntry], *, now: float) -> list[Member]:
         """Take the managers' list, without this node; return who is gone."""
         wanted = {one.node_id: one for one in listed}
         removed = [member for member in self._all.values() if member.node_id not in wanted]
@@ -185,7 +185,7 @@ class Members:
         self._live = [node_id for node_id, member in self._all.items() if member.is_live]
         self.version += 1
 
-    def _relist(self, member: Member, listed: Listed) -> None:
+    def _relist(self, member: Member, listed: MemberEntry) -> None:
         if listed == member.listed:
             return
         if listed.public != member.listed.public:

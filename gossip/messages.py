@@ -124,7 +124,7 @@ class Nack:
 
 
 @dataclass(frozen=True, slots=True)
-class Accusation:
+class Suspect:
     """Says that a node did not answer `accuser`; whoever hears it probes the node itself."""
 
     subject: str
@@ -213,4 +213,4 @@ class Delta:
     """The owner's, at version `end`."""
 
 
-Message = Hello | Ping | Ack | PingRequest | Nack | Accusation | Update | Digest | Delta
+Message = Hello | Ping | Ack | PingRequest | Nack | Suspect | Update | Digest | Delta

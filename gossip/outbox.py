@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from gossip.core import Core
-from gossip.keys import SEAL_OVERHEAD_BYTES, Sealer
+from gossip.keys import SEAL_OVERHEAD_BYTES, PacketCipher
 from gossip.members import Member
 from gossip.messages import Address, Message
 from gossip.packets import PACK_OVERHEAD_BYTES, encode, pack
@@ -46,7 +46,7 @@ class StreamPush:
 class Outbox:
     """One node's outgoing packets."""
 
-    def __init__(self, core: Core, sealer: Sealer, scopes: Scopes, queues: Queues) -> None:
+    def __init__(self, core: Core, sealer: PacketCipher, scopes: Scopes, queues: Queues) -> None:
         self.room = core.config.packet_bytes_max - SEAL_OVERHEAD_BYTES - PACK_OVERHEAD_BYTES
         """Bytes of messages that one datagram holds."""
         self._core, self._sealer, self._scopes, self._queues = core, sealer, scopes, queues

@@ -92,7 +92,7 @@ def _fields(message: wire.Message) -> tuple[object, ...]:  # noqa: PLR0911 - one
             return (3, sequence, target, packet)
         case wire.Nack(sequence):
             return (4, sequence)
-        case wire.Accusation(subject, life, accuser):
+        case wire.Suspect(subject, life, accuser):
             return (5, subject, life, accuser)
         case wire.Update(scope, owner, stamp, record):
             return (6, scope, owner, *stamp, *_record_fields(record))
@@ -124,7 +124,7 @@ def _decode(raw: object) -> wire.Message:  # noqa: PLR0911 - one for each kind
         case [4, sequence]:
             return wire.Nack(_count(sequence))
         case [5, subject, life, accuser]:
-            return wire.Accusation(_name(subject), _count(life), _name(accuser))
+            return wire.Suspect(_name(subject), _count(life), _name(accuser))
         case [6, *fields]:
             return _update(*fields)
         case [7, *fields]:

@@ -19,9 +19,9 @@ from random import Random
 
 from gossip.core import GossipConfig
 from gossip.keys import NodeKeys, SecretKeys
-from gossip.members import Listed
+from gossip.members import MemberEntry
 from gossip.messages import NODE_ID_CHARS_MAX, Address, InvalidError, State
-from gossip.protocol import Machine
+from gossip.protocol import GossipProtocol
 from gossip.transport import Sockets, Transport
 from gossip.views import (
     Event,
@@ -42,8 +42,8 @@ __all__ = [
     "GossipConfig",
     "GossipStats",
     "InvalidError",
-    "Listed",
     "LogView",
+    "MemberEntry",
     "MemberView",
     "Peer",
     "PeerStats",
@@ -103,7 +103,7 @@ class Peer:
         self._client_ssl, self._node_of_untrusted = client_ssl, node_of_untrusted
         self._transport: Transport | None = None
         self._watchers: set[asyncio.Event] = set()
-        self._machine = Machine(
+        self._machine = GossipProtocol(
             node_id=node_id,
             cluster_id=cluster_id,
             config=config,
@@ -140,7 +140,7 @@ class Peer:
             self.ready.clear()
             sockets.close()
 
-    def set_list(self, listed: Iterable[Listed]) -> None:
+    def set_list(self, listed: Iterable[MemberEntry]) -> None:
         """Take the managers' list of nodes, in place of the last: nobody else is a member."""
         self._machine.set_list(listed, now=self._clock())
         self._flush()

@@ -21,8 +21,8 @@ from typing import assert_never
 from gossip import messages as wire
 from gossip import report
 from gossip.core import Core, GossipConfig
-from gossip.keys import InvalidTag, NodeKeys, Sealer, read_envelope_untrusted
-from gossip.members import Listed, Member
+from gossip.keys import InvalidTag, NodeKeys, PacketCipher, read_envelope_untrusted
+from gossip.members import Member, MemberEntry
 from gossip.messages import NODES, Address, Delta, DigestEntry, InvalidError, Message, State
 from gossip.outbox import Outbox, StreamPush
 from gossip.packets import unpack_untrusted
@@ -53,7 +53,7 @@ _SWEEP_S = 30.0
 """How often old tombstones and records of the dead are looked for."""
 
 
-class Machine:
+class GossipProtocol:
     """One node's."""
 
     def __init__(
@@ -75,7 +75,7 @@ class Machine:
             rng=rng,
             clock=HybridClock(wall_offset_s),
         )
-        self._sealer = Sealer(node_id, cluster_id, rng.randbytes(8))
+        self._sealer = PacketCipher(node_id, cluster_id, rng.randbytes(8))
         self._signatures = Signatures(core, cluster_id)
         scopes = self._scopes = Scopes(core, self._signatures.sign_update, self._take_departure)
         queues = self._queues = Queues()
@@ -125,12 +125,12 @@ class Machine:
         handshakes.greet_soon(now=now)
         self._core.timers.at(now + _SWEEP_S, self._sweep)
 
-    def set_list(self, listed: Iterable[Listed], *, now: float) -> None:
+    def set_list(self, listed: Iterable[MemberEntry], *, now: float) -> None:
         """Take the managers' list of nodes, in place of the last: nobody else is a member."""
         others = [one for one in listed if one.node_id != self._core.node_id]
         self._membership.set_list(others, now=now)
 
-    def meet(self, others: Iterable[Machine]) -> None:
+    def meet(self, others: Iterable[GossipProtocol]) -> None:
         """Take listed members for met, as nodes of a simulated cluster do; nothing is sent."""
         met: list[Member] = []
         for node_id, life, salt in (other.introduction for other in others):
@@ -358,7 +358,7 @@ class Machine:
                 self._validator.take_update(message, now=now)
             case Delta():
                 self._take_delta(message, member, now=now)
-            case wire.Accusation():
+            case wire.Suspect():
                 self._membership.take_accusation(message, now=now)
             case wire.Hello():
                 self._membership.handshakes.take(message, member, salt, source, now)

@@ -1,4 +1,4 @@
-"""The asyncio shell around `Machine`: one UDP socket, one TCP listener, one timer.
+"""The asyncio shell around `GossipProtocol`: one UDP socket, one TCP listener, one timer.
 
 It decides nothing. Whatever happened, `flush` hands out the machine's events, sends what it wants
 sent and arms the timer. Streams carry frames (length 4 bytes, big endian) one way, inside mutual
@@ -23,7 +23,7 @@ from collections.abc import Callable, Generator
 from gossip.connections import AcceptQueue, ConnectionLimit
 from gossip.messages import Address
 from gossip.outbox import StreamPush
-from gossip.protocol import Machine
+from gossip.protocol import GossipProtocol
 from gossip.views import Event, ShellCounters
 
 logger = logging.getLogger(__name__)
@@ -84,7 +84,7 @@ class Transport:
 
     def __init__(
         self,
-        machine: Machine,
+        machine: GossipProtocol,
         sockets: Sockets,
         *,
         clock: Callable[[], float],

@@ -7,7 +7,7 @@ import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
-from cluster.images.image import Image, ImageConfig, ImageFailure, OnProgress
+from cluster.images.image import Image, ImageConfig, ImageError, OnProgress
 
 
 class DirectoryImages:
@@ -25,7 +25,7 @@ class DirectoryImages:
         is_restart: bool = False,  # noqa: ARG002
     ) -> Image:
         if reference not in self._images:
-            raise ImageFailure(f"No such image: {reference}")
+            raise ImageError(f"No such image: {reference}")
         return self._images[reference]
 
     async def hold(self, task: str, image: Image, record: Path) -> None:

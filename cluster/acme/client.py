@@ -19,7 +19,7 @@ import aiohttp
 
 from cluster.acme.crypto import public_jwk, signed
 from cluster.acme.resources import Directory, parse_untrusted
-from cluster.acme.steps import Answer, Refused
+from cluster.acme.steps import AcmeError, ChallengeResponse
 from cluster.model.cluster import Acme
 
 NONCES_MAX = 10
@@ -44,14 +44,14 @@ class AcmeClient:
         self._directory = Directory("", "", "")
         self._account = self._nonce = ""
 
-    async def new_order(self, names: tuple[str, ...]) -> Answer:
-        """Order a certificate; see `steps.Authority`."""
+    async def new_order(self, names: tuple[str, ...]) -> ChallengeResponse:
+        """Order a certificate; see `steps.AcmeAccount`."""
         await self._register()
         wanted = [{"type": "dns", "value": name} for name in names]
         return await self._post(self._directory.new_order, {"identifiers": wanted})
 
-    async def post(self, url: str, body: dict[str, object] | None) -> Answer:
-        """Send a request; see `steps.Authority`."""
+    async def post(self, url: str, body: dict[str, object] | None) -> ChallengeResponse:
+        """Send a request; see `steps.AcmeAccount`."""
         await self._register()
         return await self._post(url, body)
 
@@ -70,12 +70,12 @@ class AcmeClient:
         answer = await self._post(self._directory.new_account, body)
         self._account = answer.location
 
-    async def _post(self, url: str, body: dict[str, object] | None) -> Answer:
+    async def _post(self, url: str, body: dict[str, object] | None) -> ChallengeResponse:
         payload = b"" if body is None else json.dumps(body).encode()
         who: dict[str, object] = (
             {"kid": self._account} if self._account else {"jwk": public_jwk(self.account_key)}
         )
-        refusal = Refused("badNonce", "")
+        refusal = AcmeError("badNonce", "")
         for _ in range(NONCES_MAX):
             header: dict[str, object] = {
                 "alg": "ES256",
@@ -90,7 +90,7 @@ class AcmeClient:
                 if response.status < HTTPStatus.BAD_REQUEST:
                     is_json = "json" in response.content_type
                     location = response.headers.get("Location", "")
-                    return Answer(_document(data) if is_json else {}, data, location)
+                    return ChallengeResponse(_document(data) if is_json else {}, data, location)
                 refusal = _refusal(response, data)
             if refusal.kind != "badNonce":
                 raise refusal
@@ -151,7 +151,7 @@ def _document(data: bytes) -> dict[str, Any]:
     return document  # pyright: ignore[reportUnknownVariableType]
 
 
-def _refusal(response: aiohttp.ClientResponse, data: bytes) -> Refused:
+def _refusal(response: aiohttp.ClientResponse, data: bytes) -> AcmeError:
     """Return the authority's problem document (RFC 7807) as an error."""
     try:
         problem = _document(data)
@@ -159,7 +159,7 @@ def _refusal(response: aiohttp.ClientResponse, data: bytes) -> Refused:
         problem = {}
     kind = str(problem.get("type", response.status)).rpartition(":")[2]
     after = response.headers.get("Retry-After", "")
-    return Refused(
+    return AcmeError(
         kind,
         str(problem.get("detail", response.reason)),
         retry_s=float(after) if after.isdecimal() else 0.0,

@@ -24,7 +24,7 @@ from cluster.acme.crypto import (
 )
 from cluster.acme.resources import Authorization, NewOrder, OrderStatus, parse_untrusted
 from cluster.control.certificates.acme_certificates import renewal_time
-from cluster.model.acme_certificate import Challenge, ChallengeType, Order, WebCertificate
+from cluster.model.acme_certificate import AcmeCertificate, Challenge, ChallengeType, Order
 from cluster.model.ids import FileId
 
 INVALID = "invalid"
@@ -36,7 +36,7 @@ RENEWAL_INTERVAL_S_MIN = 60.0
 _DIGEST_BYTES = 16
 
 
-class Refused(Exception):
+class AcmeError(Exception):
     """The authority does not do what it was asked."""
 
     def __init__(
@@ -51,7 +51,7 @@ class Refused(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class ChallengeResponse:
     """What an authority answers."""
 
     document: Mapping[str, Any] = field(default_factory=dict[str, Any])
@@ -60,7 +60,7 @@ class Answer:
     location: str = ""
 
 
-class Authority(Protocol):
+class AcmeAccount(Protocol):
     """An account at an authority. All calls raise Refused, or OSError and the like: try later."""
 
     @property
@@ -68,18 +68,18 @@ class Authority(Protocol):
         """Return the account's private key, PEM."""
         ...
 
-    async def new_order(self, names: tuple[str, ...]) -> Answer:
+    async def new_order(self, names: tuple[str, ...]) -> ChallengeResponse:
         """Order a certificate."""
         ...
 
-    async def post(self, url: str, body: dict[str, object] | None) -> Answer:
+    async def post(self, url: str, body: dict[str, object] | None) -> ChallengeResponse:
         """Send a request; None: only read what is there."""
         ...
 
 
 async def place(
-    authority: Authority, certificate: WebCertificate, now: float, types: Sequence[ChallengeType]
-) -> WebCertificate:
+    authority: AcmeAccount, certificate: AcmeCertificate, now: float, types: Sequence[ChallengeType]
+) -> AcmeCertificate:
     """Order a certificate, and make what answers the challenges.
 
     types: of challenges that nodes can answer, the best first. One that has failed comes last.
@@ -98,7 +98,9 @@ async def place(
     return replace(certificate, order=order)
 
 
-async def answer(authority: Authority, certificate: WebCertificate, order: Order) -> WebCertificate:
+async def answer(
+    authority: AcmeAccount, certificate: AcmeCertificate, order: Order
+) -> AcmeCertificate:
     """Ask the authority to validate the names. Every node must have the challenges by now."""
     for challenge in order.challenges:
         await authority.post(challenge.url, {})
@@ -106,8 +108,8 @@ async def answer(authority: Authority, certificate: WebCertificate, order: Order
 
 
 async def collect(
-    authority: Authority, certificate: WebCertificate, order: Order, now: float
-) -> WebCertificate:
+    authority: AcmeAccount, certificate: AcmeCertificate, order: Order, now: float
+) -> AcmeCertificate:
     """Look how far the order is, and fetch the certificate if it is issued.
 
     Raises:
@@ -124,7 +126,7 @@ async def collect(
             chain = (await authority.post(document.certificate or "", None)).data
             return _issued(certificate, order.key, chain, now)
         case "invalid":
-            raise Refused(INVALID, await _reason(authority, document, certificate.names))
+            raise AcmeError(INVALID, await _reason(authority, document, certificate.names))
         case _:
             return certificate
 
@@ -134,11 +136,11 @@ def file_of(credential: bytes) -> FileId:
     return FileId(f"acme-{blake2b(credential, digest_size=_DIGEST_BYTES).hexdigest()}")
 
 
-def _issued(certificate: WebCertificate, key: bytes, chain: bytes, now: float) -> WebCertificate:
+def _issued(certificate: AcmeCertificate, key: bytes, chain: bytes, now: float) -> AcmeCertificate:
     try:
         chain = check_chain_untrusted(chain, key, certificate.names, now)
     except ValueError as error:
-        raise Refused("badCertificate", str(error)) from error
+        raise AcmeError("badCertificate", str(error)) from error
     begins_at, expires_at = validity(chain)
     credential = key + chain
     return replace(
@@ -161,7 +163,7 @@ def _challenge(
     offered = {each.type: each for each in authorization.challenges}
     chosen = next((each for each in types if each in offered), None)
     if chosen is None:
-        raise Refused(
+        raise AcmeError(
             "unsupported", f"the authority does not offer {' or '.join(types)} for {name}"
         )
     token = offered[chosen].token
@@ -174,7 +176,7 @@ def _challenge(
 
 
 async def _authorizations(
-    authority: Authority, urls: Sequence[str], names: tuple[str, ...]
+    authority: AcmeAccount, urls: Sequence[str], names: tuple[str, ...]
 ) -> list[Authorization]:
     """Fetch an order's authorizations, which must be for the names that were ordered."""
     if len(urls) > len(names):
@@ -188,7 +190,7 @@ async def _authorizations(
     return found
 
 
-async def _reason(authority: Authority, order: OrderStatus, names: tuple[str, ...]) -> str:
+async def _reason(authority: AcmeAccount, order: OrderStatus, names: tuple[str, ...]) -> str:
     """Return why an order is invalid: the first challenge that failed says it."""
     for authorization in await _authorizations(authority, order.authorizations, names):
         for challenge in authorization.challenges:

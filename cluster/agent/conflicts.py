@@ -36,7 +36,7 @@ class Reserved:
 
 
 @dataclass(frozen=True, slots=True)
-class Settled:
+class ResolvedEndpoints:
     """The endpoints of one scope, and what came of their claims."""
 
     at: Mapping[Address, Endpoint] = field(default_factory=dict[Address, Endpoint])
@@ -81,7 +81,7 @@ def supersede(endpoints: Collection[Endpoint]) -> list[Endpoint]:
 
 def resolve_conflicts(
     endpoints: Iterable[Endpoint], directory: Mapping[ServiceId, DirectoryEntry] | None = None
-) -> Settled:
+) -> ResolvedEndpoints:
     """Return what each endpoint and service of one scope may have.
 
     Directory entries compete like records, because a node without a manager has outdated ones.
@@ -120,7 +120,7 @@ def resolve_conflicts(
         )
         for service, entry, vip in entries
     )
-    return Settled(
+    return ResolvedEndpoints(
         at={address: at[address] for address in sorted(at, key=int)},
         lost=lost,
         conflicts=len(contested) + len(disputes),

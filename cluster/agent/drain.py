@@ -6,7 +6,7 @@ from collections.abc import Collection
 from collections.abc import Set as AbstractSet
 
 from cluster.agent.drain_acks import task_hash
-from cluster.agent.gossip_view import Reading
+from cluster.agent.gossip_view import DecodedRecords
 from cluster.model.ids import NodeId, TaskId
 
 Row = tuple[str, NodeId]
@@ -14,7 +14,10 @@ Row = tuple[str, NodeId]
 
 
 def unacknowledged(
-    task: TaskId, scopes: Collection[str], reading: Reading, pending: AbstractSet[Row] = frozenset()
+    task: TaskId,
+    scopes: Collection[str],
+    reading: DecodedRecords,
+    pending: AbstractSet[Row] = frozenset(),
 ) -> frozenset[Row]:
     """Return the other live nodes, attached to any of `scopes`, that still may connect to `task`.
 

@@ -13,7 +13,7 @@ from hashlib import blake2b
 
 import msgspec
 
-from cluster.allocation.records import MalformedRecord, unpack_untrusted
+from cluster.allocation.records import MalformedRecordError, unpack_untrusted
 
 APPLIED_KEY = "applied"
 """Key of a node's `applied` record; no task id looks like it."""
@@ -52,6 +52,6 @@ def decode_applied_untrusted(data: bytes) -> frozenset[bytes]:
     """
     wire = unpack_untrusted(data, _decoder)
     if wire.kind != _KIND or len(wire.hashes) % TASK_HASH_BYTES:
-        raise MalformedRecord(f"kind {wire.kind}, {len(wire.hashes)} bytes of hashes")
+        raise MalformedRecordError(f"kind {wire.kind}, {len(wire.hashes)} bytes of hashes")
     starts = range(0, len(wire.hashes), TASK_HASH_BYTES)
     return frozenset(wire.hashes[start : start + TASK_HASH_BYTES] for start in starts)

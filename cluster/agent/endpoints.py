@@ -8,7 +8,7 @@ from cluster.allocation.records import (
     INGRESS_SCOPE,
     EndpointRecord,
     Phase,
-    Place,
+    RecordKey,
     decode_body,
     encode,
 )
@@ -16,20 +16,24 @@ from cluster.model.assignment import Allocation, Assignment
 from cluster.model.ids import TaskId
 
 
-def endpoint_values(assignment: Assignment, phases: Mapping[TaskId, Phase]) -> dict[Place, bytes]:
+def endpoint_values(
+    assignment: Assignment, phases: Mapping[TaskId, Phase]
+) -> dict[RecordKey, bytes]:
     """Return what gossip is to say of this node's tasks, which are in these phases."""
     return {
-        Place(allocation.scope, allocation.key): encode(phase, allocation.body, allocation.token)
+        RecordKey(allocation.scope, allocation.key): encode(
+            phase, allocation.body, allocation.token
+        )
         for allocation, phase in _offered(assignment, phases)
     }
 
 
 def endpoint_records(
     assignment: Assignment, phases: Mapping[TaskId, Phase]
-) -> dict[Place, EndpointRecord]:
+) -> dict[RecordKey, EndpointRecord]:
     """Return the same as records."""
     return {
-        Place(allocation.scope, allocation.key): decode_body(allocation.body, phase)
+        RecordKey(allocation.scope, allocation.key): decode_body(allocation.body, phase)
         for allocation, phase in _offered(assignment, phases)
     }
 

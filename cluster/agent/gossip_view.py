@@ -20,7 +20,7 @@ from enum import Enum, auto
 from cluster.agent.drain_acks import APPLIED_KEY, decode_applied_untrusted
 from cluster.allocation.records import (
     EndpointRecord,
-    MalformedRecord,
+    MalformedRecordError,
     Phase,
     decode_body_untrusted,
     decode_untrusted,
@@ -70,7 +70,7 @@ class Endpoint:
 
 
 @dataclass(frozen=True, slots=True)
-class Reading:
+class DecodedRecords:
     """The other nodes' records, decoded."""
 
     live: Mapping[NodeId, str] = field(default_factory=dict[NodeId, str])
@@ -204,7 +204,9 @@ def is_repeated(
     return True
 
 
-def with_lost(now: Reading, lost: Mapping[NodeId, str], before: Reading) -> Reading:
+def with_lost(
+    now: DecodedRecords, lost: Mapping[NodeId, str], before: DecodedRecords
+) -> DecodedRecords:
     """Return what is said now, completed by what lost nodes said before they were dead."""
     scopes = sorted(before.endpoints.keys() | before.stranded_endpoints.keys())
     stranded_endpoints = {
@@ -222,7 +224,7 @@ def with_lost(now: Reading, lost: Mapping[NodeId, str], before: Reading) -> Read
     return replace(now, lost=lost, stranded_endpoints=occupied)
 
 
-def only_lost(reading: Reading, lost: Mapping[NodeId, str]) -> Reading:
+def only_lost(reading: DecodedRecords, lost: Mapping[NodeId, str]) -> DecodedRecords:
     """Return the reading without the last words of other nodes than `lost`."""
     stranded_endpoints = {
         scope: tuple(endpoint for endpoint in endpoints if endpoint.owner in lost)
@@ -238,7 +240,7 @@ class AppliedTasks:
     hashes: frozenset[bytes]
 
 
-class Refusal(Enum):
+class RejectReason(Enum):
     """Why a record counts for nothing."""
 
     MALFORMED = auto()
@@ -247,7 +249,7 @@ class Refusal(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Heard:
+class PendingRecord:
     """A record of another node that is yet to be read."""
 
     scope: str
@@ -259,7 +261,7 @@ class _Read:
     """What one value was found to be."""
 
     value: bytes
-    meaning: EndpointRecord | AppliedTasks | Refusal
+    meaning: EndpointRecord | AppliedTasks | RejectReason
     proof: tuple[bytes, bytes] = (b"", b"")
     """The body and token that were verified."""
 
@@ -276,20 +278,20 @@ class Reader:
         self._read: dict[tuple[str, NodeId, str], _Read] = {}
         """By scope, owner and key; no more than gossip holds."""
 
-    def unread(self, gossip_view: GossipView, scopes: Collection[str]) -> list[Heard]:
+    def unread(self, gossip_view: GossipView, scopes: Collection[str]) -> list[PendingRecord]:
         """Return what `examine` has not seen, by turns: who says much makes nobody else wait."""
-        turns: list[tuple[int, Heard]] = []
+        turns: list[tuple[int, PendingRecord]] = []
         counts: Counter[NodeId] = Counter()
         for scope in sorted(scopes):
             for raw in self._of_others(gossip_view, scope):
                 known = self._read.get((scope, raw.owner, raw.key))
                 if known is None or known.value != raw.value:
-                    turns.append((counts[raw.owner], Heard(scope, raw)))
+                    turns.append((counts[raw.owner], PendingRecord(scope, raw)))
                     counts[raw.owner] += 1
         turns.sort(key=lambda turn: turn[0])
         return [heard for _, heard in turns]
 
-    def examine(self, heard: Heard) -> None:
+    def examine(self, heard: PendingRecord) -> None:
         """Find out what a record means."""
         raw = heard.record
         place = (heard.scope, raw.owner, raw.key)
@@ -299,10 +301,10 @@ class Reader:
                 self._read[place] = _Read(raw.value, AppliedTasks(hashes))
             else:
                 self._read[place] = self._verified(place, raw.value)
-        except MalformedRecord:
-            self._read[place] = _Read(raw.value, Refusal.MALFORMED)
+        except MalformedRecordError:
+            self._read[place] = _Read(raw.value, RejectReason.MALFORMED)
 
-    def reading(self, gossip_view: GossipView, scopes: Collection[str]) -> Reading:
+    def reading(self, gossip_view: GossipView, scopes: Collection[str]) -> DecodedRecords:
         """Return what the other nodes say in `scopes`, as far as it is read.
 
         Until a new value is read, the one before it stands in.
@@ -310,7 +312,7 @@ class Reader:
         endpoints: dict[str, tuple[Endpoint, ...]] = {}
         applied: dict[str, Mapping[NodeId, frozenset[bytes]]] = {}
         kept: dict[tuple[str, NodeId, str], _Read] = {}
-        refused: dict[Refusal, Counter[NodeId]] = {r: Counter() for r in Refusal}
+        refused: dict[RejectReason, Counter[NodeId]] = {r: Counter() for r in RejectReason}
         for scope in sorted(scopes):
             found: list[Endpoint] = []
             rows: dict[NodeId, frozenset[bytes]] = {}
@@ -324,14 +326,14 @@ class Reader:
                         found.append(Endpoint(raw.owner, record))
                     case AppliedTasks(hashes=hashes):
                         rows[raw.owner] = hashes
-                    case Refusal() as refusal:
+                    case RejectReason() as refusal:
                         refused[refusal][raw.owner] += 1
             endpoints[scope], applied[scope] = tuple(found), rows
         self._read = kept
         live = {node: address for node, address in gossip_view.live.items() if node != self._own}
-        malformed = refused[Refusal.MALFORMED].total()
-        unsigned = refused[Refusal.UNSIGNED]
-        return Reading(
+        malformed = refused[RejectReason.MALFORMED].total()
+        unsigned = refused[RejectReason.UNSIGNED]
+        return DecodedRecords(
             live,
             endpoints,
             applied,
@@ -353,7 +355,7 @@ class Reader:
         record = decode_body_untrusted(sealed.body, sealed.phase)
         if self.verifier.is_allocated_untrusted(owner, scope, key, *proof):
             return _Read(value, record, proof)
-        return _Read(value, Refusal.UNSIGNED, proof)
+        return _Read(value, RejectReason.UNSIGNED, proof)
 
     def _of_others(self, gossip_view: GossipView, scope: str) -> Iterable[RawRecord]:
         for raw in gossip_view.records.get(scope, ()):

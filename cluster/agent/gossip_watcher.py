@@ -17,10 +17,10 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from cluster.agent.gossip_view import (
+    DecodedRecords,
     GossipView,
     RawRecord,
     Reader,
-    Reading,
     Restarts,
     is_repeated,
     only_lost,
@@ -29,7 +29,7 @@ from cluster.agent.gossip_view import (
     with_absent,
     with_lost,
 )
-from cluster.agent.host_probe import DeadMember, HostProbe, Hosts
+from cluster.agent.host_probe import DeadHosts, DeadMember, HostProbe
 from cluster.agent.publisher import Gossip
 from cluster.aio.task_group import TaskGroup
 from cluster.allocation.tokens import Verifier
@@ -59,7 +59,7 @@ RECALL_FIRST_S = 2.0
 """After a start: how long the others may take to be heard at all."""
 
 
-class Listener:
+class GossipWatcher:
     """Hears and reads."""
 
     def __init__(
@@ -92,7 +92,7 @@ class Listener:
         self._due = asyncio.Event()
         """Another look is."""
         self._restarts = Restarts(RECALL_SILENT_S)
-        self._hosts = Hosts(host_answers, self._look_again)
+        self._hosts = DeadHosts(host_answers, self._look_again)
         self._started_at = 0.0
         self._restart_deadlines: dict[NodeId, float] = {}
         """When each planned restart expires, even if no manager is left to say so."""
@@ -102,9 +102,9 @@ class Listener:
         self.last_known = remembered
         """The same, plus the dead members whose hosts respond. Their tasks still have connections,
         which a gap in their records would reset when their daemon returns or this one restarts."""
-        self.reading = Reading()
+        self.reading = DecodedRecords()
         """`gossip_view`, decoded and verified."""
-        self._heard = Reading()
+        self._heard = DecodedRecords()
         """The same with the last words of all dead members, be their hosts gone or not."""
         self.is_up_to_date = False
         """The others have been heard since the start, or waited for: what is remembered is at least

@@ -45,7 +45,7 @@ class DeadMember:
     """As it said last."""
 
 
-class Hosts:
+class DeadHosts:
     """The hosts of dead members."""
 
     def __init__(self, answers: HostProbe, on_change: Callable[[], None]) -> None:

@@ -18,21 +18,21 @@ from dataplane.addressing import ingress_address
 from dataplane.ingress.routes import (
     UDP,
     Credential,
-    EdgeBackend,
-    EdgePort,
-    EdgeRoute,
-    Speech,
-    Transparency,
+    ProtocolMode,
+    ProxyBackend,
+    ProxyPort,
+    ProxyRoute,
+    TproxyConfig,
 )
 from dataplane.plan import Protocol, PublishedPort
 
 
 @dataclass(frozen=True, slots=True)
-class Edges:
+class HttpsRoutes:
     """All that a node's edge is to do."""
 
-    ports: tuple[EdgePort, ...] = ()
-    transparency: Transparency | None = None
+    ports: tuple[ProxyPort, ...] = ()
+    transparency: TproxyConfig | None = None
     """None: nothing is served."""
 
 
@@ -41,22 +41,22 @@ def edges(
     own: NodeInfo,
     endpoints: Iterable[Endpoint],
     taken: Collection[int],
-    plain: tuple[EdgePort, ...] = (),
+    plain: tuple[ProxyPort, ...] = (),
     *,
     statuses: Mapping[NodeId, TrafficStatus] | None = None,
-) -> Edges:
+) -> HttpsRoutes:
     """Return what the edge is to do; see `edge_ports`.
 
     plain: further ports. statuses: of every node; None if all are active.
     """
     if not (info.https or info.web_proofs or plain):
-        return Edges()
+        return HttpsRoutes()
     nodes = frozenset(IPv4Address(a) for a in info.node_addresses if ":" not in a)
-    shown = Transparency(nodes, IPv4Network(info.gateway_pool))
+    shown = TproxyConfig(nodes, IPv4Network(info.gateway_pool))
     balancers = tuple(map(IPv4Network, info.web_balancers))
     forward = None if own.terminates_tls else _forwarding_route(info, own, balancers, statuses)
     ports = edge_ports(info.https, endpoints, taken, balancers, info.web_proofs, forward=forward)
-    return Edges((*ports, *plain), shown)
+    return HttpsRoutes((*ports, *plain), shown)
 
 
 def proxy_ports(info: ClusterInfo) -> frozenset[tuple[Protocol, int]]:
@@ -73,7 +73,7 @@ def _forwarding_route(
     own: NodeInfo,
     balancers: tuple[IPv4Network, ...],
     statuses: Mapping[NodeId, TrafficStatus] | None,
-) -> EdgeRoute:
+) -> ProxyRoute:
     """Return an unnamed route to the nodes that terminate TLS.
 
     The ingress tunnel preserves the client's address. Rootless nodes are reachable only at their
@@ -90,28 +90,28 @@ def _forwarding_route(
     if not addresses:
         addresses = _advertised_ipv4(nodes)
         is_balancer = any(it in network for it in _advertised_ipv4([own]) for network in balancers)
-    backends = tuple(EdgeBackend(address, PORT) for address in sorted(addresses))
-    return EdgeRoute("", backends, Speech.FORWARD, proxy_protocol=2 if is_balancer else 0)
+    backends = tuple(ProxyBackend(address, PORT) for address in sorted(addresses))
+    return ProxyRoute("", backends, ProtocolMode.FORWARD, proxy_protocol=2 if is_balancer else 0)
 
 
 def _advertised_ipv4(nodes: Iterable[NodeInfo]) -> list[IPv4Address]:
     return [IPv4Address(it.address) for it in nodes if it.address and ":" not in it.address]
 
 
-def plain_ports(ports: Iterable[PublishedPort]) -> tuple[EdgePort, ...]:
+def plain_ports(ports: Iterable[PublishedPort]) -> tuple[ProxyPort, ...]:
     """Return published ports as the edge of a node without root answers on them."""
     return tuple(
-        EdgePort(
+        ProxyPort(
             port.port + (UDP if port.protocol is Protocol.UDP else 0),
-            (EdgeRoute(f":{port.port}/{port.protocol}", _backends(port), Speech.PLAIN),),
+            (ProxyRoute(f":{port.port}/{port.protocol}", _backends(port), ProtocolMode.PLAIN),),
         )
         for port in ports
     )
 
 
-def _backends(port: PublishedPort) -> tuple[EdgeBackend, ...]:
+def _backends(port: PublishedPort) -> tuple[ProxyBackend, ...]:
     found = ((backend.address, backend.port) for backend in port.backends)
-    return tuple(sorted(EdgeBackend(a, port) for a, port in found if isinstance(a, IPv4Address)))
+    return tuple(sorted(ProxyBackend(a, port) for a, port in found if isinstance(a, IPv4Address)))
 
 
 def edge_ports(
@@ -121,37 +121,39 @@ def edge_ports(
     balancers: tuple[IPv4Network, ...] = (),
     proofs: tuple[str, ...] = (),
     *,
-    forward: EdgeRoute | None = None,
-) -> tuple[EdgePort, ...]:
+    forward: ProxyRoute | None = None,
+) -> tuple[ProxyPort, ...]:
     """Return the ports that the edge answers on.
 
     endpoints: those of the ingress scope. taken: TCP ports that are published otherwise.
-    balancers, proofs: see `EdgePort`. What a route calls its credential is `credential_of`.
+    balancers, proofs: see `ProxyPort`. What a route calls its credential is `credential_of`.
     forward: replaces the routes that need a private key, on a node that does not terminate TLS.
     """
     if not https and not proofs:
         return ()
-    backends: defaultdict[ServiceId, set[EdgeBackend]] = defaultdict(set)
+    backends: defaultdict[ServiceId, set[ProxyBackend]] = defaultdict(set)
     for endpoint in endpoints:
         record = endpoint.record
         address = record.gateway_address
         if endpoint.is_backend and isinstance(address, IPv4Address):
             for port in record.ports:
                 if port.published == BY_NAME:
-                    backends[record.service].add(EdgeBackend(address, port.target))
-    routes: dict[str, EdgeRoute] = {}
+                    backends[record.service].add(ProxyBackend(address, port.target))
+    routes: dict[str, ProxyRoute] = {}
     for each in https:
         found = tuple(sorted(backends[each.service]))
         for name in each.names:
-            speech, credential = Speech(each.speech), credential_of(each)
-            route = EdgeRoute(name, found, speech, credential, each.proxy_protocol)
+            speech, credential = ProtocolMode(each.speech), credential_of(each)
+            route = ProxyRoute(name, found, speech, credential, each.proxy_protocol)
             if forward is not None and each.needs_site_key:
                 route = replace(forward, name=name)
             routes.setdefault(name, route)
-    ports = [EdgePort(PORT, tuple(routes[name] for name in sorted(routes)), balancers)]
+    ports = [ProxyPort(PORT, tuple(routes[name] for name in sorted(routes)), balancers)]
     if REDIRECT_PORT not in taken:
         ports.append(
-            EdgePort(REDIRECT_PORT, (EdgeRoute("", (), Speech.REDIRECT),), balancers, proofs)
+            ProxyPort(
+                REDIRECT_PORT, (ProxyRoute("", (), ProtocolMode.REDIRECT),), balancers, proofs
+            )
         )
     return tuple(ports)
 
@@ -166,14 +168,14 @@ def secrets_of(https: Iterable[HttpsInfo]) -> frozenset[FileId]:
     return frozenset(secret for each in https for secret in _secrets(each))
 
 
-def secrets_named(ports: Iterable[EdgePort]) -> frozenset[FileId]:
+def secrets_named(ports: Iterable[ProxyPort]) -> frozenset[FileId]:
     """Return the secrets that routes name."""
     named = (route.credential.split() for port in ports for route in port.routes)
     return frozenset(FileId(secret) for names in named for secret in names)
 
 
 def credentials(
-    ports: Iterable[EdgePort], contents: Mapping[FileId, FileContent]
+    ports: Iterable[ProxyPort], contents: Mapping[FileId, FileContent]
 ) -> dict[str, Credential]:
     """Return the credentials that routes name; a secret has key and certificates in one."""
     found: dict[str, Credential] = {}

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network
 
-from cluster.agent.conflicts import Settled
+from cluster.agent.conflicts import ResolvedEndpoints
 from cluster.agent.gossip_view import Endpoint
 from cluster.allocation.records import (
     EndpointRecord,
@@ -31,7 +31,7 @@ from dataplane.plan import (
 
 def plan_network(
     network: model.Network,
-    settled: Settled,
+    settled: ResolvedEndpoints,
     stranded: Iterable[Endpoint],
     tunnels: Mapping[NodeId, Address],
 ) -> Network:
@@ -70,7 +70,7 @@ def plan_network(
 
 
 def _services(
-    settled: Settled,
+    settled: ResolvedEndpoints,
     records: Iterable[EndpointRecord],
     serving: Mapping[Address, EndpointRecord],
     subnet: IPv4Network,
@@ -86,7 +86,7 @@ def _services(
     return tuple(VirtualService(vip, tuple(found)) for vip, found in backends.items())
 
 
-def _names(settled: Settled, endpoints: Mapping[Address, Endpoint]) -> dict[str, Name]:
+def _names(settled: ResolvedEndpoints, endpoints: Mapping[Address, Endpoint]) -> dict[str, Name]:
     """Return what each name stands for: endpoints that serve; where none does, all there are.
 
     A name that exists is refused a connection rather than unknown: clients retry that. Names of
@@ -109,7 +109,7 @@ def _names(settled: Settled, endpoints: Mapping[Address, Endpoint]) -> dict[str,
     return names | {name.name: name for name in _with_starting_peers(settled, endpoints, names)}
 
 
-def _reserved_names(settled: Settled) -> dict[str, set[Address]]:
+def _reserved_names(settled: ResolvedEndpoints) -> dict[str, set[Address]]:
     """Return the names that exist without tasks, each with its VIPs, if any."""
     names: defaultdict[str, set[Address]] = defaultdict(set)
     for service in settled.reserved:
@@ -122,7 +122,7 @@ def _reserved_names(settled: Settled) -> dict[str, set[Address]]:
 
 
 def _with_starting_peers(
-    settled: Settled, endpoints: Mapping[Address, Endpoint], names: Mapping[str, Name]
+    settled: ResolvedEndpoints, endpoints: Mapping[Address, Endpoint], names: Mapping[str, Name]
 ) -> Iterator[Name]:
     """Yield the names whose answers omit starting tasks, with the addresses of those tasks."""
     starting = {
@@ -135,7 +135,9 @@ def _with_starting_peers(
             yield replace(names[name], starting=tuple(sorted(omitted, key=int)))
 
 
-def _named(settled: Settled, records: Mapping[Address, EndpointRecord]) -> dict[str, set[Address]]:
+def _named(
+    settled: ResolvedEndpoints, records: Mapping[Address, EndpointRecord]
+) -> dict[str, set[Address]]:
     names: defaultdict[str, set[Address]] = defaultdict(set)
     for address, record in records.items():
         vip = settled.vip_of(record) if record.mode is EndpointMode.VIP else None
@@ -149,7 +151,7 @@ def _named(settled: Settled, records: Mapping[Address, EndpointRecord]) -> dict[
 
 
 def _pointers(
-    settled: Settled,
+    settled: ResolvedEndpoints,
     records: Mapping[Address, EndpointRecord],
     names: Mapping[str, Name],
     network: str,

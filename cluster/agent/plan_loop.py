@@ -25,17 +25,17 @@ from cluster.agent import planner
 from cluster.agent.drain import Row, unacknowledged
 from cluster.agent.drain_acks import APPLIED_KEY, encode_applied
 from cluster.agent.endpoints import endpoint_values
-from cluster.agent.gossip_view import GossipView, Reading
-from cluster.agent.gossip_watcher import Listener
+from cluster.agent.gossip_view import DecodedRecords, GossipView
+from cluster.agent.gossip_watcher import GossipWatcher
 from cluster.agent.host_probe import HostProbe
-from cluster.agent.https_routes import Edges, secrets_of
+from cluster.agent.https_routes import HttpsRoutes, secrets_of
 from cluster.agent.plan_cache import Memo
 from cluster.agent.port_conflicts import Port, TakenPorts
 from cluster.agent.publisher import Gossip, Publication, Publisher
 from cluster.agent.tasks.stack_start import StackStart
 from cluster.aio.reconcile import reconcile
 from cluster.aio.task_group import TaskGroup
-from cluster.allocation.records import INGRESS_SCOPE, Phase, Place
+from cluster.allocation.records import INGRESS_SCOPE, Phase, RecordKey
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import FileId, NodeId, TaskId
 from cluster.model.task import Task
@@ -67,11 +67,11 @@ class ApplyNames(Protocol):
         """is_early: it is what a restarted daemon remembers, no newer than what is answered."""
 
 
-ApplyEdges = Callable[[Edges], Awaitable[None]]
+ApplyEdges = Callable[[HttpsRoutes], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True)
-class Local:
+class LocalState:
     """What this node is told, and what it runs."""
 
     assignment: Assignment
@@ -116,7 +116,7 @@ class _Wanted:
     plan: NodePlan
     draining: frozenset[tuple[str, TaskId]]
     """Scope and task of what it gives no new connections."""
-    edges: Edges | None = Edges()
+    edges: HttpsRoutes | None = HttpsRoutes()
     """None: not all secrets for them are here; those that the edge has are no older."""
     is_early: bool = False
     """The others have not been heard since the start: what the kernel holds is no older."""
@@ -171,7 +171,7 @@ class PlanLoop:
         self._apply_edges = apply_edges
         self._on_change = on_change
         self._publisher = Publisher(gossip)
-        self._listener = Listener(
+        self._listener = GossipWatcher(
             node, gossip, remembered=remembered, host_answers=host_answers, on_heard=self._take_news
         )
         self._has_predecessor = has_predecessor
@@ -181,7 +181,7 @@ class PlanLoop:
         """That this node's edge has: they are no other program's."""
         self._yielded: frozenset[Port] = frozenset()
         self._on_yield = on_yield
-        self._local: Local | None = None
+        self._local: LocalState | None = None
         self._applied: _Wanted | None = None
         self._named: _Wanted | None = None
         """An early plan whose names are answered, and nothing else of it is in effect."""
@@ -203,11 +203,11 @@ class PlanLoop:
 
     @property
     def gossip_view(self) -> GossipView:
-        """The view to save for the next daemon; see `Listener.last_known`."""
+        """The view to save for the next daemon; see `GossipWatcher.last_known`."""
         return self._listener.last_known
 
     @property
-    def reading(self) -> Reading:
+    def reading(self) -> DecodedRecords:
         """The other nodes' records, decoded and verified."""
         return self._listener.reading
 
@@ -266,7 +266,7 @@ class PlanLoop:
                 return f"port {port.published_port}/{port.protocol} is already in use"
         return ""
 
-    def update(self, local: Local) -> None:
+    def update(self, local: LocalState) -> None:
         """Take what this node is told and runs: publish it at once, and plan soon."""
         self._local = local
         loop = asyncio.get_running_loop()
@@ -455,11 +455,13 @@ class PlanLoop:
         self._failures += not outcome.is_whole
 
 
-def _task_of(place: Place) -> str:
+def _task_of(place: RecordKey) -> str:
     return place.key.partition(".")[0]
 
 
-def _publication(local: Local, applied: _Wanted | None, *, has_predecessor: bool) -> Publication:
+def _publication(
+    local: LocalState, applied: _Wanted | None, *, has_predecessor: bool
+) -> Publication:
     """Return what this node says: its endpoints, and what its applied plan avoids.
 
     Of a plan that a predecessor applied nothing is known: it may avoid nothing.
@@ -475,5 +477,5 @@ def _publication(local: Local, applied: _Wanted | None, *, has_predecessor: bool
     draining = frozenset[tuple[str, TaskId]]() if applied is None else applied.draining
     for scope in scopes if applied is not None or has_predecessor else ():
         tasks_out = (task for where, task in draining if where == scope)
-        records[Place(scope, APPLIED_KEY)] = encode_applied(tasks_out)
+        records[RecordKey(scope, APPLIED_KEY)] = encode_applied(tasks_out)
     return Publication(scopes, records)

@@ -14,10 +14,10 @@ from dataclasses import dataclass, field
 from functools import partial
 from ipaddress import AddressValueError, IPv4Address, IPv4Network, ip_address
 
-from cluster.agent.conflicts import Settled, resolve_conflicts, supersede
+from cluster.agent.conflicts import ResolvedEndpoints, resolve_conflicts, supersede
 from cluster.agent.endpoints import endpoint_records
-from cluster.agent.gossip_view import Endpoint, Reading
-from cluster.agent.https_routes import Edges, edges, plain_ports, proxy_ports
+from cluster.agent.gossip_view import DecodedRecords, Endpoint
+from cluster.agent.https_routes import HttpsRoutes, edges, plain_ports, proxy_ports
 from cluster.agent.network_plan import plan_network
 from cluster.agent.plan_cache import Memo
 from cluster.agent.traffic import TrafficStatus, mark_avoided, traffic_status
@@ -34,6 +34,7 @@ from cluster.model.service import PublishMode
 from cluster.model.task import Attachment
 from dataplane.addressing import Address, endpoint_mac, gateway_subnet, sealed_address
 from dataplane.plan import (
+    EncryptedPeer,
     IngressBackend,
     Interface,
     Network,
@@ -42,9 +43,8 @@ from dataplane.plan import (
     Protocol,
     PublishedPort,
     Sandbox,
-    Seal,
-    SealedNode,
     Underlay,
+    WireGuardConfig,
 )
 
 
@@ -59,7 +59,7 @@ class View:
     """Own tasks that have, or are to have, a sandbox."""
     phases: Mapping[TaskId, Phase] = field(default_factory=dict[TaskId, Phase])
     """Own tasks that may be reached."""
-    reading: Reading = Reading()
+    reading: DecodedRecords = DecodedRecords()
     """What the live others say; what gossip has of this node itself does not count."""
     taken: Collection[tuple[str, int]] = ()
     """Ports (protocol, number) of this node that other programs listen on."""
@@ -78,7 +78,7 @@ class Planned:
     """Things that several records claim."""
     yielded: frozenset[tuple[str, int]] = frozenset()
     """Published ports that this node leaves to other programs."""
-    edges: Edges = Edges()
+    edges: HttpsRoutes = HttpsRoutes()
     """What is served by names on the web."""
 
 
@@ -87,7 +87,7 @@ class _Scope:
     """Everyone's endpoints in one network, or behind published ports."""
 
     endpoints: Collection[Endpoint] = ()
-    settled: Settled = Settled()
+    settled: ResolvedEndpoints = ResolvedEndpoints()
     draining: Collection[TaskId] = ()
     """Tasks that their owners drain."""
 
@@ -167,16 +167,16 @@ def _avoided_addresses(scopes: Iterable[_Scope]) -> frozenset[Address]:
     return frozenset(a for it in records for a in (it.address, it.gateway_address) if a is not None)
 
 
-def _seal(node: _Node) -> Seal | None:
+def _seal(node: _Node) -> WireGuardConfig | None:
     port = node.view.info.encrypted_path_port
     if not port:
         return None
     peers = (
-        SealedNode(info.index, tunnel, info.tunnel_key)
+        EncryptedPeer(info.index, tunnel, info.tunnel_key)
         for peer, tunnel in sorted(node.tunnels.items())
         if (info := node.nodes.get(peer)) is not None and info.tunnel_key
     )
-    return Seal(port, tuple(peers))
+    return WireGuardConfig(port, tuple(peers))
 
 
 def _scope(

@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from cluster.allocation.records import Place
+from cluster.allocation.records import RecordKey
 from gossip.messages import InvalidError
 from gossip.views import LogView, MemberView, RecordView
 
@@ -64,7 +64,7 @@ class Publication:
     """Everything that this node says."""
 
     scopes: frozenset[str] = frozenset()
-    records: Mapping[Place, bytes] = field(default_factory=dict[Place, bytes])
+    records: Mapping[RecordKey, bytes] = field(default_factory=dict[RecordKey, bytes])
     """All in one of `scopes`."""
 
 
@@ -73,8 +73,8 @@ class Difference:
     """What leads from one publication to another, in this order."""
 
     attach: tuple[str, ...]
-    withdraw: tuple[Place, ...]
-    publish: tuple[tuple[Place, bytes], ...]
+    withdraw: tuple[RecordKey, ...]
+    publish: tuple[tuple[RecordKey, bytes], ...]
     detach: tuple[str, ...]
 
 

@@ -10,7 +10,7 @@ from collections.abc import Collection
 from dataclasses import replace
 from enum import IntEnum, auto
 
-from cluster.agent.gossip_view import Endpoint, Reading
+from cluster.agent.gossip_view import DecodedRecords, Endpoint
 from cluster.model.ids import NodeId
 
 
@@ -24,7 +24,7 @@ class TrafficStatus(IntEnum):
     """The peer is left out of the plan, which makes the data plane reset its connections."""
 
 
-def traffic_status(peer: NodeId, reading: Reading) -> TrafficStatus:
+def traffic_status(peer: NodeId, reading: DecodedRecords) -> TrafficStatus:
     """Return the status of another node.
 
     A planned restart excuses a silent daemon, but not a host that has stopped responding.

@@ -21,17 +21,17 @@ from ipaddress import IPv4Network
 from pathlib import Path
 
 from cluster.agent import downtime
-from cluster.agent.gossip_view import Reading
+from cluster.agent.gossip_view import DecodedRecords
 from cluster.agent.host_probe import HostProbe
-from cluster.agent.https_routes import Edges
-from cluster.agent.plan_loop import ApplyNames, Local, PlanLoop, PlanStats
+from cluster.agent.https_routes import HttpsRoutes
+from cluster.agent.plan_loop import ApplyNames, LocalState, PlanLoop, PlanStats
 from cluster.agent.port_conflicts import Port
 from cluster.agent.publisher import Gossip
 from cluster.agent.state_file import StateFile, WorkerState
 from cluster.agent.tasks import local_restart, overlap
 from cluster.agent.tasks.files import Contents
 from cluster.agent.tasks.health_monitor import HealthChecks
-from cluster.agent.tasks.local_task import Host, LocalTask
+from cluster.agent.tasks.local_task import LocalTask, TaskContext
 from cluster.agent.tasks.run_spec import NodeFacts
 from cluster.agent.tasks.runner import TaskRunner
 from cluster.agent.tasks.table import TaskTable
@@ -47,7 +47,7 @@ from cluster.model.task import (
     TaskStatus,
 )
 from cluster.model.templates import with_hostname
-from cluster.runtime.base import Exec, ExecSpec, Runtime, RuntimeFailure
+from cluster.runtime.base import Exec, ExecSpec, Runtime, TaskRuntimeError
 from dataplane.addressing import gateway_address, gateway_subnet
 from dataplane.dns.resolv_conf import ResolvConf
 from dataplane.driver import Driver
@@ -102,7 +102,7 @@ class Worker:
         driver: Driver,
         gossip: Gossip,
         apply_names: ApplyNames,
-        apply_edges: Callable[[Edges, Contents], Awaitable[None]],
+        apply_edges: Callable[[HttpsRoutes, Contents], Awaitable[None]],
         report: Callable[[TaskId, TaskStatus], None],
         wait_until_committed: Callable[[TaskId], Awaitable[None]],
         state_directory: Path,
@@ -176,7 +176,7 @@ class Worker:
             edge_ports=edge_ports,
             on_yield=on_yield,
         )
-        self._host = Host(
+        self._host = TaskContext(
             runtime=runtime,
             network=self._plans,
             memory=self._memory,
@@ -289,7 +289,7 @@ class Worker:
         """Start a further command in a task of this node; see `Runtime.execute`."""
         runner = self._tasks.runners.get(task_id)
         if runner is None:
-            raise RuntimeFailure(f"task {task_id} is not here")
+            raise TaskRuntimeError(f"task {task_id} is not here")
         return await runner.execute(spec)
 
     def assignment(self) -> Assignment:
@@ -321,7 +321,7 @@ class Worker:
         """Return the plan that was applied last; None: none yet."""
         return self._plans.plan
 
-    def reading(self) -> Reading:
+    def reading(self) -> DecodedRecords:
         """Return the other nodes' verified records."""
         return self._plans.reading
 
@@ -444,7 +444,7 @@ class Worker:
         if assignment is None or self._info is None or self._tasks.is_adopting:
             return
         self._plans.update(
-            Local(
+            LocalState(
                 assignment,
                 self._info,
                 self._tasks.sandboxes(),

@@ -17,7 +17,7 @@ from cluster.allocation.records import (
     INGRESS_SCOPE,
     PORTS_MAX,
     EndpointRecord,
-    Place,
+    RecordKey,
     RecordPort,
     encode_body,
     is_name,
@@ -73,7 +73,7 @@ def ingress_ports(service: ServiceInfo) -> tuple[RecordPort, ...]:
 
 def compose(
     task: Task, service: ServiceInfo, networks: Mapping[NetworkId, Network], subnet: IPv4Network
-) -> Iterator[tuple[Place, EndpointRecord]]:
+) -> Iterator[tuple[RecordKey, EndpointRecord]]:
     """Yield the records of `task` on the node with this gateway subnet, and where they belong."""
     bare = EndpointRecord(
         task=task.id,
@@ -87,7 +87,7 @@ def compose(
     for attachment in task.attachments:
         if attachment.address:
             record = _in_network(bare, task, service, attachment)
-            yield Place(attachment.network, task.id), record
+            yield RecordKey(attachment.network, task.id), record
     gateway = gateway_address(task, networks, subnet)
     if gateway is None:
         return
@@ -95,7 +95,7 @@ def compose(
     for number, start in enumerate(range(0, len(ports), PORTS_MAX)):
         key = f"{task.id}.{number}" if number else task.id
         part = ports[start : start + PORTS_MAX]
-        yield Place(INGRESS_SCOPE, key), replace(bare, gateway_address=gateway, ports=part)
+        yield RecordKey(INGRESS_SCOPE, key), replace(bare, gateway_address=gateway, ports=part)
 
 
 def _in_network(

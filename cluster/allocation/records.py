@@ -38,7 +38,7 @@ _KIND = 1
 _NAME = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9_.-]{0,189}[A-Za-z0-9_])?")
 
 
-class MalformedRecord(Exception):
+class MalformedRecordError(Exception):
     """Bytes from another node that are no record; they are ignored and counted."""
 
 
@@ -53,7 +53,7 @@ class Phase(IntEnum):
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Place:
+class RecordKey:
     """Where a record is published."""
 
     scope: str
@@ -103,7 +103,7 @@ class EndpointRecord:
 
 
 @dataclass(frozen=True, slots=True)
-class Sealed:
+class SignedRecord:
     """A record whose body nobody has looked at."""
 
     phase: Phase
@@ -152,7 +152,7 @@ def encode(phase: Phase, body: bytes, token: bytes) -> bytes:
     return _encoder.encode(_Wire(_KIND, phase, body, token))
 
 
-def decode_untrusted(data: bytes) -> Sealed:
+def decode_untrusted(data: bytes) -> SignedRecord:
     """Return the record in `data`, its body as it is.
 
     Raises:
@@ -160,8 +160,8 @@ def decode_untrusted(data: bytes) -> Sealed:
     """
     wire = unpack_untrusted(data, _decoder)
     if wire.kind != _KIND:
-        raise MalformedRecord(f"kind {wire.kind}")
-    return Sealed(wire.phase, wire.body, wire.token)
+        raise MalformedRecordError(f"kind {wire.kind}")
+    return SignedRecord(wire.phase, wire.body, wire.token)
 
 
 def unpack_untrusted(data: bytes, decoder: msgspec.msgpack.Decoder[_T]) -> _T:
@@ -171,11 +171,11 @@ def unpack_untrusted(data: bytes, decoder: msgspec.msgpack.Decoder[_T]) -> _T:
         MalformedRecord: it is too long, or something else.
     """
     if len(data) > RECORD_BYTES_MAX:
-        raise MalformedRecord(f"{len(data)} bytes")
+        raise MalformedRecordError(f"{len(data)} bytes")
     try:
         return decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise MalformedRecord(str(error)) from error
+        raise MalformedRecordError(str(error)) from error
 
 
 def encode_body(record: EndpointRecord) -> bytes:
@@ -213,12 +213,12 @@ def decode_body_untrusted(body: bytes, phase: Phase) -> EndpointRecord:
     try:
         record = decode_body(body, phase)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise MalformedRecord(str(error)) from error
+        raise MalformedRecordError(str(error)) from error
     required = (record.task, record.task_name, record.service, record.service_name)
     if not all(map(_NAME.fullmatch, (*required, *record.aliases))):
-        raise MalformedRecord("a name is empty, or has characters that no name has")
+        raise MalformedRecordError("a name is empty, or has characters that no name has")
     if record.hostname and not _NAME.fullmatch(record.hostname):
-        raise MalformedRecord("the host name has characters that no name has")
+        raise MalformedRecordError("the host name has characters that no name has")
     return record
 
 

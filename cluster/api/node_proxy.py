@@ -31,7 +31,7 @@ from cluster.api.http.access import NODE_PATH, ROLE_HEADER, USER_HEADER, is_read
 from cluster.api.http.lookup import find_node
 from cluster.api.http.request import Route, require_manager
 from cluster.api.http.streaming import cut_off_on_error, stream, while_connected
-from cluster.model.errors import Invalid, NotFound, Unavailable
+from cluster.model.errors import InvalidArgumentError, NotFoundError, UnavailableError
 from cluster.model.node import Node, NodeState, node_name
 from cluster.model.task import (
     SHORT_ID_LENGTH,
@@ -74,7 +74,7 @@ class NodeProxy:
         require_manager(self._backend.membership())
         node = find_node(self._backend.snapshot(), request.match_info["node"])
         if PROXIED_HEADER in request.headers:
-            raise Invalid("a request is passed on to one node, not along several")
+            raise InvalidArgumentError("a request is passed on to one node, not along several")
         version = f"/v{request.match_info['version']}" if "version" in request.match_info else ""
         # By position: any letter of the prefix may be percent-encoded.
         rest = request.rel_url.raw_path_qs.split("/", (version + NODE_PATH).count("/"))[-1]
@@ -106,14 +106,16 @@ class NodeProxy:
             if PROXIED_HEADER not in request.headers or not is_read_only(request):
                 return await route.handler(request)
             if self._readers.locked():
-                raise Unavailable(f"read-only users hold {READERS_MAX} connections to this node")
+                raise UnavailableError(
+                    f"read-only users hold {READERS_MAX} connections to this node"
+                )
             async with self._readers:
                 return await route.handler(request)
 
         return replace(route, handler=handler)
 
     def _node_of_container(self, name: str) -> Node | None:
-        with suppress(NotFound):
+        with suppress(NotFoundError):
             find_container(self._backend, name)
             return None
         snapshot = self._backend.snapshot()
@@ -128,7 +130,7 @@ class NodeProxy:
         from cluster.api.http.node_client import calling  # noqa: PLC0415  (only managers need it)
 
         if node.state is NodeState.DOWN:
-            raise Unavailable(f"node {node_name(node)} is down")
+            raise UnavailableError(f"node {node_name(node)} is down")
         async with calling(self._backend, node.id) as call:
             status, headers = await while_connected(request, _ask(call, request, target))
             kind = headers.get("content-type", "application/octet-stream")
@@ -166,7 +168,7 @@ async def _ask(call: NodeCall, request: web.Request, target: str) -> tuple[int, 
     headers = {name: request.headers[name] for name in _REQUEST_HEADERS if name in request.headers}
     # A second request, smuggled in a body or behind an upgrade, would come without its role.
     if is_read_only(request) and (request.body_exists or is_upgrade(request)):
-        raise Invalid("a request that only reads has no body, and no upgrade")
+        raise InvalidArgumentError("a request that only reads has no body, and no upgrade")
     headers |= {PROXIED_HEADER: "1", "Connection": "close"}
     if is_upgrade(request):
         headers |= {"Connection": "Upgrade", "Upgrade": "tcp"}

@@ -23,31 +23,31 @@ from aiohttp.typedefs import Handler
 
 from cluster.aio.connection import Connection
 from cluster.aio.task_group import TaskGroup
-from cluster.api.admin.backups import Backups
-from cluster.api.admin.challenges import Challenges
-from cluster.api.admin.doctor import Doctor
-from cluster.api.admin.gossip import Gossip
-from cluster.api.admin.metrics import Metrics, Requests
-from cluster.api.admin.shutdown import Shutdown
-from cluster.api.admin.users import Users
-from cluster.api.admin.volume_moves import VolumeMoves
-from cluster.api.admin.volume_transfers import VolumeTransfers
+from cluster.api.admin.backups import BackupRoutes
+from cluster.api.admin.challenges import ChallengeRoutes
+from cluster.api.admin.doctor import DoctorRoutes
+from cluster.api.admin.gossip import GossipRoutes
+from cluster.api.admin.metrics import MetricsRoutes, Requests
+from cluster.api.admin.shutdown import ShutdownRoutes
+from cluster.api.admin.users import UserRoutes
+from cluster.api.admin.volume_moves import VolumeMoveRoutes
+from cluster.api.admin.volume_transfers import VolumeTransferRoutes
 from cluster.api.backend.interfaces import Backend
-from cluster.api.dashboard.routes import Ui
-from cluster.api.engine.archives import Archives
-from cluster.api.engine.attach import Attachments
-from cluster.api.engine.container_create import Runs
-from cluster.api.engine.containers import Containers
-from cluster.api.engine.disk_usage import DiskUsage
-from cluster.api.engine.events import Events
-from cluster.api.engine.execs import Execs
-from cluster.api.engine.images import Images
-from cluster.api.engine.port_forward import PortForward
-from cluster.api.engine.pulls import Pulls
-from cluster.api.engine.stats import Processes
-from cluster.api.engine.system import OS_TYPE, System
-from cluster.api.engine.unsupported import Unsupported
-from cluster.api.engine.volumes import Volumes
+from cluster.api.dashboard.routes import DashboardRoutes
+from cluster.api.engine.archives import ArchiveRoutes
+from cluster.api.engine.attach import AttachRoutes
+from cluster.api.engine.container_create import ContainerCreateRoutes
+from cluster.api.engine.containers import ContainerRoutes
+from cluster.api.engine.disk_usage import DiskUsageRoutes
+from cluster.api.engine.events import EventRoutes
+from cluster.api.engine.execs import ExecRoutes
+from cluster.api.engine.images import ImageRoutes
+from cluster.api.engine.port_forward import PortForwardRoutes
+from cluster.api.engine.pulls import PullRoutes
+from cluster.api.engine.stats import StatsRoutes
+from cluster.api.engine.system import OS_TYPE, SystemRoutes
+from cluster.api.engine.unsupported import UnsupportedRoutes
+from cluster.api.engine.volumes import VolumeRoutes
 from cluster.api.http.access import authorized
 from cluster.api.http.errors import PAGE_NOT_FOUND, message_of, status_of
 from cluster.api.http.forwarding import Forwarder, readable
@@ -60,16 +60,16 @@ from cluster.api.http.request import (
     version_numbers,
 )
 from cluster.api.node_proxy import NodeProxy
-from cluster.api.swarm.cluster import Swarm
-from cluster.api.swarm.logs import Logs
-from cluster.api.swarm.networks import Networks
-from cluster.api.swarm.nodes import Nodes
-from cluster.api.swarm.registries import Registries
-from cluster.api.swarm.secrets_configs import Files
-from cluster.api.swarm.services import Services
-from cluster.api.swarm.tasks import Tasks
-from cluster.api.swarm.tls_keys import TlsKeys
-from cluster.api.swarm.volume_bindings import VolumeBindings
+from cluster.api.swarm.cluster import SwarmRoutes
+from cluster.api.swarm.logs import LogRoutes
+from cluster.api.swarm.networks import NetworkRoutes
+from cluster.api.swarm.nodes import NodeRoutes
+from cluster.api.swarm.registries import RegistryRoutes
+from cluster.api.swarm.secrets_configs import SecretConfigRoutes
+from cluster.api.swarm.services import ServiceRoutes
+from cluster.api.swarm.tasks import TaskRoutes
+from cluster.api.swarm.tls_keys import TlsKeyRoutes
+from cluster.api.swarm.volume_bindings import VolumeBindingRoutes
 from cluster.api.tcp_port import TcpPort
 from cluster.model.errors import ClusterError
 from cluster.model.secret_config import FileKind
@@ -89,7 +89,7 @@ SHUTDOWN_TIMEOUT_S = 0.1
 gossip has stopped already: a daemon that lingers in an upgrade is taken for dead."""
 
 
-def make_app(backend: Backend, events: Events, requests: Requests) -> web.Application:
+def make_app(backend: Backend, events: EventRoutes, requests: Requests) -> web.Application:
     """Return the API of one node; the caller runs `events`."""
     app = web.Application(client_max_size=BODY_BYTES_MAX, middlewares=[requests.count, _guard])
     app.on_response_prepare.append(_add_headers(backend.facts().version))
@@ -100,12 +100,12 @@ def make_app(backend: Backend, events: Events, requests: Requests) -> web.Applic
     return app
 
 
-def make_reading_app(backend: Backend, events: Events) -> web.Application:
+def make_reading_app(backend: Backend, events: EventRoutes) -> web.Application:
     """Return the part of a manager's API that workers may read; the caller runs `events`."""
     app = web.Application(middlewares=[_guard])
     parts = (
-        Nodes(backend), Networks(backend), Services(backend), Tasks(backend),
-        Files(backend, FileKind.SECRET), Files(backend, FileKind.CONFIG),
+        NodeRoutes(backend), NetworkRoutes(backend), ServiceRoutes(backend), TaskRoutes(backend),
+        SecretConfigRoutes(backend, FileKind.SECRET), SecretConfigRoutes(backend, FileKind.CONFIG),
     )  # fmt: skip
     _add_routes(app, readable(route for part in parts for route in part.routes()))
     _add_routes(app, [Route("GET", "/events", events.stream_to_worker)])
@@ -119,17 +119,17 @@ def _add_routes(app: web.Application, routes: Iterable[Route]) -> None:
         app.router.add_route(route.method, r"/v{version:\d+\.\d+}" + route.path, route.handler)
 
 
-def _routes(backend: Backend, events: Events, requests: Requests) -> list[Route]:
+def _routes(backend: Backend, events: EventRoutes, requests: Requests) -> list[Route]:
     parts = (
-        System(backend), Swarm(backend), Nodes(backend), Networks(backend), Ui(backend, events),
-        Services(backend), Tasks(backend), Logs(backend), events, Metrics(backend, requests),
-        Gossip(backend), Doctor(backend), Volumes(backend), Registries(backend), Images(backend),
-        VolumeBindings(backend), VolumeMoves(backend), VolumeTransfers(backend),
-        Pulls(backend), DiskUsage(backend), Files(backend, FileKind.SECRET),
-        Files(backend, FileKind.CONFIG), Containers(backend), Processes(backend),
-        Execs(backend), Attachments(backend), Runs(backend), Backups(backend), Users(backend),
-        Archives(backend), PortForward(backend), Challenges(), TlsKeys(backend), Shutdown(backend),
-        Unsupported(),
+        SystemRoutes(backend), SwarmRoutes(backend), NodeRoutes(backend), NetworkRoutes(backend), DashboardRoutes(backend, events),
+        ServiceRoutes(backend), TaskRoutes(backend), LogRoutes(backend), events, MetricsRoutes(backend, requests),
+        GossipRoutes(backend), DoctorRoutes(backend), VolumeRoutes(backend), RegistryRoutes(backend), ImageRoutes(backend),
+        VolumeBindingRoutes(backend), VolumeMoveRoutes(backend), VolumeTransferRoutes(backend),
+        PullRoutes(backend), DiskUsageRoutes(backend), SecretConfigRoutes(backend, FileKind.SECRET),
+        SecretConfigRoutes(backend, FileKind.CONFIG), ContainerRoutes(backend), StatsRoutes(backend),
+        ExecRoutes(backend), AttachRoutes(backend), ContainerCreateRoutes(backend), BackupRoutes(backend), UserRoutes(backend),
+        ArchiveRoutes(backend), PortForwardRoutes(backend), ChallengeRoutes(), TlsKeyRoutes(backend), ShutdownRoutes(backend),
+        UnsupportedRoutes(),
     )  # fmt: skip
     return [route for part in parts for route in part.routes()]
 
@@ -155,7 +155,7 @@ async def serve(
         OSError: a socket cannot be made, or another daemon has it.
     """
     await _clear(socket_path)
-    events, requests = Events(backend), Requests()
+    events, requests = EventRoutes(backend), Requests()
     with _listening_socket(socket_path, group) as listener:
         async with AsyncExitStack() as stack:
             app = make_app(backend, events, requests)
@@ -166,7 +166,7 @@ async def serve(
                 stack.callback(port.close)
                 loops.append(port.run)
             if metrics_listen is not None:
-                await _listen(Metrics(backend, requests), *metrics_listen, stack)
+                await _listen(MetricsRoutes(backend, requests), *metrics_listen, stack)
             server = await asyncio.get_running_loop().create_unix_server(api, sock=listener)
             stack.callback(server.close)
             logger.info("API listens socket=%s", socket_path)
@@ -177,7 +177,7 @@ async def serve(
                     task.cancel()
 
 
-async def _listen(metrics: Metrics, host: str, port: int, stack: AsyncExitStack) -> None:
+async def _listen(metrics: MetricsRoutes, host: str, port: int, stack: AsyncExitStack) -> None:
     """Serve the metrics alone on a TCP address until the stack is left."""
     app = web.Application(middlewares=[_guard])
     for route in metrics.routes():

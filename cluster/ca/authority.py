@@ -12,7 +12,7 @@ from cluster.ca.certificates import issue, request_digest_untrusted
 from cluster.ca.errors import CertificateError
 from cluster.ca.tokens import is_same_token, new_token, parse_token_untrusted
 from cluster.model.cluster import NODE_CERTIFICATE_VALIDITY_S, Cluster, JoinTokens, RootCa
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import ID_LENGTH, ClusterId, NodeId, base36
 from cluster.model.node import Role
 
@@ -20,7 +20,7 @@ _NODE_ID_BYTES = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Authority:
+class CertificateAuthority:
     """The cluster's certificate authority."""
 
     cluster: ClusterId
@@ -44,7 +44,7 @@ class Authority:
             return Role.MANAGER
         if is_worker:
             return Role.WORKER
-        raise Invalid("A valid join token is necessary to join this cluster")
+        raise InvalidArgumentError("A valid join token is necessary to join this cluster")
 
     def issue_untrusted(self, csr: bytes, *, node: NodeId, role: Role, now: float) -> bytes:
         """Return a certificate (PEM) for the request.
@@ -63,12 +63,12 @@ class Authority:
                 validity_s=self.validity_s,
             )
         except CertificateError as error:
-            raise Invalid(str(error)) from error
+            raise InvalidArgumentError(str(error)) from error
 
 
-def authority_of(cluster: Cluster) -> Authority:
+def authority_of(cluster: Cluster) -> CertificateAuthority:
     """Return the authority of a replicated cluster object."""
-    return Authority(
+    return CertificateAuthority(
         cluster=cluster.id,
         root=cluster.signer,
         tokens=cluster.join_tokens,
@@ -93,5 +93,5 @@ def node_id_of_request_untrusted(csr: bytes) -> NodeId:
     try:
         digest = request_digest_untrusted(csr)
     except CertificateError as error:
-        raise Invalid(str(error)) from error
+        raise InvalidArgumentError(str(error)) from error
     return NodeId(base36(int.from_bytes(digest[:_NODE_ID_BYTES]), ID_LENGTH))

@@ -26,7 +26,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.utils import CryptographyDeprecationWarning
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from cluster.ca.errors import CertificateError, CertificateExpired
+from cluster.ca.errors import CertificateError, CertificateExpiredError
 from cluster.model.cluster import RootCa
 from cluster.model.ids import ClusterId, NodeId, is_id
 from cluster.model.node import Role
@@ -294,11 +294,11 @@ def check_time(identity: PeerIdentity, now: float) -> None:
         CertificateExpired: it is not.
     """
     if now > identity.not_after:
-        raise CertificateExpired(
+        raise CertificateExpiredError(
             f"the certificate of node {identity.node} expired on {_moment(identity.not_after)}"
         )
     if now < identity.not_before:
-        raise CertificateExpired(
+        raise CertificateExpiredError(
             f"the certificate of node {identity.node} is valid only from "
             f"{_moment(identity.not_before)} on: one of the clocks is wrong"
         )

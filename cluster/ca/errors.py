@@ -7,5 +7,5 @@ class CertificateError(Exception):
     """A certificate, key or request that must not be used; the text says why."""
 
 
-class CertificateExpired(CertificateError):
+class CertificateExpiredError(CertificateError):
     """Everything but its time is right."""

@@ -9,7 +9,7 @@ from cluster.ca.certificates import (
 )
 from cluster.ca.errors import CertificateError
 from cluster.model.cluster import NextCa, RootCa
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 
 
 def next_root(certificate: bytes, key: bytes, now: float) -> NextCa:
@@ -25,4 +25,6 @@ def next_root(certificate: bytes, key: bytes, now: float) -> NextCa:
         check_root_untrusted(root, now)
         return NextCa(RootCa(canonical_pem_untrusted(root.certificate), root.key))
     except CertificateError as error:
-        raise Invalid(f"this cannot be the cluster's root certificate: {error}") from error
+        raise InvalidArgumentError(
+            f"this cannot be the cluster's root certificate: {error}"
+        ) from error

@@ -31,7 +31,7 @@ _NO_CHECK_TIME = ssl.VerifyFlags(0x200000)
 """X509_V_FLAG_NO_CHECK_TIME of OpenSSL's x509_vfy.h; the ssl module has no name for it."""
 
 
-class PeerRefused(ssl.SSLCertVerificationError):
+class PeerRejectedError(ssl.SSLCertVerificationError):
     """The handshake went well, but the other end is not whom we want to talk to."""
 
 
@@ -176,9 +176,9 @@ def _client_context(alpn: str) -> ssl.SSLContext:
 
 def _check_manager(peer: PeerIdentity, cluster: ClusterId | None) -> None:
     if cluster is not None and peer.cluster != cluster:
-        raise PeerRefused(f"node {peer.node} is of another cluster, {peer.cluster}")
+        raise PeerRejectedError(f"node {peer.node} is of another cluster, {peer.cluster}")
     if peer.role is not Role.MANAGER:
-        raise PeerRefused(f"node {peer.node} is not a manager")
+        raise PeerRejectedError(f"node {peer.node} is not a manager")
 
 
 def _checking(check: Callable[[PeerIdentity], None]) -> type[ssl.SSLObject]:
@@ -190,6 +190,6 @@ def _checking(check: Callable[[PeerIdentity], None]) -> type[ssl.SSLObject]:
             try:
                 check(read_identity_untrusted(self.getpeercert(binary_form=True) or b""))
             except CertificateError as error:
-                raise PeerRefused(str(error)) from error
+                raise PeerRejectedError(str(error)) from error
 
     return CheckingObject

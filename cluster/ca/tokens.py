@@ -14,7 +14,7 @@ import secrets
 from dataclasses import dataclass, field
 
 from cluster.ca.certificates import certificate_digest_untrusted
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import base36
 
 _PREFIX = "SWMTKN"
@@ -66,21 +66,27 @@ def parse_token_untrusted(text: str) -> JoinToken:
     text = text.strip()
     parts = text.split("-")
     if parts[0] != _PREFIX:
-        raise Invalid(f"invalid join token: it does not begin with {_PREFIX}-{_VERSION}-")
+        raise InvalidArgumentError(
+            f"invalid join token: it does not begin with {_PREFIX}-{_VERSION}-"
+        )
     if len(parts) > 1 and parts[1] == _FIPS_VERSION:
-        raise Invalid("invalid join token: it is of a FIPS cluster (version 2), which is not known")
+        raise InvalidArgumentError(
+            "invalid join token: it is of a FIPS cluster (version 2), which is not known"
+        )
     if len(parts) > 1 and parts[1] != _VERSION:
-        raise Invalid(f"invalid join token: version {parts[1][:8]!r} is not known, only {_VERSION}")
+        raise InvalidArgumentError(
+            f"invalid join token: version {parts[1][:8]!r} is not known, only {_VERSION}"
+        )
     if len(text) < TOKEN_LENGTH:
-        raise Invalid(
+        raise InvalidArgumentError(
             f"invalid join token: it is cut short, {len(text)} of {TOKEN_LENGTH} characters"
         )
     if len(text) > TOKEN_LENGTH:
-        raise Invalid(
+        raise InvalidArgumentError(
             f"invalid join token: it is too long, {len(text)} instead of {TOKEN_LENGTH} characters"
         )
     if len(parts) != _PARTS or len(parts[2]) != DIGEST_LENGTH:
-        raise Invalid("invalid join token: its parts are not where they should be")
+        raise InvalidArgumentError("invalid join token: its parts are not where they should be")
     return JoinToken(
         _bytes_of(parts[2], 32, "CA digest"), _bytes_of(parts[3], SECRET_BYTES, "secret")
     )
@@ -93,8 +99,10 @@ def is_same_token(left: str, right: str) -> bool:
 
 def _bytes_of(digits: str, size_bytes: int, what: str) -> bytes:
     if not _DIGITS.issuperset(digits):
-        raise Invalid(f"invalid join token: its {what} has characters that are no base36 digits")
+        raise InvalidArgumentError(
+            f"invalid join token: its {what} has characters that are no base36 digits"
+        )
     try:
         return int(digits, 36).to_bytes(size_bytes)
     except OverflowError as error:
-        raise Invalid(f"invalid join token: its {what} is out of range") from error
+        raise InvalidArgumentError(f"invalid join token: its {what} is out of range") from error

@@ -8,7 +8,7 @@ from __future__ import annotations
 import base64
 import binascii
 
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 
 KEY_BYTES = 32
 _START = "SWMKEY-1-"
@@ -29,7 +29,7 @@ def parse_unlock_key(text: str) -> bytes:
     try:
         key = base64.b64decode(digits + "=" * (-len(digits) % 4), validate=True)
     except (binascii.Error, ValueError) as error:
-        raise Invalid(f"an unlock key begins with {_START}") from error
+        raise InvalidArgumentError(f"an unlock key begins with {_START}") from error
     if len(key) != KEY_BYTES:
-        raise Invalid(f"an unlock key has {KEY_BYTES} bytes, not {len(key)}")
+        raise InvalidArgumentError(f"an unlock key has {KEY_BYTES} bytes, not {len(key)}")
     return key

@@ -18,8 +18,8 @@ from typing import cast
 from urllib.parse import quote, urlencode
 
 from cluster.client.endpoint import Endpoint
-from cluster.client.errors import DaemonUnreachable, Refused
-from cluster.client.json_object import Document, decode
+from cluster.client.errors import ApiError, DaemonUnreachableError
+from cluster.client.json_object import JsonObject, decode
 
 API_PREFIX = "/v1.51"
 _OK_MAX = 299
@@ -47,7 +47,7 @@ class Client:
 
     def get(
         self, path: str, query: Query | None = None, headers: Mapping[str, str] | None = None
-    ) -> Document:
+    ) -> JsonObject:
         """Return what GET answers."""
         return self._call("GET", path, query, headers=headers)
 
@@ -57,11 +57,11 @@ class Client:
         query: Query | None = None,
         body: object = None,
         headers: Mapping[str, str] | None = None,
-    ) -> Document:
+    ) -> JsonObject:
         """Return what POST answers."""
         return self._call("POST", path, query, body, headers)
 
-    def delete(self, path: str, query: Query | None = None) -> Document:
+    def delete(self, path: str, query: Query | None = None) -> JsonObject:
         """Return what DELETE answers."""
         return self._call("DELETE", path, query)
 
@@ -111,15 +111,15 @@ class Client:
         query: Query | None = None,
         body: object = None,
         headers: Mapping[str, str] | None = None,
-    ) -> Document:
+    ) -> JsonObject:
         with self.stream(path, query, method=method, body=body, headers=headers) as response:
             answer = response.read()
-        return decode(answer) if answer else Document(None)
+        return decode(answer) if answer else JsonObject(None)
 
-    def _broken_off(self, error: Exception) -> DaemonUnreachable:
+    def _broken_off(self, error: Exception) -> DaemonUnreachableError:
         is_cut = isinstance(error, http.client.IncompleteRead)
         why = "its answer is incomplete; the node's log may say why" if is_cut else error
-        return DaemonUnreachable(f"the daemon at {self._host} broke off: {why}")
+        return DaemonUnreachableError(f"the daemon at {self._host} broke off: {why}")
 
     def _connect(self) -> http.client.HTTPConnection:
         connection = http.client.HTTPConnection("localhost")
@@ -153,7 +153,7 @@ class Client:
             raise self._broken_off(error) from error
         response = connection.getresponse()
         if response.status > _OK_MAX:
-            raise Refused(response.status, _message(response))
+            raise ApiError(response.status, _message(response))
         return response
 
 

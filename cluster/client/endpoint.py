@@ -14,7 +14,7 @@ from hashlib import sha256
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from cluster.client.errors import DaemonUnreachable, Failure
+from cluster.client.errors import CliError, DaemonUnreachableError
 from cluster.client.json_object import decode
 from cluster.node.storage.config import NodeConfig
 
@@ -32,7 +32,7 @@ def choose(host: str, context: str) -> tuple[str, Path | None]:
         Failure: there is no such context.
     """
     if host and context:
-        raise Failure("--host and --context both name a daemon: give one of them")
+        raise CliError("--host and --context both name a daemon: give one of them")
     if context in ("", "default"):
         host = host or os.environ.get("HIVEWIRE_HOST") or os.environ.get("DOCKER_HOST", "")
     context = context or os.environ.get("DOCKER_CONTEXT") or "default"
@@ -42,7 +42,7 @@ def choose(host: str, context: str) -> tuple[str, Path | None]:
     try:
         meta = decode((store / "meta" / key / "meta.json").read_bytes())
     except (OSError, ValueError) as error:
-        raise Failure(f"context {context!r} not found in {store}") from error
+        raise CliError(f"context {context!r} not found in {store}") from error
     return meta.text("Endpoints.docker.Host"), store / "tls" / key / "docker"
 
 
@@ -53,7 +53,7 @@ class Endpoint:
         """certificates: for TCP; None: DOCKER_CERT_PATH, or ~/.docker. Raises Failure."""
         self._url = url
         scheme, _, self._path = url.partition("://")
-        invalid = Failure(
+        invalid = CliError(
             f"invalid host {url!r}: only unix:///PATH and tcp://HOST:PORT are offered"
         )
         if scheme not in ("unix", "tcp") or not self._path:
@@ -81,7 +81,7 @@ class Endpoint:
                 tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 return self._tls.wrap_socket(tcp, server_hostname=self._address[0])
         except OSError as error:
-            raise DaemonUnreachable(
+            raise DaemonUnreachableError(
                 f"Cannot connect to the hivewire daemon at {self._url} {self._explain(error)}"
             ) from error
 
@@ -111,7 +111,7 @@ def _tls_context(directory: Path) -> ssl.SSLContext:
         context.load_verify_locations(directory / CA_FILE)
         context.load_cert_chain(directory / CERTIFICATE_FILE, directory / KEY_FILE)
     except OSError as error:
-        raise Failure(
+        raise CliError(
             f"tcp:// needs {CA_FILE}, {CERTIFICATE_FILE} and {KEY_FILE} in {directory} "
             f"({error.strerror}): `hivewire user add` writes them, DOCKER_CERT_PATH says where"
         ) from error

@@ -19,7 +19,7 @@ EXIT_INTERRUPTED = 130
 """Ctrl-C."""
 
 
-class Failure(click.ClickException):
+class CliError(click.ClickException):
     """Ends the command with a message and exit code 1."""
 
     exit_code = EXIT_ERROR
@@ -30,7 +30,7 @@ class Failure(click.ClickException):
         click.echo("\n".join(map(printable, lines)), file=file, err=file is None)
 
 
-class Refused(Failure):
+class ApiError(CliError):
     """The daemon answered with an error."""
 
     def __init__(self, status: int, message: str) -> None:
@@ -39,7 +39,7 @@ class Refused(Failure):
         self.reason = message
 
 
-class DaemonUnreachable(Failure):
+class DaemonUnreachableError(CliError):
     """Nothing answers at the socket, or it broke off."""
 
     exit_code = EXIT_UNREACHABLE
@@ -55,7 +55,7 @@ def for_each(names: Iterable[str], action: Callable[[str], object]) -> None:
     for name in names:
         try:
             action(name)
-        except Refused as error:
+        except ApiError as error:
             failures.append(error.format_message())
     if failures:
-        raise Failure("\n".join(failures))
+        raise CliError("\n".join(failures))

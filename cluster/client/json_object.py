@@ -6,7 +6,7 @@ import json
 from typing import cast
 
 
-class Document:
+class JsonObject:
     """One JSON object; `text("Spec.Name")` and the like never fail on what is absent."""
 
     def __init__(self, value: object) -> None:
@@ -39,16 +39,16 @@ class Document:
         """Return a boolean; False when absent."""
         return self.get(path) is True
 
-    def at(self, path: str) -> Document:
+    def at(self, path: str) -> JsonObject:
         """Return the document at a path."""
-        return Document(self.get(path))
+        return JsonObject(self.get(path))
 
-    def items(self, path: str = "") -> list[Document]:
+    def items(self, path: str = "") -> list[JsonObject]:
         """Return a list of documents; empty when absent."""
         value = self.get(path)
         if not isinstance(value, list):
             return []
-        return [Document(item) for item in cast("list[object]", value)]
+        return [JsonObject(item) for item in cast("list[object]", value)]
 
     def texts(self, path: str) -> list[str]:
         """Return a list of strings; empty when absent."""
@@ -60,6 +60,6 @@ class Document:
         return dict(cast("dict[str, object]", value)) if isinstance(value, dict) else {}
 
 
-def decode(body: bytes) -> Document:
+def decode(body: bytes) -> JsonObject:
     """Return the document in a response body. Raises ValueError: it is no JSON."""
-    return Document(json.loads(body))
+    return JsonObject(json.loads(body))

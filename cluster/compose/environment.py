@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from cluster.compose.interpolation import substitute
 from cluster.compose.merge import as_mapping
-from cluster.compose.tree import ComposeError, Node, Place, Problem
+from cluster.compose.tree import ComposeError, Location, Problem, YamlNode
 
 _LINE = re.compile(
     r"""[ \t]*(?:export[ \t]+)?(?P<name>[^\s=:#'"]+)[ \t]*
@@ -34,7 +34,7 @@ def read_env(text: str, file: str, variables: Mapping[str, str]) -> dict[str, st
         if not line.strip() or line.lstrip().startswith("#"):
             position += len(line) + 1
             continue
-        place = Place(file, text.count("\n", 0, position) + 1)
+        place = Location(file, text.count("\n", 0, position) + 1)
         match = _LINE.match(text, position)
         if match is None:
             raise ComposeError([Problem(place, "", f"{line[:40]!r} is no NAME=VALUE")])
@@ -69,7 +69,7 @@ def read_raw_env(text: str) -> dict[str, str]:
 
 
 def service_environment(
-    service: Node, files: Mapping[str, str], variables: Mapping[str, str]
+    service: YamlNode, files: Mapping[str, str], variables: Mapping[str, str]
 ) -> list[str]:
     """Return `NAME=VALUE` lines in order of names.
 

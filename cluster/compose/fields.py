@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 
 from cluster.compose.merge import as_mapping
-from cluster.compose.tree import Node
+from cluster.compose.tree import YamlNode
 
 Json = dict[str, object]
 
@@ -24,14 +24,14 @@ def given(**fields: object) -> Json:
     return {key: value for key, value in fields.items() if value}
 
 
-def texts(node: Node) -> list[Node]:
+def texts(node: YamlNode) -> list[YamlNode]:
     """Return one text, or a list of them, as a list."""
     if isinstance(node.value, list):
         return node.value
     return [] if node.is_null else [node]
 
 
-def words(node: Node) -> list[str]:
+def words(node: YamlNode) -> list[str]:
     """Return a command: a list as it is, a line split as a shell does."""
     if isinstance(node.value, list):
         return [item.text() for item in node.value]
@@ -41,6 +41,6 @@ def words(node: Node) -> list[str]:
         raise node.wrong(f"no command line: {error}") from None
 
 
-def labels(node: Node) -> dict[str, str]:
+def labels(node: YamlNode) -> dict[str, str]:
     """Return labels from a mapping or a list."""
     return {key: value.text() for key, value in as_mapping(node, "=").entries().items()}

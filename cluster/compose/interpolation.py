@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-from cluster.compose.tree import Node, Problems
+from cluster.compose.tree import Problems, YamlNode
 
 _NAME = re.compile(r"[_a-zA-Z][_a-zA-Z0-9]*")
 _BRACED = re.compile(r"([_a-zA-Z][_a-zA-Z0-9]*)(?:(:?)([-?+])(.*))?", re.DOTALL)
@@ -17,7 +17,7 @@ DEPTH_MAX = 16
 """Variables in defaults of variables."""
 
 
-def interpolate(tree: Node, variables: Mapping[str, str], problems: Problems) -> Node:
+def interpolate(tree: YamlNode, variables: Mapping[str, str], problems: Problems) -> YamlNode:
     """Return the tree with the variables in its values filled in; keys stay as they are."""
     value = tree.value
     if isinstance(value, dict):

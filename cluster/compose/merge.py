@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 
-from cluster.compose.tree import Node
+from cluster.compose.tree import YamlNode
 
 _REPLACED = re.compile(r"services\.[^.]+\.(command|entrypoint|healthcheck\.test)")
 _MAPPINGS: Mapping[str, str] = {
@@ -20,7 +20,7 @@ _MAPPINGS: Mapping[str, str] = {
 _SERVICE_KEY = re.compile(r"services\.[^.]+\.(?:deploy\.)?([a-z_]+)")
 
 
-def merge(earlier: Node, later: Node, path: str = "") -> Node:
+def merge(earlier: YamlNode, later: YamlNode, path: str = "") -> YamlNode:
     """Return what both say together; where they differ, the later one counts.
 
     path: of both, with the services' real names.
@@ -46,11 +46,11 @@ def merge(earlier: Node, later: Node, path: str = "") -> Node:
     return later
 
 
-def as_mapping(node: Node, separator: str) -> Node:
+def as_mapping(node: YamlNode, separator: str) -> YamlNode:
     """Return a list of `KEY=VALUE`, or of names, as the mapping that it is short for."""
     if not isinstance(node.value, list):
         return node
-    entries: dict[str, Node] = {}
+    entries: dict[str, YamlNode] = {}
     for item in node.value:
         name, found, value = (
             item.text().partition(separator) if separator else (item.text(), "", "")
@@ -59,17 +59,19 @@ def as_mapping(node: Node, separator: str) -> Node:
     return node.with_value(entries)
 
 
-def _joined(earlier: list[Node], later: list[Node], identity: Callable[[Node], str]) -> list[Node]:
+def _joined(
+    earlier: list[YamlNode], later: list[YamlNode], identity: Callable[[YamlNode], str]
+) -> list[YamlNode]:
     joined = {identity(item): item for item in earlier}
     joined.update({identity(item): item for item in later})
     return list(joined.values())
 
 
-def _itself(item: Node) -> str:
+def _itself(item: YamlNode) -> str:
     return item.text() if not isinstance(item.value, list | dict) else f"{item.place} {item.path}"
 
 
-def _volume(item: Node) -> str:
+def _volume(item: YamlNode) -> str:
     """Return where it is mounted."""
     if isinstance(item.value, dict):
         return item.at("target").text()
@@ -77,14 +79,14 @@ def _volume(item: Node) -> str:
     return parts[1] if len(parts) > 1 else parts[0]
 
 
-def _file(item: Node) -> str:
+def _file(item: YamlNode) -> str:
     """Return where a secret or config is seen."""
     if isinstance(item.value, dict):
         return item.at("target").text() or item.at("source").text()
     return item.text()
 
 
-def _port(item: Node) -> str:
+def _port(item: YamlNode) -> str:
     if not isinstance(item.value, dict):
         return item.text()
     target, published = item.at("target").text(), item.at("published").text()
@@ -92,7 +94,7 @@ def _port(item: Node) -> str:
     return f"{published}:{target}" + ("" if protocol == "tcp" else f"/{protocol}")
 
 
-_IDENTITIES: Mapping[str, Callable[[Node], str]] = {
+_IDENTITIES: Mapping[str, Callable[[YamlNode], str]] = {
     "volumes": _volume,
     "secrets": _file,
     "configs": _file,

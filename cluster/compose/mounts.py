@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import cast
 
 from cluster.compose.fields import STACK_LABEL, Json, given, labels, scoped, texts
-from cluster.compose.tree import Node
+from cluster.compose.tree import YamlNode
 from cluster.compose.values import size_bytes
 
 _SHM = "/dev/shm"  # noqa: S108
@@ -16,7 +16,9 @@ _IGNORED_OPTIONS = ("rw", "z", "Z", "cached", "delegated", "consistent")
 """Writable is the default; the others are for SELinux and for macOS."""
 
 
-def read_mounts(service: Node, volumes: Mapping[str, Node], stack: str, home: str) -> list[Json]:
+def read_mounts(
+    service: YamlNode, volumes: Mapping[str, YamlNode], stack: str, home: str
+) -> list[Json]:
     """Return the mounts of a service. volumes: the stack's own; home: what `~` stands for."""
     mounts = [_mount(item, volumes, stack, home) for item in service.at("volumes").items()]
     mounts += [_tmpfs(item) for item in texts(service.at("tmpfs"))]
@@ -26,7 +28,7 @@ def read_mounts(service: Node, volumes: Mapping[str, Node], stack: str, home: st
     return mounts
 
 
-def _mount(node: Node, volumes: Mapping[str, Node], stack: str, home: str) -> Json:
+def _mount(node: YamlNode, volumes: Mapping[str, YamlNode], stack: str, home: str) -> Json:
     mount = _long(node) if isinstance(node.value, dict) else _short(node)
     match mount["Type"]:
         case "bind":
@@ -40,7 +42,7 @@ def _mount(node: Node, volumes: Mapping[str, Node], stack: str, home: str) -> Js
     return mount
 
 
-def _short(node: Node) -> Json:
+def _short(node: YamlNode) -> Json:
     """Read `source:target:options`, `source:target` or `target`."""
     parts = node.text().split(":")
     if len(parts) > 3 or not all(parts):  # noqa: PLR2004  (source, target, options)
@@ -62,7 +64,7 @@ def _short(node: Node) -> Json:
     return mount
 
 
-def _long(node: Node) -> Json:
+def _long(node: YamlNode) -> Json:
     kind = node.at("type").text("volume")
     bind, volume, tmpfs = node.at("bind"), node.at("volume"), node.at("tmpfs")
     if not node.has("target"):
@@ -89,7 +91,7 @@ def _long(node: Node) -> Json:
     }
 
 
-def _path(node: Node, source: str, home: str) -> str:
+def _path(node: YamlNode, source: str, home: str) -> str:
     if not source:
         raise node.wrong("a bind mount needs a source, a path of the node")
     if source.startswith("~"):
@@ -99,7 +101,7 @@ def _path(node: Node, source: str, home: str) -> str:
     return posixpath.normpath(posixpath.join(node.place.directory, source))
 
 
-def _named(node: Node, mount: Json, volumes: Mapping[str, Node], stack: str) -> Json:
+def _named(node: YamlNode, mount: Json, volumes: Mapping[str, YamlNode], stack: str) -> Json:
     name = str(mount["Source"])
     if name not in volumes:
         raise node.wrong(
@@ -121,18 +123,18 @@ def _named(node: Node, mount: Json, volumes: Mapping[str, Node], stack: str) -> 
     }
 
 
-def is_external(node: Node) -> bool:
+def is_external(node: YamlNode) -> bool:
     """Return whether something exists outside the stack."""
     external = node.at("external")
     return isinstance(external.value, dict) or external.flag()
 
 
-def outer_name(node: Node, key: str) -> str:
+def outer_name(node: YamlNode, key: str) -> str:
     """Return the name of something external: the old form has it below `external`."""
     return node.at("external").at("name").text() or node.at("name").text() or key
 
 
-def _tmpfs(node: Node) -> Json:
+def _tmpfs(node: YamlNode) -> Json:
     """Read a path, or `path:size=64m,mode=1777`, as `docker run --tmpfs` has it."""
     target, _, words = node.text().partition(":")
     options: Json = {}

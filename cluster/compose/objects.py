@@ -8,10 +8,10 @@ from collections.abc import Mapping
 
 from cluster.compose.fields import STACK_LABEL, Json, given, labels, scoped
 from cluster.compose.project import Read
-from cluster.compose.tree import Node
+from cluster.compose.tree import YamlNode
 
 
-def read_network(name: str, node: Node, stack: str) -> Json:
+def read_network(name: str, node: YamlNode, stack: str) -> Json:
     """Return the request that creates a network. name: the cluster's."""
     ipam = node.at("ipam")
     config = [
@@ -37,7 +37,7 @@ def read_network(name: str, node: Node, stack: str) -> Json:
 
 
 def read_file_object(
-    key: str, node: Node, stack: str, variables: Mapping[str, str], read: Read
+    key: str, node: YamlNode, stack: str, variables: Mapping[str, str], read: Read
 ) -> Json:
     """Return the request that creates a secret or config, with its content."""
     driver = node.at("driver").text()
@@ -54,7 +54,7 @@ def read_file_object(
     }
 
 
-def _content(node: Node, variables: Mapping[str, str], read: Read) -> bytes:
+def _content(node: YamlNode, variables: Mapping[str, str], read: Read) -> bytes:
     sources = [key for key in ("file", "content", "environment") if node.has(key)]
     if len(sources) != 1:
         raise node.wrong("needs one of: file, content, environment, external: true")

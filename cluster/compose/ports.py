@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 from cluster.compose.fields import Json, given
-from cluster.compose.tree import Node
+from cluster.compose.tree import YamlNode
 
 PORT_MAX = 65535
 _EVERY_ADDRESS = ("", "0.0.0.0", "::")  # noqa: S104  (nothing is bound here)
 
 
-def read_ports(node: Node) -> list[Json]:
+def read_ports(node: YamlNode) -> list[Json]:
     """Return the published ports, in the order of their numbers."""
     ports = [port for item in node.items() for port in _ports(item)]
     return sorted(ports, key=lambda port: str(port.get("PublishedPort", 0)).zfill(5))
 
 
-def _ports(node: Node) -> list[Json]:
+def _ports(node: YamlNode) -> list[Json]:
     if isinstance(node.value, dict):
         return _long(node)
     numbers, _, protocol = node.text().partition("/")
@@ -25,7 +25,7 @@ def _ports(node: Node) -> list[Json]:
     return _pairs(node, published, target, protocol or "tcp", "ingress")
 
 
-def _long(node: Node) -> list[Json]:
+def _long(node: YamlNode) -> list[Json]:
     _check_address(node, node.at("host_ip").text())
     mode, protocol = node.at("mode").text(), node.at("protocol").text()
     if not node.has("target"):
@@ -36,7 +36,7 @@ def _long(node: Node) -> list[Json]:
     )
 
 
-def _pairs(node: Node, published: str, target: str, protocol: str, mode: str) -> list[Json]:
+def _pairs(node: YamlNode, published: str, target: str, protocol: str, mode: str) -> list[Json]:
     targets = _range(node, target)
     if not published:
         return [_port(t, 0, protocol, mode) for t in targets]
@@ -55,7 +55,7 @@ def _port(target: int, published: int, protocol: str, mode: str) -> Json:
     }
 
 
-def _check_address(node: Node, address: str) -> None:
+def _check_address(node: YamlNode, address: str) -> None:
     if address.strip("[]") not in _EVERY_ADDRESS:
         raise node.wrong(
             f"a service is published on every address of every node, not on {address} only: delete "
@@ -63,7 +63,7 @@ def _check_address(node: Node, address: str) -> None:
         )
 
 
-def _range(node: Node, text: str) -> list[int]:
+def _range(node: YamlNode, text: str) -> list[int]:
     first, dash, last = text.partition("-")
     ends = [first, last] if dash else [first, first]
     if not all(end.isascii() and end.isdecimal() and 0 < int(end[:6]) <= PORT_MAX for end in ends):

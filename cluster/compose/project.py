@@ -14,7 +14,7 @@ from cluster.compose.interpolation import interpolate
 from cluster.compose.merge import merge
 from cluster.compose.reader import read_yaml
 from cluster.compose.schema import problems_of
-from cluster.compose.tree import ComposeError, Node, Place, Problem, Problems
+from cluster.compose.tree import ComposeError, Location, Problem, Problems, YamlNode
 
 Read = Callable[[str], bytes]
 """Returns a file's content. Raises OSError."""
@@ -30,11 +30,11 @@ class Project:
 
     name: str
     """As the files give it; empty if they don't."""
-    services: Mapping[str, Node] = field(default_factory=dict[str, Node])
-    networks: Mapping[str, Node] = field(default_factory=dict[str, Node])
-    volumes: Mapping[str, Node] = field(default_factory=dict[str, Node])
-    secrets: Mapping[str, Node] = field(default_factory=dict[str, Node])
-    configs: Mapping[str, Node] = field(default_factory=dict[str, Node])
+    services: Mapping[str, YamlNode] = field(default_factory=dict[str, YamlNode])
+    networks: Mapping[str, YamlNode] = field(default_factory=dict[str, YamlNode])
+    volumes: Mapping[str, YamlNode] = field(default_factory=dict[str, YamlNode])
+    secrets: Mapping[str, YamlNode] = field(default_factory=dict[str, YamlNode])
+    configs: Mapping[str, YamlNode] = field(default_factory=dict[str, YamlNode])
     variables: Mapping[str, str] = field(default_factory=dict[str, str])
     """Those that its files were filled in with."""
 
@@ -68,7 +68,7 @@ def load(
     return Project(root.at("name").text(), variables=variables, **found)
 
 
-def _is_wanted(service: Node, profiles: Sequence[str]) -> bool:
+def _is_wanted(service: YamlNode, profiles: Sequence[str]) -> bool:
     own = [item.text() for item in service.at("profiles").items()]
     return not own or "*" in profiles or any(name in profiles for name in own)
 
@@ -93,20 +93,20 @@ class _Loader:
         directory: str,
         variables: Mapping[str, str],
         depth: int = 0,
-        asked_at: Place | None = None,
-    ) -> Node:
+        asked_at: Location | None = None,
+    ) -> YamlNode:
         """Return what files say together, with what they include and extend."""
-        whole = Node({}, Place(paths[0], 0, directory))
+        whole = YamlNode({}, Location(paths[0], 0, directory))
         for path in paths:
             with self._problems.collect():
-                tree = self._file(path, directory, variables, asked_at or Place(path, 0))
+                tree = self._file(path, directory, variables, asked_at or Location(path, 0))
                 tree = self._with_includes(tree, directory, variables, depth)
                 whole = merge(whole, self._extended(tree, variables, depth))
         return whole
 
     def _file(
-        self, path: str, directory: str, variables: Mapping[str, str], asked_at: Place
-    ) -> Node:
+        self, path: str, directory: str, variables: Mapping[str, str], asked_at: Location
+    ) -> YamlNode:
         """Return one file, filled in and checked."""
         try:
             text = self._read(path).decode()
@@ -114,7 +114,7 @@ class _Loader:
             message = f"cannot read {path}: {error.strerror}"
             raise ComposeError([Problem(asked_at, "", message)]) from None
         except UnicodeDecodeError:
-            raise ComposeError([Problem(Place(path, 0), "", "this is no UTF-8 text")]) from None
+            raise ComposeError([Problem(Location(path, 0), "", "this is no UTF-8 text")]) from None
         tree = read_yaml(text, path, directory)
         # Old files have a version, which says nothing any more.
         tree = tree.with_value({k: v for k, v in tree.entries().items() if k != "version"})
@@ -125,9 +125,9 @@ class _Loader:
         return tree
 
     def _with_includes(
-        self, tree: Node, directory: str, variables: Mapping[str, str], depth: int
-    ) -> Node:
-        included = Node({}, tree.place)
+        self, tree: YamlNode, directory: str, variables: Mapping[str, str], depth: int
+    ) -> YamlNode:
+        included = YamlNode({}, tree.place)
         for item in tree.at("include").items():
             _check_depth(item, depth)
             is_short = isinstance(item.value, str)
@@ -150,31 +150,33 @@ class _Loader:
             {k: v for k, v in tree.entries().items() if k != "include"}
         ))  # fmt: skip
 
-    def _check_clashes(self, earlier: Node, later: Node) -> None:
+    def _check_clashes(self, earlier: YamlNode, later: YamlNode) -> None:
         for section in SECTIONS:
             for name, node in later.at(section).entries().items():
                 other = earlier.at(section).entries().get(name)
                 if other is not None and other != node:
                     self._problems.add(node.problem(f"is another one in {other.place}; rename one"))
 
-    def _text(self, path: str, asked: Node) -> str:
+    def _text(self, path: str, asked: YamlNode) -> str:
         try:
             return self._read(path).decode("utf-8", "replace")
         except OSError as error:
             raise asked.wrong(f"cannot read {path}: {error.strerror}") from None
 
-    def _extended(self, tree: Node, variables: Mapping[str, str], depth: int) -> Node:
+    def _extended(self, tree: YamlNode, variables: Mapping[str, str], depth: int) -> YamlNode:
         """Return a file whose services have what they extend."""
         services = tree.at("services")
         if services.is_null:
             return tree
-        extended: dict[str, Node] = {}
+        extended: dict[str, YamlNode] = {}
         for name in services.entries():
             with self._problems.collect():
                 extended[name] = self._service(tree, name, variables, depth)
         return tree.with_value({**tree.entries(), "services": services.with_value(extended)})
 
-    def _service(self, tree: Node, name: str, variables: Mapping[str, str], depth: int) -> Node:
+    def _service(
+        self, tree: YamlNode, name: str, variables: Mapping[str, str], depth: int
+    ) -> YamlNode:
         service = tree.at("services").at(name)
         extends = service.at("extends")
         if extends.is_null:
@@ -191,15 +193,15 @@ class _Loader:
         return replace(merge(base, service.with_value(own), f"services.{name}"), path=service.path)
 
 
-def _check_depth(node: Node, depth: int) -> None:
+def _check_depth(node: YamlNode, depth: int) -> None:
     if depth >= INCLUDE_DEPTH_MAX:
         raise node.wrong("goes round in circles")
 
 
-def _texts(node: Node) -> list[Node]:
+def _texts(node: YamlNode) -> list[YamlNode]:
     """Return one text or a list of them as a list."""
     return [node] if isinstance(node.value, str) else node.items()
 
 
-def _joined(directory: str, path: Node) -> str:
+def _joined(directory: str, path: YamlNode) -> str:
     return posixpath.normpath(posixpath.join(directory, path.text()))

@@ -10,7 +10,7 @@ import re
 
 import yaml
 
-from cluster.compose.tree import ComposeError, Node, Place, Problem, Scalar
+from cluster.compose.tree import ComposeError, Location, Problem, Scalar, YamlNode
 
 NODES_MAX = 100_000
 """Values in one file, aliases counted at each use: a few lines of them can mean billions."""
@@ -25,13 +25,13 @@ _WORDS: dict[str, Scalar] = {
 }
 
 
-def read_yaml(text: str, file: str, directory: str) -> Node:
+def read_yaml(text: str, file: str, directory: str) -> YamlNode:
     """Return the tree of a file; file: its name in messages.
 
     Raises:
         ComposeError: it is no YAML, has a key twice, or is larger than a stack can be.
     """
-    start = Place(file, 0, directory)
+    start = Location(file, 0, directory)
     try:
         root = yaml.compose(text, Loader=yaml.BaseLoader)
     except yaml.MarkedYAMLError as error:
@@ -39,7 +39,7 @@ def read_yaml(text: str, file: str, directory: str) -> Node:
         message = f"this is no YAML: {error.problem}" + (
             f" ({error.context})" if error.context else ""
         )
-        raise ComposeError([Problem(Place(file, line, directory), "", message)]) from None
+        raise ComposeError([Problem(Location(file, line, directory), "", message)]) from None
     except yaml.YAMLError as error:
         raise ComposeError([Problem(start, "", f"this is no YAML: {error}")]) from None
     except RecursionError:
@@ -73,25 +73,25 @@ class _Reader:
         self._directory = directory
         self._count = 0
 
-    def node(self, node: yaml.Node, path: str, depth: int) -> Node:
-        place = Place(self._file, node.start_mark.line + 1, self._directory)
+    def node(self, node: yaml.Node, path: str, depth: int) -> YamlNode:
+        place = Location(self._file, node.start_mark.line + 1, self._directory)
         self._count += 1
         if depth > DEPTH_MAX or self._count > NODES_MAX:
             raise ComposeError([Problem(place, path, "too much, or nested too deep, for a stack")])
         tag = node.tag if node.tag in MERGE_TAGS else ""
         if isinstance(node, yaml.ScalarNode):
-            return Node(_scalar(node), place, path, tag)
+            return YamlNode(_scalar(node), place, path, tag)
         if isinstance(node, yaml.SequenceNode):
             items = [self.node(n, f"{path}[{i}]", depth + 1) for i, n in enumerate(node.value)]
-            return Node(items, place, path, tag)
-        return Node(self._mapping(node, path, depth), place, path, tag)
+            return YamlNode(items, place, path, tag)
+        return YamlNode(self._mapping(node, path, depth), place, path, tag)
 
-    def _mapping(self, node: yaml.Node, path: str, depth: int) -> dict[str, Node]:
-        entries: dict[str, Node] = {}
-        merged: dict[str, Node] = {}
+    def _mapping(self, node: yaml.Node, path: str, depth: int) -> dict[str, YamlNode]:
+        entries: dict[str, YamlNode] = {}
+        merged: dict[str, YamlNode] = {}
         for key, value in node.value:
             name = key.value if isinstance(key, yaml.ScalarNode) else ""
-            line = Place(self._file, key.start_mark.line + 1, self._directory)
+            line = Location(self._file, key.start_mark.line + 1, self._directory)
             if not isinstance(key, yaml.ScalarNode):
                 raise ComposeError([Problem(line, path, "keys must be texts")])
             where = f"{path}.{name}" if path else name
@@ -104,14 +104,14 @@ class _Reader:
                 raise ComposeError([Problem(line, where, message)])
             below = self.node(value, where, depth + 1)
             # A key's own line is what people look for, not that of the first value below it.
-            entries[name] = Node(below.value, line, where, below.tag)
+            entries[name] = YamlNode(below.value, line, where, below.tag)
         return {**merged, **entries}
 
-    def _merged(self, node: Node) -> dict[str, Node]:
+    def _merged(self, node: YamlNode) -> dict[str, YamlNode]:
         """Return what `<<` brings: a mapping, or several, of which the first wins."""
         if not isinstance(node.value, list):
             return node.entries()
-        merged: dict[str, Node] = {}
+        merged: dict[str, YamlNode] = {}
         for item in node.value:
             merged = {**item.entries(), **merged}
         return merged

@@ -14,7 +14,7 @@ from functools import cache
 from importlib import resources
 from typing import Any
 
-from cluster.compose.tree import Node, Problem
+from cluster.compose.tree import Problem, YamlNode
 
 Schema = Mapping[str, Any]
 
@@ -33,12 +33,12 @@ def specification() -> Schema:
     return schema
 
 
-def problems_of(tree: Node) -> list[Problem]:
+def problems_of(tree: YamlNode) -> list[Problem]:
     """Return everything in a file that the specification does not know or allow."""
     return _problems(tree, specification())
 
 
-def _problems(node: Node, schema: Schema) -> list[Problem]:
+def _problems(node: YamlNode, schema: Schema) -> list[Problem]:
     if node.is_null:
         return []  # a key with nothing behind it (all its lines are comments) says nothing
     schema = _resolved(schema)
@@ -80,7 +80,7 @@ def _resolved(schema: Schema) -> Schema:
     }
 
 
-def _choice_problems(node: Node, choices: list[Schema]) -> list[Problem]:
+def _choice_problems(node: YamlNode, choices: list[Schema]) -> list[Problem]:
     """Return why no choice fits, as the one says that comes nearest."""
     found = [(choice, _problems(node, choice)) for choice in choices]
     if any(not problems for _, problems in found):
@@ -97,12 +97,12 @@ def _choice_problems(node: Node, choices: list[Schema]) -> list[Problem]:
     return [node.problem(f"must be {wanted}, not {_kind(node)}")]
 
 
-def _fits_kind(node: Node, schema: Schema) -> bool:
+def _fits_kind(node: YamlNode, schema: Schema) -> bool:
     kinds = schema.get("type", ())
     return any(_is_kind(node, kind) for kind in ([kinds] if isinstance(kinds, str) else kinds))
 
 
-def _mapping_problems(node: Node, schema: Schema) -> list[Problem]:
+def _mapping_problems(node: YamlNode, schema: Schema) -> list[Problem]:
     known: Mapping[str, Schema] = schema.get("properties", {})
     patterns: Mapping[str, Schema] = schema.get("patternProperties", {})
     others = schema.get("additionalProperties", _ANYTHING)
@@ -128,7 +128,7 @@ def _unknown(key: str, known: Mapping[str, Schema], patterns: Mapping[str, Schem
     return "unknown key" + (f"; did you mean {near[0]}?" if near else "")
 
 
-def _scalar_problems(node: Node, schema: Schema) -> list[Problem]:
+def _scalar_problems(node: YamlNode, schema: Schema) -> list[Problem]:
     allowed = schema.get("enum")
     if allowed and node.value not in allowed:
         return [node.problem(f"must be one of {', '.join(map(str, allowed))}, not {node.text()!r}")]
@@ -144,7 +144,7 @@ def _scalar_problems(node: Node, schema: Schema) -> list[Problem]:
     return []
 
 
-def _is_kind(node: Node, kind: str) -> bool:
+def _is_kind(node: YamlNode, kind: str) -> bool:
     match node.value:
         case bool():
             return kind == "boolean"
@@ -160,7 +160,7 @@ def _is_kind(node: Node, kind: str) -> bool:
             return kind == "object" and node.value is not None
 
 
-def _kind(node: Node) -> str:
+def _kind(node: YamlNode) -> str:
     match node.value:
         case str() | int() | float():
             return repr(node.value) if isinstance(node.value, str) else node.text()

@@ -22,7 +22,7 @@ from cluster.compose.merge import as_mapping
 from cluster.compose.mounts import is_external, outer_name, read_mounts
 from cluster.compose.ports import read_ports
 from cluster.compose.project import Project
-from cluster.compose.tree import Node, Problem, Problems
+from cluster.compose.tree import Problem, Problems, YamlNode
 from cluster.compose.values import duration_ns, nano_cpus, size_bytes
 
 DEFAULT_NETWORK = "default"
@@ -37,7 +37,7 @@ _RESTARTS = {"always": "any", "unless-stopped": "any", "on-failure": "on-failure
 
 def read_service(
     name: str,
-    node: Node,
+    node: YamlNode,
     project: Project,
     stack: str,
     *,
@@ -90,7 +90,7 @@ def _with_tag(image: str) -> str:
     return image if is_tagged or image == "host" or image.startswith("/") else f"{image}:latest"
 
 
-def _no_image(node: Node) -> Problem:
+def _no_image(node: YamlNode) -> Problem:
     if node.has("build"):
         return node.at("build").problem(
             "images are not built here: build it, push it to a registry that the nodes reach, and "
@@ -99,7 +99,7 @@ def _no_image(node: Node) -> Problem:
     return node.problem("needs an image")
 
 
-def _container(node: Node, environment: Sequence[str]) -> Json:
+def _container(node: YamlNode, environment: Sequence[str]) -> Json:
     dns = given(
         Nameservers=[item.text() for item in texts(node.at("dns"))],
         Search=[item.text() for item in texts(node.at("dns_search"))],
@@ -127,7 +127,7 @@ def _container(node: Node, environment: Sequence[str]) -> Json:
     )
 
 
-def _hosts(node: Node) -> list[str]:
+def _hosts(node: YamlNode) -> list[str]:
     """Read `name:address` or `name=address`, or a mapping; an address may have colons itself."""
     if isinstance(node.value, dict):
         return [f"{a.text()} {name}" for name, value in node.value.items() for a in texts(value)]
@@ -142,7 +142,7 @@ def _hosts(node: Node) -> list[str]:
     return hosts
 
 
-def _ulimits(node: Node) -> list[Json]:
+def _ulimits(node: YamlNode) -> list[Json]:
     limits: list[Json] = []
     for name, value in sorted(node.entries().items()):
         is_one = not isinstance(value.value, dict)
@@ -151,7 +151,7 @@ def _ulimits(node: Node) -> list[Json]:
     return limits
 
 
-def _health(node: Node) -> Json:
+def _health(node: YamlNode) -> Json:
     test = node.at("test")
     if node.at("disable").flag():
         return {"Test": ["NONE"]}
@@ -169,16 +169,16 @@ def _health(node: Node) -> Json:
     )
 
 
-def _duration(node: Node) -> int:
+def _duration(node: YamlNode) -> int:
     return 0 if node.is_null else node.read(duration_ns)
 
 
-def _chosen(key: str, node: Node) -> Json:
+def _chosen(key: str, node: YamlNode) -> Json:
     """Return a duration whose default is not 0, so that `0s` must be sent."""
     return {} if node.is_null else {key: node.read(duration_ns)}
 
 
-def _privileges(node: Node) -> Json:
+def _privileges(node: YamlNode) -> Json:
     added, dropped = (
         {_capability(item.text()) for item in node.at(key).items()}
         for key in ("cap_add", "cap_drop")
@@ -198,7 +198,7 @@ def _capability(name: str) -> str:
     return name if name == "ALL" or name.startswith("CAP_") else f"CAP_{name}"
 
 
-def _files(node: Node, kind: str, known: Mapping[str, Node], stack: str) -> list[Json]:
+def _files(node: YamlNode, kind: str, known: Mapping[str, YamlNode], stack: str) -> list[Json]:
     """Return what a service sees of secrets or configs, in the order of their names."""
     references: list[Json] = []
     for item in node.at(f"{kind}s").items():
@@ -218,19 +218,19 @@ def _files(node: Node, kind: str, known: Mapping[str, Node], stack: str) -> list
     return sorted(references, key=lambda r: str(r[f"{kind.capitalize()}Name"]))
 
 
-def _file_mode(node: Node) -> int:
+def _file_mode(node: YamlNode) -> int:
     """Return a file's mode: 0440 is octal already, the text "0440" is too."""
     if isinstance(node.value, str):
         return node.read(lambda text: int(text, 8))
     return node.number(0o444)
 
 
-def _log_driver(node: Node) -> Json:
+def _log_driver(node: YamlNode) -> Json:
     options = {key: value.text() for key, value in node.at("options").entries().items()}
     return given(Name=node.at("driver").text(), Options=options)
 
 
-def _resources(node: Node, resources: Node) -> Json:
+def _resources(node: YamlNode, resources: YamlNode) -> Json:
     limits, reserved = resources.at("limits"), resources.at("reservations")
     return given(
         Limits=given(
@@ -252,11 +252,11 @@ def _resources(node: Node, resources: Node) -> Json:
     )  # fmt: skip
 
 
-def _first(reader: Callable[[str], int], *nodes: Node) -> int:
+def _first(reader: Callable[[str], int], *nodes: YamlNode) -> int:
     return next((node.read(reader) for node in nodes if not node.is_null), 0)
 
 
-def _restart(node: Node, policy: Node) -> Json:
+def _restart(node: YamlNode, policy: YamlNode) -> Json:
     """Return the restart policy; `restart`, which is Compose's own, counts if there is none."""
     if not policy.is_null:
         return _chosen("Delay", policy.at("delay")) | given(
@@ -275,7 +275,7 @@ def _restart(node: Node, policy: Node) -> Json:
     return {} if word == "no" else {"Condition": _RESTARTS[word], **given(MaxAttempts=count)}
 
 
-def _placement(node: Node) -> Json:
+def _placement(node: YamlNode) -> Json:
     return given(
         Constraints=[item.text() for item in node.at("constraints").items()],
         Preferences=[
@@ -286,7 +286,7 @@ def _placement(node: Node) -> Json:
     )
 
 
-def _mode(node: Node, deploy: Node) -> Json:
+def _mode(node: YamlNode, deploy: YamlNode) -> Json:
     mode = deploy.at("mode")
     if mode.text() not in _MODES:
         raise mode.wrong(f"must be one of {', '.join(filter(None, _MODES))}, not {mode.text()!r}")
@@ -302,7 +302,7 @@ def _mode(node: Node, deploy: Node) -> Json:
     return {kind: {"Replicas": count}}
 
 
-def _update(node: Node) -> Json:
+def _update(node: YamlNode) -> Json:
     if node.is_null:
         return {}
     ratio = node.at("max_failure_ratio")
@@ -318,7 +318,7 @@ def _update(node: Node) -> Json:
     }
 
 
-def _networks(name: str, node: Node, known: Mapping[str, Node], stack: str) -> list[Json]:
+def _networks(name: str, node: YamlNode, known: Mapping[str, YamlNode], stack: str) -> list[Json]:
     """Return what a service attaches to; it has its short name in each network."""
     wanted = as_mapping(node.at("networks"), "").entries() or {DEFAULT_NETWORK: node.at("networks")}
     attachments: list[Json] = []
@@ -334,7 +334,7 @@ def _networks(name: str, node: Node, known: Mapping[str, Node], stack: str) -> l
     return sorted(attachments, key=lambda a: str(a["Target"]))
 
 
-def network_name(key: str, node: Node | None, stack: str) -> str:
+def network_name(key: str, node: YamlNode | None, stack: str) -> str:
     """Return the cluster's name of a network that a stack calls `key`."""
     if node is None:
         return scoped(stack, key)

@@ -14,7 +14,7 @@ from cluster.compose.mounts import is_external, outer_name
 from cluster.compose.objects import read_file_object, read_network
 from cluster.compose.project import Project, Read
 from cluster.compose.service import DEFAULT_NETWORK, network_name, read_service
-from cluster.compose.tree import Node, Place, Problems
+from cluster.compose.tree import Location, Problems, YamlNode
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,7 +24,7 @@ class External:
     kind: str
     """`network`, `secret` or `config`."""
     name: str
-    asked: Node
+    asked: YamlNode
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +40,7 @@ class Stack:
     externals: list[External] = field(default_factory=list[External])
     notes: list[str] = field(default_factory=list[str])
     """What its author should know."""
-    places: Mapping[str, Node] = field(default_factory=dict[str, Node])
+    places: Mapping[str, YamlNode] = field(default_factory=dict[str, YamlNode])
     """Where each object is written, by its name in the cluster."""
 
 
@@ -52,7 +52,7 @@ def translate(project: Project, name: str, read: Read) -> Stack:
     """
     problems = Problems()
     stack = Stack(name, places={})
-    places: dict[str, Node] = {}
+    places: dict[str, YamlNode] = {}
     for key, node in _in_order(project.services, problems).items():
         environment: list[str] = []
         with problems.collect():
@@ -81,7 +81,7 @@ def translate(project: Project, name: str, read: Read) -> Stack:
 
 
 def _add_networks(
-    stack: Stack, project: Project, problems: Problems, places: dict[str, Node]
+    stack: Stack, project: Project, problems: Problems, places: dict[str, YamlNode]
 ) -> None:
     """Add the networks that services use; others are not made, as with Docker."""
     used: dict[str, None] = {}
@@ -99,14 +99,14 @@ def _add_networks(
             stack.externals.append(External("network", name, node))
             continue
         with problems.collect():
-            node = node or Node(None, Place("", 0), f"networks.{key}")
+            node = node or YamlNode(None, Location("", 0), f"networks.{key}")
             stack.networks.append(read_network(name, node, stack.name))
             places[name] = node
 
 
-def _in_order(services: Mapping[str, Node], problems: Problems) -> Mapping[str, Node]:
+def _in_order(services: Mapping[str, YamlNode], problems: Problems) -> Mapping[str, YamlNode]:
     """Return the services, each after those that it depends on."""
-    ordered: dict[str, Node] = {}
+    ordered: dict[str, YamlNode] = {}
     pending: dict[str, None] = {}
 
     def visit(name: str) -> None:
@@ -128,7 +128,7 @@ def _in_order(services: Mapping[str, Node], problems: Problems) -> Mapping[str, 
     return ordered
 
 
-def _env_files(service: Node, variables: Mapping[str, str], read: Read) -> dict[str, str]:
+def _env_files(service: YamlNode, variables: Mapping[str, str], read: Read) -> dict[str, str]:
     found: dict[str, str] = {}
     for item in texts(service.at("env_file")):
         is_long = isinstance(item.value, dict)

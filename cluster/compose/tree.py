@@ -14,7 +14,7 @@ Content = "Scalar | list[Node] | dict[str, Node]"
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class Location:
     """Where something is written."""
 
     file: str
@@ -30,7 +30,7 @@ class Place:
 class Problem:
     """Something in a file that cannot be as it is."""
 
-    place: Place
+    place: Location
     path: str
     """`services.web.ports[0]`; empty: the whole file."""
     message: str
@@ -73,11 +73,11 @@ class Problems:
 
 
 @dataclass(frozen=True, slots=True)
-class Node:
+class YamlNode:
     """One value: a scalar, a list or a mapping. Mappings keep the file's order."""
 
-    value: Scalar | list[Node] | dict[str, Node]
-    place: Place
+    value: Scalar | list[YamlNode] | dict[str, YamlNode]
+    place: Location
     path: str = ""
     tag: str = ""
     """`!reset` or `!override`: how it merges with what an earlier file says."""
@@ -90,7 +90,7 @@ class Node:
         """Return an error for this value, to be raised."""
         return ComposeError([self.problem(message)])
 
-    def with_value(self, value: Scalar | list[Node] | dict[str, Node]) -> Node:
+    def with_value(self, value: Scalar | list[YamlNode] | dict[str, YamlNode]) -> YamlNode:
         """Return another value at the same place."""
         return replace(self, value=value)
 
@@ -107,12 +107,12 @@ class Node:
         """Return whether nothing is said."""
         return self.value is None
 
-    def at(self, key: str) -> Node:
+    def at(self, key: str) -> YamlNode:
         """Return the value of a key; a null where there is none."""
         found = self.value.get(key) if isinstance(self.value, dict) else None
-        return found or Node(None, self.place, self.key(key))
+        return found or YamlNode(None, self.place, self.key(key))
 
-    def entries(self) -> dict[str, Node]:
+    def entries(self) -> dict[str, YamlNode]:
         """Return a mapping's entries; none of a null."""
         if self.value is None:
             return {}
@@ -120,7 +120,7 @@ class Node:
             raise self.wrong("must be a mapping (`key: value`)")
         return self.value
 
-    def items(self) -> list[Node]:
+    def items(self) -> list[YamlNode]:
         """Return a list's items; none of a null."""
         if self.value is None:
             return []
@@ -162,7 +162,7 @@ class Node:
             message = f"must be a whole number, not {self.text()!r}" if is_plain else known
             raise self.wrong(message) from None
 
-    def walk(self) -> Iterator[Node]:
+    def walk(self) -> Iterator[YamlNode]:
         """Return this node and all below it."""
         yield self
         below = self.value.values() if isinstance(self.value, dict) else self.value
@@ -187,7 +187,7 @@ def _shortest(value: float) -> str:
     return {"inf": "+Inf", "-inf": "-Inf", "nan": "NaN"}.get(repr(value), repr(value))
 
 
-def plain(node: Node) -> object:
+def plain(node: YamlNode) -> object:
     """Return a node as what JSON and YAML writers take."""
     if isinstance(node.value, dict):
         return {key: plain(item) for key, item in node.value.items()}

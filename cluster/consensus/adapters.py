@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Protocol, overload
 
-from cluster.consensus.errors import SafetyViolation
+from cluster.consensus.errors import SafetyViolationError
 from cluster.consensus.members import Entry
 from cluster.consensus.messages import (
     AppendEntries,
@@ -33,7 +33,7 @@ class HasId(Protocol):
         ...
 
 
-class JournalBridge:
+class JournalAdapter:
     """The log, by position from its start as PySyncObj counts."""
 
     def __init__(self, wal: Wal) -> None:
@@ -55,7 +55,7 @@ class JournalBridge:
 
     def clear(self) -> None:
         """PySyncObj clears and adds again, which a crash turns into loss."""
-        raise SafetyViolation("the log is never cleared")
+        raise SafetyViolationError("the log is never cleared")
 
     def deleteEntriesFrom(self, position: int) -> None:
         """Truncate."""
@@ -80,7 +80,7 @@ class JournalBridge:
         self._wal.close()
 
 
-class SnapshotBridge:
+class SnapshotAdapter:
     """The snapshots to send. PySyncObj only asks for the next piece."""
 
     def __init__(self, next_chunk: Callable[[str], SnapshotChunk | None]) -> None:
@@ -97,7 +97,7 @@ class SnapshotBridge:
         """Do nothing: a congested follower comes back. `core` knows when one is gone."""
 
 
-class TransportBridge:
+class TransportAdapter:
     """The way out. What comes in goes to the engine's `deliver`, not through here."""
 
     ready = True
@@ -130,7 +130,7 @@ class TransportBridge:
     setOnUtilityMessageCallback = _ignore
 
 
-class PollerBridge:
+class PollerAdapter:
     """PySyncObj polls sockets at the end of a tick; there are none."""
 
     def poll(self, timeout_s: float) -> None:
@@ -142,7 +142,7 @@ def to_message(message: dict[str, Any], *, term: int, is_transfer: bool) -> Engi
     match message["type"]:
         case "append_entries" if "prevLogIdx" in message:
             if "transmission" in message or message["prevLogIdx"] is None:
-                raise SafetyViolation("entry too large, or a follower beyond the leader's log")
+                raise SafetyViolationError("entry too large, or a follower beyond the leader's log")
             entries: tuple[Entry, ...] = tuple(message["entries"])
             return AppendEntries(
                 term,
@@ -163,4 +163,4 @@ def to_message(message: dict[str, Any], *, term: int, is_transfer: bool) -> Engi
         case "timeout_now":
             return TimeoutNow(term)
         case other:
-            raise SafetyViolation(f"PySyncObj wants to send {other}")
+            raise SafetyViolationError(f"PySyncObj wants to send {other}")

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from cluster.consensus.errors import SafetyViolation
+from cluster.consensus.errors import SafetyViolationError
 from cluster.consensus.members import Entry
 from cluster.consensus.messages import AppendEntries
 from cluster.consensus.storage.wal import Wal
@@ -64,7 +64,7 @@ def trim(message: AppendEntries, log: Wal) -> Trimmed | Mismatch:
     else:
         previous = new[0][1] - 1
         if new[0][1] <= log.commit_index:
-            raise SafetyViolation(f"the leader contradicts the committed entry {new[0][1]}")
+            raise SafetyViolationError(f"the leader contradicts the committed entry {new[0][1]}")
     return Trimmed(
         previous_index=previous,
         previous_term=log.entry(previous)[2],
@@ -77,7 +77,7 @@ def trim(message: AppendEntries, log: Wal) -> Trimmed | Mismatch:
 def _mismatch(index: int, log: Wal) -> Mismatch:
     """Return the first index of the term that differs: one round per term, not per entry."""
     if index <= log.commit_index:
-        raise SafetyViolation(f"the leader contradicts the committed entry {index}")
+        raise SafetyViolationError(f"the leader contradicts the committed entry {index}")
     term = log.entry(index)[2]
     while index > log.first_index and log.entry(index - 1)[2] == term:
         index -= 1

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from cluster.consensus.errors import SafetyViolation
+from cluster.consensus.errors import SafetyViolationError
 from cluster.consensus.members import EntryKind, decode_change, decode_command
 from cluster.consensus.sessions import Outcome, Sessions, Verdict
-from cluster.consensus.voters import Roster
+from cluster.consensus.voters import Voters
 
 
-def apply_entry(index: int, content: bytes, sessions: Sessions, roster: Roster) -> Outcome:
+def apply_entry(index: int, content: bytes, sessions: Sessions, roster: Voters) -> Outcome:
     """Apply a committed entry and return its outcome."""
     match content[0]:
         case EntryKind.COMMAND:
@@ -20,5 +20,5 @@ def apply_entry(index: int, content: bytes, sessions: Sessions, roster: Roster) 
         case EntryKind.NO_OP:
             pass
         case other:
-            raise SafetyViolation(f"entry {index} is of unknown kind {other}: older version?")
+            raise SafetyViolationError(f"entry {index} is of unknown kind {other}: older version?")
     return Outcome(Verdict.APPLIED, b"")

@@ -11,14 +11,14 @@ import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from cluster.consensus.errors import StorageFailure
+from cluster.consensus.errors import StorageError
 from cluster.consensus.members import Address, Member
 from cluster.consensus.sessions import Sessions
 from cluster.consensus.storage import snapshots, wal
 from cluster.consensus.storage.files import Directory
 from cluster.consensus.storage.snapshots import Snapshot, SnapshotStore
 from cluster.consensus.storage.wal import FOUNDER_LOG, JOINER_LOG, Identity, Wal
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,9 +58,11 @@ def found(
         Invalid: it is not empty.
     """
     if wal.exists(directory):
-        raise Invalid("this manager has a log already: start it without bootstrap or join")
+        raise InvalidArgumentError(
+            "this manager has a log already: start it without bootstrap or join"
+        )
     if snapshots.newest_index(directory) > FOUNDER_LOG[-1][1]:
-        raise StorageFailure("there is a snapshot but no log: this directory is damaged")
+        raise StorageError("there is a snapshot but no log: this directory is damaged")
     snapshots.remove_all(directory)  # of a bootstrap that was cut off
     match initial:
         case Bootstrap():
@@ -84,7 +86,7 @@ def load(directory: Directory, *, node_id: str, cluster_id: str, data_key: bytes
     """
     log = Wal(directory, data_key=data_key)
     if (log.identity.node_id, log.identity.cluster_id) != (node_id, cluster_id):
-        raise StorageFailure(
+        raise StorageError(
             f"the log is of {log.identity.node_id} in cluster {log.identity.cluster_id},"
             f" not of {node_id} in {cluster_id}"
         )

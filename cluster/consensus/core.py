@@ -21,10 +21,10 @@ from typing import Any
 from cluster.consensus.adapters import to_message
 from cluster.consensus.apply import apply_entry
 from cluster.consensus.config import RaftConfig
-from cluster.consensus.election import Voting
-from cluster.consensus.errors import SafetyViolation, StorageFailure
+from cluster.consensus.election import Election
+from cluster.consensus.errors import SafetyViolationError, StorageError
 from cluster.consensus.follower import Follower
-from cluster.consensus.interfaces import Background, Fate, SubmitDone, Wire
+from cluster.consensus.interfaces import Background, MessageSender, SubmitDone, SubmitResult
 from cluster.consensus.members import (
     Address,
     Member,
@@ -48,7 +48,7 @@ from cluster.consensus.sessions import Outcome, Sessions
 from cluster.consensus.storage.compaction import Compaction
 from cluster.consensus.storage.snapshots import Snapshot, SnapshotStore
 from cluster.consensus.storage.wal import Wal
-from cluster.consensus.voters import Roster
+from cluster.consensus.voters import Voters
 
 _NEVER = float("inf")
 
@@ -81,7 +81,7 @@ class RaftCore:
         wal: Wal,
         snapshots: SnapshotStore,
         sessions: Sessions,
-        wire: Wire,
+        wire: MessageSender,
         background: Background,
         rng: Random,
         address: Address,
@@ -91,7 +91,7 @@ class RaftCore:
         Raises:
             StorageFailure: they do not fit together.
         """
-        self.roster = Roster(
+        self.roster = Voters(
             Member(wal.identity.node_id, *address, wal.identity.disk_id),
             contacts=wal.identity.contacts,
         )
@@ -113,7 +113,7 @@ class RaftCore:
         self._is_awaited = False
         """Whether a follower waits for that."""
         self._engine = Engine(config=config, wal=wal, hooks=self)
-        self._voting = Voting(
+        self._voting = Election(
             engine=self._engine,
             wal=wal,
             roster=self.roster,
@@ -209,7 +209,7 @@ class RaftCore:
             self.change_members(MemberChange("move", member), _ignore)
 
     def responsive_members(self) -> set[str]:
-        """See `Voting.responsive_members`."""
+        """See `Election.responsive_members`."""
         return self._voting.responsive_members()
 
     def disconnected(self, node_id: str) -> None:
@@ -292,11 +292,11 @@ class RaftCore:
         wal = self._wal
         if snapshot is None:
             if wal.last_index > 0:
-                raise StorageFailure("the log has no snapshot to stand on")
+                raise StorageError("the log has no snapshot to stand on")
             self._adopt_roster()
             return
         if wal.first_index >= snapshot.index:
-            raise StorageFailure(
+            raise StorageError(
                 f"entries between the snapshot at {snapshot.index} and the log's first at"
                 f" {wal.first_index} are missing"
             )
@@ -308,7 +308,7 @@ class RaftCore:
         wal, index = self._wal, snapshot.index
         if not wal.holds(index) or wal.entry(index)[2] != snapshot.last[2]:
             if wal.commit_index >= index:
-                raise StorageFailure(f"log and snapshot contradict each other at {index}")
+                raise StorageError(f"log and snapshot contradict each other at {index}")
             wal.reset([snapshot.previous, snapshot.last])
         self._sessions.restore(snapshot.state)
         self._engine.jump_to(index)
@@ -337,7 +337,7 @@ class RaftCore:
             next_index = min(next_index, end, self._engine.next_index(node))
             next_index = max(next_index, self._engine.match_index(node) + 1)
         elif reply.success and next_index > end:
-            raise SafetyViolation(f"{node.id} acknowledges {next_index - 1}, beyond {end - 1}")
+            raise SafetyViolationError(f"{node.id} acknowledges {next_index - 1}, beyond {end - 1}")
         self._engine.receive(
             node,
             {
@@ -470,5 +470,5 @@ class RaftCore:
             self._wire.flush()
 
 
-def _ignore(fate: Fate, index: int, outcome: Outcome) -> None:
+def _ignore(fate: SubmitResult, index: int, outcome: Outcome) -> None:
     """Take the fate of an entry that nobody waits for."""

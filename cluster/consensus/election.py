@@ -26,7 +26,7 @@ from cluster.consensus.messages import (
 )
 from cluster.consensus.raft import Engine, MemberNode, engine_clock
 from cluster.consensus.storage.wal import Wal
-from cluster.consensus.voters import Roster
+from cluster.consensus.voters import Voters
 
 _NEVER = float("-inf")
 
@@ -71,7 +71,7 @@ class _HandOver:
     is_sent: bool = False
 
 
-class Voting:
+class Election:
     """One manager's part in elections."""
 
     def __init__(
@@ -79,7 +79,7 @@ class Voting:
         *,
         engine: Engine,
         wal: Wal,
-        roster: Roster,
+        roster: Voters,
         config: RaftConfig,
         timeout_s: Callable[[], float],
         post: Callable[[str, EngineMessage], None],

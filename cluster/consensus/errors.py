@@ -7,7 +7,7 @@ here are the ones that no request causes.
 from __future__ import annotations
 
 
-class StorageFailure(Exception):
+class StorageError(Exception):
     """The disk lost or refused something: this manager must stop, so that another can lead.
 
     The rest of its node goes on (`cluster.node.manager.supervisor`), and the manager begins again once the
@@ -15,14 +15,14 @@ class StorageFailure(Exception):
     """
 
 
-class VoteTakenBack(Exception):
+class VoterRemovedError(Exception):
     """This manager is none any more: what it has of the cluster is over.
 
     Should the cluster still wish it to manage, it begins anew, with an empty disk.
     """
 
 
-class SafetyViolation(AssertionError):
+class SafetyViolationError(AssertionError):
     """What Raft promises does not hold here: a bug. Stop before it spreads."""
 
 

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from typing import Any
 
 from cluster.consensus.append_check import Mismatch, trim
-from cluster.consensus.election import Voting
-from cluster.consensus.errors import SafetyViolation
+from cluster.consensus.election import Election
+from cluster.consensus.errors import SafetyViolationError
 from cluster.consensus.messages import (
     AppendEntries,
     AppendReply,
@@ -33,7 +33,7 @@ class Follower:
         engine: Engine,
         wal: Wal,
         snapshots: SnapshotStore,
-        voting: Voting,
+        voting: Election,
         restore: Callable[[Snapshot], None],
         post: Callable[[str, EngineMessage], None],
     ) -> None:
@@ -55,7 +55,7 @@ class Follower:
             self._post(node.id, NewerTerm(term))
             return
         if message.term == term and self._engine.is_leader():
-            raise SafetyViolation(f"{node.id} and this manager lead in term {term}")
+            raise SafetyViolationError(f"{node.id} and this manager lead in term {term}")
         self._voting.hear_leader()
         if isinstance(message, AppendEntries):
             self._on_append_entries(node, message)
@@ -113,6 +113,6 @@ class Follower:
     def send_reply(self, node_id: str) -> None:
         """Answer the AppendEntries message that the engine is handling."""
         if self._reply is None:
-            raise SafetyViolation("a reply to nothing")
+            raise SafetyViolationError("a reply to nothing")
         self._post(node_id, self._reply)
         self._reply = None

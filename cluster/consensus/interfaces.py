@@ -13,7 +13,7 @@ from cluster.consensus.sessions import Outcome
 _T = TypeVar("_T")
 
 
-class Wire(Protocol):
+class MessageSender(Protocol):
     """Sessions to the peers."""
 
     def set_peers(self, peers: Mapping[str, Member]) -> None:
@@ -45,7 +45,7 @@ class Background(Protocol):
         ...
 
 
-class Fate(Enum):
+class SubmitResult(Enum):
     """What became of a submitted entry."""
 
     APPLIED = "applied"
@@ -55,7 +55,7 @@ class Fate(Enum):
     """A change of members that is not allowed now."""
 
 
-SubmitDone = Callable[[Fate, int, Outcome], None]
+SubmitDone = Callable[[SubmitResult, int, Outcome], None]
 """Called at most once, with the index and the outcome of an applied entry.
 
 Never called if this manager loses leadership and learns of the entry's fate by a snapshot.

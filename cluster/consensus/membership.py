@@ -13,13 +13,18 @@ import msgspec
 from cluster.aio.task_group import TaskGroup
 from cluster.consensus.core import RaftCore
 from cluster.consensus.driver import Driver
-from cluster.consensus.interfaces import Fate
+from cluster.consensus.interfaces import SubmitResult
 from cluster.consensus.members import Member, MemberChange, is_majority
 from cluster.consensus.messages import AnswerStatus, RequestKind
 from cluster.consensus.network.transport import Mesh
 from cluster.consensus.requests import Reply
 from cluster.consensus.sessions import Outcome
-from cluster.model.errors import ClusterError, FailedPrecondition, Invalid, Unavailable
+from cluster.model.errors import (
+    ClusterError,
+    FailedPreconditionError,
+    InvalidArgumentError,
+    UnavailableError,
+)
 
 _JOINER_S = 5.0
 """How long a joiner may take to answer."""
@@ -62,9 +67,9 @@ class Membership:
                     index = await self._remove(payload.decode())
                 case _:
                     index = self._transfer(payload.decode())
-        except Unavailable:
+        except UnavailableError:
             reply(AnswerStatus.RETRY, 0, b"")
-        except FailedPrecondition as error:
+        except FailedPreconditionError as error:
             reply(AnswerStatus.DENIED, 0, str(error).encode())
         except (ClusterError, msgspec.MsgspecError, UnicodeError) as error:
             reply(AnswerStatus.INVALID, 0, str(error).encode())
@@ -77,7 +82,7 @@ class Membership:
         if known is not None:
             if known.address == member.address:
                 return self._committed_index()
-            raise Invalid(
+            raise InvalidArgumentError(
                 f"{member.node_id} is a member at {known.host}:{known.port}; it moves when it is"
                 " started with another address"
             )
@@ -85,7 +90,7 @@ class Membership:
         try:
             disk_id = await self._disk_of(member)
             if self._core.roster.was_removed(disk_id):
-                raise FailedPrecondition(f"{member.node_id} was removed: it must begin anew")
+                raise FailedPreconditionError(f"{member.node_id} was removed: it must begin anew")
             member = msgspec.structs.replace(member, disk_id=disk_id)
             return await self._change(MemberChange("add", member))
         finally:
@@ -101,7 +106,7 @@ class Membership:
                     await changed.wait()
                 return disk_id
         except TimeoutError:
-            raise FailedPrecondition(
+            raise FailedPreconditionError(
                 f"{member.node_id} does not answer at {member.host}:{member.port}"
             ) from None
         finally:
@@ -114,13 +119,13 @@ class Membership:
             return self._committed_index()
         if node_id == self._me:
             if len(members) == 1:
-                raise FailedPrecondition(f"{node_id} is the last manager")
+                raise FailedPreconditionError(f"{node_id} is the last manager")
             self._core.hand_over()
-            raise Unavailable("leadership is being handed over")
+            raise UnavailableError("leadership is being handed over")
         left = members.keys() - {node_id}
         alive = (self._core.responsive_members() | {self._me}) & left
         if not is_majority(len(alive), len(left)):
-            raise FailedPrecondition(
+            raise FailedPreconditionError(
                 f"without {node_id} the managers would have no majority:"
                 f" only {len(alive)} of {len(left)} others are reachable"
             )
@@ -134,13 +139,13 @@ class Membership:
                 again, because the leader that made it has failed.
         """
         if self._core.is_changing_members:
-            raise Unavailable("the last change of managers is not committed yet")
+            raise UnavailableError("the last change of managers is not committed yet")
         return self._core.applied_index
 
     async def _change(self, change: MemberChange) -> int:
-        done: asyncio.Future[tuple[Fate, int]] = asyncio.get_running_loop().create_future()
+        done: asyncio.Future[tuple[SubmitResult, int]] = asyncio.get_running_loop().create_future()
 
-        def finish(fate: Fate, index: int, _: Outcome) -> None:
+        def finish(fate: SubmitResult, index: int, _: Outcome) -> None:
             if not done.done():
                 done.set_result((fate, index))
 
@@ -149,16 +154,16 @@ class Membership:
             async with asyncio.timeout(_CHANGE_S):
                 fate, index = await done
         except TimeoutError:
-            raise Unavailable("the change may still be made") from None
+            raise UnavailableError("the change may still be made") from None
         match fate:
-            case Fate.APPLIED:
+            case SubmitResult.APPLIED:
                 return index
-            case Fate.LOST:
-                raise Unavailable("not the leader any more")
-            case Fate.DENIED if not self._core.is_changing_members:
-                raise Unavailable("the leader is new")
-            case Fate.DENIED:
-                raise FailedPrecondition(
+            case SubmitResult.LOST:
+                raise UnavailableError("not the leader any more")
+            case SubmitResult.DENIED if not self._core.is_changing_members:
+                raise UnavailableError("the leader is new")
+            case SubmitResult.DENIED:
+                raise FailedPreconditionError(
                     "another change of managers is under way: retry when it is done"
                 )
 
@@ -166,7 +171,7 @@ class Membership:
         if target == self._me:
             return self._core.applied_index
         if target and target not in self._core.roster.members:
-            raise Invalid(f"{target} is not a manager")
+            raise InvalidArgumentError(f"{target} is not a manager")
         if len(self._core.roster.members) > 1:
             self._core.hand_over(target)
         return self._core.applied_index

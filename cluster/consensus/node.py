@@ -31,7 +31,7 @@ from cluster.consensus.config import RaftConfig
 from cluster.consensus.core import CoreStats, RaftCore
 from cluster.consensus.deadlines import Deadlines
 from cluster.consensus.driver import Driver
-from cluster.consensus.errors import StorageFailure, VoteTakenBack
+from cluster.consensus.errors import StorageError, VoterRemovedError
 from cluster.consensus.members import Address, Member
 from cluster.consensus.membership import Membership
 from cluster.consensus.messages import (
@@ -44,12 +44,12 @@ from cluster.consensus.messages import (
 )
 from cluster.consensus.network.transport import Mesh, MeshStats
 from cluster.consensus.proposals import Proposals
-from cluster.consensus.recovery import Remains
+from cluster.consensus.recovery import RecoveredState
 from cluster.consensus.requests import Requests, fail
 from cluster.consensus.sessions import Sessions, StateMachine
 from cluster.consensus.storage.files import Directory, DiskDirectory
 from cluster.consensus.storage.snapshots import SnapshotStore
-from cluster.model.errors import FailedPrecondition, Invalid, Unavailable
+from cluster.model.errors import FailedPreconditionError, InvalidArgumentError, UnavailableError
 
 _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
@@ -228,11 +228,11 @@ class RaftNode:
         """Return all managers and where they listen; empty for a joiner."""
         return {node_id: member.address for node_id, member in self._core.roster.members.items()}
 
-    def remains(self) -> Remains:
+    def remains(self) -> RecoveredState:
         """Return what another life of this group would need to know, besides the state."""
         roster = self._core.roster
         disks = (*roster.removed, *(member.disk_id for member in roster.members.values()))
-        return Remains(self.applied_index, self.term, disks)
+        return RecoveredState(self.applied_index, self.term, disks)
 
     def stats(self) -> NodeStats:
         """Return what it looks like now."""
@@ -305,7 +305,7 @@ class RaftNode:
         payload = node_id.encode()
         try:
             await self._in_time(self._change(RequestKind.REMOVE_MEMBER, payload), timeout_s)
-        except Unavailable:
+        except UnavailableError:
             if node_id != self._node_id or not self._was_removed:
                 raise
 
@@ -367,7 +367,7 @@ class RaftNode:
         """See `transport.MeshEvents`."""
         if reason is RefusalReason.REMOVED and not self._was_removed:
             self._was_removed = True
-            self._driver.fail(VoteTakenBack(f"{node_id} says that this manager was removed"))
+            self._driver.fail(VoterRemovedError(f"{node_id} says that this manager was removed"))
 
     def is_removed(self, disk_id: str) -> bool:
         """See `transport.MeshEvents`."""
@@ -384,14 +384,14 @@ class RaftNode:
     ) -> _T:
         if self._has_ended:
             work.close()
-            raise Unavailable(_STOPPED)
+            raise UnavailableError(_STOPPED)
         try:
             return await self._deadlines.run(work, timeout_s)
         except TimeoutError:
             leader = self.leader_id
             what = "no leader" if leader is None else f"no answer from the leader {leader}"
             outcome = "nothing was read" if is_read else "the outcome is unknown"
-            raise Unavailable(f"{what} within {timeout_s:g} s; {outcome}") from None
+            raise UnavailableError(f"{what} within {timeout_s:g} s; {outcome}") from None
 
     async def _propose(self, command: bytes) -> bytes:
         index, answer = await self._proposals.propose(command)
@@ -403,9 +403,9 @@ class RaftNode:
         answer = (await self._requests.ask(kind, payload)).answer
         text = answer.payload.decode(errors="replace")
         if answer.status is AnswerStatus.DENIED:
-            raise FailedPrecondition(text)
+            raise FailedPreconditionError(text)
         if answer.status is AnswerStatus.INVALID:
-            raise Invalid(text)
+            raise InvalidArgumentError(text)
         await self._applied(answer.index)
 
     async def _applied(self, index: int) -> None:
@@ -442,7 +442,7 @@ class RaftNode:
                 # The next node on this disk must not meet a thread that still writes.
                 await asyncio.wait([working])
                 raise
-            except StorageFailure as failure:
+            except StorageError as failure:
                 self._driver.fail(failure)
             else:
                 self._driver.guard(lambda: done(result))

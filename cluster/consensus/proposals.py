@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 
 from cluster.consensus.config import COMMAND_BYTES_MAX, PROPOSALS_MAX
-from cluster.consensus.errors import SafetyViolation
+from cluster.consensus.errors import SafetyViolationError
 from cluster.consensus.members import OPEN_SESSION, CommandEntry, encode_command
 from cluster.consensus.messages import AnswerStatus, RequestKind
-from cluster.consensus.requests import Reached, Requests
+from cluster.consensus.requests import LeaderResponse, Requests
 from cluster.consensus.sessions import Verdict
-from cluster.model.errors import Invalid, Unavailable
+from cluster.model.errors import InvalidArgumentError, UnavailableError
 
 _WINDOW = 8 * PROPOSALS_MAX
 """How far the newest proposal may run ahead of the oldest that waits: bounds a session's table."""
@@ -42,7 +42,7 @@ class Proposals:
             Unavailable: whether it was applied is not known.
         """
         if len(command) > COMMAND_BYTES_MAX:
-            raise Invalid(
+            raise InvalidArgumentError(
                 f"the command has {len(command)} bytes; at most {COMMAND_BYTES_MAX} are allowed"
             )
         while len(self._waiting) >= PROPOSALS_MAX:
@@ -62,7 +62,7 @@ class Proposals:
             session = self._session or await self._open_session()
             lowest = next(iter(self._waiting))
             if sequence - lowest > _WINDOW:
-                raise Unavailable("an older proposal has been waiting too long: retry later")
+                raise UnavailableError("an older proposal has been waiting too long: retry later")
             entry = encode_command(CommandEntry(session, sequence, lowest, command))
             reached = await self._requests.ask(RequestKind.APPEND, entry)
             verdict, answer = _read(reached)
@@ -70,14 +70,16 @@ class Proposals:
                 case Verdict.APPLIED:
                     return reached.answer.index, answer
                 case Verdict.FAILED:
-                    raise Invalid(f"the command failed: {answer.decode()}")
+                    raise InvalidArgumentError(f"the command failed: {answer.decode()}")
                 case Verdict.STALE:
-                    raise SafetyViolation(f"proposal {sequence} is stale while it is waited for")
+                    raise SafetyViolationError(
+                        f"proposal {sequence} is stale while it is waited for"
+                    )
                 case Verdict.EXPIRED:
                     if self._session == session:
                         self._session = 0
                     if reached.attempts > 1:  # an earlier copy may have been applied
-                        raise Unavailable("the session expired: the outcome is unknown")
+                        raise UnavailableError("the session expired: the outcome is unknown")
 
     async def _open_session(self) -> int:
         async with self._opening:
@@ -87,8 +89,8 @@ class Proposals:
             return self._session
 
 
-def _read(reached: Reached) -> tuple[Verdict, bytes]:
+def _read(reached: LeaderResponse) -> tuple[Verdict, bytes]:
     answer = reached.answer
     if answer.status is not AnswerStatus.DONE or not answer.payload:
-        raise Invalid(f"the leader refused: {answer.payload.decode(errors='replace')}")
+        raise InvalidArgumentError(f"the leader refused: {answer.payload.decode(errors='replace')}")
     return Verdict(answer.payload[0]), answer.payload[1:]

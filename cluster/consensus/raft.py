@@ -26,10 +26,15 @@ import pysyncobj.syncobj as pysyncobj_module
 from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf
 from pysyncobj.node import Node
 
-from cluster.consensus.adapters import JournalBridge, PollerBridge, SnapshotBridge, TransportBridge
+from cluster.consensus.adapters import (
+    JournalAdapter,
+    PollerAdapter,
+    SnapshotAdapter,
+    TransportAdapter,
+)
 from cluster.consensus.config import RaftConfig
-from cluster.consensus.errors import SafetyViolation
-from cluster.consensus.interfaces import Fate, SubmitDone
+from cluster.consensus.errors import SafetyViolationError
+from cluster.consensus.interfaces import SubmitDone, SubmitResult
 from cluster.consensus.members import Member, MemberChange, decode_change, is_membership
 from cluster.consensus.messages import SnapshotChunk
 from cluster.consensus.sessions import Outcome, Verdict
@@ -44,7 +49,7 @@ class _NoPickle:
     """Stands where PySyncObj imported pickle."""
 
     def __getattr__(self, name: str) -> object:
-        raise SafetyViolation(f"PySyncObj reaches for pickle.{name}")
+        raise SafetyViolationError(f"PySyncObj reaches for pickle.{name}")
 
 
 # PySyncObj's module looks these two names up; replacing them is the point of having one door. Its
@@ -133,12 +138,12 @@ class Engine(SyncObj):
             [MemberNode(member) for member in wal.identity.contacts],
             _pysyncobj_conf(config),
             nodeClass=MemberNode,
-            transport=TransportBridge(hooks.send_engine_message),
+            transport=TransportAdapter(hooks.send_engine_message),
         )
-        self._poller = PollerBridge()
+        self._poller = PollerAdapter()
         self._SyncObj__needLoadDumpFile = False
-        self._SyncObj__serializer = SnapshotBridge(hooks.next_chunk)
-        self._SyncObj__raftLog = JournalBridge(wal)
+        self._SyncObj__serializer = SnapshotAdapter(hooks.next_chunk)
+        self._SyncObj__raftLog = JournalAdapter(wal)
         self._SyncObj__raftCurrentTerm = max(wal.term, wal.entries[-1][2])
         self._SyncObj__votedForNodeId = wal.voted_for if wal.term == self.term() else None
         self._SyncObj__raftCommitIndex = wal.commit_index
@@ -320,7 +325,7 @@ class Engine(SyncObj):
         self._hooks.compact()
 
     def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:  # noqa: ARG002
-        raise SafetyViolation("snapshots are restored by core")
+        raise SafetyViolationError("snapshots are restored by core")
 
     def _SyncObj__generateRaftTimeout(self) -> float:
         return self._hooks.election_timeout()
@@ -331,7 +336,7 @@ class Engine(SyncObj):
         submitted = self._submitted
         if not self._isLeader():
             while submitted:
-                submitted.popleft()[1](Fate.LOST, 0, _NOTHING)
+                submitted.popleft()[1](SubmitResult.LOST, 0, _NOTHING)
         elif submitted and self._hooks.may_append():
             size_bytes = 0
             while submitted and size_bytes < self._batch_bytes:
@@ -342,7 +347,7 @@ class Engine(SyncObj):
     def _append(self, content: bytes, done: SubmitDone) -> None:
         change = self._SyncObj__parseChangeClusterRequest(content)
         if change is not None and not self._SyncObj__changeCluster(change):
-            done(Fate.DENIED, 0, _NOTHING)
+            done(SubmitResult.DENIED, 0, _NOTHING)
             return
         term, index = self.term(), self._wal.last_index + 1
         self._wal.append(content, index, term)
@@ -359,7 +364,7 @@ class Engine(SyncObj):
 
     def setCodeVersion(self, newVersion: int, callback: Any = None) -> None:  # noqa: ANN401, ARG002
         """Refuse: the state machine's commands carry their own version."""
-        raise SafetyViolation("code versions are not replicated")
+        raise SafetyViolationError("code versions are not replicated")
 
 
 def majority_index(held: list[int]) -> int:
@@ -370,9 +375,9 @@ def majority_index(held: list[int]) -> int:
 def _finish(done: SubmitDone, result: tuple[int, Outcome] | None, reason: int) -> None:
     """Be PySyncObj's callback."""
     if reason == FAIL_REASON.SUCCESS and result is not None:
-        done(Fate.APPLIED, *result)
+        done(SubmitResult.APPLIED, *result)
     else:
-        done(Fate.LOST, 0, _NOTHING)
+        done(SubmitResult.LOST, 0, _NOTHING)
 
 
 def _pysyncobj_conf(config: RaftConfig) -> SyncObjConf:

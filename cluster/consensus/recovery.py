@@ -18,12 +18,12 @@ from dataclasses import dataclass
 from cluster.consensus.apply import apply_entry
 from cluster.consensus.bootstrap import load
 from cluster.consensus.config import RaftConfig
-from cluster.consensus.errors import StorageFailure
+from cluster.consensus.errors import StorageError
 from cluster.consensus.members import NO_OP, Address, Member
 from cluster.consensus.sessions import Sessions, StateMachine
 from cluster.consensus.storage.files import Directory
 from cluster.consensus.storage.snapshots import Snapshot, SnapshotStore
-from cluster.consensus.voters import REMOVED_MAX, Roster
+from cluster.consensus.voters import REMOVED_MAX, Voters
 
 STRIDE = 1_000_000_000
 """By how much the index grows at least: what the lost managers committed, and told to nodes,
@@ -31,7 +31,7 @@ without this one was at lower indexes."""
 
 
 @dataclass(frozen=True, slots=True)
-class Remains:
+class RecoveredState:
     """What one manager knew of its group, besides the state."""
 
     index: int
@@ -43,7 +43,7 @@ class Remains:
 
 def salvage(
     directory: Directory, *, node_id: str, cluster_id: str, data_key: bytes, machine: StateMachine
-) -> Remains:
+) -> RecoveredState:
     """Bring `machine` up to the last entry that this manager has.
 
     Raises:
@@ -53,21 +53,21 @@ def salvage(
     wal.close()
     snapshot = SnapshotStore(directory, data_key=data_key, chunk_bytes=1).opened
     if snapshot is None:
-        raise StorageFailure("this manager was never told the cluster's state")
+        raise StorageError("this manager was never told the cluster's state")
     sessions = Sessions(machine, sessions_max=RaftConfig().sessions_max)
     sessions.restore(snapshot.state)
-    roster = Roster(Member(node_id, "", 0, wal.identity.disk_id), contacts=())
+    roster = Voters(Member(node_id, "", 0, wal.identity.disk_id), contacts=())
     roster.restore(snapshot.members, snapshot.removed, ())
     for content, index, _ in wal.entries_from(snapshot.index + 1):
         apply_entry(index, content, sessions, roster)
     disks = (*roster.removed, *(member.disk_id for member in roster.applied.values()))
     last = max(wal.last_index, snapshot.index)
-    return Remains(last, max(wal.term, snapshot.last[2]), disks)
+    return RecoveredState(last, max(wal.term, snapshot.last[2]), disks)
 
 
 def revive(
     directory: Directory,
-    remains: Remains,
+    remains: RecoveredState,
     *,
     node_id: str,
     cluster_id: str,

@@ -14,12 +14,12 @@ from typing import Any, NamedTuple
 
 from cluster.consensus.core import RaftCore
 from cluster.consensus.driver import Driver
-from cluster.consensus.interfaces import Fate
+from cluster.consensus.interfaces import SubmitResult
 from cluster.consensus.members import is_forwardable
 from cluster.consensus.messages import Answer, AnswerStatus, Request, RequestKind
 from cluster.consensus.network.transport import Mesh
 from cluster.consensus.sessions import Outcome
-from cluster.model.errors import Unavailable
+from cluster.model.errors import UnavailableError
 
 _ASK_AGAIN_S = 2.0
 """An answer that takes longer was lost with its session, or waits for a majority that is not there;
@@ -38,7 +38,7 @@ ServeOther = Callable[[RequestKind, bytes, Reply], None]
 """Serves the kinds that take more than the core: changes of members and leadership."""
 
 
-class Reached(NamedTuple):
+class LeaderResponse(NamedTuple):
     """The leader's answer."""
 
     answer: Answer
@@ -72,7 +72,7 @@ class Requests:
         self._failure = ""
         """Why nobody will answer any more; empty: somebody may."""
 
-    async def ask(self, kind: RequestKind, payload: bytes) -> Reached:
+    async def ask(self, kind: RequestKind, payload: bytes) -> LeaderResponse:
         """Return the leader's answer, which is not RETRY; wait for a leader if there is none."""
         attempts = 0
         while True:
@@ -80,7 +80,7 @@ class Requests:
             attempts += 1
             answer = await self._ask_once(leader, kind, payload)
             if answer.status is not AnswerStatus.RETRY:
-                return Reached(answer, attempts)
+                return LeaderResponse(answer, attempts)
             await self._leadership_change(timeout_s=_NO_LEADER_S)
 
     def leadership_changed(self) -> None:
@@ -109,7 +109,7 @@ class Requests:
             Unavailable: nobody will answer any more.
         """
         if self._failure:
-            raise Unavailable(self._failure)
+            raise UnavailableError(self._failure)
 
     def session_changed(self, node_id: str) -> None:
         """Have what was asked of this peer asked again; its answers may be lost."""
@@ -223,7 +223,7 @@ class Requests:
 def fail(future: asyncio.Future[Any], reason: str) -> None:
     """Tell whoever waits that it is in vain."""
     if not future.done():
-        future.set_exception(Unavailable(reason))
+        future.set_exception(UnavailableError(reason))
 
 
 def _again_s(kind: RequestKind) -> float:
@@ -247,8 +247,8 @@ def _reply_read(reply: Reply, index: int | None) -> None:
         reply(AnswerStatus.DONE, index, b"")
 
 
-def _reply_applied(reply: Reply, fate: Fate, index: int, outcome: Outcome) -> None:
-    if fate is Fate.APPLIED:
+def _reply_applied(reply: Reply, fate: SubmitResult, index: int, outcome: Outcome) -> None:
+    if fate is SubmitResult.APPLIED:
         reply(AnswerStatus.DONE, index, bytes([outcome.verdict]) + outcome.answer)
     else:
         reply(AnswerStatus.RETRY, 0, b"")

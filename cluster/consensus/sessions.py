@@ -20,7 +20,7 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
-from cluster.consensus.errors import StorageFailure
+from cluster.consensus.errors import StorageError
 from cluster.consensus.members import CommandEntry
 
 _log = logging.getLogger(__name__)
@@ -127,7 +127,7 @@ class Sessions:
         try:
             dump = _decoder.decode(data)
         except msgspec.MsgspecError as error:
-            raise StorageFailure(f"the snapshot's state cannot be read: {error}") from error
+            raise StorageError(f"the snapshot's state cannot be read: {error}") from error
         self._machine.restore(dump.state)
         self._sessions = dict(dump.sessions)
 

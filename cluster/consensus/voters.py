@@ -16,7 +16,7 @@ REMOVED_MAX = 256
 first is forgotten: nobody speaks with that manager."""
 
 
-class Roster:
+class Voters:
     """One manager's view of the cluster's managers."""
 
     def __init__(self, me: Member, *, contacts: Iterable[Member]) -> None:

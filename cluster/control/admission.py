@@ -9,7 +9,7 @@ from __future__ import annotations
 from ipaddress import IPv4Address, IPv4Network
 
 from cluster.control.ipam.addresses import first_host, parse_subnet
-from cluster.model.errors import Conflict, FailedPrecondition, Invalid
+from cluster.model.errors import ConflictError, FailedPreconditionError, InvalidArgumentError
 from cluster.model.ids import ServiceId
 from cluster.model.network import NetworkSpec, SubnetSpec
 from cluster.model.service import PortSpec, PublishMode, ServiceSpec
@@ -32,7 +32,7 @@ def validate_network(spec: NetworkSpec, snapshot: Snapshot) -> None:
         Conflict: it overlaps another network's, or nodes' own addresses.
     """
     if len(spec.subnets) > 1:
-        raise Invalid(f"network {spec.name}: at most one subnet is supported")
+        raise InvalidArgumentError(f"network {spec.name}: at most one subnet is supported")
     for wish in spec.subnets:
         subnet = _subnet(wish.subnet)
         _check_range(wish, subnet)
@@ -53,17 +53,19 @@ def check_ports(spec: ServiceSpec, snapshot: Snapshot, service_id: ServiceId) ->
     for port in spec.ports:
         key = (port.protocol, port.published_port)
         if port.published_port and key in seen:
-            raise Invalid(f"published port {port.published_port}/{port.protocol} is given twice")
+            raise InvalidArgumentError(
+                f"published port {port.published_port}/{port.protocol} is given twice"
+            )
         seen.add(key)
         if key in held:
-            raise FailedPrecondition(
+            raise FailedPreconditionError(
                 f"port '{port.published_port}' ({port.protocol}) is already in use by the nodes of "
                 "the cluster among themselves"
             )
     clash = clashing_port(snapshot, service_id, spec.ports)
     if clash is not None:
         port, holder = clash
-        raise FailedPrecondition(
+        raise FailedPreconditionError(
             f"port '{port.published_port}' is already in use by service "
             f"'{holder.spec.name}' ({holder.id}) as {_as_what(port, holder.spec.ports)} port"
         )
@@ -77,7 +79,9 @@ def check_ingress(spec: ServiceSpec, snapshot: Snapshot) -> None:
     """
     is_needed = any(port.mode is PublishMode.INGRESS for port in spec.ports)
     if is_needed and not any(n.spec.ingress for n in snapshot.networks.values()):
-        raise FailedPrecondition("service needs ingress network, but no ingress network is present")
+        raise FailedPreconditionError(
+            "service needs ingress network, but no ingress network is present"
+        )
 
 
 def _as_what(port: PortSpec, held: tuple[PortSpec, ...]) -> str:
@@ -93,25 +97,31 @@ def _subnet(text: str) -> IPv4Network:
         Invalid: it is none, or none that can be used.
     """
     if ":" in text:
-        raise Invalid(f"subnet {text}: IPv6 is not supported yet")
+        raise InvalidArgumentError(f"subnet {text}: IPv6 is not supported yet")
     try:
         subnet = IPv4Network(text, strict=False)
     except ValueError:
-        raise Invalid(f"subnet '{text}' is no CIDR address, for example 10.1.0.0/24") from None
+        raise InvalidArgumentError(
+            f"subnet '{text}' is no CIDR address, for example 10.1.0.0/24"
+        ) from None
     if "/" not in text or subnet.prefixlen > PREFIX_LENGTH_MAX:
-        raise Invalid(f"subnet {text} is too small: use /{PREFIX_LENGTH_MAX} or larger")
+        raise InvalidArgumentError(
+            f"subnet {text} is too small: use /{PREFIX_LENGTH_MAX} or larger"
+        )
     if text.partition("/")[0] != str(subnet.network_address):
-        raise Invalid(f"subnet {text} has host bits set: did you mean {subnet}?")
+        raise InvalidArgumentError(f"subnet {text} has host bits set: did you mean {subnet}?")
     for unusable in UNUSABLE:
         if subnet.overlaps(unusable):
-            raise Invalid(f"subnet {text} overlaps {unusable}, which no host can use")
+            raise InvalidArgumentError(f"subnet {text} overlaps {unusable}, which no host can use")
     return subnet
 
 
 def _check_reserved(subnet: IPv4Network, snapshot: Snapshot) -> None:
     pool = None if snapshot.cluster is None else IPv4Network(snapshot.cluster.gateway_pool)
     if pool is not None and subnet.overlaps(pool):
-        raise Invalid(f"subnet {subnet} overlaps {pool}, which hivewire reserves for its nodes")
+        raise InvalidArgumentError(
+            f"subnet {subnet} overlaps {pool}, which hivewire reserves for its nodes"
+        )
 
 
 def _check_range(wish: SubnetSpec, subnet: IPv4Network) -> None:
@@ -120,13 +130,15 @@ def _check_range(wish: SubnetSpec, subnet: IPv4Network) -> None:
     try:
         within = IPv4Network(wish.ip_range)
     except ValueError:
-        raise Invalid(f"IP range '{wish.ip_range}' is no CIDR address without host bits") from None
+        raise InvalidArgumentError(
+            f"IP range '{wish.ip_range}' is no CIDR address without host bits"
+        ) from None
     if not within.subnet_of(subnet):
-        raise Invalid(f"IP range {wish.ip_range} is not inside subnet {subnet}")
+        raise InvalidArgumentError(f"IP range {wish.ip_range} is not inside subnet {subnet}")
     hosts = [a for a in (within[0], within[-1]) if _is_host(a, subnet)]
     gateway = wish.gateway or str(first_host(subnet))
     if not [a for a in hosts if str(a) != gateway]:
-        raise Invalid(f"IP range {wish.ip_range} leaves no address for tasks")
+        raise InvalidArgumentError(f"IP range {wish.ip_range} leaves no address for tasks")
 
 
 def _check_gateway(wish: SubnetSpec, subnet: IPv4Network) -> None:
@@ -135,9 +147,9 @@ def _check_gateway(wish: SubnetSpec, subnet: IPv4Network) -> None:
     try:
         gateway = IPv4Address(wish.gateway)
     except ValueError:
-        raise Invalid(f"gateway '{wish.gateway}' is no IPv4 address") from None
+        raise InvalidArgumentError(f"gateway '{wish.gateway}' is no IPv4 address") from None
     if not _is_host(gateway, subnet):
-        raise Invalid(f"gateway {wish.gateway} is no host address of subnet {subnet}")
+        raise InvalidArgumentError(f"gateway {wish.gateway} is no host address of subnet {subnet}")
 
 
 def _is_host(address: IPv4Address, subnet: IPv4Network) -> bool:
@@ -149,10 +161,10 @@ def _check_overlap(subnet: IPv4Network, snapshot: Snapshot) -> None:
         wished = network.spec.subnets[0].subnet if network.spec.subnets else ""
         other = network.subnet or wished
         if other and subnet.overlaps(IPv4Network(other)):
-            raise Conflict(f"subnet {subnet} overlaps network {network.spec.name} ({other})")
+            raise ConflictError(f"subnet {subnet} overlaps network {network.spec.name} ({other})")
     for node in snapshot.nodes.values():
         for text in {node.address, node.data_address}:
             address = parse_subnet(text)
             if address is not None and subnet.overlaps(address):
                 name = node.description.hostname
-                raise Conflict(f"subnet {subnet} contains the address of node {name} ({text})")
+                raise ConflictError(f"subnet {subnet} contains the address of node {name} ({text})")

@@ -13,7 +13,7 @@ from functools import lru_cache
 from ipaddress import ip_address, ip_network
 
 from cluster.model.container import is_container_image
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.node import Feature, Node
 from cluster.model.service import TaskSpec
 
@@ -87,7 +87,7 @@ def _parsed(texts: tuple[str, ...]) -> tuple[Constraint, ...] | None:
     """
     try:
         return parse_constraints(texts)
-    except Invalid:
+    except InvalidArgumentError:
         return None
 
 
@@ -98,11 +98,13 @@ def _parse(text: str) -> Constraint:
             continue
         key, value = left.strip(), right.strip()
         if not _KEY.fullmatch(key):
-            raise Invalid(f"constraint '{text}': key '{key}' is invalid")
+            raise InvalidArgumentError(f"constraint '{text}': key '{key}' is invalid")
         if not _VALUE.fullmatch(value):
-            raise Invalid(f"constraint '{text}': value '{value}' is invalid")
+            raise InvalidArgumentError(f"constraint '{text}': value '{value}' is invalid")
         return Constraint(key, operator == "==", value)
-    raise Invalid(f"constraint '{text}': expected one operator from {', '.join(_OPERATORS)}")
+    raise InvalidArgumentError(
+        f"constraint '{text}': expected one operator from {', '.join(_OPERATORS)}"
+    )
 
 
 def _matches(constraint: Constraint, node: Node) -> bool:

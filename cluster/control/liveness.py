@@ -53,7 +53,7 @@ PERIOD_DELIVERY_S = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class Sighting:
+class LivenessSample:
     """What the managers, taken together, hear of one node."""
 
     node: NodeId
@@ -66,12 +66,12 @@ class Sighting:
 
 
 @dataclass(frozen=True, slots=True)
-class Evidence:
+class LivenessInputs:
     """Everything that is known of the nodes' lives besides the replicated state."""
 
     started_at: float
     """When this leader began to lead, unix seconds."""
-    sightings: Mapping[NodeId, Sighting]
+    sightings: Mapping[NodeId, LivenessSample]
     dead: Collection[NodeId]
     """Nodes that gossip has declared dead."""
     unseen: Collection[NodeId] = ()
@@ -101,7 +101,7 @@ class LivenessMonitor:
         self._period_s = 0.0
         self._period_changed_at = 0.0
 
-    def decide(self, snapshot: Snapshot, evidence: Evidence, now: float) -> list[Change]:
+    def decide(self, snapshot: Snapshot, evidence: LivenessInputs, now: float) -> list[Change]:
         """Return the changes of node states and absences, and the nodes to forget.
 
         Args:
@@ -129,7 +129,7 @@ class LivenessMonitor:
                 changes.append(DeleteNode(node.id))
         return changes
 
-    def _observe(self, snapshot: Snapshot, evidence: Evidence, now: float) -> None:
+    def _observe(self, snapshot: Snapshot, evidence: LivenessInputs, now: float) -> None:
         """Record the latest heartbeats, each with the period that applies to it."""
         cluster, origin = snapshot.cluster, evidence.started_at
         period_s = cluster.spec.heartbeat_period_s if cluster else HEARTBEAT_PERIOD_S
@@ -146,7 +146,7 @@ class LivenessMonitor:
             knows_period = timers.heard_at > self._period_changed_at + PERIOD_DELIVERY_S
             timers.period_s = period_s if knows_period else max(period_s, timers.period_s)
 
-    def _state(self, node: Node, evidence: Evidence, term_s: float) -> NodeState:
+    def _state(self, node: Node, evidence: LivenessInputs, term_s: float) -> NodeState:
         timers, sighting = self._timers[node.id], evidence.sightings.get(node.id)
         grace_s = GRACE_PERIODS * timers.period_s
         is_announced = sighting is not None and sighting.is_restarting
@@ -171,7 +171,7 @@ class LivenessMonitor:
         is_down = is_confirmed_dead or term_s >= timers.heard_at + grace_s
         return NodeState.DOWN if is_down else node.state
 
-    def _enter(self, node: Node, state: NodeState, evidence: Evidence, term_s: float) -> None:
+    def _enter(self, node: Node, state: NodeState, evidence: LivenessInputs, term_s: float) -> None:
         """Start or reset the timers that belong to a state."""
         timers = self._timers[node.id]
         if state is NodeState.READY:
@@ -195,7 +195,7 @@ class LivenessMonitor:
                 return since
         return min(term_s, timers.heard_at + timers.period_s)
 
-    def _held(self, evidence: Evidence, term_s: float) -> set[NodeId]:
+    def _held(self, evidence: LivenessInputs, term_s: float) -> set[NodeId]:
         """Return the DOWN nodes whose tasks must not be replaced yet.
 
         Nodes that fail together are marked DOWN some seconds apart, so the first ones are held

@@ -24,7 +24,7 @@ from cluster.control.moves import must_leave
 from cluster.control.replacement import Replacements
 from cluster.control.restart import ENDED_BY_ITSELF
 from cluster.control.rollout import Rollout, is_updating
-from cluster.control.slot_updates import EligibleNodes, Outlook, SlotUpdates
+from cluster.control.slot_updates import EligibleNodes, SlotAction, SlotUpdates
 from cluster.control.slots import (
     Slot,
     SlotKey,
@@ -177,7 +177,7 @@ def _decide_job(
         free = len(layout.vacant)
     else:
         layout = _replicated_layout(look, service, current, updates)
-        busy = sum(updates.outlook(slot) is not Outlook.OVER for slot in layout.tended)
+        busy = sum(updates.outlook(slot) is not SlotAction.OVER for slot in layout.tended)
         free = max(0, service.spec.concurrency_max - busy)
     changes += [*layout.changes, *updates.update(layout.tended, Rollout(service, (), look.clock))]
     return changes + [updates.new_task(key) for key in layout.vacant[:free]]

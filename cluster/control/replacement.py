@@ -31,7 +31,7 @@ from cluster.control.slots import (
 )
 from cluster.model.cluster import REPLACEMENT_DELAY_S
 from cluster.model.container import MountKind, is_engine_socket
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import TaskId
 from cluster.model.labels import replacement_delay_s
 from cluster.model.node import Availability, Node, NodeState
@@ -48,7 +48,7 @@ def delay_s(snapshot: Snapshot, service: Service) -> float:
     default_s = cluster.spec.replacement_delay_s if cluster else REPLACEMENT_DELAY_S
     try:
         return replacement_delay_s(service.spec.labels, default_s)
-    except Invalid:  # stored by a release that did not validate the label
+    except InvalidArgumentError:  # stored by a release that did not validate the label
         return default_s
 
 

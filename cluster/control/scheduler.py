@@ -76,7 +76,7 @@ def decide(snapshot: Snapshot, now: float, barrier: Barrier = no_barrier) -> lis
     left: list[tuple[Task, _Equals]] = []
     candidates: dict[_Key, list[_Rank]] = {}
 
-    def choose(task: Task, equals: _Equals, restriction: Restriction | None) -> _Seat | None:
+    def choose(task: Task, equals: _Equals, restriction: Restriction | None) -> _Candidate | None:
         key = (equals, restriction, filters.exemptions(task))
         if key not in candidates:
             candidates[key] = _candidates(task, seats, restriction)
@@ -231,7 +231,7 @@ def _predecessor(task: Task, find: Callable[[TaskId], Task | None]) -> Task | No
 
 
 @dataclass(slots=True, eq=False)
-class _Seat:
+class _Candidate:
     """One node, and what it has left, in the making."""
 
     node: Node
@@ -272,7 +272,7 @@ class _Seats:
         self.nodes = snapshot.nodes
         self._tasks = snapshot.tasks.by_node
         self._since = now - FAILURES_WINDOW_S
-        self._made: dict[NodeId, _Seat] = {}
+        self._made: dict[NodeId, _Candidate] = {}
 
     def load(self, node: NodeId) -> _Load:
         """Return a node's load, with the tasks that this look has placed."""
@@ -307,12 +307,12 @@ class _Seats:
             seat.is_lent = False
             load.hold(old, old.gateway_host, task if load.active_total > count else None)
 
-    def of(self, node: NodeId) -> _Seat:
+    def of(self, node: NodeId) -> _Candidate:
         """Return a node's seat."""
         if node not in self._made:
             load = self.load(node)
             recent = [service for service, at in load.failures if at > self._since]
-            self._made[node] = _Seat(self.nodes[node], load, Counter(recent) if recent else {})
+            self._made[node] = _Candidate(self.nodes[node], load, Counter(recent) if recent else {})
         return self._made[node]
 
 
@@ -328,7 +328,7 @@ class _Filters:
         self._full = frozenset(
             node.id for node in short if Condition.DISK_PRESSURE in node.description.conditions
         )
-        self.all: tuple[tuple[Callable[[Task, _Seat], bool], str], ...] = (
+        self.all: tuple[tuple[Callable[[Task, _Candidate], bool], str], ...] = (
             (partial(_is_available, snapshot), "{nodes} not available for new tasks"),
             (_has_resources, "insufficient resources on {nodes}"),
             (_meets_constraints, "scheduling constraints not satisfied on {nodes}"),
@@ -351,10 +351,10 @@ class _Filters:
         own = slot_nodes(self._snapshot, task) | volume_nodes(self._snapshot, task)
         return self._full.intersection(own)
 
-    def _has_disk_space(self, task: Task, seat: _Seat) -> bool:
+    def _has_disk_space(self, task: Task, seat: _Candidate) -> bool:
         return seat.node.id not in self._full or seat.node.id in self.exemptions(task)
 
-    def _has_networks(self, task: Task, seat: _Seat) -> bool:
+    def _has_networks(self, task: Task, seat: _Candidate) -> bool:
         is_encrypted = {attachment.network in self._encrypted for attachment in task.attachments}
         needed = {
             Feature.ENCRYPTION if each else Feature.CLEAR_NETWORKS
@@ -363,7 +363,7 @@ class _Filters:
         return needed <= seat.node.description.features
 
 
-def _meets_constraints(task: Task, seat: _Seat) -> bool:
+def _meets_constraints(task: Task, seat: _Candidate) -> bool:
     return meets(seat.node, task.spec.placement.constraints)
 
 
@@ -372,18 +372,18 @@ def _host_ports(task: Task) -> list[tuple[str, int]]:
     return [(port.protocol, port.published_port) for port in task.host_ports or ()]
 
 
-def _has_host_ports(task: Task, seat: _Seat) -> bool:
+def _has_host_ports(task: Task, seat: _Candidate) -> bool:
     return seat.load.host_ports.isdisjoint(_host_ports(task))
 
 
-def _is_available(snapshot: Snapshot, task: Task, seat: _Seat) -> bool:
+def _is_available(snapshot: Snapshot, task: Task, seat: _Candidate) -> bool:
     node = seat.node
     if node.spec.availability is Availability.ACTIVE:
         return can_start_tasks(node)
     return takes_bound_tasks(node) and is_bound_to(snapshot, task, node)
 
 
-def _has_resources(task: Task, seat: _Seat) -> bool:
+def _has_resources(task: Task, seat: _Candidate) -> bool:
     asked, has = task.spec.reservations, seat.node.description
     return not (
         (asked.nano_cpus and asked.nano_cpus > has.nano_cpus - seat.load.nano_cpus)
@@ -391,7 +391,7 @@ def _has_resources(task: Task, seat: _Seat) -> bool:
     )
 
 
-def _has_platform(task: Task, seat: _Seat) -> bool:
+def _has_platform(task: Task, seat: _Candidate) -> bool:
     platforms, node = task.spec.placement.platforms, seat.node.description
     architecture = go_architecture(node.architecture)
     return not platforms or any(
@@ -401,20 +401,20 @@ def _has_platform(task: Task, seat: _Seat) -> bool:
     )
 
 
-def _has_feature(feature: Feature, task: Task, seat: _Seat) -> bool:
+def _has_feature(feature: Feature, task: Task, seat: _Candidate) -> bool:
     return feature in seat.node.description.features or feature not in required_features(task.spec)
 
 
-def _has_replicas_left(task: Task, seat: _Seat) -> bool:
+def _has_replicas_left(task: Task, seat: _Candidate) -> bool:
     limit = task.spec.placement.replicas_max_per_node
     return not limit or seat.load.active[task.service] < limit
 
 
-def _has_share_left(snapshot: Snapshot, task: Task, seat: _Seat) -> bool:
+def _has_share_left(snapshot: Snapshot, task: Task, seat: _Candidate) -> bool:
     return seat.load.active[task.service] < replicas_max(snapshot, task, seat.node)
 
 
-def _has_gateway_host(_: Task, seat: _Seat) -> bool:
+def _has_gateway_host(_: Task, seat: _Candidate) -> bool:
     return len(seat.load.gateway_hosts) < TASKS_PER_NODE_MAX + seat.is_lent
 
 
@@ -431,7 +431,9 @@ def _candidates(task: Task, seats: _Seats, restriction: Restriction | None) -> l
     return seats.ranked(_eligible(task, seats, restriction))
 
 
-def _choose(task: Task, candidates: list[_Rank], seats: _Seats, filters: _Filters) -> _Seat | None:
+def _choose(
+    task: Task, candidates: list[_Rank], seats: _Seats, filters: _Filters
+) -> _Candidate | None:
     """Return the best of `candidates` that `task` fits in.
 
     Those found unfit on the way leave the heap: placing only takes room away, so neither will the
@@ -461,7 +463,7 @@ def _eligible(task: Task, seats: _Seats, restriction: Restriction | None) -> Ite
     return [task.node] if task.node in seats.nodes else []
 
 
-def _preference_groups(task: Task, seats: Iterable[_Seat]) -> Counter[tuple[str, ...]]:
+def _preference_groups(task: Task, seats: Iterable[_Candidate]) -> Counter[tuple[str, ...]]:
     """Count the service's tasks in every branch of the tree that the preferences make of nodes."""
     groups: Counter[tuple[str, ...]] = Counter()
     for seat in seats if task.spec.placement.spread_over else ():
@@ -471,13 +473,13 @@ def _preference_groups(task: Task, seats: Iterable[_Seat]) -> Counter[tuple[str,
     return groups
 
 
-def _path(task: Task, seat: _Seat) -> tuple[str, ...]:
+def _path(task: Task, seat: _Candidate) -> tuple[str, ...]:
     """Return the values of the labels that `task` is spread over, on this node."""
     values = (label_of(seat.node, descriptor) for descriptor in task.spec.placement.spread_over)
     return tuple(value for value in values if value is not None)
 
 
-def _rank(task: Task, seat: _Seat, groups: Counter[tuple[str, ...]]) -> _Rank:
+def _rank(task: Task, seat: _Candidate, groups: Counter[tuple[str, ...]]) -> _Rank:
     """Return how bad this seat is for `task`; the node's id breaks ties."""
     failures = seat.failures.get(task.service, 0)
     path = _path(task, seat) if groups else ()
@@ -520,7 +522,7 @@ def _explain(
 
 
 def _no_suitable_node(
-    task: Task, seats: Iterable[_Seat], filters: _Filters, restriction: Restriction | None
+    task: Task, seats: Iterable[_Candidate], filters: _Filters, restriction: Restriction | None
 ) -> str:
     failed = [next((text for fits, text in filters.all if not fits(task, s)), "") for s in seats]
     reasons = [

@@ -67,7 +67,7 @@ RETRY_S = 5.0
 """Delay before a task that failed to take over is created again, whatever the restart policy."""
 
 
-class Outlook(Enum):
+class SlotAction(Enum):
     """What is to become of a slot."""
 
     RUNNING = auto()
@@ -143,42 +143,42 @@ class SlotUpdates:
     def update(self, slots: Sequence[Slot], rollout: Rollout) -> list[Change]:
         """Return what replaces lost and ended tasks, and those whose update or move is due."""
         changes: list[Change] = []
-        outlooks: list[tuple[Slot, Outlook]] = []
+        outlooks: list[tuple[Slot, SlotAction]] = []
         for before in slots:
             slot, stopped = self._with_one_speaker(before)
             task = slot.newest
             outlook = self.outlook(slot)
             step: list[Change] = []
-            if outlook is Outlook.REPLACE:
+            if outlook is SlotAction.REPLACE:
                 step = self._replace(slot)
-            elif outlook is Outlook.PROMOTE:
+            elif outlook is SlotAction.PROMOTE:
                 step = [SetDesiredState(task.id, TaskState.RUNNING)]
             elif not is_wanted(task) or self._places.is_lost(task):
                 step = self.stop_unless_ended(task)
             elif self._is_movable(slot) and self.moves.is_overdue(task):
-                step, outlook = self._evict(slot), Outlook.STOPPING
+                step, outlook = self._evict(slot), SlotAction.STOPPING
             changes += stopped + step
             outlooks.append((with_changes(slot, step), outlook))
         return changes + self._take_turns(outlooks, rollout)
 
     def _take_turns(
-        self, outlooks: Sequence[tuple[Slot, Outlook]], rollout: Rollout
+        self, outlooks: Sequence[tuple[Slot, SlotAction]], rollout: Rollout
     ) -> list[Change]:
         """Begin the updates that are due, then as many moves as the parallelism leaves."""
         # A restarting node can neither stop a task nor take the standby of a bound slot.
         outdated = [
             slot
             for slot, outlook in outlooks
-            if outlook is Outlook.OUTDATED and self._places.is_connected(slot.newest)
+            if outlook is SlotAction.OUTDATED and self._places.is_connected(slot.newest)
         ]
         outdated.sort(key=lambda slot: not self.moves.should_move(slot.newest))
-        current = [slot for slot, outlook in outlooks if outlook is not Outlook.OUTDATED]
+        current = [slot for slot, outlook in outlooks if outlook is not SlotAction.OUTDATED]
         updated = rollout.next_slots(outdated, current)
         waiting: list[Slot] = []
         others: list[Slot] = []
         for slot, outlook in outlooks:
-            awaits_update = outlook is Outlook.OUTDATED and is_updating(self._service)
-            if outlook is not Outlook.OVER and not awaits_update:
+            awaits_update = outlook is SlotAction.OUTDATED and is_updating(self._service)
+            if outlook is not SlotAction.OVER and not awaits_update:
                 (waiting if self._is_movable(slot) else others).append(slot)
         moved = self.moves.next_slots(waiting, others, len(updated))
         return [change for slot in updated for change in self._take(slot)] + [
@@ -194,7 +194,7 @@ class SlotUpdates:
         is_settled = is_live(task) and not is_standby and slot.predecessor is None
         return is_settled and self._places.is_reachable(task)
 
-    def outlook(self, slot: Slot) -> Outlook:
+    def outlook(self, slot: Slot) -> SlotAction:
         """Return what is to become of `slot`."""
         task = slot.newest
         if slot.predecessor is not None:
@@ -205,33 +205,35 @@ class SlotUpdates:
         if not is_over(task) and not self._places.is_lost(task):
             if is_old and is_wanted(task):
                 is_placed = task.status.state >= TaskState.ASSIGNED
-                return Outlook.OUTDATED if is_placed else Outlook.REPLACE
+                return SlotAction.OUTDATED if is_placed else SlotAction.REPLACE
             return _under_way(task)
-        return Outlook.REPLACE if is_old else self._after_end(slot)
+        return SlotAction.REPLACE if is_old else self._after_end(slot)
 
-    def _beside_predecessor(self, slot: Slot) -> Outlook:
+    def _beside_predecessor(self, slot: Slot) -> SlotAction:
         """Return what becomes of a new task while the old one is still wanted."""
         task = slot.newest
         if task.status.state not in ENDED_BY_ITSELF:
-            return Outlook.STARTING if self._can_take_over(task) else Outlook.REPLACE
+            return SlotAction.STARTING if self._can_take_over(task) else SlotAction.REPLACE
         if task.is_update and not is_updating(self._service):  # the failure was tolerated
             return self._after_end(slot)
         retry_at = by_our_clock(task, task.status.timestamp, self._clock.now) + RETRY_S
-        return Outlook.REPLACE if self._clock.is_past(retry_at) else Outlook.DELAYED
+        return SlotAction.REPLACE if self._clock.is_past(retry_at) else SlotAction.DELAYED
 
-    def _after_predecessor(self, slot: Slot) -> Outlook:
+    def _after_predecessor(self, slot: Slot) -> SlotAction:
         """Return what becomes of a standby whose predecessor has ended or was told to stop."""
         task = slot.newest
         old = next((it for it in slot.tasks if it.id == task.standby_for), None)
         if old is not None and may_be_running(old) and not self._places.is_lost(old):
-            return Outlook.STOPPING
+            return SlotAction.STOPPING
         if self._is_at_most_one(task.spec) and is_slot_in_use(self._snapshot, task):
-            return Outlook.REPLACE  # with a task that the scheduler holds back, and that says why
+            return (
+                SlotAction.REPLACE
+            )  # with a task that the scheduler holds back, and that says why
         lacks_addresses = bool(task.spec.networks) and not task.attachments  # see `allocator`
         is_old = not self._is_paused and is_outdated(self._service, task)
         may_stay = is_live(task) and not (self._places.is_lost(task) or self.moves.is_overdue(task))
         is_usable = may_stay and not lacks_addresses and not is_old
-        return Outlook.PROMOTE if is_usable else Outlook.REPLACE
+        return SlotAction.PROMOTE if is_usable else SlotAction.REPLACE
 
     def _can_take_over(self, task: Task) -> bool:
         return is_live(task) and not self._places.is_lost(task) and not self.moves.should_move(task)
@@ -239,21 +241,21 @@ class SlotUpdates:
     def _is_at_most_one(self, *specs: TaskSpec) -> bool:
         return any(is_at_most_one(spec, self._service.spec.labels) for spec in specs)
 
-    def _after_end(self, slot: Slot) -> Outlook:
+    def _after_end(self, slot: Slot) -> SlotAction:
         """Return what becomes of a slot whose newest task ended, or is lost."""
         task, policy = slot.newest, self._service.spec.task.restart
         if self._service.spec.mode is ServiceMode.GLOBAL and not is_wanted(task):
-            return Outlook.REPLACE  # its node is eligible again
+            return SlotAction.REPLACE  # its node is eligible again
         # A job that must not restart may be unsafe to repeat, even after a reboot.
         is_resumed = is_interruption(task.status) and not self._service.spec.mode.is_job
         if policy.condition is RestartCondition.NONE and not is_resumed:
-            return Outlook.OVER
+            return SlotAction.OVER
         if not is_wanted(task) or task.status.state not in ENDED_BY_ITSELF:
-            return Outlook.REPLACE
+            return SlotAction.REPLACE
         due_at = restart_at(policy, slot, self._clock.now)
         if due_at is None:
-            return Outlook.OVER
-        return Outlook.REPLACE if self._clock.is_past(due_at) else Outlook.DELAYED
+            return SlotAction.OVER
+        return SlotAction.REPLACE if self._clock.is_past(due_at) else SlotAction.DELAYED
 
     def new_task(
         self, key: SlotKey, *, before: Task | None = None, is_update: bool = False
@@ -397,8 +399,8 @@ class SlotUpdates:
         return PutTask(replace(new, desired_state=TaskState.READY, standby_for=old.id))
 
 
-def _under_way(task: Task) -> Outlook:
+def _under_way(task: Task) -> SlotAction:
     """Return what a task means that has not ended."""
     if not is_wanted(task):
-        return Outlook.STOPPING
-    return Outlook.RUNNING if is_serving(task) else Outlook.STARTING
+        return SlotAction.STOPPING
+    return SlotAction.RUNNING if is_serving(task) else SlotAction.STARTING

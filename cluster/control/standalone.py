@@ -15,7 +15,13 @@ from dataclasses import dataclass, fields, replace
 from typing import assert_never
 
 from cluster.control.slots import stop
-from cluster.model.errors import Conflict, FailedPrecondition, Forbidden, Invalid, NotFound
+from cluster.model.errors import (
+    ConflictError,
+    FailedPreconditionError,
+    ForbiddenError,
+    InvalidArgumentError,
+    NotFoundError,
+)
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId, is_id, is_same_name
 from cluster.model.meta import Meta
 from cluster.model.network import Network
@@ -79,7 +85,7 @@ def decide(snapshot: Snapshot, node: NodeId, request: ContainerRequest, now: flo
 def _own(snapshot: Snapshot, node: NodeId, task_id: TaskId) -> Task:
     task = snapshot.tasks.get(task_id)
     if task is None or task.node != node or not is_standalone(task):
-        raise NotFound(f"No such container: {container_id(task_id)}")
+        raise NotFoundError(f"No such container: {container_id(task_id)}")
     return task
 
 
@@ -90,28 +96,28 @@ def _made(snapshot: Snapshot, node: NodeId, request: MakeContainer, now: float) 
         snapshot.networks, snapshot.files,
     )  # fmt: skip
     if not is_id(request.id) or any(request.id in table for table in tables):
-        raise Invalid(f"{request.id!r} is no new id")
+        raise InvalidArgumentError(f"{request.id!r} is no new id")
     own = [t for t in snapshot.tasks.values() if t.node == node and is_standalone(t)]
     if len(own) >= CONTAINERS_MAX:
-        raise FailedPrecondition(
+        raise FailedPreconditionError(
             f"this node has {CONTAINERS_MAX} containers: remove some (`docker container prune`)"
         )
     for task in own:
         if is_same_name(task.service_name, request.name):
-            raise Conflict(
+            raise ConflictError(
                 f'Conflict. The container name "/{request.name}" is already in use by container '
                 f'"{container_id(task.id)}". You have to remove (or rename) that container to be '
                 "able to reuse that name."
             )
     for mount in request.spec.mounts:
         if node in locked_nodes(snapshot, mount.source):
-            raise Conflict(f"volume {mount.source} is being moved")
+            raise ConflictError(f"volume {mount.source} is being moved")
     default = TaskSpec(request.spec.image)
     for field in fields(TaskSpec):
         if field.name in _REFUSED and getattr(request.spec, field.name) != getattr(
             default, field.name
         ):
-            raise Invalid(f"a container has no {field.name}: services have")
+            raise InvalidArgumentError(f"a container has no {field.name}: services have")
     return Task(
         id=request.id,
         service=ServiceId(request.id),
@@ -132,12 +138,12 @@ def _attachments(
     for wish in wishes:
         network = _find_network(snapshot, str(wish.target))
         if not network.spec.attachable:
-            raise Forbidden(
+            raise ForbiddenError(
                 f"Could not attach to network {wish.target}: rpc error: code = PermissionDenied "
                 f"desc = network {wish.target} not manually attachable"
             )
         if network.id in attached:
-            raise Invalid(f"network {network.spec.name} is specified multiple times")
+            raise InvalidArgumentError(f"network {network.spec.name} is specified multiple times")
         attached.add(network.id)
         yield replace(wish, target=network.id)
 
@@ -146,4 +152,4 @@ def _find_network(snapshot: Snapshot, text: str) -> Network:
     for network in snapshot.networks.values():
         if text in (network.id, network.spec.name):
             return network
-    raise NotFound(f"network {text} not found")
+    raise NotFoundError(f"network {text} not found")

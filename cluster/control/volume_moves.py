@@ -14,7 +14,7 @@ from cluster.control import scheduler
 from cluster.control.clock import Clock
 from cluster.control.slot_updates import EligibleNodes, SlotUpdates
 from cluster.control.slots import is_live, slot_key, slots_of, stop
-from cluster.model.errors import Conflict
+from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.node import node_name
 from cluster.model.task import Task, TaskState, is_standalone, slot_name
@@ -97,11 +97,13 @@ def check_move(snapshot: Snapshot, move: VolumeMove, now: float) -> None:
         Conflict: With the reason and its remedy.
     """
     for task in filter(is_standalone, running_users(snapshot, move)):
-        raise Conflict(f"container {task.service_name} is using it. Remove the container first")
+        raise ConflictError(
+            f"container {task.service_name} is using it. Remove the container first"
+        )
     for volume in move.volumes:
         for binding in bindings_of(snapshot, volume):
             if binding.node == move.target:
-                raise Conflict(
+                raise ConflictError(
                     f"{binding.owner} is bound to a volume {volume} on node {move.target_name}. "
                     "Choose another node, or see `hivewire volume release`"
                 )
@@ -109,13 +111,13 @@ def check_move(snapshot: Snapshot, move: VolumeMove, now: float) -> None:
     users = [it for it in tasks if not mounted_volumes(it).isdisjoint(move.volumes)]
     for task in users:
         if not task.slot:
-            raise Conflict(
+            raise ConflictError(
                 f"global service {task.service_name} uses it on node "
                 f"{node_name(snapshot.nodes[move.source])}. Remove that service first"
             )
     if misfit := scheduler.first_misfit(snapshot, users, move.target, now):
         task, reason = misfit
-        raise Conflict(
+        raise ConflictError(
             f"{slot_name(task)} cannot run there: {reason}. Update the service or the node first"
         )
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from cluster.model.errors import Conflict
+from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId
 from cluster.model.node import node_name
 from cluster.state.changes import Change, ForgetStaleCopy
@@ -38,7 +38,7 @@ def decide_removal(
     """
     name = removal.volume
     if node in locked_nodes(snapshot, name):
-        raise Conflict(f"remove {name}: volume is in use - it is being moved")
+        raise ConflictError(f"remove {name}: volume is in use - it is being moved")
     owners = {it.service for it in bindings_of(snapshot, name) if it.node == node}
     users = sorted(
         service.spec.name
@@ -46,7 +46,7 @@ def decide_removal(
         if service.spec.name in owners or any(it.source == name for it in service.spec.task.mounts)
     )
     if users:
-        raise Conflict(
+        raise ConflictError(
             f"remove {name}: volume is in use - it holds the data of service {', '.join(users)}. "
             "Remove the service, or scale it to 0 and run "
             f"`hivewire volume release --node {node_name(snapshot.nodes[node])} {name}`"

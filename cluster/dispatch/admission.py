@@ -13,13 +13,18 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from ipaddress import IPv4Network
 from random import Random
 
-from cluster.ca.authority import Authority, authority_of, node_id_of_request_untrusted
+from cluster.ca.authority import CertificateAuthority, authority_of, node_id_of_request_untrusted
 from cluster.ca.certificates import PeerIdentity
 from cluster.dispatch.assignments import cluster_info, managers_in
 from cluster.dispatch.messages import Registration
 from cluster.dispatch.requests import JoinRequest, JoinResponse
 from cluster.model.cluster import Cluster
-from cluster.model.errors import Conflict, FailedPrecondition, Forbidden, Unavailable
+from cluster.model.errors import (
+    ConflictError,
+    FailedPreconditionError,
+    ForbiddenError,
+    UnavailableError,
+)
 from cluster.model.ids import NodeId
 from cluster.model.meta import Meta
 from cluster.model.node import Feature, Node, NodeSpec, Role
@@ -64,7 +69,7 @@ def new_node(
     taken = {n.index for n in snapshot.nodes.values()}
     free = [i for i in range(1, INDEX_MAX + 1) if i not in taken][:INDEX_SPREAD]
     if not free:
-        raise FailedPrecondition(f"the cluster is full: it has {INDEX_MAX} nodes")
+        raise FailedPreconditionError(f"the cluster is full: it has {INDEX_MAX} nodes")
     registration = request.registration
     address = registration.address or seen_address
     return Node(
@@ -89,7 +94,7 @@ def check_networks(pool: str, in_use: Iterable[str]) -> None:
         FailedPrecondition: it uses a part of the pool itself.
     """
     if other := clash(IPv4Network(pool), map(IPv4Network, in_use)):
-        raise FailedPrecondition(
+        raise FailedPreconditionError(
             f"this machine uses {other} itself, a part of the cluster's gateway pool {pool}: "
             "make the cluster with a range that none of its machines uses, by `hivewire swarm init "
             f"--gateway-addr-pool`, a /{GATEWAY_POOL_PREFIX_LENGTH}"
@@ -106,7 +111,7 @@ def check_ingress(snapshot: Snapshot, features: Collection[Feature]) -> None:
     if Feature.CLEAR_NETWORKS not in features and any(
         spec.ingress and not spec.is_encrypted for spec in networks
     ):
-        raise FailedPrecondition(
+        raise FailedPreconditionError(
             "this node runs without root, or behind address translation, and so can be in "
             "encrypted networks only: make the cluster with `hivewire swarm init --encrypt`"
         )
@@ -155,7 +160,7 @@ class Admission:
         self._joins = TokenBuckets(rate=JOINS_PER_ADDRESS_S, most=JOINS_PER_ADDRESS)
         """By address."""
 
-    def authority(self) -> Authority:
+    def authority(self) -> CertificateAuthority:
         """Return the cluster's certificate authority.
 
         Raises:
@@ -208,7 +213,7 @@ class Admission:
         """
         node = self.member(identity)
         if node.spec.role is Role.WORKER and self._has_vote(node.id):
-            raise Unavailable(f"the vote of node {node.id} is being taken back, try again")
+            raise UnavailableError(f"the vote of node {node.id} is being taken back, try again")
         return self.authority().issue_untrusted(
             csr, node=node.id, role=node.spec.role, now=self._clock()
         )
@@ -217,7 +222,7 @@ class Admission:
         """Raise Forbidden if a certificate expired too long ago to be renewed."""
         expired_s = self._clock() - identity.not_after
         if expired_s > self._cluster().spec.renewal_grace_s:
-            raise Forbidden(
+            raise ForbiddenError(
                 f"the certificate of node {identity.node} expired {expired_s / 3600:.1f} hours "
                 "ago: allow that by `hivewire swarm update --cert-renewal-grace`, or let the node "
                 "`hivewire swarm leave --force` and join again"
@@ -236,8 +241,8 @@ class Admission:
         if node is None:
             removed = snapshot.removed.get(identity.node)
             if removed is not None:
-                raise Forbidden(removed.refusal)
-            raise Forbidden(f"node {identity.node} is not a member of this cluster (any more)")
+                raise ForbiddenError(removed.refusal)
+            raise ForbiddenError(f"node {identity.node} is not a member of this cluster (any more)")
         return node
 
     def manager(self, identity: PeerIdentity) -> Node:
@@ -249,13 +254,13 @@ class Admission:
         """
         node = self.member(identity)
         if identity.role is not Role.MANAGER or node.spec.role is not Role.MANAGER:
-            raise Forbidden(f"node {identity.node} is not a manager")
+            raise ForbiddenError(f"node {identity.node} is not a manager")
         return node
 
     def _cluster(self) -> Cluster:
         cluster = self._replica.snapshot().cluster
         if cluster is None:
-            raise Unavailable("this manager has not caught up with the others yet, try again")
+            raise UnavailableError("this manager has not caught up with the others yet, try again")
         return cluster
 
     async def _put(
@@ -266,10 +271,10 @@ class Admission:
             known = snapshot.nodes.get(node_id)
             if known is not None:
                 if known.spec.role is not role:
-                    raise Conflict(f"node {node_id} has joined already, as {known.spec.role}")
+                    raise ConflictError(f"node {node_id} has joined already, as {known.spec.role}")
                 return known
             if not attempt and not self._joins.take(seen_address, now=self._clock()):
-                raise Unavailable(
+                raise UnavailableError(
                     f"too many nodes have joined from {seen_address}, try again in a minute"
                 )
             node = new_node(
@@ -284,12 +289,12 @@ class Admission:
             check_manager_release(snapshot, node)
             try:
                 await self._propose([PutNode(node, expect=ABSENT)])
-            except Conflict as error:
+            except ConflictError as error:
                 logger.debug("join conflicts: attempt=%d error=%s", attempt, error)
                 continue
             await self._until_seen(node_id)
             return node
-        raise Unavailable("many nodes are joining at this moment, try again")
+        raise UnavailableError("many nodes are joining at this moment, try again")
 
     async def _until_seen(self, node_id: NodeId) -> None:
         """Wait until this manager knows the node: it will come here first with its certificate."""

@@ -45,7 +45,7 @@ class CloseCode(IntEnum):
     """This manager's state is older than what the node has."""
 
 
-class ChannelClosed(Exception):
+class ChannelClosedError(Exception):
     """The peer, or the network, has ended the stream."""
 
     def __init__(self, code: int | None, reason: str) -> None:
@@ -88,7 +88,7 @@ class WebSocketChannel:
         try:
             await self._websocket.send_bytes(data)
         except (OSError, aiohttp.ClientError, RuntimeError) as error:
-            raise ChannelClosed(self._websocket.close_code, str(error)) from error
+            raise ChannelClosedError(self._websocket.close_code, str(error)) from error
 
     async def receive(self) -> bytes:
         """See `Channel`."""
@@ -100,7 +100,7 @@ class WebSocketChannel:
             reason = "a text message"
         elif message.type is aiohttp.WSMsgType.ERROR:
             reason = str(self._websocket.exception())
-        raise ChannelClosed(self._websocket.close_code, reason)
+        raise ChannelClosedError(self._websocket.close_code, reason)
 
     async def close(self, code: CloseCode, reason: str) -> None:
         """See `Channel`."""

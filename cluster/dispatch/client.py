@@ -22,7 +22,12 @@ from typing import Protocol
 from cluster.aio.task_group import TaskGroup
 from cluster.dispatch.assignments import managers_in
 from cluster.dispatch.channel import Channel, CloseCode
-from cluster.dispatch.client_session import Conversation, SessionLost, SessionTiming, SessionUser
+from cluster.dispatch.client_session import (
+    ClientSession,
+    SessionLostError,
+    SessionTiming,
+    SessionUser,
+)
 from cluster.dispatch.connections import NODE_DIAL_BACKS_MAX
 from cluster.dispatch.inbox import AssignmentInbox
 from cluster.dispatch.messages import DialBack, LogRecord, ManagerAddress, Registration
@@ -132,7 +137,7 @@ class SessionClient:
         """Set when a manager says, over an established session, that this node was removed."""
         self._manager: NodeId | None = None
         self._channel: Channel | None = None
-        self._conversation: Conversation | None = None
+        self._conversation: ClientSession | None = None
         self._is_hanging_up = False
         """The end of the session is this node's wish, not a failure."""
         self._sessions = self._failures = 0
@@ -241,11 +246,11 @@ class SessionClient:
                 await self._restarting.wait()
         return _Round(number=last.number + 1)
 
-    async def _session(self, manager: ManagerAddress) -> SessionLost:
+    async def _session(self, manager: ManagerAddress) -> SessionLostError:
         try:
             channel = await self._connect(manager)
         except ClusterError as error:
-            lost = SessionLost(str(error))
+            lost = SessionLostError(str(error))
         else:
             self._manager, self._channel = manager.node, channel
             self._sessions += 1
@@ -262,7 +267,7 @@ class SessionClient:
         self._last_error = str(lost)
         return lost
 
-    async def _converse(self, channel: Channel) -> SessionLost:
+    async def _converse(self, channel: Channel) -> SessionLostError:
         user = SessionUser(
             inbox=self._inbox,
             outbox=self._outbox,
@@ -273,7 +278,7 @@ class SessionClient:
             dial_back=self._take_ticket,
             restarting=self._restarting,
         )
-        self._conversation = Conversation(channel, user, self._timing.session, self._rng)
+        self._conversation = ClientSession(channel, user, self._timing.session, self._rng)
         return await self._conversation.hold()
 
     def _take_ticket(self, request: DialBack) -> None:

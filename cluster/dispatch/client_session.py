@@ -15,9 +15,9 @@ from random import Random
 from typing import assert_never
 
 from cluster.aio.task_group import TaskGroup
-from cluster.dispatch.channel import Channel, ChannelClosed, CloseCode, first_of
+from cluster.dispatch.channel import Channel, ChannelClosedError, CloseCode, first_of
 from cluster.dispatch.cluster_info import patch
-from cluster.dispatch.inbox import AssignmentInbox, OutOfStep
+from cluster.dispatch.inbox import AssignmentInbox, SequenceError
 from cluster.dispatch.log_sender import LogSender, ReadLog
 from cluster.dispatch.messages import (
     AssignmentDiff,
@@ -30,7 +30,7 @@ from cluster.dispatch.messages import (
     LogCredit,
     LogRequest,
     LogStop,
-    MalformedMessage,
+    MalformedMessageError,
     ManagerMessage,
     NodeMessage,
     Registration,
@@ -59,7 +59,7 @@ class SessionTiming:
     """From a heartbeat to its answer, or to anything else from the manager."""
 
 
-class SessionLost(Exception):
+class SessionLostError(Exception):
     """The session is over."""
 
     def __init__(self, reason: str, code: int | None = None) -> None:
@@ -83,7 +83,7 @@ class SessionUser:
     """Set when the daemon is about to stop."""
 
 
-class Conversation:
+class ClientSession:
     """One session over an open channel."""
 
     def __init__(
@@ -102,9 +102,9 @@ class Conversation:
         self._conditions = user.registration.description.conditions
         self._acks: asyncio.Queue[int] = asyncio.Queue()
 
-    async def hold(self) -> SessionLost:
+    async def hold(self) -> SessionLostError:
         """Speak until the session ends, close the channel, and return why."""
-        lost = SessionLost("ended")
+        lost = SessionLostError("ended")
         try:
             await self._greet()
             async with TaskGroup() as group:
@@ -112,9 +112,9 @@ class Conversation:
                 group.create_task(self._beat())
                 group.create_task(self._announce_restart())
                 group.create_task(self._tell_statuses())
-        except* ChannelClosed as errors:
+        except* ChannelClosedError as errors:
             lost = _lost(errors)
-        except* (SessionLost, OutOfStep, MalformedMessage, TimeoutError) as errors:
+        except* (SessionLostError, SequenceError, MalformedMessageError, TimeoutError) as errors:
             lost = _lost(errors)
         finally:
             await self._channel.close(CloseCode.NORMAL, "")
@@ -134,7 +134,7 @@ class Conversation:
         async with asyncio.timeout(self._timing.welcome_s):
             welcome = decode_from_manager_untrusted(await self._channel.receive())
         if not isinstance(welcome, Welcome):
-            raise MalformedMessage("the first message is no welcome")
+            raise MalformedMessageError("the first message is no welcome")
         self._period_s = welcome.heartbeat_period_s
 
     async def _listen(self, group: TaskGroup) -> None:
@@ -162,13 +162,13 @@ class Conversation:
             case HeartbeatAck():
                 pass  # hearing it was all
             case Welcome():
-                raise MalformedMessage("a second welcome")
+                raise MalformedMessageError("a second welcome")
             case _:
                 assert_never(message)
 
     def _patched(self, difference: ClusterInfoDiff) -> ClusterInfo:
         if self._info is None:
-            raise MalformedMessage("a difference before the cluster's facts")
+            raise MalformedMessageError("a difference before the cluster's facts")
         return patch(self._info, difference)
 
     def _inform(self, info: ClusterInfo) -> None:
@@ -186,7 +186,9 @@ class Conversation:
             if asked_at is not None and self._heard_at >= asked_at:
                 asked_at = None
             if asked_at is not None and now >= asked_at + self._timing.ack_s:
-                raise SessionLost(f"no answer to a heartbeat in {self._timing.ack_s:g} seconds")
+                raise SessionLostError(
+                    f"no answer to a heartbeat in {self._timing.ack_s:g} seconds"
+                )
             if now >= next_beat_at or self._beat_now.is_set():
                 self._beat_now.clear()
                 number += 1
@@ -221,13 +223,13 @@ class Conversation:
         await self._channel.send(encode(message))
 
 
-def _lost(errors: BaseExceptionGroup[BaseException]) -> SessionLost:
+def _lost(errors: BaseExceptionGroup[BaseException]) -> SessionLostError:
     match first_of(errors):
-        case SessionLost() as lost:
+        case SessionLostError() as lost:
             return lost
-        case ChannelClosed() as closed:
-            return SessionLost(str(closed), closed.code)
+        case ChannelClosedError() as closed:
+            return SessionLostError(str(closed), closed.code)
         case TimeoutError():
-            return SessionLost("the manager did not answer in time")
+            return SessionLostError("the manager did not answer in time")
         case error:
-            return SessionLost(str(error))
+            return SessionLostError(str(error))

@@ -60,7 +60,7 @@ class PortLimits:
         return 3 * self.handshakes + self.strangers + self.workers + self.managers + self.raft
 
 
-class Places:
+class ConnectionSlots:
     """All places at the port."""
 
     def __init__(

@@ -31,10 +31,10 @@ from cluster.ca.tls import identity_of
 from cluster.control.standalone import MakeContainer, decide
 from cluster.control.volume_removal import VolumeRemoval, decide_removal
 from cluster.dispatch.admission import Admission
-from cluster.dispatch.channel import CLOSE_S, ChannelClosed, CloseCode, WebSocketChannel
+from cluster.dispatch.channel import CLOSE_S, ChannelClosedError, CloseCode, WebSocketChannel
 from cluster.dispatch.messages import (
     NODE_MESSAGE_BYTES_MAX,
-    MalformedMessage,
+    MalformedMessageError,
     ManagerAddress,
 )
 from cluster.dispatch.requests import (
@@ -58,13 +58,13 @@ from cluster.dispatch.requests import (
     ContainerCall,
     ErrorBody,
     JoinRequest,
+    LivenessReport,
     LogPage,
     LogQuery,
     RaftJoinRequest,
     RaftJoinResponse,
     RenewRequest,
     RenewResponse,
-    SightingReport,
     decode_untrusted,
     encode_body,
 )
@@ -72,7 +72,7 @@ from cluster.dispatch.reverse_tunnel import DialBacks
 from cluster.dispatch.server import SessionServer
 from cluster.dispatch.splice import MESSAGE_BYTES_MAX, splice
 from cluster.model.container import is_engine_socket
-from cluster.model.errors import ClusterError, Forbidden, Unavailable
+from cluster.model.errors import ClusterError, ForbiddenError, UnavailableError, error_code
 from cluster.model.ids import ClusterId, NodeId
 from cluster.model.task import TaskState, is_ended, is_standalone
 from cluster.model.text import loggable
@@ -105,7 +105,7 @@ ReadBarrier = Callable[[], Awaitable[object]]
 
 
 @dataclass(frozen=True, slots=True)
-class Endpoints:
+class Handlers:
     """The handlers, and what they need."""
 
     cluster: ClusterId
@@ -178,7 +178,7 @@ class Endpoints:
         body = await _body(request, ContainerCall, REQUEST_BYTES_MAX)
         wanted = body.make or body.start or body.remove
         if wanted is None:
-            raise MalformedMessage("a call about no container")
+            raise MalformedMessageError("a call about no container")
         budget = self.sessions.write_budget
         await budget.spend(identity.node, len(encode_body(body)))
         # Concurrent creations would all pass the checks of the container limit and of names.
@@ -228,7 +228,7 @@ class Endpoints:
             Unavailable: that cannot be known now.
         """
         if not self.has_caught_up():
-            raise Unavailable("this manager has not caught up with the others yet, try again")
+            raise UnavailableError("this manager has not caught up with the others yet, try again")
         if identity.node in self.replica.snapshot().nodes:
             return False
         await self.read_barrier()
@@ -243,7 +243,7 @@ class Endpoints:
         if request.path.startswith(f"{API_PATH}/"):
             node = self._identity(request).node
             if not self._has_engine_socket(node):
-                raise Forbidden(f"no task of node {node} mounts the engine's socket")
+                raise ForbiddenError(f"no task of node {node} mounts the engine's socket")
         return await handler(request)
 
     def _has_engine_socket(self, node: NodeId) -> bool:
@@ -267,7 +267,7 @@ class Endpoints:
     async def _sightings(self, request: web.Request) -> web.Response:
         identity = self._identity(request)
         self.admission.manager(identity)
-        report = await _body(request, SightingReport, REPORT_BYTES_MAX)
+        report = await _body(request, LivenessReport, REPORT_BYTES_MAX)
         self.sessions.receive_sightings(identity.node, report)
         return web.Response(status=HTTPStatus.NO_CONTENT)
 
@@ -289,9 +289,9 @@ class Endpoints:
             async with asyncio.timeout(BODY_S):
                 query = decode_untrusted(await channel.receive(), LogQuery)
             await self._send_logs(channel, query)
-        except (ChannelClosed, TimeoutError):
+        except (ChannelClosedError, TimeoutError):
             pass
-        except MalformedMessage as error:
+        except MalformedMessageError as error:
             await channel.close(CloseCode.MALFORMED, str(error))
         return socket
 
@@ -323,9 +323,9 @@ class Endpoints:
                 max_expired_s=max_expired_s,
             )
         except CertificateError as error:
-            raise Forbidden(str(error)) from error
+            raise ForbiddenError(str(error)) from error
         if identity is None:
-            raise Forbidden("a certificate of this cluster is needed: join it first")
+            raise ForbiddenError("a certificate of this cluster is needed: join it first")
         return identity
 
 
@@ -346,13 +346,13 @@ async def _upgrade(request: web.Request, message_bytes_max: int) -> web.WebSocke
 
 
 async def _until_closed(work: Awaitable[object]) -> None:
-    with suppress(ChannelClosed, Unavailable):
+    with suppress(ChannelClosedError, UnavailableError):
         await work
 
 
 async def _body(request: web.Request, kind: type[_B], bytes_max: int) -> _B:
     if request.content_length is None or request.content_length > bytes_max:
-        raise MalformedMessage(f"a request's body may have at most {bytes_max} bytes")
+        raise MalformedMessageError(f"a request's body may have at most {bytes_max} bytes")
     async with asyncio.timeout(BODY_S):
         return decode_untrusted(await request.read(), kind)
 
@@ -377,12 +377,12 @@ async def _errors_as_bodies(request: web.Request, handler: Handler) -> web.Strea
         return await handler(request)
     except ClusterError as error:
         refuse(loggable(request.path), remote_address(request), loggable(error))
-        kind = type(error).__name__
+        kind = error_code(error)
         response = _error(_STATUS.get(kind, HTTPStatus.INTERNAL_SERVER_ERROR), kind, str(error))
-        if isinstance(error, Forbidden):
+        if isinstance(error, ForbiddenError):
             response.force_close()  # only a new connection shows a renewed certificate
         return response
-    except MalformedMessage as error:
+    except MalformedMessageError as error:
         refuse(loggable(request.path), remote_address(request), loggable(error))
         return _error(HTTPStatus.BAD_REQUEST, "Invalid", f"malformed request: {error}")
     except TimeoutError:

@@ -19,9 +19,9 @@ from urllib.parse import unquote
 import aiohttp
 from yarl import URL
 
-from cluster.ca.tls import PeerRefused
+from cluster.ca.tls import PeerRejectedError
 from cluster.dispatch.channel import WebSocketChannel, notice_dead_peer
-from cluster.dispatch.messages import MalformedMessage
+from cluster.dispatch.messages import MalformedMessageError
 from cluster.dispatch.requests import (
     CONTENT_TYPE,
     ERROR_HEADER,
@@ -31,7 +31,7 @@ from cluster.dispatch.requests import (
     decode_untrusted,
     encode_body,
 )
-from cluster.model.errors import ERRORS, Invalid, Unavailable
+from cluster.model.errors import ERRORS, InvalidArgumentError, UnavailableError
 
 HttpSession = aiohttp.ClientSession
 """A client of managers, from `http_session`; only this module knows what it is."""
@@ -46,7 +46,7 @@ _OUTSIDE_ITS_TIMES = (9, 10)
 _T = TypeVar("_T")
 
 
-class NotThatManager(Unavailable):
+class PeerIdentityError(UnavailableError):
     """Someone else answered than the manager that was called."""
 
 
@@ -119,7 +119,7 @@ async def ask_time(
             try:  # every answer has it, also that there is no such page
                 return parsedate_to_datetime(response.headers["Date"]).timestamp()
             except (LookupError, ValueError) as error:
-                raise Unavailable(f"{address} does not tell its time") from error
+                raise UnavailableError(f"{address} does not tell its time") from error
 
     return await _explained(exchange(), address, node)
 
@@ -168,7 +168,7 @@ async def _pieces(response: aiohttp.ClientResponse, address: str) -> AsyncIterat
         async for piece in response.content.iter_any():
             yield piece
     except (aiohttp.ClientError, OSError) as error:
-        raise Unavailable(f"{address} closed the connection: {error}") from error
+        raise UnavailableError(f"{address} closed the connection: {error}") from error
 
 
 async def connect(
@@ -203,7 +203,7 @@ async def connect(
         header = "" if error.headers is None else error.headers.get(ERROR_HEADER, "")
         kind, _, message = header.partition(" ")
         if kind not in ERRORS:
-            raise Unavailable(f"{address} answered with status {error.status}") from error
+            raise UnavailableError(f"{address} answered with status {error.status}") from error
         raise ERRORS[kind](unquote(message)) from error
 
 
@@ -212,16 +212,18 @@ async def _read(response: aiohttp.ClientResponse) -> bytes:
     async for piece in response.content.iter_any():
         answer += piece
         if len(answer) > RESPONSE_BYTES_MAX:
-            raise Invalid(f"{response.url.host} answered with more than {RESPONSE_BYTES_MAX} bytes")
+            raise InvalidArgumentError(
+                f"{response.url.host} answered with more than {RESPONSE_BYTES_MAX} bytes"
+            )
     return bytes(answer)
 
 
 def _error_untrusted(answer: bytes, status: int, address: str) -> Exception:
     try:
         body = decode_untrusted(answer, ErrorBody)
-    except MalformedMessage:
-        return Unavailable(f"{address} answered with status {status}")
-    return ERRORS.get(body.kind, Unavailable)(body.message)
+    except MalformedMessageError:
+        return UnavailableError(f"{address} answered with status {status}")
+    return ERRORS.get(body.kind, UnavailableError)(body.message)
 
 
 async def _explained(work: Awaitable[_T], address: str, node: str) -> _T:
@@ -234,29 +236,31 @@ async def _explained(work: Awaitable[_T], address: str, node: str) -> _T:
         raise _explanation(error, whom) from error
 
 
-def _explanation(error: BaseException, whom: str) -> Unavailable:
+def _explanation(error: BaseException, whom: str) -> UnavailableError:
     """Return what to tell of a failure below HTTP."""
     cause = _tls_error(error)
-    if isinstance(cause, PeerRefused):
-        return NotThatManager(f"{whom} is not who was called: {cause.args[0]}")
+    if isinstance(cause, PeerRejectedError):
+        return PeerIdentityError(f"{whom} is not who was called: {cause.args[0]}")
     if isinstance(cause, ssl.SSLCertVerificationError):
         reason = cause.verify_message or cause.reason
         if cause.verify_code in _OUTSIDE_ITS_TIMES:
             reason += "; is a clock wrong, there or here?"
-        return NotThatManager(f"{whom} is not who was called: its certificate is wrong ({reason})")
+        return PeerIdentityError(
+            f"{whom} is not who was called: its certificate is wrong ({reason})"
+        )
     if isinstance(error, TimeoutError):
-        return Unavailable(f"{whom} did not answer in time")
+        return UnavailableError(f"{whom} did not answer in time")
     if not isinstance(error, aiohttp.ClientConnectorError):
         # A manager that does not take a certificate can only hang up: in TLS 1.3 its check comes
         # when our handshake is done, and asyncio sends no alert.
-        return Unavailable(
+        return UnavailableError(
             f"{whom} closed the connection: it is stopping, or does not accept this node's "
             f"certificate ({error})"
         )
     below = error.os_error
     # Of a failed connect asyncio has words of its own; getaddrinfo's numbers are below 0.
     reason = os.strerror(below.errno) if below.errno and below.errno > 0 else str(below)
-    return Unavailable(f"{whom} cannot be reached: {reason}")
+    return UnavailableError(f"{whom} cannot be reached: {reason}")
 
 
 def _tls_error(error: BaseException) -> ssl.SSLError | None:

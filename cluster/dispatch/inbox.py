@@ -11,7 +11,7 @@ from cluster.dispatch.messages import AssignmentDiff, FullAssignment
 from cluster.model.assignment import Assignment
 
 
-class OutOfStep(Exception):
+class SequenceError(Exception):
     """The manager has sent what does not fit what it sent before: begin a new session."""
 
 
@@ -49,13 +49,13 @@ class AssignmentInbox:
 
     def _receive_full(self, page: FullAssignment) -> Assignment | None:
         if page.sequence < self.sequence:
-            raise OutOfStep(f"assignment {page.sequence} came after {self.sequence}")
+            raise SequenceError(f"assignment {page.sequence} came after {self.sequence}")
         self._pages = join_pages(self._pages, page.page)
         return self._finish(self._pages, page.sequence) if page.is_last else None
 
     def _receive_diff(self, page: AssignmentDiff) -> Assignment | None:
         if self.assignment is None or self._base != page.base:
-            raise OutOfStep(f"a difference to {page.base} came, this is {self._base}")
+            raise SequenceError(f"a difference to {page.base} came, this is {self._base}")
         self._pages = join_pages(self._pages, page.changed)
         if not page.is_last:
             return None

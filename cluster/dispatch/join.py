@@ -23,8 +23,8 @@ from cluster.ca.errors import CertificateError
 from cluster.ca.files import Credentials
 from cluster.ca.tls import joining_context, pinning_context
 from cluster.ca.tokens import JoinToken, parse_token_untrusted
-from cluster.dispatch.http_client import HttpSession, NotThatManager, call, http_session
-from cluster.dispatch.messages import MalformedMessage, Registration
+from cluster.dispatch.http_client import HttpSession, PeerIdentityError, call, http_session
+from cluster.dispatch.messages import MalformedMessageError, Registration
 from cluster.dispatch.requests import (
     CA_PATH,
     JOIN_PATH,
@@ -32,7 +32,7 @@ from cluster.dispatch.requests import (
     JoinResponse,
     decode_untrusted,
 )
-from cluster.model.errors import Invalid, Unavailable
+from cluster.model.errors import InvalidArgumentError, UnavailableError
 from cluster.model.node import Availability
 
 DEFAULT_PORT = 2377
@@ -74,11 +74,11 @@ async def join(
         for address in [with_port(address) for address in addresses]:
             try:
                 response = await _join_at(session, address, parsed, wish)
-            except Unavailable as error:
+            except UnavailableError as error:
                 unanswered.append(str(error))
                 continue
             return _checked(address, response, request, parsed, clock())
-    raise Unavailable("; ".join(unanswered) or "no manager's address was given")
+    raise UnavailableError("; ".join(unanswered) or "no manager's address was given")
 
 
 def with_port(address: str) -> str:
@@ -93,7 +93,7 @@ def with_port(address: str) -> str:
     has_port = text.rpartition("]")[2].startswith(":") if "]" in text else ":" in text
     host, _, port = (text if has_port else f"{text}:{DEFAULT_PORT}").rpartition(":")
     if not host or not port.isascii() or not port.isdecimal() or not 0 < int(port) <= PORT_MAX:
-        raise Invalid(f"invalid manager address {address!r}: give HOST or HOST:PORT")
+        raise InvalidArgumentError(f"invalid manager address {address!r}: give HOST or HOST:PORT")
     return f"{host}:{port}"
 
 
@@ -104,12 +104,12 @@ async def _join_at(
     ca = _pinned(address, fetched, token)
     try:
         answer = await call(session, address, JOIN_PATH, context=joining_context(ca), body=wish)
-    except NotThatManager as error:
-        raise Invalid(f"invalid join: {error}") from error
+    except PeerIdentityError as error:
+        raise InvalidArgumentError(f"invalid join: {error}") from error
     try:
         return decode_untrusted(answer, JoinResponse)
-    except MalformedMessage as error:
-        raise Unavailable(f"{address} did not answer as a manager: {error}") from error
+    except MalformedMessageError as error:
+        raise UnavailableError(f"{address} did not answer as a manager: {error}") from error
 
 
 def _pinned(address: str, fetched: bytes, token: JoinToken) -> bytes:
@@ -118,9 +118,9 @@ def _pinned(address: str, fetched: bytes, token: JoinToken) -> bytes:
         digest = certificate_digest_untrusted(fetched)
         ca = canonical_pem_untrusted(fetched)
     except CertificateError as error:
-        raise Unavailable(f"{address} did not answer as a manager: {error}") from error
+        raise UnavailableError(f"{address} did not answer as a manager: {error}") from error
     if digest != token.ca_digest:
-        raise Invalid(
+        raise InvalidArgumentError(
             "remote CA does not match fingerprint. "
             f"Expected: {token.ca_digest.hex()}, got: {digest.hex()} from {address}. "
             "The token is of another cluster, or someone else answers at that address"
@@ -146,8 +146,12 @@ def _checked(
             and identity.cluster == response.cluster
         )
     except CertificateError as error:
-        raise Invalid(f"the certificate that {address} has issued is wrong: {error}") from error
+        raise InvalidArgumentError(
+            f"the certificate that {address} has issued is wrong: {error}"
+        ) from error
     if not is_ours:
-        raise Invalid(f"the certificate that {address} has issued is not for this node")
+        raise InvalidArgumentError(
+            f"the certificate that {address} has issued is not for this node"
+        )
     ca = canonical_pem_untrusted(response.ca)
     return Joined(Credentials(ca, response.certificate, request.key), identity, response)

@@ -27,7 +27,7 @@ from cluster.aio.task_group import TaskGroup
 from cluster.ca.errors import CertificateError
 from cluster.ca.tls import ALPN_RAFT, identity_of, selected_protocol
 from cluster.dispatch.channel import notice_dead_peer
-from cluster.dispatch.connections import STRANGER_S, Places, PortLimits
+from cluster.dispatch.connections import STRANGER_S, ConnectionSlots, PortLimits
 from cluster.model.ids import ClusterId
 from cluster.model.node import Role
 from cluster.store.replica import Replica
@@ -96,7 +96,7 @@ class ControlPort:
         self._handshake_s = handshake_s
         self._stranger_s = stranger_s
         self._queue: AcceptQueue | None = None
-        self._places = Places(self._limits, replica, cluster, clock)
+        self._places = ConnectionSlots(self._limits, replica, cluster, clock)
         self._accepted = self._failed = self._refused = 0
 
     async def open(self, host: str, port: int) -> tuple[str, int]:

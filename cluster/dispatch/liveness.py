@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
-from cluster.dispatch.requests import ReportedSighting
+from cluster.dispatch.requests import LivenessEntry
 from cluster.model.ids import NodeId
 
 GONE_KEPT_S = 60.0
@@ -24,7 +24,7 @@ REPORTS_KEPT_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class LastSeen:
     """When a node was last heard of, and whether it has a session."""
 
     at: float
@@ -32,25 +32,25 @@ class Seen:
     is_restarting: bool = False
 
 
-class Sightings:
+class LivenessTable:
     """One manager's list, and the latest lists of the others."""
 
     def __init__(self) -> None:
-        self._own: dict[NodeId, Seen] = {}
-        self._reports: dict[NodeId, tuple[float, dict[NodeId, Seen]]] = {}
+        self._own: dict[NodeId, LastSeen] = {}
+        self._reports: dict[NodeId, tuple[float, dict[NodeId, LastSeen]]] = {}
 
     def saw(self, node: NodeId, now: float, *, is_restarting: bool = False) -> None:
         """Note a message of the node."""
-        self._own[node] = Seen(now, is_connected=True, is_restarting=is_restarting)
+        self._own[node] = LastSeen(now, is_connected=True, is_restarting=is_restarting)
 
     def lost(self, node: NodeId, now: float) -> None:
         """Note that the node's session here is over; the node was last heard of before that."""
         seen = self._own.get(node)
         self._own[node] = (
-            Seen(now, is_connected=False) if seen is None else replace(seen, is_connected=False)
+            LastSeen(now, is_connected=False) if seen is None else replace(seen, is_connected=False)
         )
 
-    def report(self, now: float) -> tuple[ReportedSighting, ...]:
+    def report(self, now: float) -> tuple[LivenessEntry, ...]:
         """Return this manager's list, for the leader."""
         self._own = {
             node: seen
@@ -58,22 +58,22 @@ class Sightings:
             if seen.is_connected or now - seen.at < GONE_KEPT_S
         }
         return tuple(
-            ReportedSighting(node, max(0.0, now - seen.at), seen.is_connected, seen.is_restarting)
+            LivenessEntry(node, max(0.0, now - seen.at), seen.is_connected, seen.is_restarting)
             for node, seen in sorted(self._own.items())
         )
 
-    def receive(self, manager: NodeId, sightings: Sequence[ReportedSighting], now: float) -> None:
+    def receive(self, manager: NodeId, sightings: Sequence[LivenessEntry], now: float) -> None:
         """Note the list of another manager in place of its last one."""
         self._reports[manager] = (
             now,
-            {s.node: Seen(now - s.age_s, s.is_connected, s.is_restarting) for s in sightings},
+            {s.node: LastSeen(now - s.age_s, s.is_connected, s.is_restarting) for s in sightings},
         )
 
     def reporters(self, since: float) -> set[NodeId]:
         """Return the managers whose last report came since then."""
         return {manager for manager, (at, _) in self._reports.items() if at >= since}
 
-    def joined(self, now: float, nodes: Collection[NodeId]) -> dict[NodeId, Seen]:
+    def joined(self, now: float, nodes: Collection[NodeId]) -> dict[NodeId, LastSeen]:
         """Return what is known of each of `nodes` that anyone has seen.
 
         A node is connected if it is with any manager.
@@ -83,7 +83,7 @@ class Sightings:
             for manager, report in self._reports.items()
             if now - report[0] < REPORTS_KEPT_S
         }
-        joined: dict[NodeId, Seen] = {}
+        joined: dict[NodeId, LastSeen] = {}
         for table in (self._own, *(table for _, table in self._reports.values())):
             for node, seen in table.items():
                 known = joined.get(node)
@@ -91,6 +91,6 @@ class Sightings:
         return {node: seen for node, seen in joined.items() if node in nodes}
 
 
-def _join(one: Seen, other: Seen) -> Seen:
+def _join(one: LastSeen, other: LastSeen) -> LastSeen:
     latest = one if one.at >= other.at else other
     return replace(latest, is_connected=one.is_connected or other.is_connected)

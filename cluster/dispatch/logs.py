@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from cluster.aio.task_group import TaskGroup
-from cluster.dispatch.channel import ChannelClosed
+from cluster.dispatch.channel import ChannelClosedError
 from cluster.dispatch.messages import (
     LOG_CREDIT,
     LogCredit,
@@ -26,10 +26,10 @@ from cluster.dispatch.messages import (
     LogRecord,
     LogRequest,
     LogStop,
-    MalformedMessage,
+    MalformedMessageError,
     ManagerMessage,
 )
-from cluster.model.errors import Unavailable
+from cluster.model.errors import UnavailableError
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.logs import LogOptions
 
@@ -72,7 +72,7 @@ class NodeLogs:
             Unavailable: the node has too many such requests.
         """
         if len(self._open) >= REQUESTS_MAX:
-            raise Unavailable("the node is already asked for as many logs as it may be")
+            raise UnavailableError("the node is already asked for as many logs as it may be")
         self._last += 1
         request = _Request(self._last, task, pages, self)
         self._open[request.number] = request
@@ -92,9 +92,9 @@ class NodeLogs:
             case LogData():
                 request.credit -= 1
                 if request.credit < 0:
-                    raise MalformedMessage("more log lines than were asked for")
+                    raise MalformedMessageError("more log lines than were asked for")
                 if any(record.task != request.task for record in message.records):
-                    raise MalformedMessage("log lines of another task than was asked for")
+                    raise MalformedMessageError("log lines of another task than was asked for")
                 request.pages.put_nowait((request, message.records))
             case LogEnd():
                 del self._open[message.request]
@@ -120,7 +120,7 @@ class NodeLogs:
     async def _try_to_send(self, message: ManagerMessage) -> None:
         try:
             await self._send(message)
-        except ChannelClosed:
+        except ChannelClosedError:
             self.close()
 
 
@@ -162,7 +162,7 @@ class _Remote:
                 async for page in source:
                     await self.room.acquire()
                     self.pages.put_nowait((self, page))
-        except (Unavailable, MalformedMessage) as error:
+        except (UnavailableError, MalformedMessageError) as error:
             logger.warning("no logs from a manager: error=%s", error)
         finally:
             self.pages.put_nowait((self, None))
@@ -229,6 +229,6 @@ class LogBroker:
     def _start(self, pages: _Pages, other: LogPages) -> _Source:
         remote = _Remote(pages)
         if self._group is None:
-            raise Unavailable("this manager is stopping")
+            raise UnavailableError("this manager is stopping")
         remote.task = self._group.create_task(remote.drain(other))
         return remote

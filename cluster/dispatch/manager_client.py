@@ -20,13 +20,13 @@ from cluster.control.standalone import (
     StartContainer,
 )
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
-from cluster.dispatch.channel import Channel, ChannelClosed, CloseCode
+from cluster.dispatch.channel import Channel, ChannelClosedError, CloseCode
 from cluster.dispatch.http_client import HttpSession, Reply, ask_time, call, connect, reading
 from cluster.dispatch.logs import LogPages
 from cluster.dispatch.messages import (
     MANAGER_MESSAGE_BYTES_MAX,
     NODE_MESSAGE_BYTES_MAX,
-    MalformedMessage,
+    MalformedMessageError,
     ManagerAddress,
 )
 from cluster.dispatch.requests import (
@@ -42,18 +42,18 @@ from cluster.dispatch.requests import (
     VOLUME_REMOVAL_PATH,
     Body,
     ContainerCall,
+    LivenessReport,
     LogPage,
     LogQuery,
     RaftJoinRequest,
     RaftJoinResponse,
     RenewRequest,
     RenewResponse,
-    SightingReport,
     decode_untrusted,
     encode_body,
 )
 from cluster.dispatch.splice import MESSAGE_BYTES_MAX, splice
-from cluster.model.errors import Unavailable
+from cluster.model.errors import UnavailableError
 from cluster.model.ids import NodeId
 
 _Answer = TypeVar("_Answer", bound=Body)
@@ -64,7 +64,7 @@ RAFT_JOIN_S = 30.0
 """A new manager is told the log before it is a member."""
 
 
-class Peers:
+class ManagerClient:
     """Asks managers over mutual TLS."""
 
     def __init__(self, session: HttpSession, contexts: TlsContexts) -> None:
@@ -151,7 +151,7 @@ class Peers:
             message_bytes_max=message_bytes_max,
         )
 
-    async def report_sightings(self, leader: ManagerAddress, report: SightingReport) -> None:
+    async def report_sightings(self, leader: ManagerAddress, report: LivenessReport) -> None:
         """Tell the leader which nodes were seen.
 
         Raises:
@@ -214,9 +214,9 @@ class Peers:
                     node=manager.node,
                     body=body,
                 )
-            except Unavailable as error:
+            except UnavailableError as error:
                 unanswered.append(str(error))
-        raise Unavailable("; ".join(unanswered) or "no manager is known")
+        raise UnavailableError("; ".join(unanswered) or "no manager is known")
 
     @asynccontextmanager
     async def reading(self, managers: Sequence[ManagerAddress], path: str) -> AsyncGenerator[Reply]:
@@ -243,9 +243,9 @@ class Peers:
             )
             try:
                 return await stack.enter_async_context(asked)
-            except Unavailable as error:
+            except UnavailableError as error:
                 unanswered.append(str(error))
-        raise Unavailable("; ".join(unanswered) or "no manager is known")
+        raise UnavailableError("; ".join(unanswered) or "no manager is known")
 
     async def logs(self, manager: ManagerAddress, query: LogQuery) -> LogPages:
         """Yield what another manager can reach of the logs.
@@ -259,7 +259,7 @@ class Peers:
             await channel.send(encode_body(query))
             while True:
                 yield decode_untrusted(await channel.receive(), LogPage).records
-        except ChannelClosed:
+        except ChannelClosedError:
             return
         finally:
             await channel.close(CloseCode.NORMAL, "")
@@ -268,5 +268,5 @@ class Peers:
 def _decoded(manager: ManagerAddress, answer: bytes, kind: type[_Answer]) -> _Answer:
     try:
         return decode_untrusted(answer, kind)
-    except MalformedMessage as error:
-        raise Unavailable(f"manager {manager.node} answered with something else") from error
+    except MalformedMessageError as error:
+        raise UnavailableError(f"manager {manager.node} answered with something else") from error

@@ -41,7 +41,7 @@ LOG_CREDIT = 8
 """LogData messages that a node may send before the manager asks for more."""
 
 
-class MalformedMessage(Exception):
+class MalformedMessageError(Exception):
     """Bytes that no peer of ours can have sent: its session or request ends."""
 
 
@@ -269,16 +269,16 @@ def decode_from_node_untrusted(data: bytes) -> NodeMessage:
     try:
         message = _node_decoders[tag].decode(body)
     except DECODE_ERRORS as error:
-        raise MalformedMessage(f"{NODE_MESSAGES[tag].__name__}: {error}") from error
+        raise MalformedMessageError(f"{NODE_MESSAGES[tag].__name__}: {error}") from error
     match message:
         case Hello():
             return replace(message, registration=validated_registration(message.registration))
         case StatusBatch():
             if not 1 <= len(message.statuses) <= STATUSES_MAX:
-                raise MalformedMessage(f"{len(message.statuses)} statuses in one batch")
+                raise MalformedMessageError(f"{len(message.statuses)} statuses in one batch")
             return replace(message, statuses=tuple(map(_validated_report, message.statuses)))
         case LogData() if len(message.records) > LOG_RECORDS_MAX:
-            raise MalformedMessage(f"{len(message.records)} log lines in one message")
+            raise MalformedMessageError(f"{len(message.records)} log lines in one message")
         case _:
             return message
 
@@ -289,7 +289,7 @@ def decode_from_manager_untrusted(data: bytes) -> ManagerMessage:
     try:
         return _manager_decoders[tag].decode(body)
     except DECODE_ERRORS as error:
-        raise MalformedMessage(f"{MANAGER_MESSAGES[tag].__name__}: {error}") from error
+        raise MalformedMessageError(f"{MANAGER_MESSAGES[tag].__name__}: {error}") from error
 
 
 def validated_registration(registration: Registration) -> Registration:
@@ -304,17 +304,19 @@ def validated_registration(registration: Registration) -> Registration:
     _check_description(registration.description)
     for port in (registration.gossip_port, registration.control_port):
         if not 1 <= port <= PORT_MAX:
-            raise MalformedMessage(f"{port} is not a port")
+            raise MalformedMessageError(f"{port} is not a port")
     try:
         for address in filter(None, (registration.address, registration.data_address)):
             if ip_address(address).is_multicast or "%" in address:
-                raise MalformedMessage("invalid address: expected a unicast address without a zone")
+                raise MalformedMessageError(
+                    "invalid address: expected a unicast address without a zone"
+                )
         for address in registration.description.addresses:
             IPv4Address(address)
         for network in registration.description.networks:
             IPv4Network(network)
     except ValueError as error:
-        raise MalformedMessage(str(error)) from error
+        raise MalformedMessageError(str(error)) from error
     return replace(registration, description=sanitized_description(registration.description))
 
 
@@ -329,35 +331,35 @@ def _check_description(description: NodeDescription) -> None:
         *description.engine_labels.values(),
     )
     if max(map(len, texts)) > NAME_LENGTH_MAX or len(description.engine_labels) > LABELS_MAX:
-        raise MalformedMessage("the node's description is too long")
+        raise MalformedMessageError("the node's description is too long")
     facts = (description.networks, description.addresses, description.listening)
     if max(map(len, facts)) > MACHINE_FACTS_MAX:
-        raise MalformedMessage("the node names too many networks or ports of its machine")
+        raise MalformedMessageError("the node names too many networks or ports of its machine")
     if any(len(listening.program) > NAME_LENGTH_MAX for listening in description.listening):
-        raise MalformedMessage("a program's name is too long")
+        raise MalformedMessageError("a program's name is too long")
     ports = description.listening
     if not all(p.protocol in ("tcp", "udp") and 0 <= p.port <= PORT_MAX for p in ports):
-        raise MalformedMessage("invalid listening port: expected a TCP or UDP port")
+        raise MalformedMessageError("invalid listening port: expected a TCP or UDP port")
     if not 0 <= description.nano_cpus < 2**60 or not 0 <= description.memory_bytes < 2**60:
-        raise MalformedMessage("the node's resources make no sense")
+        raise MalformedMessageError("the node's resources make no sense")
     if len(description.tunnel_key) not in (0, TUNNEL_KEY_BYTES):
-        raise MalformedMessage(f"a tunnel's key of {len(description.tunnel_key)} bytes")
+        raise MalformedMessageError(f"a tunnel's key of {len(description.tunnel_key)} bytes")
     for digest in (description.trusted, description.issuer):
         if len(digest) not in (0, DIGEST_BYTES):
-            raise MalformedMessage(f"a digest of {len(digest)} bytes")
+            raise MalformedMessageError(f"a digest of {len(digest)} bytes")
     if len(description.gossip_key) not in (0, PUBLIC_KEY_BYTES):
-        raise MalformedMessage(f"a gossip key of {len(description.gossip_key)} bytes")
+        raise MalformedMessageError(f"a gossip key of {len(description.gossip_key)} bytes")
 
 
 def _open(data: bytes, bytes_max: int, kinds: int) -> tuple[int, msgspec.Raw]:
     if len(data) > bytes_max:
-        raise MalformedMessage(f"a message of {len(data)} bytes is too long")
+        raise MalformedMessageError(f"a message of {len(data)} bytes is too long")
     try:
         tag, body = _envelope.decode(data)
     except DECODE_ERRORS as error:
-        raise MalformedMessage(str(error)) from error
+        raise MalformedMessageError(str(error)) from error
     if not 0 <= tag < kinds:
-        raise MalformedMessage(f"no message has tag {tag}")
+        raise MalformedMessageError(f"no message has tag {tag}")
     return tag, body
 
 
@@ -369,13 +371,15 @@ def is_reportable(status: TaskStatus) -> bool:
 def _validated_report(report: StatusReport) -> StatusReport:
     status = report.status
     if len(report.task) > ID_LENGTH or not report.task.isprintable():
-        raise MalformedMessage(f"invalid task ID: expected {ID_LENGTH} characters")
+        raise MalformedMessageError(f"invalid task ID: expected {ID_LENGTH} characters")
     if not is_reportable(status):
-        raise MalformedMessage(f"a node cannot say that a task is {status.state.name}")
+        raise MalformedMessageError(f"a node cannot say that a task is {status.state.name}")
     if max(len(status.message), len(status.error)) > STATUS_TEXT_LENGTH_MAX:
-        raise MalformedMessage("a status says too much")
+        raise MalformedMessageError("a status says too much")
     safe = sanitized_status(status)
     # Only the texts may differ: honest nodes of earlier releases send control characters.
     if replace(safe, message=status.message, error=status.error) != status:
-        raise MalformedMessage("invalid status: timestamp, PID, restarts or exit code out of range")
+        raise MalformedMessageError(
+            "invalid status: timestamp, PID, restarts or exit code out of range"
+        )
     return StatusReport(report.task, safe)

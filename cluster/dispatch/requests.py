@@ -15,7 +15,7 @@ from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
 from cluster.dispatch.messages import (
     DECODE_ERRORS,
     LogRecord,
-    MalformedMessage,
+    MalformedMessageError,
     ManagerAddress,
     Registration,
     validated_registration,
@@ -112,7 +112,7 @@ class RaftJoinResponse:
 
 
 @dataclass(frozen=True, slots=True)
-class ReportedSighting:
+class LivenessEntry:
     """One node as another manager sees it."""
 
     node: NodeId
@@ -123,10 +123,10 @@ class ReportedSighting:
 
 
 @dataclass(frozen=True, slots=True)
-class SightingReport:
+class LivenessReport:
     """All nodes that the sender has, or lately had, a session with."""
 
-    sightings: tuple[ReportedSighting, ...]
+    sightings: tuple[LivenessEntry, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,7 +164,7 @@ class ErrorBody:
 
 Body = (
     JoinRequest | JoinResponse | RenewRequest | RenewResponse | RaftJoinRequest | RaftJoinResponse
-    | SightingReport | LogQuery | LogPage | ContainerCall | ErrorBody
+    | LivenessReport | LogQuery | LogPage | ContainerCall | ErrorBody
     | VolumeRemoval | RemovalPermit
 )  # fmt: skip
 _B = TypeVar("_B", bound=Body)
@@ -180,13 +180,13 @@ def decode_untrusted(data: bytes, kind: type[_B]) -> _B:
     try:
         body = msgspec.msgpack.decode(data, type=kind)
     except DECODE_ERRORS as error:
-        raise MalformedMessage(f"{kind.__name__}: {error}") from error
+        raise MalformedMessageError(f"{kind.__name__}: {error}") from error
     if isinstance(body, JoinRequest):
         return cast("_B", _validated_join(body))
-    if isinstance(body, SightingReport):
+    if isinstance(body, LivenessReport):
         for sighting in body.sightings:
             if not 0.0 <= sighting.age_s < float("inf"):
-                raise MalformedMessage(f"a sighting is {sighting.age_s} s old")
+                raise MalformedMessageError(f"a sighting is {sighting.age_s} s old")
     return body
 
 

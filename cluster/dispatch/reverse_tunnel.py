@@ -19,11 +19,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
 from cluster.aio.task_group import TaskGroup
-from cluster.dispatch.channel import Channel, ChannelClosed, CloseCode
+from cluster.dispatch.channel import Channel, ChannelClosedError, CloseCode
 from cluster.dispatch.connections import DIAL_BACKS_MAX, NODE_DIAL_BACKS_MAX
 from cluster.dispatch.messages import DialBack, ManagerAddress
 from cluster.dispatch.splice import splice
-from cluster.model.errors import FailedPrecondition, NotFound, Unavailable
+from cluster.model.errors import FailedPreconditionError, NotFoundError, UnavailableError
 from cluster.model.ids import NodeId
 
 DIAL_S = 3.0
@@ -58,8 +58,8 @@ class DialBacks:
             async with asyncio.timeout(DIAL_S):
                 await self._ask(node, DialBack(ticket))
                 return await dialled
-        except (TimeoutError, ChannelClosed):
-            raise Unavailable(f"node {node} did not dial back") from None
+        except (TimeoutError, ChannelClosedError):
+            raise UnavailableError(f"node {node} did not dial back") from None
         finally:
             self._pending.pop((node, ticket), None)
 
@@ -112,13 +112,13 @@ class NodeConnector:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + SEARCH_S
         while loop.time() < deadline:
-            with suppress(NotFound, Unavailable):
+            with suppress(NotFoundError, UnavailableError):
                 return await self._own.connect(node)
             for manager in self._others():
-                with suppress(NotFound, Unavailable):
+                with suppress(NotFoundError, UnavailableError):
                     return await self._through(manager, node)
             await asyncio.sleep(SEARCH_AGAIN_S)
-        raise Unavailable(
+        raise UnavailableError(
             f"no manager reaches node {node}: `hivewire node ls` shows its state, "
             "`hivewire doctor` on that machine the reason"
         )
@@ -129,7 +129,7 @@ class NodeConnector:
         channel = await self._connect_through(manager, node)
         if self._group is None:
             await channel.close(CloseCode.GOING_AWAY, "")
-            raise Unavailable("this manager is stopping")
+            raise UnavailableError("this manager is stopping")
         ours, theirs = socket.socketpair()
         task = self._group.create_task(splice(channel, ours, is_client=True))
         self._splices.add(task)
@@ -137,8 +137,8 @@ class NodeConnector:
         return theirs
 
 
-def _too_many() -> FailedPrecondition:
-    return FailedPrecondition(
+def _too_many() -> FailedPreconditionError:
+    return FailedPreconditionError(
         f"a manager holds at most {NODE_DIAL_BACKS_MAX} connections to one node, and "
         f"{DIAL_BACKS_MAX} to all: end some commands or forwarded connections"
     )

@@ -23,7 +23,7 @@ from cluster.aio.fault_barrier import FaultBarrier
 from cluster.aio.task_group import TaskGroup
 from cluster.allocation.issue import Issuer
 from cluster.ca.certificates import PeerIdentity
-from cluster.control.liveness import Sighting
+from cluster.control.liveness import LivenessSample
 from cluster.dispatch.admission import described
 from cluster.dispatch.assignments import (
     HEARTBEATS_MISSED_MAX,
@@ -38,9 +38,9 @@ from cluster.dispatch.assignments import (
     sources_of,
     view_of,
 )
-from cluster.dispatch.channel import Channel, ChannelClosed, CloseCode, first_of
+from cluster.dispatch.channel import Channel, ChannelClosedError, CloseCode, first_of
 from cluster.dispatch.cluster_info import difference as difference_of_facts
-from cluster.dispatch.liveness import REPORT_AFTER_S, Sightings
+from cluster.dispatch.liveness import REPORT_AFTER_S, LivenessTable
 from cluster.dispatch.logs import LogBroker, NodeLogs
 from cluster.dispatch.messages import (
     AssignmentDiff,
@@ -52,7 +52,7 @@ from cluster.dispatch.messages import (
     Hello,
     LogData,
     LogEnd,
-    MalformedMessage,
+    MalformedMessageError,
     ManagerMessage,
     NodeMessage,
     StatusAck,
@@ -61,12 +61,12 @@ from cluster.dispatch.messages import (
     decode_from_node_untrusted,
     encode,
 )
-from cluster.dispatch.requests import SightingReport
+from cluster.dispatch.requests import LivenessReport
 from cluster.dispatch.statuses import RETRY_S, Propose, StatusBatcher, StatusStats
 from cluster.dispatch.write_budget import WriteBudget
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.conditions import Condition
-from cluster.model.errors import ClusterError, FailedPrecondition, NotFound
+from cluster.model.errors import ClusterError, FailedPreconditionError, NotFoundError
 from cluster.model.ids import NodeId, new_id
 from cluster.model.node import with_status
 from cluster.model.text import loggable
@@ -92,12 +92,12 @@ DESCRIPTIONS, DESCRIPTIONS_S = 3, 0.1
 """How often a node may describe itself anew at once, and for each second that passes: each time is
 an entry in every manager's log."""
 
-Forward = Callable[[SightingReport], Awaitable[None]]
+Forward = Callable[[LivenessReport], Awaitable[None]]
 """Brings a report to the leader; does nothing on the leader itself. Raises ClusterError where there
 is no leader, or this manager learns nothing of what it decides."""
 
 
-class SessionEnded(Exception):
+class SessionClosedError(Exception):
     """This manager ends the session."""
 
     def __init__(self, code: CloseCode, reason: str) -> None:
@@ -172,7 +172,7 @@ class SessionServer:
         self._latest: tuple[ClusterInfo, ClusterInfo, ClusterInfoDiff] | None = None
         """The last difference that was told, and of what."""
         self._sessions: dict[NodeId, _Session] = {}
-        self._sightings = Sightings()
+        self._sightings = LivenessTable()
         self._sighted = asyncio.Event()
         self._is_out_of_touch = False
         self._statuses = StatusBatcher(propose)
@@ -199,18 +199,18 @@ class SessionServer:
         try:
             hello = await self._hello(channel)
             await self._serve(channel, identity, hello, address)
-        except* ChannelClosed as errors:
+        except* ChannelClosedError as errors:
             logger.info(
                 "session over: node=%s reason=%s", identity.node, loggable(first_of(errors))
             )
-        except* (SessionEnded, MalformedMessage, TimeoutError) as errors:
+        except* (SessionClosedError, MalformedMessageError, TimeoutError) as errors:
             await self._end(channel, identity.node, first_of(errors))
 
     async def send_away_removed(self, channel: Channel, identity: PeerIdentity) -> None:
         """Tell a node that it was removed: with the words of a session that ends for that."""
         await self._end(channel, identity.node, _removed())
 
-    def receive_sightings(self, manager: NodeId, report: SightingReport) -> None:
+    def receive_sightings(self, manager: NodeId, report: LivenessReport) -> None:
         """Take what another manager sees."""
         self._sightings.receive(manager, report.sightings, self._loop.time())
 
@@ -218,12 +218,13 @@ class SessionServer:
         """Return the other managers that have reported here within so many seconds."""
         return self._sightings.reporters(self._loop.time() - within_s)
 
-    def sightings(self) -> Mapping[NodeId, Sighting]:
+    def sightings(self) -> Mapping[NodeId, LivenessSample]:
         """Return what all managers that reported see of each node: for the leader."""
         behind = self._clock() - self._loop.time()
         seen = self._sightings.joined(self._loop.time(), self._replica.snapshot().nodes)
         return {
-            n: Sighting(n, s.at + behind, s.is_connected, s.is_restarting) for n, s in seen.items()
+            n: LivenessSample(n, s.at + behind, s.is_connected, s.is_restarting)
+            for n, s in seen.items()
         }
 
     def has_session(self, node: NodeId) -> bool:
@@ -239,10 +240,12 @@ class SessionServer:
         """
         session = self._sessions.get(node)
         if session is None or session.told_info is None:  # its first message must be the welcome
-            raise NotFound(f"node {node} has no session with this manager")
+            raise NotFoundError(f"node {node} has no session with this manager")
         if not session.hello.can_dial_back:
             name = session.hello.registration.description.hostname
-            raise FailedPrecondition(f"node {name} runs a release too old for this: upgrade it")
+            raise FailedPreconditionError(
+                f"node {name} runs a release too old for this: upgrade it"
+            )
         await session.send(request)
 
     def stats(self) -> ServerStats:
@@ -289,7 +292,7 @@ class SessionServer:
         reported_at = self._loop.time()
         while True:
             self._sighted.clear()
-            report = SightingReport(self._sightings.report(self._loop.time()))
+            report = LivenessReport(self._sightings.report(self._loop.time()))
             try:
                 await self._forward(report)
             except ClusterError as error:
@@ -319,11 +322,11 @@ class SessionServer:
     async def _hello(self, channel: Channel) -> Hello:
         self._check_touch()
         if len(self._sessions) >= self._sessions_max:
-            raise SessionEnded(CloseCode.GOING_AWAY, "this manager has too many sessions")
+            raise SessionClosedError(CloseCode.GOING_AWAY, "this manager has too many sessions")
         async with asyncio.timeout(HELLO_S):
             hello = self._decode(await channel.receive())
         if not isinstance(hello, Hello):
-            raise MalformedMessage("the first message is no hello")
+            raise MalformedMessageError("the first message is no hello")
         return hello
 
     async def _serve(
@@ -365,7 +368,7 @@ class SessionServer:
             session.changed.clear()
             self._check_touch()
             if self._sessions.get(session.node) is not session:
-                raise SessionEnded(CloseCode.SUPERSEDED, "the node has begun another session")
+                raise SessionClosedError(CloseCode.SUPERSEDED, "the node has begun another session")
             view = self._current_view()
             if session.node not in view.snapshot.nodes:
                 raise _removed()
@@ -411,7 +414,7 @@ class SessionServer:
                         changed.clear()
                         await changed.wait()
         except TimeoutError:
-            raise SessionEnded(
+            raise SessionClosedError(
                 CloseCode.BEHIND,
                 f"this manager knows state {self._replica.snapshot().index}, "
                 f"the node has already seen {session.hello.sequence}",
@@ -464,17 +467,19 @@ class SessionServer:
                     await self._receive(session, self._decode(data), group)
             except TimeoutError:
                 self._silent += 1
-                raise SessionEnded(
+                raise SessionClosedError(
                     CloseCode.SILENT, f"no heartbeat for {grace_s:g} seconds"
                 ) from None
 
     def _check_touch(self) -> None:
         if self._is_out_of_touch:
-            raise SessionEnded(CloseCode.GOING_AWAY, "this manager is out of touch with the leader")
+            raise SessionClosedError(
+                CloseCode.GOING_AWAY, "this manager is out of touch with the leader"
+            )
 
     def _check_still_welcome(self, session: _Session) -> None:
         if self._clock() > session.identity.not_after:
-            raise SessionEnded(CloseCode.REFUSED, "the node's certificate has expired")
+            raise SessionClosedError(CloseCode.REFUSED, "the node's certificate has expired")
         if self._sessions.get(session.node) is session:
             self._sightings.saw(
                 session.node, self._loop.time(), is_restarting=session.is_restarting
@@ -491,12 +496,12 @@ class SessionServer:
                 await session.send(HeartbeatAck(number))
             case StatusBatch():
                 if session.status_batch is not None and not session.status_batch.done():
-                    raise MalformedMessage("a batch of statuses before the last was answered")
+                    raise MalformedMessageError("a batch of statuses before the last was answered")
                 session.status_batch = group.create_task(self._commit(session, message))
             case LogData() | LogEnd():
                 session.logs.receive_untrusted(message)
             case Hello():
-                raise MalformedMessage("a second hello")
+                raise MalformedMessageError("a second hello")
             case _:
                 assert_never(message)
 
@@ -514,15 +519,15 @@ class SessionServer:
     def _decode(self, data: bytes) -> NodeMessage:
         try:
             return decode_from_node_untrusted(data)
-        except MalformedMessage:
+        except MalformedMessageError:
             self._malformed += 1
             raise
 
     async def _end(self, channel: Channel, node: NodeId, error: BaseException) -> None:
         match error:
-            case SessionEnded(code=code):
+            case SessionClosedError(code=code):
                 reason = str(error)
-            case MalformedMessage():
+            case MalformedMessageError():
                 code, reason = CloseCode.MALFORMED, str(error)
             case _:
                 code, reason = CloseCode.SILENT, "no hello in time"
@@ -530,5 +535,5 @@ class SessionServer:
         await channel.close(code, reason)
 
 
-def _removed() -> SessionEnded:
-    return SessionEnded(CloseCode.REMOVED, "the node was removed from the cluster")
+def _removed() -> SessionClosedError:
+    return SessionClosedError(CloseCode.REMOVED, "the node was removed from the cluster")

@@ -17,8 +17,8 @@ from contextlib import suppress
 
 from cluster.aio.connection import wait_until_hung_up
 from cluster.aio.task_group import TaskGroup
-from cluster.dispatch.channel import Channel, ChannelClosed, CloseCode, first_of
-from cluster.dispatch.messages import MalformedMessage
+from cluster.dispatch.channel import Channel, ChannelClosedError, CloseCode, first_of
+from cluster.dispatch.messages import MalformedMessageError
 
 logger = logging.getLogger(__name__)
 
@@ -43,7 +43,7 @@ async def splice(channel: Channel, local: socket.socket, *, is_client: bool) -> 
                 await wait_until_hung_up(local)
                 for task in tasks:
                     task.cancel()
-    except* (ChannelClosed, MalformedMessage, OSError) as errors:
+    except* (ChannelClosedError, MalformedMessageError, OSError) as errors:
         logger.debug("spliced connection ended: reason=%s", first_of(errors))
     finally:
         local.close()
@@ -75,9 +75,9 @@ class _Copier:
                 elif message == END or (message.startswith(DATA) and message != DATA):
                     self._received.put_nowait(message[1:])
                 else:
-                    raise MalformedMessage(f"no message begins with {message[:1]!r}")
+                    raise MalformedMessageError(f"no message begins with {message[:1]!r}")
             except (ValueError, asyncio.QueueFull):
-                raise MalformedMessage("the peer does not keep to its window") from None
+                raise MalformedMessageError("the peer does not keep to its window") from None
 
     async def deliver(self) -> None:
         while data := await self._received.get():

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
 from cluster.dispatch.messages import STATUSES_MAX, StatusReport
-from cluster.model.errors import ClusterError, Unavailable
+from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.ids import NodeId
 from cluster.state.changes import Change, ReportStatus
 
@@ -119,7 +119,7 @@ class StatusBatcher:
         while changes:
             try:
                 await self._propose(changes)
-            except Unavailable as error:
+            except UnavailableError as error:
                 self._retries += 1
                 logger.warning(
                     "statuses not committed, will retry: count=%d error=%s", len(changes), error

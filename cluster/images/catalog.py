@@ -16,7 +16,7 @@ import msgspec
 
 from cluster.images.reference import Reference, parse_reference
 from cluster.linux.atomic_file import write_private
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 
 _SUFFIX = ".json"
 
@@ -81,6 +81,6 @@ def _read(path: Path) -> Entry | None:
     try:
         entry = msgspec.json.decode(path.read_bytes(), type=Entry)
         _ = entry.reference
-    except (FileNotFoundError, msgspec.MsgspecError, UnicodeDecodeError, Invalid):
+    except (FileNotFoundError, msgspec.MsgspecError, UnicodeDecodeError, InvalidArgumentError):
         return None
     return entry

@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import re
 
-from cluster.images.image import AccessDenied, ImageFailure, ImageNotFound, LoginRequired
+from cluster.images.image import (
+    AccessDeniedError,
+    ImageError,
+    ImageNotFoundError,
+    LoginRequiredError,
+)
 from cluster.images.reference import Reference
 
 TEXT_CHARS_MAX = 500
@@ -20,28 +25,28 @@ _UNKNOWN = ("manifest unknown", "name unknown", "name invalid", "repository name
 _OTHER_PLATFORM = "no image found in"
 
 
-def explain(error: str, reference: Reference) -> ImageFailure:
+def explain(error: str, reference: Reference) -> ImageError:
     """Return the failure that skopeo's last words stand for."""
     text = _registrys_words(error)
     lowered = text.lower()
     if any(word in lowered for word in _UNKNOWN):
-        return ImageNotFound(f"manifest for {reference.familiar()} not found: {text}")
+        return ImageNotFoundError(f"manifest for {reference.familiar()} not found: {text}")
     is_stranger = any(word in lowered for word in _UNAUTHORIZED)
     if is_stranger or _DENIED in lowered:
-        return (LoginRequired if is_stranger else AccessDenied)(
+        return (LoginRequiredError if is_stranger else AccessDeniedError)(
             f"pull access denied for {reference.familiar_name}, repository does not exist or may "
             f"require 'docker login': {text}"
         )
     if _OTHER_PLATFORM in lowered:
-        return ImageNotFound(f"no matching manifest for this machine's processor: {text}")
-    return ImageFailure(text)
+        return ImageNotFoundError(f"no matching manifest for this machine's processor: {text}")
+    return ImageError(text)
 
 
-def explain_login(error: str, domain: str) -> ImageFailure:
+def explain_login(error: str, domain: str) -> ImageError:
     """Return the failure that skopeo's last words stand for after a login."""
     text = _registrys_words(error)
     is_refused = any(word in text.lower() for word in (*_UNAUTHORIZED, _DENIED))
-    return (LoginRequired if is_refused else ImageFailure)(f"login to {domain} failed: {text}")
+    return (LoginRequiredError if is_refused else ImageError)(f"login to {domain} failed: {text}")
 
 
 def _registrys_words(error: str) -> str:

@@ -14,7 +14,7 @@ import shutil
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
-from cluster.images.image import ImageFailure
+from cluster.images.image import ImageError
 from cluster.images.inventory import FULL, StoredImage, expired, find
 from cluster.images.locks import locked_soon
 from cluster.images.reference import Reference
@@ -41,7 +41,7 @@ class Removed:
     freed_bytes: int = 0
 
 
-class Collector:
+class GarbageCollector:
     """Removes from one store. All methods but `run` block: they are for threads."""
 
     def __init__(self, store: ImageStore) -> None:
@@ -127,7 +127,7 @@ class Collector:
                     layers.update(store.layers_of(store.describe(entry)))
                     with_layers = has_room or store.image(entry) is None  # to unpack it again
                     blobs.update(store.blobs_of(entry, with_layers=with_layers))
-                except (ImageFailure, FileNotFoundError):
+                except (ImageError, FileNotFoundError):
                     store.catalog.remove(entry.reference)  # it is damaged: the next pull mends it
             freed = sum(store.layers.remove(name) for name in store.layers.names() - layers)
             if self._remove_interrupted_pulls():

@@ -8,19 +8,19 @@ from dataclasses import dataclass
 from cluster.model.container import HealthCheck
 
 
-class ImageFailure(Exception):
+class ImageError(Exception):
     """The image cannot be had; the text is for people, the registry's own words included."""
 
 
-class ImageNotFound(ImageFailure):
+class ImageNotFoundError(ImageError):
     """The registry has no such image, or does not show it to this user."""
 
 
-class LoginRequired(ImageNotFound):
+class LoginRequiredError(ImageNotFoundError):
     """The registry does not know who asks: no password, or a wrong one."""
 
 
-class AccessDenied(ImageNotFound):
+class AccessDeniedError(ImageNotFoundError):
     """The registry does not let this user have it."""
 
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from cluster.images.catalog import Entry
 from cluster.images.manifest import Description
 from cluster.images.reference import Reference, parse_reference
-from cluster.model.errors import Invalid, NotFound
+from cluster.model.errors import InvalidArgumentError, NotFoundError
 
 KEEP_S = 7 * 86400.0
 """How long an image stays after the last task that used it."""
@@ -66,7 +66,7 @@ def find(images: Sequence[StoredImage], name: str) -> StoredImage:
         NotFound: there is none, with Docker's words. Invalid: several ids begin so.
     """
     shown = name
-    with contextlib.suppress(Invalid):  # 64 hexadecimal digits are an id
+    with contextlib.suppress(InvalidArgumentError):  # 64 hexadecimal digits are an id
         reference = parse_reference(name)
         shown = reference.familiar()
         for image in images:
@@ -75,9 +75,9 @@ def find(images: Sequence[StoredImage], name: str) -> StoredImage:
     prefix = name.removeprefix(_ALGORITHM)
     found = [image for image in images if prefix and image.id.startswith(_ALGORITHM + prefix)]
     if len(found) > 1:
-        raise Invalid(f"several images have ids that begin with {prefix}")
+        raise InvalidArgumentError(f"several images have ids that begin with {prefix}")
     if not found:
-        raise NotFound(f"No such image: {shown}")
+        raise NotFoundError(f"No such image: {shown}")
     return found[0]
 
 

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from cluster.images.image import ImageFailure
+from cluster.images.image import ImageError
 from cluster.images.locks import locked
 from cluster.linux import syscalls
 from cluster.linux.confinement import helper_command
@@ -130,14 +130,14 @@ async def _run_unpacker(
         async with asyncio.timeout(UNPACK_TIMEOUT_S):
             output, error = await process.communicate()
     except TimeoutError:
-        raise ImageFailure("a layer could not be unpacked in time") from None
+        raise ImageError("a layer could not be unpacked in time") from None
     finally:
         if process.returncode is None:
             process.kill()
             await process.wait()
     if process.returncode != 0:
         said = (error.decode(errors="replace").strip().splitlines() or ["killed"])[-1]
-        raise ImageFailure(f"a layer cannot be unpacked: {said}")
+        raise ImageError(f"a layer cannot be unpacked: {said}")
     return output
 
 

@@ -15,14 +15,14 @@ from cluster.images.image import Image
 
 
 @dataclass(frozen=True, slots=True)
-class Use:
+class ImageLease:
     """A task that needs an image."""
 
     task: str
     image: Image
 
 
-class Uses:
+class ImageLeases:
     """The links in one directory."""
 
     def __init__(self, directory: Path) -> None:
@@ -36,10 +36,10 @@ class Uses:
         link.unlink(missing_ok=True)
         link.symlink_to(record.absolute())
 
-    def current(self) -> list[Use]:
+    def current(self) -> list[ImageLease]:
         """Return all uses."""
         found = ((link.name, _read(link)) for link in self._links())
-        return [Use(task, image) for task, image in found if image is not None]
+        return [ImageLease(task, image) for task, image in found if image is not None]
 
     def forget_ended(self) -> None:
         """Delete the links of tasks that need no image any more; nobody may `add` meanwhile."""

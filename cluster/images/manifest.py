@@ -14,7 +14,7 @@ from typing import Annotated, TypeVar
 
 import msgspec
 
-from cluster.images.image import ImageConfig, ImageFailure
+from cluster.images.image import ImageConfig, ImageError
 from cluster.model.container import HealthCheck
 from cluster.model.service import Platform
 
@@ -123,7 +123,7 @@ class Manifest:
 
 
 @dataclass(frozen=True, slots=True)
-class Offer:
+class ManifestOrIndex:
     """What a registry has under a name: an image, or an index of one for each platform."""
 
     media_type: str
@@ -171,9 +171,9 @@ def read_manifest_untrusted(content: bytes) -> Manifest:
     digests = (manifest.config.digest, *(layer.digest for layer in manifest.layers))
     _check_layers(digests[1:])
     if not all(map(_DIGEST.fullmatch, digests)):
-        raise ImageFailure("the image's manifest has digests that are none of sha256")
+        raise ImageError("the image's manifest has digests that are none of sha256")
     if any(it.urls for it in (manifest.config, *manifest.layers)):
-        raise ImageFailure("invalid manifest: blobs with external `urls` are not supported")
+        raise ImageError("invalid manifest: blobs with external `urls` are not supported")
     has_zstd = any("zstd" in layer.mediaType for layer in manifest.layers)
     return Manifest(digests[0], digests[1:], has_zstd)
 
@@ -187,7 +187,7 @@ def read_description_untrusted(content: bytes) -> Description:
     found = _decode(content, _Description, "configuration")
     _check_layers(found.rootfs.diff_ids)
     if not all(map(_DIGEST.fullmatch, found.rootfs.diff_ids)):
-        raise ImageFailure("the image's configuration has digests that are none of sha256")
+        raise ImageError("the image's configuration has digests that are none of sha256")
     return Description(
         diff_ids=tuple(found.rootfs.diff_ids),
         config=_config(found.config or _Config()),
@@ -202,7 +202,7 @@ def read_description_untrusted(content: bytes) -> Description:
     )
 
 
-def read_offer_untrusted(content: bytes) -> Offer:
+def read_offer_untrusted(content: bytes) -> ManifestOrIndex:
     """Return what a manifest or an index says of itself.
 
     Raises:
@@ -213,7 +213,7 @@ def read_offer_untrusted(content: bytes) -> Offer:
     # Build attestations are listed like images, as of platform unknown/unknown.
     platforms = [Platform(it.os, it.architecture) for it in listed if it.os != "unknown"]
     is_index = found.manifests is not None
-    return Offer(
+    return ManifestOrIndex(
         media_type=found.mediaType or (_INDEX_TYPE if is_index else _IMAGE_TYPE),
         digest=f"sha256:{hashlib.sha256(content).hexdigest()}",
         size_bytes=len(content),
@@ -254,30 +254,30 @@ def legacy_chains(diff_ids: tuple[str, ...]) -> tuple[str, ...]:
 
 def _check_layers(digests: tuple[str, ...] | list[str]) -> None:
     if not 0 < len(digests) <= LAYERS_MAX:
-        raise ImageFailure(f"the image has {len(digests)} layers; 1 to {LAYERS_MAX} can be used")
+        raise ImageError(f"the image has {len(digests)} layers; 1 to {LAYERS_MAX} can be used")
 
 
 def _decode(content: bytes, kind: type[T], what: str) -> T:
     if len(content) > MANIFEST_BYTES_MAX:
-        raise ImageFailure(f"the image's {what} is larger than {MANIFEST_BYTES_MAX} bytes")
+        raise ImageError(f"the image's {what} is larger than {MANIFEST_BYTES_MAX} bytes")
     try:
         return msgspec.json.decode(content, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise ImageFailure(f"the image's {what} cannot be read: {error}") from None
+        raise ImageError(f"the image's {what} cannot be read: {error}") from None
 
 
 def _check_config(found: _Config) -> None:
     """Reject values that no system call accepts, and an excessive number of volumes."""
     volumes = found.volumes or {}
     if len(volumes) > VOLUMES_MAX:
-        raise ImageFailure(f"invalid image configuration: expected at most {VOLUMES_MAX} volumes")
+        raise ImageError(f"invalid image configuration: expected at most {VOLUMES_MAX} volumes")
     paths = (*volumes, found.working_dir or "")
     if any(len(path.encode()) > _PATH_BYTES_MAX for path in paths):
-        raise ImageFailure(f"invalid image configuration: a path exceeds {_PATH_BYTES_MAX} bytes")
+        raise ImageError(f"invalid image configuration: a path exceeds {_PATH_BYTES_MAX} bytes")
     check = (found.healthcheck or _Health()).test
     lists = (paths, found.env, found.entrypoint, found.cmd, check, [found.user or ""])
     if any("\0" in text for texts in lists for text in texts or ()):
-        raise ImageFailure("invalid image configuration: a value contains a NUL character")
+        raise ImageError("invalid image configuration: a value contains a NUL character")
 
 
 def _config(found: _Config) -> ImageConfig:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, replace
 
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 
 HUB = "docker.io"
 _OFFICIAL = "library/"
@@ -93,7 +93,7 @@ def parse_reference(text: str) -> Reference:
         Invalid: it is no image's name; the text is Docker's.
     """
     if _IDENTIFIER.fullmatch(text):
-        raise Invalid(
+        raise InvalidArgumentError(
             f"invalid repository name ({text}), cannot specify 64-byte hexadecimal strings"
         )
     domain, path = _split_domain(text)
@@ -103,16 +103,18 @@ def parse_reference(text: str) -> Reference:
         head, colon, tail = name.rpartition(":")
         name = head if colon and "/" not in tail else name
         if name != name.lower():
-            raise Invalid(
+            raise InvalidArgumentError(
                 f"invalid reference format: repository name ({name[:NAME_CHARS_MAX]}) "
                 "must be lowercase"
             )
-        raise Invalid("invalid reference format")
+        raise InvalidArgumentError("invalid reference format")
     name, tag, digest = match.group("name", "tag", "digest")
     if len(name) > NAME_CHARS_MAX:
-        raise Invalid(f"repository name must not be more than {NAME_CHARS_MAX} characters")
+        raise InvalidArgumentError(
+            f"repository name must not be more than {NAME_CHARS_MAX} characters"
+        )
     if digest and not _SHA256.fullmatch(digest):
-        raise Invalid("invalid reference format: only digests of sha256 are supported")
+        raise InvalidArgumentError("invalid reference format: only digests of sha256 are supported")
     path = name.removeprefix(f"{domain}/")
     return Reference(domain, path, tag or ("" if digest else _DEFAULT_TAG), digest or "")
 

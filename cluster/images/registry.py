@@ -21,16 +21,16 @@ import msgspec
 
 from cluster.images import skopeo
 from cluster.images.error_messages import explain, explain_login
-from cluster.images.image import ImageFailure
+from cluster.images.image import ImageError
 from cluster.images.manifest import (
     MANIFEST_BYTES_MAX,
-    Offer,
+    ManifestOrIndex,
     read_description_untrusted,
     read_offer_untrusted,
 )
 from cluster.images.reference import Reference, registry_domain
 from cluster.images.skopeo import Call, OnLine, Runner
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.service import Platform
 
 ANSWER_TIMEOUT_S = 60.0
@@ -58,12 +58,14 @@ def read_auth_untrusted(header: str) -> Credentials:
         Invalid: it is nothing of the kind.
     """
     if len(header) > AUTH_CHARS_MAX:
-        raise Invalid("the X-Registry-Auth header is too long")
+        raise InvalidArgumentError("the X-Registry-Auth header is too long")
     try:
         sent = base64.urlsafe_b64decode(header + "=" * (-len(header) % 4))
         return msgspec.json.decode(sent or b"{}", type=Credentials | None) or Credentials()
     except (binascii.Error, ValueError, msgspec.MsgspecError):
-        raise Invalid("the X-Registry-Auth header is not base64url of a JSON object") from None
+        raise InvalidArgumentError(
+            "the X-Registry-Auth header is not base64url of a JSON object"
+        ) from None
 
 
 class Registry:
@@ -81,7 +83,7 @@ class Registry:
         """
         return await self._inspect(reference, auth, "--raw")
 
-    async def offer(self, reference: Reference, auth: str = "") -> Offer:
+    async def offer(self, reference: Reference, auth: str = "") -> ManifestOrIndex:
         """Return what the registry has for `reference` now, platforms included.
 
         Raises:
@@ -152,7 +154,7 @@ class Registry:
             async with asyncio.timeout(ANSWER_TIMEOUT_S):
                 outcome = await self._run(call, _ignore, None)
         except TimeoutError:
-            raise ImageFailure(f"{domain} did not answer in time") from None
+            raise ImageError(f"{domain} did not answer in time") from None
         finally:
             shutil.rmtree(directory)
         if outcome.code != 0:
@@ -174,7 +176,7 @@ class Registry:
         call = Call("inspect", arguments, _authfile(reference.domain, auth))
         content = await self._ask(call, reference)
         if len(content) > MANIFEST_BYTES_MAX:
-            raise ImageFailure(f"the manifest of {reference.familiar()} is too large")
+            raise ImageError(f"the manifest of {reference.familiar()} is too large")
         return content
 
     async def _ask(self, call: Call, reference: Reference) -> bytes:
@@ -182,7 +184,7 @@ class Registry:
             async with asyncio.timeout(ANSWER_TIMEOUT_S):
                 return await self._perform(call, reference, _ignore, None)
         except TimeoutError:
-            raise ImageFailure(f"{reference.domain} did not answer in time") from None
+            raise ImageError(f"{reference.domain} did not answer in time") from None
 
     async def _perform(
         self, call: Call, reference: Reference, on_line: OnLine, lock: int | None

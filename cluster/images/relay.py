@@ -18,7 +18,7 @@ import msgspec
 
 from cluster.aio.task_group import TaskGroup
 from cluster.images import skopeo
-from cluster.images.image import ImageFailure
+from cluster.images.image import ImageError
 from cluster.images.skopeo import OUTPUT_BYTES_MAX, VERBS, Call, OnLine, Outcome
 
 T = TypeVar("T")
@@ -50,7 +50,7 @@ class Relay:
         try:
             reader, writer = await asyncio.open_unix_connection(self._path)
         except OSError as error:
-            raise ImageFailure(
+            raise ImageError(
                 f"this node reaches registries through {self._path}: {error.strerror}"
             ) from None
         try:
@@ -58,12 +58,12 @@ class Relay:
             while True:
                 answer = await _receive(reader, _Answer)
                 if answer.failure:
-                    raise ImageFailure(answer.failure)
+                    raise ImageError(answer.failure)
                 if answer.outcome is not None:
                     return answer.outcome
                 on_line(answer.line)
         except (EOFError, OSError):
-            raise ImageFailure(f"the listener at {self._path} has ended") from None
+            raise ImageError(f"the listener at {self._path} has ended") from None
         finally:
             writer.close()
 
@@ -115,7 +115,7 @@ async def _run(call: Call, writer: asyncio.StreamWriter) -> None:
     try:
         outcome = await skopeo.run(call, lambda line: _send(writer, _Answer(line=line)))
         _send(writer, _Answer(outcome=outcome))
-    except ImageFailure as error:
+    except ImageError as error:
         _send(writer, _Answer(failure=str(error)))
     with contextlib.suppress(OSError):
         await writer.drain()

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from cluster.images.inventory import StoredImage
 from cluster.images.reference import Reference, parse_reference
-from cluster.model.errors import Conflict, Invalid
+from cluster.model.errors import ConflictError, InvalidArgumentError
 
 _ID_CHARS = 12
 """Of an id, for people."""
@@ -31,18 +31,18 @@ def names_to_remove(
     shown = image.id.partition(":")[2][:_ID_CHARS]
     if named is None:
         if tasks:
-            raise Conflict(
+            raise ConflictError(
                 f"conflict: unable to delete {shown} (cannot be forced) - image is being used by "
                 f"running container {tasks[0][:_ID_CHARS]}"
             )
         if not is_forced and not _has_one_name(image):
-            raise Conflict(
+            raise ConflictError(
                 f"conflict: unable to delete {shown} (must be forced) - image is referenced in "
                 "multiple repositories"
             )
         return (*image.tags, *image.digests)
     if tasks and not is_forced and _has_one_name(image):
-        raise Conflict(
+        raise ConflictError(
             f'conflict: unable to remove repository reference "{asked}" (must force) - container '
             f"{tasks[0][:_ID_CHARS]} is using its referenced image {shown}"
         )
@@ -57,7 +57,7 @@ def _named(image: StoredImage, asked: str) -> Reference | None:
     """Return the name that was asked for; None: it was the id."""
     try:
         reference = parse_reference(asked).pinned
-    except Invalid:
+    except InvalidArgumentError:
         return None
     return reference if reference in (*image.tags, *image.digests) else None
 

@@ -13,7 +13,7 @@ from typing import Protocol
 
 import msgspec
 
-from cluster.images.image import ImageFailure
+from cluster.images.image import ImageError
 from dataplane.memfd import memfd_create
 
 PROGRAM = "skopeo"
@@ -81,7 +81,7 @@ async def run(call: Call, on_line: OnLine, lock: int | None = None) -> Outcome:
                 stderr=asyncio.subprocess.PIPE,
             )  # fmt: skip
         except FileNotFoundError:
-            raise ImageFailure(MISSING) from None
+            raise ImageError(MISSING) from None
         try:
             return await _talk(process, call, on_line)
         finally:

@@ -29,10 +29,10 @@ import msgspec
 
 from cluster.aio.task_group import TaskGroup, causes
 from cluster.images.catalog import Catalog, Entry
-from cluster.images.image import Image, ImageFailure, OnProgress, Progress
+from cluster.images.image import Image, ImageError, OnProgress, Progress
 from cluster.images.inventory import Layer, StoredImage
 from cluster.images.layers import Layers, Source
-from cluster.images.leases import Uses
+from cluster.images.leases import ImageLeases
 from cluster.images.locks import locked
 from cluster.images.manifest import (
     MANIFEST_BYTES_MAX,
@@ -48,7 +48,7 @@ from cluster.images.registry import Registry
 from cluster.linux import syscalls
 from cluster.linux.file_tree import measure_tree, remove_tree
 from cluster.linux.free_space import check_space
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 
 logger = logging.getLogger(__name__)
 
@@ -79,12 +79,12 @@ class ImageStore:
         self.registry = registry or Registry()
         self.catalog = Catalog(directory / "names")
         self.layers = Layers(directory / "layers")
-        self.uses = Uses(directory / "uses")
+        self.uses = ImageLeases(directory / "uses")
         self._pulls = asyncio.Semaphore(PULLS_MAX)
 
     def find(self, reference: str) -> Image | None:
         """Return the image that a name leads to here; None: it is not here."""
-        with contextlib.suppress(Invalid):
+        with contextlib.suppress(InvalidArgumentError):
             entry = self.catalog.find(parse_reference(reference))
             return None if entry is None else self.image(entry)
         return None
@@ -93,7 +93,7 @@ class ImageStore:
         """Return the image of a name; None: not all of it is here."""
         try:
             description = self.describe(entry)
-        except (ImageFailure, FileNotFoundError):
+        except (ImageError, FileNotFoundError):
             return None
         layers = chains(description.diff_ids)
         if not all(map(self.layers.has, layers)):
@@ -117,7 +117,7 @@ class ImageStore:
         for image, names in entries.items():
             try:
                 description = self.describe(names[0])
-            except (ImageFailure, FileNotFoundError):
+            except (ImageError, FileNotFoundError):
                 continue
             layers = self.layers_of(description)
             if all(map(self.layers.has, layers)):
@@ -134,7 +134,7 @@ class ImageStore:
         """Like `find`, but first unpack missing layers from stored blobs, without a registry."""
         try:
             entry = self.catalog.find(parse_reference(reference))
-        except Invalid:
+        except InvalidArgumentError:
             return None
         if entry is None:
             return None
@@ -151,7 +151,7 @@ class ImageStore:
                     await self._unpack(entry.manifest, layout, on_progress)
                 finally:
                     await asyncio.to_thread(remove_tree, layout, ignore_errors=True)
-        except (ImageFailure, OSError) as error:
+        except (ImageError, OSError) as error:
             logger.warning("failed to unpack a stored image: image=%s error=%s", reference, error)
         return self.image(entry)
 
@@ -191,13 +191,13 @@ class ImageStore:
         """
         try:
             wanted = parse_reference(reference)
-        except Invalid as error:
-            raise ImageFailure(f"{reference!r}: {error}") from None
+        except InvalidArgumentError as error:
+            raise ImageError(f"{reference!r}: {error}") from None
         found = await self.restore(reference, on_progress)
         if found is None or not (wanted.digest or is_restart):
             try:
                 found = await self.pull(wanted, auth, on_progress)
-            except ImageFailure as error:
+            except ImageError as error:
                 if found is None:
                     raise
                 logger.warning("image=%s is the one that is here: %s", reference, error)
@@ -213,7 +213,7 @@ class ImageStore:
         async with locked(self.directory / LOCK, is_shared=True):
             self.uses.add(task, record)
             if not all(map(os.path.isdir, image.layers)):
-                raise ImageFailure("the image was removed while the task was prepared")
+                raise ImageError("the image was removed while the task was prepared")
 
     async def pull(
         self, wanted: Reference, auth: str = "", on_progress: OnProgress = _ignore
@@ -227,7 +227,7 @@ class ImageStore:
             return await self._pull(wanted, auth, on_progress)
         except OSError as error:
             why = f"{wanted.familiar()} cannot be kept here: {error}"
-            raise ImageFailure(why) from error
+            raise ImageError(why) from error
 
     async def _pull(self, wanted: Reference, auth: str, on_progress: OnProgress) -> Image:
         for name in ("blobs", "names", "layers", "pulls"):
@@ -245,7 +245,7 @@ class ImageStore:
                 await self._remember(entry)
         found = self.image(entry)
         if found is None:
-            raise ImageFailure(f"{wanted.familiar()} was removed while it was pulled")
+            raise ImageError(f"{wanted.familiar()} was removed while it was pulled")
         return found
 
     async def _pull_pinned(
@@ -300,7 +300,7 @@ class ImageStore:
         try:
             async with TaskGroup() as group:
                 await _watch(group.create_task(copy), measure, on_progress)
-        except* (ImageFailure, OSError) as failed:
+        except* (ImageError, OSError) as failed:
             failures += causes(failed)
         if failures:
             raise failures[0]
@@ -315,7 +315,7 @@ class ImageStore:
         diff_ids = read_description_untrusted(self._read(manifest.config)).diff_ids
         names = chains(diff_ids)
         if len(names) != len(manifest.layers):
-            raise ImageFailure("the image's manifest and configuration disagree on its layers")
+            raise ImageError("the image's manifest and configuration disagree on its layers")
         is_verified = list(map(self.layers.is_verified, names, manifest.layers))
         archives = list(map(self.blob, manifest.layers))
         if manifest.has_zstd and not all(is_verified):
@@ -356,7 +356,7 @@ class ImageStore:
         with self.blob(digest).open("rb") as file:
             content = file.read(MANIFEST_BYTES_MAX + 1)
         if f"sha256:{hashlib.sha256(content).hexdigest()}" != digest:
-            raise ImageFailure(f"{digest} is damaged here, or larger than {MANIFEST_BYTES_MAX}")
+            raise ImageError(f"{digest} is damaged here, or larger than {MANIFEST_BYTES_MAX}")
         return content
 
 
@@ -377,7 +377,7 @@ async def _watch(
             last, last_at = now, clock()
             on_progress(Progress("Downloading", received_bytes=now))
         elif clock() > last_at + STALLED_S:
-            raise ImageFailure(f"the registry has sent nothing for {STALLED_S:.0f} s")
+            raise ImageError(f"the registry has sent nothing for {STALLED_S:.0f} s")
 
 
 def _received(layout: Path, blobs: Path, coming: list[str]) -> int:

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from cluster.local.layout import command_for
-from cluster.model.errors import ClusterError, Unavailable
+from cluster.model.errors import ClusterError, UnavailableError
 
 ANSWER_BYTES_MAX = 1 << 20
 TIMEOUT_S = 120.0
@@ -95,7 +95,7 @@ def ask_with_socket(path: Path, request: Request) -> tuple[Answer, socket.socket
             while chunk := connection.recv(65536):
                 data += chunk
         except OSError as error:
-            raise Unavailable(
+            raise UnavailableError(
                 f"the local cluster's supervisor does not answer ({error}): "
                 f"{command_for('down', path.parent)} clears away what is left"
             ) from error
@@ -103,7 +103,7 @@ def ask_with_socket(path: Path, request: Request) -> tuple[Answer, socket.socket
     try:
         answer = msgspec.json.decode(data, type=Answer)
     except msgspec.MsgspecError as error:
-        raise Unavailable("the local cluster's supervisor ended while answering") from error
+        raise UnavailableError("the local cluster's supervisor ended while answering") from error
     if answer.error:
         raise ClusterError(answer.error)
     return answer, received

@@ -31,7 +31,7 @@ from cluster.local.control import (
     ports_at,
 )
 from cluster.local.layout import Layout, load
-from cluster.model.errors import ClusterError, Unavailable
+from cluster.model.errors import ClusterError, UnavailableError
 
 logger = logging.getLogger(__name__)
 
@@ -72,7 +72,7 @@ class Forwarder:
                 request = Request(do="ports", unheard=self._unheard())
                 try:
                     answer = await asyncio.to_thread(ask, self._control, request)
-                except Unavailable:
+                except UnavailableError:
                     break
                 await self._follow(answer, group)
                 await asyncio.sleep(POLL_S)
@@ -119,7 +119,7 @@ class Forwarder:
         request = Request(do="connect", node=name, protocol=protocol, port=port)
         _, inside = await asyncio.to_thread(ask_with_socket, self._control, request)
         if inside is None:
-            raise Unavailable("the supervisor sent no socket")
+            raise UnavailableError("the supervisor sent no socket")
         inside.setblocking(False)
         return inside
 

@@ -12,7 +12,7 @@ import socket
 import time
 
 from cluster.local.layout import HOST_NETWORKS_MAX
-from cluster.model.errors import Unavailable
+from cluster.model.errors import UnavailableError
 
 RELEASE_TIMEOUT_S = 3.0
 """A forwarder notices within a fraction of a second that its cluster is gone."""
@@ -28,7 +28,7 @@ def hold_free() -> tuple[int, socket.socket]:
         holder = _try_to_hold(network)
         if holder is not None:
             return network, holder
-    raise Unavailable(f"{HOST_NETWORKS_MAX} local clusters run on this machine: end one first")
+    raise UnavailableError(f"{HOST_NETWORKS_MAX} local clusters run on this machine: end one first")
 
 
 def wait_until_free(network: int) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 
 NODES_MAX = 50
 """Daemons of one local cluster; 127.0.0.101..150 are their addresses on the host."""
@@ -90,7 +90,9 @@ class Layout:
         for node in self.nodes:
             if node.name == name:
                 return node
-        raise Invalid(f"no node {name!r} in this local cluster: {[n.name for n in self.nodes]}")
+        raise InvalidArgumentError(
+            f"no node {name!r} in this local cluster: {[n.name for n in self.nodes]}"
+        )
 
     def data_root(self, node: LocalNode) -> Path:
         """Return the node's state directory."""
@@ -167,11 +169,15 @@ def make_layout(directory: Path, managers: int, workers: int) -> Layout:
         Invalid: impossible numbers of nodes, or a path too long for a unix socket or with blanks.
     """
     if managers < 1 or workers < 0 or managers + workers > NODES_MAX:
-        raise Invalid(f"a local cluster has 1 manager or more and at most {NODES_MAX} nodes")
+        raise InvalidArgumentError(
+            f"a local cluster has 1 manager or more and at most {NODES_MAX} nodes"
+        )
     if len(str(directory.absolute())) > DIRECTORY_CHARS_MAX:
-        raise Invalid(f"the directory's path is too long for unix sockets: {directory}")
+        raise InvalidArgumentError(
+            f"the directory's path is too long for unix sockets: {directory}"
+        )
     if any(character.isspace() for character in str(directory.absolute())):
-        raise Invalid(f"the directory's path must not contain blanks: {directory}")
+        raise InvalidArgumentError(f"the directory's path must not contain blanks: {directory}")
     return Layout(directory.absolute(), managers, workers)
 
 
@@ -203,7 +209,7 @@ def load(directory: Path) -> Layout:
     try:
         kept = msgspec.json.decode((directory / "local.json").read_bytes(), type=_File)
     except (OSError, msgspec.MsgspecError) as error:
-        raise Invalid(
+        raise InvalidArgumentError(
             f"no local cluster in {directory}: name another `--dir`, or run "
             f"{command_for('up', directory)}"
         ) from error

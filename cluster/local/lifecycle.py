@@ -22,7 +22,12 @@ from cluster.local.control import Request, ask
 from cluster.local.host_network import hold_free, wait_until_free
 from cluster.local.layout import Layout, command_for, load, make_layout, save
 from cluster.local.preflight import NAMESPACE_OPTIONS, unmet_requirement
-from cluster.model.errors import ClusterError, FailedPrecondition, Invalid, Unavailable
+from cluster.model.errors import (
+    ClusterError,
+    FailedPreconditionError,
+    InvalidArgumentError,
+    UnavailableError,
+)
 from cluster.runtime.cgroups import Cgroups
 
 NOT_FORWARDED = (
@@ -57,7 +62,7 @@ def start(
         ClusterError: there is one already, or it did not come up (then nothing is left).
     """
     if trouble := unmet_requirement():
-        raise FailedPrecondition(trouble)
+        raise FailedPreconditionError(trouble)
     layout = make_layout(directory, managers, workers)
     _claim_directory(layout)
     if layout.file.exists():
@@ -68,7 +73,7 @@ def start(
                 f"{command_for('down', directory)} first"
             )
         progress(f"deleting the cluster that ended in {directory}, and its services")
-        with contextlib.suppress(Invalid):  # what a power loss left of its file
+        with contextlib.suppress(InvalidArgumentError):  # what a power loss left of its file
             stop(load(directory))
     network, holder = hold_free()
     with holder, _hold_lock(layout) as lock:
@@ -171,12 +176,14 @@ def _claim_directory(layout: Layout) -> None:
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     owners = {path.lstat().st_uid for path in (directory, *directory.iterdir())}
     if owners | {directory.stat().st_uid} != {os.geteuid()}:
-        raise Invalid(f"{directory}, or what is in it, belongs to another user: {_MEND}")
+        raise InvalidArgumentError(
+            f"{directory}, or what is in it, belongs to another user: {_MEND}"
+        )
     if directory.stat().st_mode & stat.S_IWOTH:
-        raise Invalid(f"all users may write to {directory}: {_MEND}")
+        raise InvalidArgumentError(f"all users may write to {directory}: {_MEND}")
     found = {path.name for path in layout.directory.glob("*")}
     if found and not found & {layout.file.name, layout.supervisor_log.name}:
-        raise Invalid(
+        raise InvalidArgumentError(
             f"{layout.directory} is not empty, and `hivewire local down` deletes all of it: {_MEND}"
         )
 
@@ -208,7 +215,7 @@ def _hold_lock(layout: Layout) -> TextIO:
 def _is_answering(layout: Layout) -> bool:
     try:
         ask(layout.control_socket, Request(do="status"))
-    except Unavailable:
+    except UnavailableError:
         return False
     except ClusterError:
         return True
@@ -266,7 +273,7 @@ def _wait_until_ready(layout: Layout, supervisor: int, progress: Callable[[str],
         if not _is_alive(supervisor):
             said = layout.supervisor_log.read_text(errors="replace").splitlines()
             raise ClusterError("\n  ".join(["the supervisor ended:", *said[-LAST_LINES:]]))
-        with contextlib.suppress(Unavailable):
+        with contextlib.suppress(UnavailableError):
             answer = ask(layout.control_socket, Request(do="status"))
             for line in answer.progress[shown:]:
                 progress(line)

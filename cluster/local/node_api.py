@@ -11,7 +11,7 @@ import msgspec
 
 from cluster.local.daemons import LocalCluster
 from cluster.local.layout import LocalNode
-from cluster.model.errors import ClusterError, FailedPrecondition
+from cluster.model.errors import ClusterError, FailedPreconditionError
 
 
 class NodeState(msgspec.Struct):
@@ -96,7 +96,7 @@ async def requested(
         ):
             if not response.ok:
                 told = await response.text(errors="replace")
-                raise FailedPrecondition(f"{node.name}: {told.strip()}")
+                raise FailedPreconditionError(f"{node.name}: {told.strip()}")
             yield response
     except (aiohttp.ClientError, OSError) as error:
         raise ClusterError(f"{node.name}: {error}") from error

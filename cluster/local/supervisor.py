@@ -22,7 +22,7 @@ from cluster.local.bootstrap import form, watch_ports
 from cluster.local.control import Answer, NodeStatus, Request
 from cluster.local.daemons import LocalCluster, kill, make_underlay, reap, start_daemon
 from cluster.local.layout import LocalNode, load
-from cluster.model.errors import ClusterError, FailedPrecondition, Invalid
+from cluster.model.errors import ClusterError, FailedPreconditionError, InvalidArgumentError
 
 REQUEST_BYTES_MAX = 64 * 1024
 CONNECT_TIMEOUT_S = 5.0
@@ -69,14 +69,14 @@ async def answer(
         case "start":
             node = cluster.layout.node(request.node)
             if node.name in cluster.pids:
-                raise FailedPrecondition(f"{node.name} is running")
+                raise FailedPreconditionError(f"{node.name} is running")
             start_daemon(cluster, node)
             return Answer(), None
         case "connect":
             node = cluster.layout.node(request.node)
             return Answer(), await asyncio.to_thread(connect_inside, node, request)
         case _:
-            raise Invalid(f"unknown request {request.do!r}")
+            raise InvalidArgumentError(f"unknown request {request.do!r}")
 
 
 def _status(cluster: LocalCluster) -> Answer:

@@ -13,7 +13,7 @@ from cluster.migration.review import Note, review
 from cluster.migration.script import write_script
 from cluster.migration.source import read_source
 from cluster.migration.stack_file import StackFile
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.secret_config import FileKind
 
 SCRIPT = "apply.sh"
@@ -44,7 +44,7 @@ def bundle_untrusted(
     source = read_source(answers)
     for name in (*source.secrets, *source.configs):
         if not _FILE_NAME.fullmatch(name):  # it becomes a path
-            raise Invalid(f"{name!r} is no name of a secret or config")
+            raise InvalidArgumentError(f"{name!r} is no name of a secret or config")
     notes = review(source, port_offset)
     texts = {
         GUIDE: write_guide(source, notes, is_side_by_side=is_side_by_side),

@@ -56,7 +56,7 @@ class Order:
 
 
 @dataclass(frozen=True, slots=True)
-class WebCertificate:
+class AcmeCertificate:
     """The certificate for one set of names, and how the cluster gets the next one."""
 
     names: tuple[str, ...]

@@ -11,44 +11,54 @@ class ClusterError(Exception):
     """Base of everything the cluster refuses or cannot do now; nothing was changed."""
 
 
-class Invalid(ClusterError):
+class InvalidArgumentError(ClusterError):
     """The request makes no sense as it stands: the caller must change it."""
 
 
-class NotFound(ClusterError):
+class NotFoundError(ClusterError):
     """The named object does not exist."""
 
 
-class Conflict(ClusterError):
+class ConflictError(ClusterError):
     """The name, port or address is taken."""
 
 
-class Forbidden(ClusterError):
+class ForbiddenError(ClusterError):
     """The caller may not do this."""
 
 
-class FailedPrecondition(ClusterError):
+class FailedPreconditionError(ClusterError):
     """The object is in use, or the cluster is not in a state that allows this."""
 
 
-class OutOfSequence(ClusterError):
+class OutOfSequenceError(ClusterError):
     """The object has changed since the caller read it: read again and retry."""
 
     def __init__(self, message: str = "update out of sequence") -> None:
         super().__init__(message)
 
 
-class Unimplemented(ClusterError):
+class UnimplementedError(ClusterError):
     """Known, but not offered."""
 
 
-class Unavailable(ClusterError):
+class UnavailableError(ClusterError):
     """No leader or no quorum now: retry later. The outcome of a write is unknown."""
 
 
 ERRORS: dict[str, type[ClusterError]] = {
-    e.__name__: e
-    for e in (Invalid, NotFound, Conflict, Forbidden, FailedPrecondition, OutOfSequence,
-              Unimplemented, Unavailable)
-}  # fmt: skip
-"""Name on the wire -> class."""
+    "Invalid": InvalidArgumentError,
+    "NotFound": NotFoundError,
+    "Conflict": ConflictError,
+    "Forbidden": ForbiddenError,
+    "FailedPrecondition": FailedPreconditionError,
+    "OutOfSequence": OutOfSequenceError,
+    "Unimplemented": UnimplementedError,
+    "Unavailable": UnavailableError,
+}
+"""Error class for each code. The codes are sent between nodes and stored in Raft snapshots."""
+
+
+def error_code(error: ClusterError) -> str:
+    """Return the key of `ERRORS` for an error, or "Internal" if its class has none."""
+    return next((code for code, kind in ERRORS.items() if isinstance(error, kind)), "Internal")

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 
-class Verdict(StrEnum):
+class Severity(StrEnum):
     """How much a finding matters."""
 
     OK = "ok"
@@ -22,6 +22,6 @@ class Finding:
     node: str
     """Hostname: this machine's, or that of the node at the other end."""
     check: str
-    verdict: Verdict
+    verdict: Severity
     text: str
     """What was found; where something is wrong, also how to mend it."""

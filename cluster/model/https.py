@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from ipaddress import IPv4Network
 
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.labels import SERVICE_LABELS
 
 LABEL = "hivewire.https"
@@ -73,28 +73,34 @@ def read_https(labels: Mapping[str, str], ports: tuple[int, ...]) -> Https | Non
     options = {key.removeprefix(f"{LABEL}."): value for key, value in mine.items() if key != LABEL}
     names = tuple(dict.fromkeys(n.strip().lower() for n in mine.get(LABEL, "").split(",")))
     if not 1 <= len(names) <= NAMES_MAX or not all(map(_is_name, names)):
-        raise Invalid(f"label {LABEL} names the hosts, as in `{LABEL}=app.example.com,example.com`")
+        raise InvalidArgumentError(
+            f"label {LABEL} names the hosts, as in `{LABEL}=app.example.com,example.com`"
+        )
     tls = options.get("tls", "")
     wildcard = next((name for name in names if name.startswith("*")), "")
     if not tls and wildcard:
-        raise Invalid(
+        raise InvalidArgumentError(
             f"authorities validate {wildcard} by DNS alone, which the cluster does not serve: "
             f"{LABEL}.tls=SECRET names a secret with key and certificate (PEM)"
         )
     speech = options.get("speaks", SPEECHES[0])
     if speech not in SPEECHES:
-        raise Invalid(f"label {LABEL}.speaks is one of {', '.join(SPEECHES)}, not {speech!r}")
+        raise InvalidArgumentError(
+            f"label {LABEL}.speaks is one of {', '.join(SPEECHES)}, not {speech!r}"
+        )
     is_passed = tls == PASSTHROUGH
     if is_passed and options.get("client-ca"):
-        raise Invalid(f"{LABEL}.client-ca has no effect where the tasks speak TLS themselves")
+        raise InvalidArgumentError(
+            f"{LABEL}.client-ca has no effect where the tasks speak TLS themselves"
+        )
     if options.get("client-ca") == "":  # typically an unset variable in a Compose file
-        raise Invalid(
+        raise InvalidArgumentError(
             f"invalid label {LABEL}.client-ca '': expected the name of a secret; "
             "remove the label to serve clients without a certificate"
         )
     version = options.get("proxy-protocol", "0")
     if version not in ("0", "1", "2"):
-        raise Invalid(f"label {LABEL}.proxy-protocol is 1 or 2, not {version!r}")
+        raise InvalidArgumentError(f"label {LABEL}.proxy-protocol is 1 or 2, not {version!r}")
     return Https(
         names=names,
         port=_port(options.get("port", ""), ports),
@@ -119,7 +125,7 @@ def _refuse_misspelt(labels: Iterable[str]) -> None:
         if label.lower().startswith(_PREFIX) and label not in known:
             near = difflib.get_close_matches(label.lower().removeprefix(_PREFIX), endings, n=1)
             hint = f"did you mean {_PREFIX}{near[0]}?" if near else f"there are {', '.join(known)}"
-            raise Invalid(f"label {label} is not known: {hint}")
+            raise InvalidArgumentError(f"label {label} is not known: {hint}")
 
 
 def _is_name(text: str) -> bool:
@@ -129,11 +135,13 @@ def _is_name(text: str) -> bool:
 def _balancers(text: str) -> tuple[str, ...]:
     named = [part.strip() for part in text.split(",") if part.strip()]
     if len(named) > BALANCERS_MAX:
-        raise Invalid(f"label {LABEL}.balancers names more than {BALANCERS_MAX} networks")
+        raise InvalidArgumentError(
+            f"label {LABEL}.balancers names more than {BALANCERS_MAX} networks"
+        )
     try:
         return tuple(map(str, sorted({IPv4Network(part) for part in named})))
     except ValueError as error:
-        raise Invalid(
+        raise InvalidArgumentError(
             f"label {LABEL}.balancers names IPv4 addresses and networks, as in "
             f"`10.0.5.0/24,192.0.2.7`: {error}"
         ) from error
@@ -142,8 +150,8 @@ def _balancers(text: str) -> tuple[str, ...]:
 def _port(text: str, ports: tuple[int, ...]) -> int:
     if text:
         if not text.isdecimal() or not 1 <= int(text[:6]) <= 65535:  # noqa: PLR2004
-            raise Invalid(f"label {LABEL}.port is a port of the tasks, not {text!r}")
+            raise InvalidArgumentError(f"label {LABEL}.port is a port of the tasks, not {text!r}")
         return int(text)
     if len(set(ports)) != 1:
-        raise Invalid(f"say by label {LABEL}.port which port the tasks listen on")
+        raise InvalidArgumentError(f"say by label {LABEL}.port which port the tasks listen on")
     return ports[0]

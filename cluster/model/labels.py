@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from cluster.model.duration import parse_duration_ns
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.link_local import LINK_LOCAL_LABEL
 
 NODE_BOUND_LABEL = "hivewire.node-bound"
@@ -33,7 +33,7 @@ def check_container_labels(labels: Mapping[str, str]) -> None:
     """
     for label in SERVICE_LABELS:
         if label in labels:
-            raise Invalid(
+            raise InvalidArgumentError(
                 f"invalid container label {label!r}: expected it on a service "
                 "(`service create --label`, or `deploy.labels` in a stack file)"
             )
@@ -71,4 +71,6 @@ def _duration_s(labels: Mapping[str, str], label: str, default_s: float) -> floa
     with suppress(ValueError):
         if (duration_s := parse_duration_ns(text) / 1e9) <= DURATION_S_MAX:
             return duration_s
-    raise Invalid(f"invalid label {label} {text!r}: expected a duration such as 90s, at most 24h")
+    raise InvalidArgumentError(
+        f"invalid label {label} {text!r}: expected a duration such as 90s, at most 24h"
+    )

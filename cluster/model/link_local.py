@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 
 LINK_LOCAL_LABEL = "hivewire.allow-link-local"
 
@@ -26,4 +26,6 @@ def check_link_local_label(labels: Mapping[str, str]) -> None:
     """
     value = labels.get(LINK_LOCAL_LABEL, "false")
     if value not in ("true", "false"):
-        raise Invalid(f"invalid label {LINK_LOCAL_LABEL} {value!r}: expected true or false")
+        raise InvalidArgumentError(
+            f"invalid label {LINK_LOCAL_LABEL} {value!r}: expected true or false"
+        )

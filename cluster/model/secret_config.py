@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from cluster.model.errors import Invalid, Unimplemented
+from cluster.model.errors import InvalidArgumentError, UnimplementedError
 from cluster.model.ids import FileId
 from cluster.model.meta import Meta
 from cluster.model.templates import check
@@ -36,7 +36,7 @@ class FileKind(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class ClusterFile:
+class SecretOrConfig:
     """A secret or config."""
 
     id: FileId
@@ -72,7 +72,7 @@ def check_template(kind: FileKind, data: bytes) -> None:
     """
     try:
         check("Data", template_text(data), TEMPLATE_FUNCTIONS)
-    except (Invalid, Unimplemented) as error:
+    except (InvalidArgumentError, UnimplementedError) as error:
         if kind is FileKind.CONFIG:
             raise
         text = "Data: a placeholder of the secret is not offered, or has no end"

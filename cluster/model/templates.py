@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import cast
 
-from cluster.model.errors import Invalid, Unimplemented
+from cluster.model.errors import InvalidArgumentError, UnimplementedError
 from cluster.model.node import go_architecture
 from cluster.model.service import Service, ServiceMode
 from cluster.model.task import Task, task_name
@@ -69,7 +69,7 @@ def with_hostname(task: Task, hostname: str, architecture: str) -> Task:
         return task
     try:
         name = expand(spec.hostname, values_of(task, hostname, architecture))
-    except (Invalid, Unimplemented):
+    except (InvalidArgumentError, UnimplementedError):
         return task
     return replace(task, spec=replace(spec, hostname=name))
 
@@ -92,7 +92,7 @@ def slot_hostnames(service: Service) -> tuple[str, ...]:
     variants = [values | {"Task.Slot": str(slot)} for slot in slots] or [values]
     try:
         return tuple(dict.fromkeys(expand(template, variant) for variant in variants))
-    except (Invalid, Unimplemented):
+    except (InvalidArgumentError, UnimplementedError):
         return ()
 
 
@@ -104,7 +104,7 @@ def check(path: str, text: str, functions: tuple[str, ...] = ()) -> None:
     """
     try:
         expand(text, _EXAMPLE, dict.fromkeys(functions, str))
-    except (Invalid, Unimplemented) as error:
+    except (InvalidArgumentError, UnimplementedError) as error:
         raise type(error)(f"{path}: {error}") from None
 
 
@@ -125,7 +125,7 @@ def expand(text: str, values: Mapping[str, Value], functions: Functions | None =
             return "".join((*parts, literal))
         end = text.find("}}", start + 2)
         if end < 0:
-            raise Invalid("a {{ has no }}")
+            raise InvalidArgumentError("a {{ has no }}")
         action = text[start + 2 : end]
         trims_next = action.endswith("-") and action[-2:-1].isspace()
         if trims_next:
@@ -146,17 +146,17 @@ def _fill(expression: str, values: Mapping[str, Value], functions: Functions) ->
         if not name:
             return _call(call[1], key, functions)
     else:
-        raise Unimplemented(
+        raise UnimplementedError(
             f"{{{{{expression}}}}} is not offered; use {{{{.Node.Hostname}}}} and so on"
         )
     value = values.get(name)
     if value is None or isinstance(value, str) is (key is not None):
         known = ", ".join(f".{it}" for it in sorted(_EXAMPLE))
-        raise Invalid(f"{{{{{expression}}}}} names nothing; there are {known}")
+        raise InvalidArgumentError(f"{{{{{expression}}}}} names nothing; there are {known}")
     return value if isinstance(value, str) else value.get(key, "")
 
 
 def _call(name: str, argument: str, functions: Functions) -> str:
     if name not in functions:
-        raise Unimplemented(f"function {name} is not offered here")
+        raise UnimplementedError(f"function {name} is not offered here")
     return functions[name](argument)

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from cluster.model.container import Mount, MountKind, is_engine_socket
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import NodeId
 from cluster.model.labels import AT_MOST_ONE_LABEL, NODE_BOUND_LABEL
 from cluster.model.service import TaskSpec
@@ -116,9 +116,11 @@ def check_stateful_labels(spec: TaskSpec, labels: Mapping[str, str]) -> None:
     """
     for label in (NODE_BOUND_LABEL, AT_MOST_ONE_LABEL):
         if labels.get(label, "true") not in ("true", "false"):
-            raise Invalid(f"invalid label {label} {labels[label]!r}: expected true or false")
+            raise InvalidArgumentError(
+                f"invalid label {label} {labels[label]!r}: expected true or false"
+            )
     if labels.get(NODE_BOUND_LABEL) == "true" and not local_mounts(spec, labels):
-        raise Invalid(
+        raise InvalidArgumentError(
             f"invalid label {NODE_BOUND_LABEL} 'true': "
             "expected a service with a bind mount or a local named volume"
         )

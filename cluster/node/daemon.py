@@ -22,8 +22,8 @@ from cluster.aio.task_group import TaskGroup, causes
 from cluster.api import tcp_port
 from cluster.api.server import serve
 from cluster.ca.errors import CertificateError
-from cluster.images.gc import Collector
-from cluster.model.errors import ClusterError, FailedPrecondition, Invalid
+from cluster.images.gc import GarbageCollector
+from cluster.model.errors import ClusterError, FailedPreconditionError, InvalidArgumentError
 from cluster.node.node import Node
 from cluster.node.process import egress, http_log, memory_tuning, open_files, rootless, systemd
 from cluster.node.storage import state_file
@@ -47,7 +47,7 @@ def run_daemon(config: NodeConfig) -> None:
     """Run a node until SIGTERM or SIGINT."""
     try:
         if problems := [*preflight.missing(), *seccomp.missing()]:
-            raise FailedPrecondition("; ".join(problems))
+            raise FailedPreconditionError("; ".join(problems))
         hindrances = run_in_namespace(
             config.node_namespace, lambda: [*preflight.degraded(), *firewalls.dropping()]
         )
@@ -90,7 +90,7 @@ async def _run(config: NodeConfig, files_max: int) -> None:
         api_names=config.api_names,
     )
     async with serving, TaskGroup() as group:
-        running = [node.run(), Collector(node.images).run(node.now)]
+        running = [node.run(), GarbageCollector(node.images).run(node.now)]
         if config.node_namespace is not None:
             running += [egress.keep(config.node_namespace), rootless.keep(config.run_root)]
         tasks = [group.create_task(it) for it in running]
@@ -113,7 +113,9 @@ def _group(config: NodeConfig) -> int | None:
     try:
         return grp.getgrnam(config.socket_group).gr_gid
     except KeyError as error:
-        raise Invalid(f"there is no group {config.socket_group!r} on this machine") from error
+        raise InvalidArgumentError(
+            f"there is no group {config.socket_group!r} on this machine"
+        ) from error
 
 
 def _make_directories(config: NodeConfig) -> None:

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 from cluster.api.backend.agent_view import AgentView
 from cluster.api.backend.exposition import Family
 from cluster.api.backend.interfaces import (
-    EngineFacts,
+    EngineInfo,
     InitRequest,
     JoinRequest,
     LocalGossip,
@@ -41,12 +41,12 @@ from cluster.images.relay import Relay
 from cluster.images.store import ImageStore
 from cluster.model.cluster import Cluster
 from cluster.model.conditions import Condition, describe_conditions
-from cluster.model.errors import Unavailable
+from cluster.model.errors import UnavailableError
 from cluster.model.finding import Finding
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.logs import LogOptions
 from cluster.node.member import conditions, description
-from cluster.node.member.lifecycle import Lives
+from cluster.node.member.lifecycle import MembershipLifecycle
 from cluster.node.storage.config import NodeConfig
 from cluster.runtime.base import LogLine
 from cluster.runtime.cgroups import Cgroups
@@ -60,8 +60,8 @@ from dataplane.kernel.netns import run_in_namespace
 if TYPE_CHECKING:
     from cluster.control.standalone import ContainerRequest
     from cluster.dispatch.http_client import Reply
-    from cluster.node.member.cluster_member import Member
-    from cluster.node.storage.keystore import Vault
+    from cluster.node.member.cluster_member import ClusterMember
+    from cluster.node.storage.keystore import KeyStore
     from cluster.node.storage.state_file import MembershipRecord
 
 
@@ -79,7 +79,9 @@ class Node:
         """See `Backend`."""
         self._rng = secrets.SystemRandom()
         self.volumes = VolumeStore(config.data_root, self.now)
-        self._lives = Lives(config, self._facts, self._new_member, self.now, self._rng)
+        self._lives = MembershipLifecycle(
+            config, self._facts, self._new_member, self.now, self._rng
+        )
 
     async def run(self) -> None:
         """Hold whatever membership there is, until cancelled.
@@ -90,7 +92,7 @@ class Node:
         await self._lives.run()
 
     async def announce_restart(self) -> None:
-        """See `Member.announce_restart`."""
+        """See `ClusterMember.announce_restart`."""
         if self._member is not None:
             await self._member.announce_restart()
 
@@ -104,7 +106,7 @@ class Node:
         """See `Backend`."""
         await self._lives.settled()
 
-    def facts(self) -> EngineFacts:
+    def facts(self) -> EngineInfo:
         """See `Backend`."""
         return self._facts
 
@@ -148,7 +150,7 @@ class Node:
         """See `Backend`."""
         member = self._member
         if member is None or member.manager is None:
-            raise Unavailable("this node is not a swarm manager")
+            raise UnavailableError("this node is not a swarm manager")
         return await member.manager.proposer.propose(changes)
 
     @contextlib.asynccontextmanager
@@ -156,7 +158,7 @@ class Node:
         """See `Backend`."""
         member = self._member
         if member is None or member.agent is None:
-            raise Unavailable("this node has no managers yet")
+            raise UnavailableError("this node has no managers yet")
         async with member.agent.ask_managers(path) as reply:
             yield reply
 
@@ -164,7 +166,7 @@ class Node:
         """See `Backend`."""
         member = self._member
         if member is None or member.manager is None:
-            raise Unavailable("this node is not a swarm manager")
+            raise UnavailableError("this node is not a swarm manager")
         return await member.manager.nodes.connect(node)
 
     def local_tasks(self) -> LocalTasks | None:
@@ -176,7 +178,7 @@ class Node:
         """See `Backend`."""
         member = self._member
         if member is None or member.agent is None:
-            raise Unavailable(
+            raise UnavailableError(
                 "containers need a cluster: use `docker swarm init` or `docker swarm join` first"
             )
         if member.manager is None:
@@ -191,7 +193,7 @@ class Node:
         """See `Backend`."""
         member = self._member
         if member is None or member.agent is None:
-            raise Unavailable("this node is locked or still starting")
+            raise UnavailableError("this node is locked or still starting")
         if member.manager is None:
             return await member.agent.request_removal(removal)
         permit, changes = decide_removal(await self.fresh_snapshot(), member.record.node, removal)
@@ -286,14 +288,14 @@ class Node:
 
         cluster = self.snapshot().cluster
         if cluster is None:
-            raise Unavailable("this node does not have the cluster's state")
+            raise UnavailableError("this node does not have the cluster's state")
         return format_key(cluster.effective_backup_key)
 
     async def backup(self) -> bytes:
         """See `Backend`."""
         member = self._member
         if member is None:
-            raise Unavailable("this node is in no cluster")
+            raise UnavailableError("this node is in no cluster")
         return await member.backup()
 
     async def restore(self, request: RestoreRequest) -> NodeId:
@@ -333,7 +335,7 @@ class Node:
     # Inside.
 
     @property
-    def _member(self) -> Member | None:
+    def _member(self) -> ClusterMember | None:
         return self._lives.member
 
     @property
@@ -342,12 +344,12 @@ class Node:
         return frozenset() if agent is None else agent.monitor.stats.conditions
 
     def _new_member(
-        self, record: MembershipRecord, vault: Vault, begin_anew: Callable[[], None]
-    ) -> Member:
-        from cluster.node.member.cluster_member import Member
+        self, record: MembershipRecord, vault: KeyStore, begin_anew: Callable[[], None]
+    ) -> ClusterMember:
+        from cluster.node.member.cluster_member import ClusterMember
         from cluster.node.process.fd_limits import share_out
 
-        return Member(
+        return ClusterMember(
             config=self._config,
             descriptors=share_out(self._files_max),
             record=record,

@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator
 from pathlib import Path
 
 from cluster.model.logs import LogStream
-from cluster.runtime.base import RuntimeFailure
+from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.shim import console
 
 _STREAMS = {console.STDOUT: LogStream.STDOUT, console.STDERR: LogStream.STDERR}
@@ -32,7 +32,7 @@ async def attach(directory: Path, *, is_watching: bool = True) -> Attachment:
         reader, writer = await asyncio.open_connection(sock=connection)
     except OSError as error:
         connection.close()
-        raise RuntimeFailure(f"nobody can attach to the task: {error}") from error
+        raise TaskRuntimeError(f"nobody can attach to the task: {error}") from error
     made = Attachment(reader, writer)
     if is_watching:  # ahead of all input: the task may end with that
         made.watch()

@@ -20,12 +20,12 @@ from typing import Protocol
 
 import msgspec
 
-from cluster.images.image import Image, ImageFailure, OnProgress
+from cluster.images.image import Image, ImageError, OnProgress
 from cluster.linux.atomic_file import write_private
 from cluster.runtime import oci, prepare
-from cluster.runtime.base import ExecSpec, Execution, RuntimeFailure
+from cluster.runtime.base import ExecSpec, RunSpec, TaskRuntimeError
 from cluster.runtime.id_map import why_not
-from cluster.runtime.shim.config import Launch
+from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.rootfs import is_kernel_path
 from cluster.runtime.shim.users import User
 from cluster.volumes.mounts import ImageFiles
@@ -65,18 +65,18 @@ class Images(Protocol):
         ...
 
 
-class Containers:
+class ContainerDriver:
     """Knows how to run images of registries."""
 
     def __init__(self, images: Images | None) -> None:
         self._images = images
 
     async def prepare(
-        self, execution: Execution, directory: Path, tell: Callable[[str], None]
+        self, execution: RunSpec, directory: Path, tell: Callable[[str], None]
     ) -> None:
-        """See `supervised.Kind`; pulls the image."""
+        """See `supervised.TaskDriver`; pulls the image."""
         if self._images is None:
-            raise RuntimeFailure(f"No such image: {execution.image}")
+            raise TaskRuntimeError(f"No such image: {execution.image}")
         _runtime()
         try:
             image = await self._images.ensure(
@@ -86,12 +86,12 @@ class Containers:
                 is_restart=execution.is_restart,
             )
             if not oci.arguments(execution, image.config):
-                raise RuntimeFailure("No command specified")
+                raise TaskRuntimeError("No command specified")
             prepare.check_groups(image.layers, execution.options.groups)
             await asyncio.to_thread(write_private, directory / IMAGE, msgspec.json.encode(image))
             await self._images.hold(execution.task_id, image, directory / IMAGE)
-        except ImageFailure as error:
-            raise RuntimeFailure(str(error)) from error
+        except ImageError as error:
+            raise TaskRuntimeError(str(error)) from error
 
     async def hold_again(self, task_id: str, directory: Path) -> None:
         """Protect the image of an ended task from removal, for a restart.
@@ -103,14 +103,14 @@ class Containers:
             (directory / ENDED_IMAGE).rename(directory / IMAGE)
         image = image_of(directory)
         if image is None or self._images is None:
-            raise RuntimeFailure(f"task {task_id} was not prepared")
+            raise TaskRuntimeError(f"task {task_id} was not prepared")
         try:
             await self._images.hold(task_id, image, directory / IMAGE)
-        except ImageFailure as error:
-            raise RuntimeFailure(str(error)) from error
+        except ImageError as error:
+            raise TaskRuntimeError(str(error)) from error
 
-    def files(self, execution: Execution, directory: Path) -> ImageFiles:  # noqa: ARG002
-        """See `supervised.Kind`."""
+    def files(self, execution: RunSpec, directory: Path) -> ImageFiles:  # noqa: ARG002
+        """See `supervised.TaskDriver`."""
         image = image_of(directory)
         if image is None:
             return ImageFiles()
@@ -118,11 +118,11 @@ class Containers:
         volumes = tuple(path for path in image.config.volumes if not is_kernel_path(path))
         return ImageFiles(image.layers, volumes)
 
-    def launch(self, execution: Execution, directory: Path, sandbox: Path | None) -> Launch:
-        """See `supervised.Kind`."""
+    def launch(self, execution: RunSpec, directory: Path, sandbox: Path | None) -> ShimConfig:
+        """See `supervised.TaskDriver`."""
         image = image_of(directory)
         if image is None:
-            raise RuntimeFailure(f"task {execution.task_id} was not prepared")
+            raise TaskRuntimeError(f"task {execution.task_id} was not prepared")
         mounts = prepare.kept_mounts(directory)
         configuration = oci.configuration(
             execution,
@@ -133,7 +133,7 @@ class Containers:
             sandbox=sandbox,
             init=_init() if execution.options.has_init else "",
         )
-        return Launch(
+        return ShimConfig(
             directory=str(directory),
             layer=str(directory / prepare.LAYER),
             layers=image.layers,
@@ -146,11 +146,11 @@ class Containers:
             container=msgspec.json.encode(configuration),
         )
 
-    def enter(self, execution: Execution, directory: Path, spec: ExecSpec) -> Launch:
-        """See `supervised.Kind`."""
+    def enter(self, execution: RunSpec, directory: Path, spec: ExecSpec) -> ShimConfig:
+        """See `supervised.TaskDriver`."""
         image = image_of(directory)
         if image is None:
-            raise RuntimeFailure(f"task {execution.task_id} was not prepared")
+            raise TaskRuntimeError(f"task {execution.task_id} was not prepared")
         user = _user(execution, image, directory)
         config = oci.configuration(execution, image.config, user, directory=directory, sandbox=None)
         return oci.to_exec_launch(config, spec, execution, image.config)
@@ -170,20 +170,20 @@ def _runtime() -> tuple[str, ...]:
     """Return the program that starts containers, with its general arguments."""
     if crun := shutil.which(RUNTIME):
         return (crun, "--cgroup-manager=disabled")
-    raise RuntimeFailure("this node cannot run container images: install crun")
+    raise TaskRuntimeError("this node cannot run container images: install crun")
 
 
 def _init() -> str:
     """Return the path of a program that can be a container's first process."""
     found = next(filter(None, map(shutil.which, _INITS)), None)
     if found is None:
-        raise RuntimeFailure("this node has no init for containers: install tini")
+        raise TaskRuntimeError("this node has no init for containers: install tini")
     return found
 
 
-def _user(execution: Execution, image: Image, directory: Path) -> User:
+def _user(execution: RunSpec, image: Image, directory: Path) -> User:
     name = execution.user or image.config.user
     found = prepare.pinned_user(directory, image.layers, name, execution.options.groups)
     if why := why_not(found.uid) or why_not(found.gid):
-        raise RuntimeFailure(why)
+        raise TaskRuntimeError(why)
     return found

@@ -22,7 +22,7 @@ from pathlib import Path
 
 from cluster.linux.file_tree import Usage, measure_tree, remove_tree
 from cluster.model.conditions import Resource, Sample
-from cluster.runtime.base import RuntimeFailure
+from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.oci import ETC_FILES
 from cluster.runtime.prepare import LAYER
 
@@ -118,7 +118,7 @@ async def watch_disk(
                 logger.warning("evicting task: task=%s reason=%r", *victim)
                 await evict(*victim)
                 started = clock()
-        except (OSError, RuntimeFailure) as error:
+        except (OSError, TaskRuntimeError) as error:
             logger.warning("failed to free disk space, will retry: error=%s", error)
         await asyncio.sleep(max(CHECK_INTERVAL_S, _PAUSE_PER_SCAN * (clock() - started)))
 

@@ -14,7 +14,7 @@ from functools import partial
 from typing import cast
 
 from cluster.model.logs import LogStream
-from cluster.runtime.base import RuntimeFailure
+from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.shim import terminal
 
 START_TIMEOUT_S = 30.0
@@ -119,7 +119,7 @@ class Command:
                 answer = await self._answers.readline()
         if not answer.strip().isdigit():
             text = answer.decode(errors="replace").strip()
-            raise RuntimeFailure(text or "the command did not start")
+            raise TaskRuntimeError(text or "the command did not start")
         self.pid = int(answer)
         await self._open()
 

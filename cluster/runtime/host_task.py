@@ -13,14 +13,14 @@ from pathlib import Path
 from cluster.images.image import ImageConfig
 from cluster.model.container import HOST_IMAGE
 from cluster.runtime import oci, prepare
-from cluster.runtime.base import ExecSpec, Execution
-from cluster.runtime.shim.config import MACHINE, Launch
+from cluster.runtime.base import ExecSpec, RunSpec
+from cluster.runtime.shim.config import MACHINE, ShimConfig
 from cluster.runtime.shim.layers import is_in_user_namespace
 from cluster.runtime.shim.users import User
 from cluster.volumes.mounts import ImageFiles
 
 
-class Processes:
+class HostTaskDriver:
     """Knows how to run programs of the machine, or of a directory."""
 
     def __init__(
@@ -33,21 +33,21 @@ class Processes:
 
     async def prepare(
         self,
-        execution: Execution,
+        execution: RunSpec,
         directory: Path,  # noqa: ARG002
         tell: Callable[[str], None],  # noqa: ARG002
     ) -> None:
-        """See `supervised.Kind`."""
+        """See `supervised.TaskDriver`."""
         prepare.check(execution, self._hidden)
 
-    def files(self, execution: Execution, directory: Path) -> ImageFiles:
-        """See `supervised.Kind`."""
+    def files(self, execution: RunSpec, directory: Path) -> ImageFiles:
+        """See `supervised.TaskDriver`."""
         root = prepare.image_root(execution.image)
         user = _user(execution, directory)
         return ImageFiles((root,) if root else (), owner=(user.uid, user.gid))
 
-    def launch(self, execution: Execution, directory: Path, sandbox: Path | None) -> Launch:
-        """See `supervised.Kind`."""
+    def launch(self, execution: RunSpec, directory: Path, sandbox: Path | None) -> ShimConfig:
+        """See `supervised.TaskDriver`."""
         root = prepare.image_root(execution.image) or MACHINE
         changes_root = root == MACHINE and self._is_host_writable
         launch = oci.to_launch(_configuration(execution, directory, sandbox))
@@ -63,8 +63,8 @@ class Processes:
         launch.log_bytes_max = prepare.log_bytes_max(execution)
         return launch
 
-    def enter(self, execution: Execution, directory: Path, spec: ExecSpec) -> Launch:
-        """See `supervised.Kind`."""
+    def enter(self, execution: RunSpec, directory: Path, spec: ExecSpec) -> ShimConfig:
+        """See `supervised.TaskDriver`."""
         config = _configuration(execution, directory, None)
         return oci.to_exec_launch(config, spec, execution, ImageConfig())
 
@@ -79,13 +79,13 @@ def _rootless_homes() -> tuple[str, ...]:
     return ()
 
 
-def _configuration(execution: Execution, directory: Path, sandbox: Path | None) -> oci.Json:
+def _configuration(execution: RunSpec, directory: Path, sandbox: Path | None) -> oci.Json:
     user = _user(execution, directory)
     config = oci.configuration(execution, ImageConfig(), user, directory=directory, sandbox=sandbox)
     config["process"]["noNewPrivileges"] = True  # the host's setuid programs are within reach
     return config
 
 
-def _user(execution: Execution, directory: Path) -> User:
+def _user(execution: RunSpec, directory: Path) -> User:
     root = MACHINE if execution.image == HOST_IMAGE else execution.image
     return prepare.pinned_user(directory, [root], prepare.user(execution), execution.options.groups)

@@ -17,10 +17,10 @@ import sys
 from pathlib import Path
 
 from cluster.linux import syscalls
-from cluster.runtime.base import RuntimeFailure
+from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.exec_client import Command, CommandStreams
 from cluster.runtime.shim import terminal
-from cluster.runtime.shim.config import Launch, encode
+from cluster.runtime.shim.config import ShimConfig, encode
 from cluster.runtime.shim.main import STARTED, has_hung_up
 
 LAUNCHES_MAX = 8
@@ -45,7 +45,7 @@ class Launcher:
         self._pid = 0
         self._turns = asyncio.Semaphore(LAUNCHES_MAX)
 
-    async def launch(self, launch: Launch) -> None:
+    async def launch(self, launch: ShimConfig) -> None:
         """Start a task; return when its command runs.
 
         Raises:
@@ -59,9 +59,9 @@ class Launcher:
                 self._bury(zygote)
                 answer = await _ask(self._running_zygote(), request)
         if answer != STARTED:
-            raise RuntimeFailure(answer.decode(errors="replace") or "the task's supervisor died")
+            raise TaskRuntimeError(answer.decode(errors="replace") or "the task's supervisor died")
 
-    async def enter(self, launch: Launch, supervisor: int, *, has_input: bool) -> Command:
+    async def enter(self, launch: ShimConfig, supervisor: int, *, has_input: bool) -> Command:
         """Start a further command in the task of a supervisor, given by its pidfd.
 
         Raises:
@@ -150,7 +150,7 @@ async def _ask(zygote: socket.socket, request: bytes) -> bytes:
         async with asyncio.timeout(START_TIMEOUT_S):
             return await _converse(ours, request)
     except TimeoutError:
-        raise RuntimeFailure(f"the task did not start in {START_TIMEOUT_S:g} s") from None
+        raise TaskRuntimeError(f"the task did not start in {START_TIMEOUT_S:g} s") from None
     except ConnectionError:
         return b""
 

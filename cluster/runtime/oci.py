@@ -16,14 +16,14 @@ from typing import Any
 
 from cluster.images.image import ImageConfig
 from cluster.runtime import prepare, ulimits
-from cluster.runtime.base import ExecSpec, Execution
+from cluster.runtime.base import ExecSpec, RunSpec
 from cluster.runtime.capabilities import held_by, mask_of
 from cluster.runtime.id_map import last_user
 from cluster.runtime.seccomp import compile_filter, oci_profile
 from cluster.runtime.shim import terminal
 from cluster.runtime.shim.binds import FOLLOWS, HARMLESS_DEVICES
 from cluster.runtime.shim.bundle import BUNDLE, CGROUPS, FILES, MOUNTS
-from cluster.runtime.shim.config import Launch
+from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.environment import CGROUP_ROOT, has_unified_cgroups
 from cluster.runtime.shim.rootfs import DEFAULT_PATH, is_kernel_path
 from cluster.runtime.shim.secret_mounts import SECRETS, SECRETS_PLACE, place
@@ -59,7 +59,7 @@ _NO_LIMIT = 2**64 - 1
 Json = dict[str, Any]
 
 
-def arguments(execution: Execution, image: ImageConfig) -> tuple[str, ...]:
+def arguments(execution: RunSpec, image: ImageConfig) -> tuple[str, ...]:
     """Return the argument list; empty: neither task nor image says what to start."""
     if execution.entry_point:  # Docker's rule: another entry point leaves the image's Cmd out, too
         return execution.arguments
@@ -67,7 +67,7 @@ def arguments(execution: Execution, image: ImageConfig) -> tuple[str, ...]:
 
 
 def configuration(
-    execution: Execution,
+    execution: RunSpec,
     image: ImageConfig,
     user: User,
     *,
@@ -112,11 +112,11 @@ def configuration(
     }
 
 
-def to_launch(config: Json) -> Launch:
+def to_launch(config: Json) -> ShimConfig:
     """Return the process settings of a configuration. The caller adds the file system."""
     process, linux = config["process"], config["linux"]
     user, capabilities = process["user"], process["capabilities"]["bounding"]
-    return Launch(
+    return ShimConfig(
         arguments=process["args"],
         environment=tuple(entry.partition("=")[::2] for entry in process["env"]),
         working_directory=process["cwd"],
@@ -135,8 +135,8 @@ def to_launch(config: Json) -> Launch:
 
 
 def to_exec_launch(
-    config: Json, spec: ExecSpec, execution: Execution, image: ImageConfig
-) -> Launch:
+    config: Json, spec: ExecSpec, execution: RunSpec, image: ImageConfig
+) -> ShimConfig:
     """Return the process settings of a task with the overrides of an exec.
 
     Args:
@@ -173,7 +173,7 @@ def _sysctls() -> dict[str, str]:
     }
 
 
-def _process(execution: Execution, image: ImageConfig, user: User, *, has_init: bool) -> Json:
+def _process(execution: RunSpec, image: ImageConfig, user: User, *, has_init: bool) -> Json:
     environment = {
         "PATH": DEFAULT_PATH,
         "HOSTNAME": prepare.hostname(execution),

@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 
 from cluster.model.container import HOST_IMAGE
-from cluster.runtime.base import Execution, RuntimeFailure
+from cluster.runtime.base import RunSpec, TaskRuntimeError
 from cluster.runtime.id_map import has_group, has_user, is_machines_root
 from cluster.runtime.shim import rootfs, terminal
 from cluster.runtime.shim.config import Mounts, TaskFiles
@@ -37,7 +37,7 @@ _LOCALHOST = """\
 """
 
 
-def check(execution: Execution, hidden: Sequence[str]) -> None:
+def check(execution: RunSpec, hidden: Sequence[str]) -> None:
     """Check everything that can be checked before the start.
 
     hidden: what no task may see, each an absolute path.
@@ -49,7 +49,7 @@ def check(execution: Execution, hidden: Sequence[str]) -> None:
     if root:
         _check_is_apart(Path(root), hidden)
     if not execution.arguments:
-        raise RuntimeFailure("No command specified")
+        raise TaskRuntimeError("No command specified")
     check_groups([root or "/"], execution.options.groups)
     directory = execution.working_directory or "/"
     search_path = dict(execution.environment).get("PATH", rootfs.DEFAULT_PATH)
@@ -59,8 +59,8 @@ def check(execution: Execution, hidden: Sequence[str]) -> None:
         rootfs.find_command(
             root, execution.arguments[0], search_path=search_path, working_directory=directory
         )
-    except rootfs.Unrunnable as error:
-        raise RuntimeFailure(str(error)) from error
+    except rootfs.StartError as error:
+        raise TaskRuntimeError(str(error)) from error
 
 
 def image_root(image: str) -> str:
@@ -73,7 +73,7 @@ def image_root(image: str) -> str:
         return ""
     path = Path(image)
     if not path.is_absolute() or not path.is_dir():
-        raise RuntimeFailure(f"No such image: {image}")
+        raise TaskRuntimeError(f"No such image: {image}")
     return str(path.resolve())
 
 
@@ -81,7 +81,7 @@ def _check_is_apart(image: Path, hidden: Sequence[str]) -> None:
     """Refuse an image that shares files with what is hidden, under whatever names."""
     for path in map(Path, hidden):
         if _is_in(path, image) or _is_in(image, path):
-            raise RuntimeFailure(
+            raise TaskRuntimeError(
                 f"{image} cannot be an image: it contains, or lies in, the node's own {path}"
             )
 
@@ -93,8 +93,8 @@ def _is_in(path: Path, directory: Path) -> bool:
     )
 
 
-def user(execution: Execution) -> str:
-    """Return who runs the task, as `Execution.user` says it; empty: the daemon's user."""
+def user(execution: RunSpec) -> str:
+    """Return who runs the task, as `RunSpec.user` says it; empty: the daemon's user."""
     if execution.user or execution.image != HOST_IMAGE:
         return execution.user
     return f"{_NOBODY}:{_NOBODY}" if is_machines_root() and has_user(_NOBODY) else ""
@@ -112,11 +112,11 @@ def check_groups(layers: Sequence[str], groups: Sequence[str]) -> None:
     """
     try:
         gids = find_user(layers, "0:0", groups).groups if groups else ()
-    except rootfs.Unrunnable as error:
-        raise RuntimeFailure(str(error)) from error
+    except rootfs.StartError as error:
+        raise TaskRuntimeError(str(error)) from error
     for gid in gids:
         if not has_group(gid):
-            raise RuntimeFailure(
+            raise TaskRuntimeError(
                 f"failed to add group {gid}: it is not mapped on this rootless node; "
                 "install the package uidmap, add a range to /etc/subuid and /etc/subgid, and reboot"
             )
@@ -139,32 +139,32 @@ def pinned_user(directory: Path, layers: Sequence[str], name: str, groups: Seque
         return User(*msgspec.json.decode(record.read_bytes(), type=tuple[int, int, list[int], str]))
     try:
         found = find_user(layers, name, groups)
-    except rootfs.Unrunnable as error:
-        raise RuntimeFailure(str(error)) from error
+    except rootfs.StartError as error:
+        raise TaskRuntimeError(str(error)) from error
     with contextlib.suppress(OSError):  # exec must work on a full disk
         record.write_bytes(msgspec.json.encode((found.uid, found.gid, found.groups, found.home)))
     return found
 
 
-def console(execution: Execution) -> str:
+def console(execution: RunSpec) -> str:
     """Return what the task has besides its outputs (see `Launch`)."""
     if execution.options.has_tty:
         return terminal.TERMINAL
     return terminal.INPUT if execution.options.is_stdin_open else ""
 
 
-def log_bytes_max(execution: Execution) -> str:
+def log_bytes_max(execution: RunSpec) -> str:
     """Return how much of the task's output is kept, as `Launch` has it."""
     driver = execution.log_driver
     return "0" if driver.name == "none" else str(driver.bytes_max or "")
 
 
-def hostname(execution: Execution) -> str:
+def hostname(execution: RunSpec) -> str:
     """Return the host name that the task sees."""
     return execution.hostname or execution.task_id[:_HOSTNAME_LENGTH]
 
 
-def etc_files(execution: Execution) -> dict[str, str]:
+def etc_files(execution: RunSpec) -> dict[str, str]:
     """Return the files to bind into /etc, text by name; without a DNS server no resolv.conf."""
     hosts = [f"{address}\t{name}\n" for address, name in execution.init_hosts]
     files = {
@@ -199,7 +199,7 @@ def launched(mounts: Sequence[MountPoint]) -> Mounts:
     return tuple((it.target, it.source, ",".join(it.options), *it.hidden) for it in mounts)
 
 
-def launched_files(execution: Execution) -> TaskFiles:
+def launched_files(execution: RunSpec) -> TaskFiles:
     """Return secrets and configs as `Launch` has them."""
     return tuple((f.path, f.content, f.uid, f.gid, f.mode) for f in execution.files)
 
@@ -215,7 +215,7 @@ def signal_number(name: str) -> int:
         return int(upper)
     full = upper if upper.startswith("SIG") else f"SIG{upper}"
     if full not in signal.Signals.__members__:
-        raise RuntimeFailure(f"Invalid signal: {name}")
+        raise TaskRuntimeError(f"Invalid signal: {name}")
     return int(signal.Signals[full])
 
 

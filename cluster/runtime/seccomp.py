@@ -18,7 +18,7 @@ import platform
 from collections.abc import Collection, Iterator, Sequence
 from functools import lru_cache
 
-from cluster.runtime.base import RuntimeFailure
+from cluster.runtime.base import TaskRuntimeError
 from dataplane.libseccomp import LIBRARY, Operator, Rule, export_filter
 
 ALLOWED = {
@@ -141,12 +141,12 @@ def compile_filter(capabilities: Sequence[str]) -> bytes:
         RuntimeFailure: the library is not there, or knows nothing of this processor.
     """
     if problems := missing():
-        raise RuntimeFailure("; ".join(problems))
+        raise TaskRuntimeError("; ".join(problems))
     second = _SECOND_ARCHITECTURES.get(platform.machine(), 0)
     try:
         return export_filter(_rules(capabilities), errno.EPERM, second)
     except OSError as error:
-        raise RuntimeFailure(str(error)) from error
+        raise TaskRuntimeError(str(error)) from error
 
 
 def oci_profile(capabilities: Collection[str]) -> dict[str, object]:

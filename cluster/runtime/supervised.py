@@ -1,6 +1,6 @@
 """Runs tasks below supervisors, as processes or containers: the runtime of every node.
 
-Driven by the agent through `Runtime`. A task's image decides which `Kind` knows how to run it;
+Driven by the agent through `Runtime`. A task's image decides which `TaskDriver` knows how to run it;
 whatever runs is kept, stopped, found again and removed in the same way here.
 
 Everything known of a task is in its directory and in the kernel, nothing in this object, so a
@@ -45,23 +45,23 @@ from cluster.runtime.attachment import attach
 from cluster.runtime.base import (
     Exec,
     ExecSpec,
-    Execution,
     Exit,
     LogLine,
-    RuntimeFailure,
+    RunSpec,
     Streams,
+    TaskRuntimeError,
     ignore,
 )
 from cluster.runtime.capabilities import held_by
 from cluster.runtime.cgroups import Cgroups
-from cluster.runtime.container import ENDED_IMAGE, IMAGE, Containers, Images, image_of
-from cluster.runtime.host_task import Processes
+from cluster.runtime.container import ENDED_IMAGE, IMAGE, ContainerDriver, Images, image_of
+from cluster.runtime.host_task import HostTaskDriver
 from cluster.runtime.launcher import Launcher, wait_for_end
 from cluster.runtime.logs import read_logs
 from cluster.runtime.remount import remount
 from cluster.runtime.shim import console
 from cluster.runtime.shim import main as supervisor
-from cluster.runtime.shim.config import Launch
+from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.layers import is_in_user_namespace
 from cluster.runtime.stats import processes_of
 from cluster.volumes.mounts import ImageFiles, TaskMounts
@@ -78,11 +78,11 @@ _THREADS = 2
 T = TypeVar("T")
 
 
-class Kind(Protocol):
+class TaskDriver(Protocol):
     """Knows how to run some images."""
 
     async def prepare(
-        self, execution: Execution, directory: Path, tell: Callable[[str], None]
+        self, execution: RunSpec, directory: Path, tell: Callable[[str], None]
     ) -> None:
         """Check what can be checked before the start, and have everything here that it needs.
 
@@ -93,11 +93,11 @@ class Kind(Protocol):
         """
         ...
 
-    def files(self, execution: Execution, directory: Path) -> ImageFiles:
+    def files(self, execution: RunSpec, directory: Path) -> ImageFiles:
         """Return what the mounts of a prepared task take from its image."""
         ...
 
-    def launch(self, execution: Execution, directory: Path, sandbox: Path | None) -> Launch:
+    def launch(self, execution: RunSpec, directory: Path, sandbox: Path | None) -> ShimConfig:
         """Return what the supervisor is told, but for its groups; may take a while.
 
         Raises:
@@ -105,7 +105,7 @@ class Kind(Protocol):
         """
         ...
 
-    def enter(self, execution: Execution, directory: Path, spec: ExecSpec) -> Launch:
+    def enter(self, execution: RunSpec, directory: Path, spec: ExecSpec) -> ShimConfig:
         """Return the process settings of an exec, derived from the task's OCI configuration.
 
         Raises:
@@ -143,12 +143,12 @@ class SupervisedRuntime:
         """
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._directory = directory.resolve()
-        self._processes = Processes(
+        self._processes = HostTaskDriver(
             hidden=sorted({str(path.resolve()) for path in (directory, *hidden)}),
             shared=[str(path.resolve()) for path in shared],
             is_host_writable=is_host_writable,
         )
-        self._containers = Containers(images)
+        self._containers = ContainerDriver(images)
         self._mounts = mounts
         self._cgroups = Cgroups.detect() if cgroups is None else cgroups
         self._launcher = Launcher() if launcher is None else launcher
@@ -172,7 +172,7 @@ class SupervisedRuntime:
         self._threads.shutdown(wait=False, cancel_futures=True)
         await self._launcher.close()
 
-    async def prepare(self, execution: Execution, tell: Callable[[str], None] = ignore) -> None:
+    async def prepare(self, execution: RunSpec, tell: Callable[[str], None] = ignore) -> None:
         """See `Runtime.prepare`."""
         directory = self._task_directory(execution.task_id)
         if (directory / supervisor.ALIVE).exists():
@@ -184,25 +184,25 @@ class SupervisedRuntime:
             restart.permit(directory)
             await self._kind_of(execution).prepare(execution, directory, tell)
             await self._prepare_mounts(execution, directory)
-        except (ClusterError, OSError, RuntimeFailure) as error:
+        except (ClusterError, OSError, TaskRuntimeError) as error:
             await self._release_mounts(execution.task_id)
             remove_tree(directory, ignore_errors=True)
-            if isinstance(error, RuntimeFailure):
+            if isinstance(error, TaskRuntimeError):
                 raise
             if isinstance(error, ClusterError):
-                raise RuntimeFailure(str(error)) from error
-            raise RuntimeFailure(f"cannot prepare the task: {error}") from error
+                raise TaskRuntimeError(str(error)) from error
+            raise TaskRuntimeError(f"cannot prepare the task: {error}") from error
 
-    async def start(self, execution: Execution, sandbox: Path | None) -> int:
+    async def start(self, execution: RunSpec, sandbox: Path | None) -> int:
         """See `Runtime.start`; the pid is the supervisor's, 0 when the task has ended already."""
         directory = self._task_directory(execution.task_id)
         if not directory.is_dir():
-            raise RuntimeFailure(f"task {execution.task_id} was not prepared")
+            raise TaskRuntimeError(f"task {execution.task_id} was not prepared")
         if execution.task_id in self._standbys:
             try:
                 await self._prepare_mounts(replace(execution, is_standby=False), directory)
             except (ClusterError, OSError) as error:
-                raise RuntimeFailure(f"failed to prepare mounts: {error}") from error
+                raise TaskRuntimeError(f"failed to prepare mounts: {error}") from error
         if not (directory / supervisor.ALIVE).exists():
             self._launching.add(execution.task_id)
             try:
@@ -210,7 +210,7 @@ class SupervisedRuntime:
             except asyncio.CancelledError:
                 self._abandon(directory)  # `remove` sees to its groups
                 raise
-            except RuntimeFailure:
+            except TaskRuntimeError:
                 self._abandon(directory)
                 await self._remove_groups(execution.task_id)
                 raise
@@ -218,7 +218,7 @@ class SupervisedRuntime:
                 self._launching.discard(execution.task_id)
         return supervisor_pid(directory)
 
-    async def renew_socket(self, execution: Execution) -> None:
+    async def renew_socket(self, execution: RunSpec) -> None:
         """See `Runtime.renew_socket`."""
         targets = [mount.target for mount in execution.mounts if is_engine_socket(mount)]
         if not targets or self._mounts is None:
@@ -227,7 +227,7 @@ class SupervisedRuntime:
         processes = await self._in_thread(partial(processes_of, supervisor))
         for target in targets if processes else ():
             if trouble := await remount(processes[0].pid, self._mounts.socket, target):
-                raise RuntimeFailure(f"{target} leads to an earlier daemon: {trouble}")
+                raise TaskRuntimeError(f"{target} leads to an earlier daemon: {trouble}")
 
     def pid(self, task_id: str) -> int:
         """See `Runtime.pid`; it is the supervisor's."""
@@ -237,7 +237,7 @@ class SupervisedRuntime:
         """See `Runtime.wait`."""
         directory = self._task_directory(task_id)
         if not (directory / supervisor.ALIVE).exists():
-            raise RuntimeFailure(f"task {task_id} was not started")
+            raise TaskRuntimeError(f"task {task_id} was not started")
         while (pidfd := _open_supervisor(directory)) is not None:
             await wait_for_end(pidfd)
         with contextlib.suppress(FileNotFoundError):
@@ -262,19 +262,19 @@ class SupervisedRuntime:
             _send_signal(pidfd, number)
             os.close(pidfd)
 
-    async def execute(self, execution: Execution, spec: ExecSpec) -> Exec:
+    async def execute(self, execution: RunSpec, spec: ExecSpec) -> Exec:
         """See `Runtime.execute`."""
         directory = self._task_directory(execution.task_id)
         supervisor = _open_supervisor(directory)
         if supervisor is None:
-            raise RuntimeFailure(f"container {execution.task_id} is not running")
+            raise TaskRuntimeError(f"container {execution.task_id} is not running")
         try:
             launch = self._kind_of(execution).enter(execution, directory, spec)
             launch.directory = str(directory)
             launch.cgroups = self._cgroups.members_files(execution.task_id)
             return await self._launcher.enter(launch, supervisor, has_input=spec.has_input)
         except OSError as error:
-            raise RuntimeFailure(f"cannot enter the task: {error}") from error
+            raise TaskRuntimeError(f"cannot enter the task: {error}") from error
         finally:
             os.close(supervisor)
 
@@ -286,14 +286,14 @@ class SupervisedRuntime:
         """See `Runtime.attach`."""
         directory = self._task_directory(task_id)
         if _has_ended(directory):
-            raise RuntimeFailure(f"container {task_id} is not running")
+            raise TaskRuntimeError(f"container {task_id} is not running")
         return await attach(directory, is_watching=is_watching)
 
-    async def reset(self, execution: Execution) -> None:
+    async def reset(self, execution: RunSpec) -> None:
         """See `Runtime.reset`."""
         task_id, directory = execution.task_id, self._task_directory(execution.task_id)
         if not restart.is_permitted(directory) or self.pid(task_id) or task_id in self._evictions:
-            raise RuntimeFailure(f"task {task_id} cannot be restarted")
+            raise TaskRuntimeError(f"task {task_id} cannot be restarted")
         self._check_device_access(execution)
         try:
             if is_container_image(execution.image):
@@ -304,7 +304,7 @@ class SupervisedRuntime:
                 await asyncio.to_thread(restart.clear, directory)
             await self._prepare_mounts(execution, directory)
         except (ClusterError, OSError) as error:
-            raise RuntimeFailure(f"failed to reset the task: {error}") from error
+            raise TaskRuntimeError(f"failed to reset the task: {error}") from error
 
     async def retire(self, task_id: str) -> None:
         """See `Runtime.retire`. A failed disk is only logged, so that the task can be replaced."""
@@ -346,19 +346,19 @@ class SupervisedRuntime:
 
     def _task_directory(self, task_id: str) -> Path:
         if not prepare.is_task_id(task_id):
-            raise RuntimeFailure(f"{task_id!r} is no task id")
+            raise TaskRuntimeError(f"{task_id!r} is no task id")
         return self._directory / task_id
 
-    def _check_device_access(self, execution: Execution) -> None:
+    def _check_device_access(self, execution: RunSpec) -> None:
         """Reject a task that could create a device node in its /dev and open it."""
         can_create = "CAP_MKNOD" in held_by(execution.options) and not is_in_user_namespace()
         if can_create and self._cgroups.device_parent is None:
-            raise RuntimeFailure(
+            raise TaskRuntimeError(
                 "failed to grant CAP_MKNOD: this node cannot create device cgroups; "
                 "drop the capability, or make /sys/fs/cgroup writable for the daemon"
             )
 
-    def _kind_of(self, execution: Execution) -> Kind:
+    def _kind_of(self, execution: RunSpec) -> TaskDriver:
         return self._containers if is_container_image(execution.image) else self._processes
 
     async def _in_thread(self, function: Callable[[], T]) -> T:
@@ -367,7 +367,7 @@ class SupervisedRuntime:
     async def _remove_groups(self, task_id: str) -> None:
         await self._in_thread(partial(self._cgroups.remove, task_id))
 
-    async def _prepare_mounts(self, execution: Execution, directory: Path) -> None:
+    async def _prepare_mounts(self, execution: RunSpec, directory: Path) -> None:
         for name, text in prepare.etc_files(execution).items():
             path = directory / name
             path.write_text(text)
@@ -388,7 +388,7 @@ class SupervisedRuntime:
         if self._mounts is not None:
             await self._mounts.release(task_id)
 
-    async def _launch(self, execution: Execution, directory: Path, sandbox: Path | None) -> None:
+    async def _launch(self, execution: RunSpec, directory: Path, sandbox: Path | None) -> None:
         limits = {
             "memory_bytes_max": execution.memory_bytes_max,
             "nano_cpus_max": execution.nano_cpus_max,
@@ -402,7 +402,7 @@ class SupervisedRuntime:
             launch.cgroups = self._cgroups.members_files(execution.task_id)
             await self._launcher.launch(launch)
         except OSError as error:
-            raise RuntimeFailure(f"cannot start the task: {error}") from error
+            raise TaskRuntimeError(f"cannot start the task: {error}") from error
 
     async def _evict(self, task_id: str, reason: str) -> None:
         if self.pid(task_id):

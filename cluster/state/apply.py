@@ -14,11 +14,11 @@ from typing import Protocol, TypeVar, assert_never
 from cluster.model.cluster import NODE_CERTIFICATE_VALIDITY_S, Cluster
 from cluster.model.errors import (
     ClusterError,
-    Conflict,
-    FailedPrecondition,
-    Forbidden,
-    NotFound,
-    OutOfSequence,
+    ConflictError,
+    FailedPreconditionError,
+    ForbiddenError,
+    NotFoundError,
+    OutOfSequenceError,
 )
 from cluster.model.ids import NetworkId, NodeId, TaskId, is_same_name
 from cluster.model.meta import Meta
@@ -126,7 +126,7 @@ class Draft:
                 self._put_service(change)
             case c.DeleteService():
                 if change.id not in self._services:
-                    raise NotFound(f"service {change.id} not found")
+                    raise NotFoundError(f"service {change.id} not found")
                 self._services = _without(self._services, change.id)
             case c.SetUpdateStatus() | c.RollBackService():
                 self._merge_service(change)
@@ -195,15 +195,15 @@ class Draft:
         node = change.node
         _check(change.expect, self._nodes.get(node.id), f"node {node.id}")
         if node.id in self._removed:
-            raise Forbidden(self._removed[node.id].refusal)
+            raise ForbiddenError(self._removed[node.id].refusal)
         if any(n.index == node.index and n.id != node.id for n in self._nodes.values()):
-            raise Conflict(f"node index {node.index} is taken")
+            raise ConflictError(f"node index {node.index} is taken")
         self._nodes = {**self._nodes, node.id: replace(node, meta=self._stamp(node.meta))}
 
     def _delete_node(self, change: c.DeleteNode) -> None:
         node = self._nodes.get(change.id)
         if node is None:
-            raise NotFound(f"node {change.id} not found")
+            raise NotFoundError(f"node {change.id} not found")
         _check(change.expect, node, f"node {change.id}")
         self._nodes = _without(self._nodes, change.id)
         if change.timestamp:
@@ -232,27 +232,29 @@ class Draft:
         _check(change.expect, self._networks.get(network.id), f"network {network.id}")
         for other in self._networks.values():
             if other.id != network.id and is_same_name(other.spec.name, network.spec.name):
-                raise Conflict(f"network with name {other.spec.name} already exists")
+                raise ConflictError(f"network with name {other.spec.name} already exists")
             if other.id != network.id and other.spec.ingress and network.spec.ingress:
-                raise Conflict(f"ingress network ({other.id}) is already present")
+                raise ConflictError(f"ingress network ({other.id}) is already present")
         stamped = replace(network, meta=self._stamp(network.meta))
         self._networks = {**self._networks, network.id: stamped}
 
     def _delete_network(self, network_id: NetworkId, ignored: frozenset[TaskId]) -> None:
         network = self._networks.get(network_id)
         if network is None:
-            raise NotFound(f"network {network_id} not found")
+            raise NotFoundError(f"network {network_id} not found")
         for service in self._services.values():
             if any(a.target == network_id for a in service.spec.task.networks):
-                raise FailedPrecondition(f"network {network_id} is in use by service {service.id}")
+                raise FailedPreconditionError(
+                    f"network {network_id} is in use by service {service.id}"
+                )
             if network.spec.ingress and _publishes(service):
-                raise FailedPrecondition(
+                raise FailedPreconditionError(
                     f"ingress network cannot be removed because service {service.id} depends on it"
                 )
         for task in self._tasks.tasks().values():
             attached = any(a.network == network_id for a in task.attachments)
             if attached and task.status.state <= TaskState.RUNNING and task.id not in ignored:
-                raise FailedPrecondition(f"network {network_id} is in use by task {task.id}")
+                raise FailedPreconditionError(f"network {network_id} is in use by task {task.id}")
         for task in filter(None, map(self._tasks.get, sorted(ignored))):
             self._tasks.put(replace(task, reserved_vnis=(*task.reserved_vnis, network.vni)))
         self._networks = _without(self._networks, network_id)
@@ -264,20 +266,20 @@ class Draft:
         is_named_anew = old is None or old.spec.name != service.spec.name
         for other in self._services.values() if is_named_anew else ():
             if other.id != service.id and is_same_name(other.spec.name, service.spec.name):
-                raise Conflict(
+                raise ConflictError(
                     "rpc error: code = AlreadyExists desc = name conflicts with an existing "
                     f"object: service {other.spec.name} already exists"
                 )
         clash = clashing_port(self.snapshot(), service.id, service.spec.ports)
         if clash is not None:
             port, holder = clash
-            raise FailedPrecondition(
+            raise FailedPreconditionError(
                 f"port '{port.published_port}' is already in use by service "
                 f"'{holder.spec.name}' ({holder.id}) as an ingress port"
             )
         for attachment in service.spec.task.networks:
             if attachment.target not in self._networks:
-                raise NotFound(f"network {attachment.target} not found")
+                raise NotFoundError(f"network {attachment.target} not found")
         check_references(service.spec.task, self._files)
         is_news = old is None or service.update_status != old.update_status
         self._services = {
@@ -463,8 +465,8 @@ def _check(expect: int | None, current: _Versioned | None, what: str) -> None:
         return
     if expect == c.ABSENT:
         if current is not None:
-            raise Conflict(f"{what} already exists")
+            raise ConflictError(f"{what} already exists")
     elif current is None:
-        raise NotFound(f"{what} not found")
+        raise NotFoundError(f"{what} not found")
     elif current.meta.version != expect:
-        raise OutOfSequence
+        raise OutOfSequenceError

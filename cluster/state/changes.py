@@ -12,12 +12,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
-from cluster.model.acme_certificate import WebCertificate
+from cluster.model.acme_certificate import AcmeCertificate
 from cluster.model.cluster import Cluster
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network
 from cluster.model.node import Absence, Node, NodeDescription, NodeState
-from cluster.model.secret_config import ClusterFile
+from cluster.model.secret_config import SecretOrConfig
 from cluster.model.service import Endpoint, Service, UpdateStatus
 from cluster.model.task import Attachment, Task, TaskState, TaskStatus
 from cluster.model.volume import VolumeBinding, VolumeMove
@@ -219,7 +219,7 @@ class DescribeNode:
 class PutFile:
     """Create a secret or config. Refused: a name that another one has; no room for it."""
 
-    file: ClusterFile
+    file: SecretOrConfig
 
 
 @dataclass(frozen=True, slots=True)
@@ -231,7 +231,7 @@ class RelabelFile:
     labels: dict[str, str]
     timestamp: float
     replaced: str = ""
-    """See `ClusterFile`."""
+    """See `SecretOrConfig`."""
     expect: int | None = None
 
 
@@ -246,7 +246,7 @@ class DeleteFile:
 class PutCertificate:
     """Create or replace a certificate for names on the web."""
 
-    certificate: WebCertificate
+    certificate: AcmeCertificate
     expect: int | None = None
 
 

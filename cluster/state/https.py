@@ -12,19 +12,19 @@ from collections.abc import Collection, Iterator, Mapping
 from functools import lru_cache
 
 from cluster.model.https import LABEL, Https
-from cluster.model.secret_config import ClusterFile, FileKind
+from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import ServiceSpec
 from cluster.state.snapshot import Snapshot
 
 _CACHED_CERTIFICATES_MAX = 256
 
 
-def secrets_by_name(snapshot: Snapshot) -> dict[str, ClusterFile]:
+def secrets_by_name(snapshot: Snapshot) -> dict[str, SecretOrConfig]:
     """Return the cluster's secrets, without its configs."""
     return {file.name: file for file in snapshot.files.values() if file.kind is FileKind.SECRET}
 
 
-def missing_secret(https: Https, secrets: Mapping[str, ClusterFile]) -> str | None:
+def missing_secret(https: Https, secrets: Mapping[str, SecretOrConfig]) -> str | None:
     """Return an error message if the certificate or the client CA is not among `secrets`."""
     for option, name in (("tls", https.secret), ("client-ca", https.client_ca)):
         if name and name not in secrets:
@@ -95,7 +95,11 @@ def _other_services(spec: ServiceSpec, snapshot: Snapshot) -> Iterator[tuple[str
 
 
 def _h2_conflict(
-    service: str, https: Https, other: str, other_https: Https, secrets: Mapping[str, ClusterFile]
+    service: str,
+    https: Https,
+    other: str,
+    other_https: Https,
+    secrets: Mapping[str, SecretOrConfig],
 ) -> str | None:
     if https.speech != "h2" or https.secret not in secrets:
         return None

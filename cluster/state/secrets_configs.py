@@ -6,14 +6,20 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import assert_never
 
-from cluster.model.errors import Conflict, FailedPrecondition, Invalid, NotFound, OutOfSequence
+from cluster.model.errors import (
+    ConflictError,
+    FailedPreconditionError,
+    InvalidArgumentError,
+    NotFoundError,
+    OutOfSequenceError,
+)
 from cluster.model.ids import FileId, ServiceId
 from cluster.model.meta import Meta
-from cluster.model.secret_config import FILES_BYTES_MAX, ClusterFile, FileKind
+from cluster.model.secret_config import FILES_BYTES_MAX, FileKind, SecretOrConfig
 from cluster.model.service import Service, ServiceSpec, TaskSpec
 from cluster.state.changes import DeleteFile, PutFile, RelabelFile
 
-Files = Mapping[FileId, ClusterFile]
+Files = Mapping[FileId, SecretOrConfig]
 
 
 def changed_files(
@@ -21,7 +27,7 @@ def changed_files(
     change: PutFile | RelabelFile | DeleteFile,
     services: Mapping[ServiceId, Service],
     index: int,
-) -> dict[FileId, ClusterFile]:
+) -> dict[FileId, SecretOrConfig]:
     """Return all secrets and configs after `change`, whose Raft index is `index`.
 
     Raises:
@@ -34,11 +40,11 @@ def changed_files(
         return {**files, new.id: replace(new, meta=replace(new.meta, version=index))}
     file = files.get(change.id)
     if file is None:
-        raise NotFound(f"there is no secret or config {change.id}")
+        raise NotFoundError(f"there is no secret or config {change.id}")
     match change:
         case RelabelFile():
             if change.expect not in (None, file.meta.version):
-                raise OutOfSequence
+                raise OutOfSequenceError
             if change.name != file.name:
                 _check_free(file.kind, change.name, files)
             meta = Meta(index, file.meta.created_at, change.timestamp)
@@ -63,7 +69,7 @@ def check_references(spec: TaskSpec, files: Files) -> None:
         found = {file.id for r in named if (file := files.get(r.id)) and file.kind is kind}
         missing = [reference.name for reference in named if reference.id not in found]
         if missing:
-            raise Invalid(
+            raise InvalidArgumentError(
                 f"rpc error: code = InvalidArgument desc = {kind}{'s'[: len(missing) - 1]} not "
                 f"found: {', '.join(missing)}"
             )
@@ -74,7 +80,7 @@ def references(spec: TaskSpec) -> set[FileId]:
     return {reference.id for reference in (*spec.secrets, *spec.configs)}
 
 
-def _uses(spec: ServiceSpec, file: ClusterFile) -> bool:
+def _uses(spec: ServiceSpec, file: SecretOrConfig) -> bool:
     https = spec.https
     web = () if https is None else (https.secret, https.client_ca)
     is_on_web = file.kind is FileKind.SECRET and file.name in web
@@ -83,22 +89,22 @@ def _uses(spec: ServiceSpec, file: ClusterFile) -> bool:
 
 def _check_free(kind: FileKind, name: str, files: Files) -> None:
     if any(file.kind is kind and file.name == name for file in files.values()):
-        raise Conflict(f"rpc error: code = AlreadyExists desc = {kind} {name} already exists")
+        raise ConflictError(f"rpc error: code = AlreadyExists desc = {kind} {name} already exists")
 
 
-def _check_room(file: ClusterFile, files: Files) -> None:
+def _check_room(file: SecretOrConfig, files: Files) -> None:
     if sum(len(kept.data) for kept in files.values()) + len(file.data) > FILES_BYTES_MAX:
-        raise FailedPrecondition(
+        raise FailedPreconditionError(
             f"all secrets and configs together may have {FILES_BYTES_MAX >> 20} MiB: "
             f"remove some to make room for {file.kind} {file.name}"
         )
 
 
-def _check_unused(file: ClusterFile, services: Mapping[ServiceId, Service]) -> None:
+def _check_unused(file: SecretOrConfig, services: Mapping[ServiceId, Service]) -> None:
     users = sorted(s.spec.name for s in services.values() if _uses(s.spec, file))
     if users:
         following = "service" if len(users) == 1 else "services"
-        raise FailedPrecondition(
+        raise FailedPreconditionError(
             f"rpc error: code = InvalidArgument desc = {file.kind} '{file.name}' is in use by the "
             f"following {following}: {', '.join(users)}"
         )

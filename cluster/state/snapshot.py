@@ -9,12 +9,12 @@ from itertools import chain, compress, filterfalse
 from operator import is_not
 from typing import TypeVar
 
-from cluster.model.acme_certificate import WebCertificate
+from cluster.model.acme_certificate import AcmeCertificate
 from cluster.model.cluster import Cluster
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId
 from cluster.model.network import Network
 from cluster.model.node import Node, RemovedNode
-from cluster.model.secret_config import ClusterFile
+from cluster.model.secret_config import SecretOrConfig
 from cluster.model.service import Service
 from cluster.model.volume import VolumeBinding, VolumeMove
 from cluster.state.tasks import Tasks, tasks_of
@@ -33,11 +33,11 @@ class Snapshot:
     networks: dict[NetworkId, Network] = field(default_factory=dict[NetworkId, Network])
     services: dict[ServiceId, Service] = field(default_factory=dict[ServiceId, Service])
     tasks: Tasks = field(default_factory=partial(tasks_of, ()))
-    files: dict[FileId, ClusterFile] = field(default_factory=dict[FileId, ClusterFile])
+    files: dict[FileId, SecretOrConfig] = field(default_factory=dict[FileId, SecretOrConfig])
     """Secrets and configs."""
     removed: dict[NodeId, RemovedNode] = field(default_factory=dict[NodeId, RemovedNode])
     """In the order of their removal; at most REMOVED_NODES_MAX."""
-    certificates: dict[str, WebCertificate] = field(default_factory=dict[str, WebCertificate])
+    certificates: dict[str, AcmeCertificate] = field(default_factory=dict[str, AcmeCertificate])
     """For names on the web, by their `certificate_key`."""
     volumes: dict[str, dict[str, VolumeBinding]] = field(
         default_factory=dict[str, dict[str, VolumeBinding]]

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import assert_never
 
-from cluster.model.errors import Conflict
+from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId
 from cluster.model.task import Task, TaskState, is_ended
 from cluster.model.volume import VolumeMove, mounted_volumes
@@ -66,19 +66,21 @@ def apply_move(snapshot: Snapshot, change: c.BeginMove | c.AdvanceMove) -> Snaps
 def _begin(snapshot: Snapshot, move: VolumeMove) -> Snapshot:
     for volume in move.volumes:
         if locked_nodes(snapshot, volume) & {move.source, move.target}:
-            raise Conflict(f"volume {volume} is already being moved")
+            raise ConflictError(f"volume {volume} is already being moved")
         if move.source in snapshot.stale_copies.get(volume, {}):
-            raise Conflict(f"the source has a stale copy of {volume}: see `hivewire volume ls`")
+            raise ConflictError(
+                f"the source has a stale copy of {volume}: see `hivewire volume ls`"
+            )
     return _put(snapshot, move)
 
 
 def _require_exclusive(snapshot: Snapshot, move: VolumeMove | None) -> VolumeMove:
     if move is None:
-        raise Conflict("the move's lease has expired")
+        raise ConflictError("the move's lease has expired")
     if not move.is_stopped or running_users(snapshot, move):
-        raise Conflict("a task is still using the volume")
+        raise ConflictError("a task is still using the volume")
     if move.source not in snapshot.nodes or move.target not in snapshot.nodes:
-        raise Conflict("the source or the target was removed from the cluster")
+        raise ConflictError("the source or the target was removed from the cluster")
     return move
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from cluster.model.errors import FailedPrecondition
+from cluster.model.errors import FailedPreconditionError
 from cluster.model.node import Node, Role, node_name
 from cluster.model.task import Task, TaskState, is_ended, is_standalone
 from cluster.model.volume import VolumeBinding, is_at_most_one
@@ -55,7 +55,7 @@ def check_manager_release(snapshot: Snapshot, node: Node) -> None:
         FailedPrecondition: If it would become a manager that loses the existing bindings.
     """
     if (snapshot.volumes or snapshot.moves or snapshot.stale_copies) and is_legacy_manager(node):
-        raise FailedPrecondition(
+        raise FailedPreconditionError(
             f"failed to make node {node_name(node)} a manager: its release cannot store volume "
             "bindings. Upgrade it first"
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.state.changes import Change
 from cluster.state.codec import encode_changes
 from cluster.store.replica import read_outcome
@@ -39,7 +39,7 @@ class Proposer:
         """
         command = encode_changes(changes)
         if len(command) > COMMAND_BYTES_MAX:
-            raise Invalid(
+            raise InvalidArgumentError(
                 f"the request needs {len(command)} bytes; at most {COMMAND_BYTES_MAX} are allowed"
             )
         return read_outcome(await self._consensus.propose(command))

@@ -17,7 +17,7 @@ from functools import partial
 
 import msgspec
 
-from cluster.model.errors import ERRORS, ClusterError
+from cluster.model.errors import ERRORS, ClusterError, error_code
 from cluster.state.apply import Draft, apply
 from cluster.state.changes import Change
 from cluster.state.codec import (
@@ -52,7 +52,7 @@ class Replica:
         try:
             self._apply(index, decode_changes(command))
         except ClusterError as error:
-            return _encode((type(error).__name__, str(error), index))
+            return _encode((error_code(error), str(error), index))
         except CorruptStateError as error:
             return _encode(("Invalid", str(error), index))
         self._wake()

@@ -25,7 +25,7 @@ import msgspec
 
 from cluster.linux.atomic_file import sync_directory, write_private
 from cluster.linux.free_space import check_space
-from cluster.model.errors import Conflict, NotFound
+from cluster.model.errors import ConflictError, NotFoundError
 from cluster.volumes.driver import check_name
 
 ANONYMOUS = "com.docker.volume.anonymous"
@@ -53,7 +53,7 @@ class Volume:
 
 
 @dataclass(frozen=True, slots=True)
-class Use:
+class VolumeRef:
     """A volume in a task."""
 
     target: str
@@ -63,7 +63,7 @@ class Use:
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class VolumeRequest:
     """A volume that a task asks for."""
 
     target: str
@@ -75,7 +75,7 @@ class Wanted:
 
 class _File(msgspec.Struct):
     volumes: list[Volume] = msgspec.field(default_factory=list[Volume])
-    uses: dict[str, list[Use]] = msgspec.field(default_factory=dict[str, list[Use]])
+    uses: dict[str, list[VolumeRef]] = msgspec.field(default_factory=dict[str, list[VolumeRef]])
 
 
 def data_directory(data_root: Path, name: str) -> Path:
@@ -83,7 +83,7 @@ def data_directory(data_root: Path, name: str) -> Path:
     return data_root / "docker" / "volumes" / name / "_data"
 
 
-class Catalogue:
+class Catalog:
     """The volumes of one node. Every method may wait for the disk, and raise OSError."""
 
     def __init__(self, data_root: Path, now: Callable[[], float]) -> None:
@@ -97,7 +97,7 @@ class Catalogue:
         self._path = data_root / "volumes.json"
         self._now = now
         self._volumes: dict[str, Volume] = {}
-        self._uses: dict[str, list[Use]] = {}
+        self._uses: dict[str, list[VolumeRef]] = {}
         self._is_loaded = False
         with suppress(OSError):  # earlier releases left it open; `save` reports a failure
             self.docker_root.chmod(_ROOT_MODE)
@@ -119,7 +119,7 @@ class Catalogue:
         """
         self._load()
         if name not in self._volumes:
-            raise NotFound(f"get {name}: no such volume")
+            raise NotFoundError(f"get {name}: no such volume")
         return self._volumes[name]
 
     def users(self, name: str) -> list[str]:
@@ -130,7 +130,7 @@ class Catalogue:
     def create(self, name: str, labels: Mapping[str, str], options: Mapping[str, str]) -> Volume:
         """Return the volume of this name, made if there is none; an empty name: a new one."""
         self._load()
-        volume = self._added(Wanted("", name, labels, options))
+        volume = self._added(VolumeRequest("", name, labels, options))
         self.save()
         return volume
 
@@ -142,14 +142,14 @@ class Catalogue:
         """
         self.find(name)
         if users := [task for task in self.users(name) if task not in ended]:
-            raise Conflict(f"remove {name}: volume is in use - [{', '.join(users)}]")
+            raise ConflictError(f"remove {name}: volume is in use - [{', '.join(users)}]")
         self._forget([name])
         for task in self.users(name):
             self._uses[task] = [use for use in self._uses[task] if use.volume != name]
         with suppress(OSError):  # a full disk must not prevent the deletion that frees it
             self.save()
 
-    def attach(self, task: str, wanted: Sequence[Wanted]) -> dict[str, Volume]:
+    def attach(self, task: str, wanted: Sequence[VolumeRequest]) -> dict[str, Volume]:
         """Return a volume for each target, and keep them all until `release`.
 
         The same task gets the same volumes when it asks again.
@@ -206,7 +206,7 @@ class Catalogue:
         """
         check_name(name)
         if move not in self._open_moves:
-            raise NotFound("the move was interrupted")
+            raise NotFoundError("the move was interrupted")
         return self._staging / move / name / "_data"
 
     def install(self, move: str, volume: Volume) -> None:
@@ -217,7 +217,7 @@ class Catalogue:
         """
         staged, final = self.staged(move, volume.name).parent, self._directories / volume.name
         if volume.name in self._volumes or final.exists():
-            raise Conflict(f"volume {volume.name} already exists")
+            raise ConflictError(f"volume {volume.name} already exists")
         kept = _File([*self._volumes.values(), volume], self._uses)
         write_private(self._path, msgspec.json.encode(kept))
         staged.rename(final)
@@ -225,12 +225,12 @@ class Catalogue:
         sync_directory(final.parent)
         sync_directory(staged.parent)
 
-    def _use(self, wanted: Wanted, held: Use | None) -> Use:
+    def _use(self, wanted: VolumeRequest, held: VolumeRef | None) -> VolumeRef:
         if held is not None and wanted.name in ("", held.volume) and held.volume in self._volumes:
             return held
-        return Use(wanted.target, self._added(wanted).name, is_own=not wanted.name)
+        return VolumeRef(wanted.target, self._added(wanted).name, is_own=not wanted.name)
 
-    def _added(self, wanted: Wanted) -> Volume:
+    def _added(self, wanted: VolumeRequest) -> Volume:
         labels = dict(wanted.labels)
         if wanted.name:
             check_name(wanted.name)

@@ -12,7 +12,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from cluster.model.errors import Invalid, Unimplemented
+from cluster.model.errors import InvalidArgumentError, UnimplementedError
 
 DRIVER = "local"
 NAME_LENGTH_MAX = 200
@@ -46,11 +46,11 @@ class FileSystem:
 def check_name(name: str) -> None:
     """Raise Invalid, in Docker's words, for a name that no volume can have."""
     if len(name) < 2:  # noqa: PLR2004  (the sentence says it)
-        raise Invalid(
+        raise InvalidArgumentError(
             "volume name is too short, names should be at least two alphanumeric characters"
         )
     if not _NAME.fullmatch(name) or len(name) > NAME_LENGTH_MAX:
-        raise Invalid(
+        raise InvalidArgumentError(
             f'"{name}" includes invalid characters for a local volume name, only '
             '"[a-zA-Z0-9][a-zA-Z0-9_.-]" are allowed. If you intended to pass a host directory, '
             "use absolute path"
@@ -60,7 +60,7 @@ def check_name(name: str) -> None:
 def check_driver(name: str) -> None:
     """Raise Unimplemented for a volume driver other than `local`; empty is `local`."""
     if name not in ("", DRIVER):
-        raise Unimplemented(
+        raise UnimplementedError(
             f'volume driver "{name}" is not offered: volumes are directories of their node, or '
             f'what driver "{DRIVER}" mounts there (NFS: driver_opts type, o and device)'
         )
@@ -74,31 +74,31 @@ def backing(options: Mapping[str, str]) -> BoundDirectory | FileSystem | None:
     """
     for name in options:
         if name == "size":
-            raise Unimplemented("quota size requested but no quota support")
+            raise UnimplementedError("quota size requested but no quota support")
         if name not in _OPTIONS:
-            raise Invalid(f'invalid option: "{name}"')
+            raise InvalidArgumentError(f'invalid option: "{name}"')
     if not options:
         return None
     for name in ("type", "device"):
         if name not in options:
-            raise Invalid(f'missing required option: "{name}"')
+            raise InvalidArgumentError(f'missing required option: "{name}"')
     kind, device = options["type"].lower(), options["device"]
     words = [word for word in options.get("o", "").split(",") if word]
     if "bind" in words or "rbind" in words:  # the type is anything then, often `none`
         return _bound(device, words)
     if kind not in FILE_SYSTEMS:
-        raise Unimplemented(
+        raise UnimplementedError(
             f'volumes of type "{options["type"]}" are not offered: take {", ".join(FILE_SYSTEMS)}, '
             "or a directory of the machine (type: none, o: bind, device: /path)"
         )
     if kind.startswith("nfs") and not any(word.startswith("addr=") for word in words):
-        raise Invalid('a volume of type "nfs" needs its server: o: "addr=HOST,…"')
+        raise InvalidArgumentError('a volume of type "nfs" needs its server: o: "addr=HOST,…"')
     return FileSystem(kind, device, ",".join(words))
 
 
 def _bound(device: str, words: list[str]) -> BoundDirectory:
     if not device.startswith("/"):
-        raise Invalid(f'a bound volume needs an absolute path, not device: "{device}"')
+        raise InvalidArgumentError(f'a bound volume needs an absolute path, not device: "{device}"')
     if unknown := [word for word in words if word not in _BIND_FLAGS]:
-        raise Unimplemented(f'option "{unknown[0]}" of a bound volume is not offered')
+        raise UnimplementedError(f'option "{unknown[0]}" of a bound volume is not offered')
     return BoundDirectory(device, is_read_only="ro" in words)

@@ -18,8 +18,8 @@ from posixpath import normpath
 from msgspec.structs import replace
 
 from cluster.model.container import Mount, MountKind, is_engine_socket
-from cluster.model.errors import Forbidden, NotFound
-from cluster.volumes.catalog import Wanted
+from cluster.model.errors import ForbiddenError, NotFoundError
+from cluster.volumes.catalog import VolumeRequest
 from cluster.volumes.path_aliases import is_in, names_of
 from cluster.volumes.plan import MountPoint, plan, with_volumes_of
 from cluster.volumes.store import Attached, VolumeStore
@@ -121,10 +121,10 @@ class TaskMounts:
         source = wanted.resolve()
         is_private = any(is_in(str(source), path) for path in private)
         if is_private and not source.is_relative_to(docker_root):
-            raise Forbidden(f"{mount.source} cannot be mounted: it is the node's own")
+            raise ForbiddenError(f"{mount.source} cannot be mounted: it is the node's own")
         if not source.exists():
             if not mount.creates_source:
-                raise NotFound(
+                raise NotFoundError(
                     f'invalid mount config for type "{mount.kind}": bind source path does not '
                     f"exist: {mount.source}"
                 )
@@ -132,8 +132,8 @@ class TaskMounts:
         return str(source)
 
 
-def _wanted(mount: Mount) -> Wanted:
-    return Wanted(mount.target, mount.source, dict(mount.labels), dict(mount.driver_options))
+def _wanted(mount: Mount) -> VolumeRequest:
+    return VolumeRequest(mount.target, mount.source, dict(mount.labels), dict(mount.driver_options))
 
 
 def _as_bind(mount: Mount, volume: Attached | None) -> Mount:

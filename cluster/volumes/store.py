@@ -23,8 +23,8 @@ from weakref import WeakValueDictionary
 
 from cluster.linux.confinement import helper_command
 from cluster.linux.file_tree import measure_tree, remove_tree
-from cluster.model.errors import FailedPrecondition
-from cluster.volumes.catalog import Catalogue, Volume, Wanted
+from cluster.model.errors import FailedPreconditionError
+from cluster.volumes.catalog import Catalog, Volume, VolumeRequest
 from cluster.volumes.commands import run
 from cluster.volumes.driver import BoundDirectory, FileSystem, backing
 
@@ -52,7 +52,7 @@ class VolumeStore:
 
     def __init__(self, data_root: Path, now: Callable[[], float]) -> None:
         """Use the node's state directory; nothing is made there before it is needed."""
-        self._catalogue = Catalogue(data_root.resolve(), now)
+        self._catalogue = Catalog(data_root.resolve(), now)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="volumes")
         self._busy: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         """Held by who mounts or fills a volume."""
@@ -106,11 +106,11 @@ class VolumeStore:
             await self.delete_leftovers()
 
     async def staged(self, move: str, name: str) -> Path:
-        """See `Catalogue.staged`."""
+        """See `Catalog.staged`."""
         return await self._do(partial(self._catalogue.staged, move, name))
 
     async def install(self, move: str, volume: Volume) -> None:
-        """See `Catalogue.install`."""
+        """See `Catalog.install`."""
         await self._do(partial(self._catalogue.install, move, volume))
 
     async def delete_leftovers(self) -> None:
@@ -122,7 +122,7 @@ class VolumeStore:
         """Return how much a volume's files hold."""
         return (await asyncio.to_thread(measure_tree, self._catalogue.data(name))).size_bytes
 
-    async def attach(self, task: str, wanted: Sequence[Wanted]) -> dict[str, Attached]:
+    async def attach(self, task: str, wanted: Sequence[VolumeRequest]) -> dict[str, Attached]:
         """Return a volume for each target, with its files in their place.
 
         They stay until `release`. The same task gets the same ones when it asks again.
@@ -192,14 +192,16 @@ class VolumeStore:
         source = backing(volume.options)
         if isinstance(source, BoundDirectory):
             if not await asyncio.to_thread(os.path.isdir, source.path):
-                raise FailedPrecondition(
+                raise FailedPreconditionError(
                     f"failed to mount local volume {volume.name}: {source.path} is no directory"
                 )
             return Attached(volume.name, Path(source.path), True, source.is_read_only)
         if source is not None and not data.is_mount():
             trouble = await _mount(source, data)
             if trouble:
-                raise FailedPrecondition(f"failed to mount local volume {volume.name}: {trouble}")
+                raise FailedPreconditionError(
+                    f"failed to mount local volume {volume.name}: {trouble}"
+                )
         return Attached(volume.name, data)
 
     async def _copy(self, volume: Attached, target: str, layers: Sequence[str]) -> None:
@@ -210,7 +212,7 @@ class VolumeStore:
         if not trouble or not any(volume.path.iterdir()):
             await self._do(partial(note, is_being_filled=False))
         if trouble:
-            raise FailedPrecondition(
+            raise FailedPreconditionError(
                 f"cannot copy {target} of the image to volume {volume.name}: {trouble}"
             )
 
@@ -236,7 +238,7 @@ async def _address(host: str) -> str:
     try:
         found = await asyncio.get_running_loop().getaddrinfo(host, None)
     except OSError as error:
-        raise FailedPrecondition(
+        raise FailedPreconditionError(
             f"the server {host!r} of a volume is not found: {error}"
         ) from error
     return str(found[0][4][0])

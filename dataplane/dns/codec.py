@@ -3,7 +3,7 @@
 Pure. A query that we forward is passed on as the bytes it came in, so everything that is not
 understood here (DNSSEC, unknown types, options) still works.
 
-Invariants: `decode_query_untrusted` raises nothing but `MalformedQuery`; an encoded response never
+Invariants: `decode_query_untrusted` raises nothing but `MalformedQueryError`; an encoded response never
 exceeds the size it was given, and repeats the question byte for byte (letter case included, which
 resolvers use as a nonce).
 
@@ -44,7 +44,7 @@ _ANSWER_TO_QUESTION = b"\xc0\x0c"
 _OPT_BYTES = 11
 
 
-class MalformedQuery(Exception):
+class MalformedQueryError(Exception):
     """These bytes are no query."""
 
 
@@ -117,14 +117,14 @@ def decode_query_untrusted(data: bytes) -> Query:
         MalformedQuery: it is a response, has no or several questions, or is cut short.
     """
     if len(data) < HEADER_BYTES:
-        raise MalformedQuery("shorter than a header")
+        raise MalformedQueryError("shorter than a header")
     id_, flags, questions, answers, authorities, additional = HEADER.unpack_from(data)
     if flags & QR or questions != 1:
-        raise MalformedQuery("not a query with one question")
+        raise MalformedQueryError("not a query with one question")
     labels, at = _read_question_name(data)
     end = at + _QUESTION_TAIL.size
     if end > len(data):
-        raise MalformedQuery("question is cut short")
+        raise MalformedQueryError("question is cut short")
     type_, class_ = _QUESTION_TAIL.unpack_from(data, at)
     edns = _find_edns(data, end, answers + authorities + additional)
     return Query(
@@ -190,12 +190,12 @@ def _read_question_name(data: bytes) -> tuple[list[bytes], int]:
         if length == 0:
             return labels, at + 1
         if length > _LABEL_BYTES_MAX:  # a pointer has nothing to point at yet
-            raise MalformedQuery("label is longer than 63 bytes")
+            raise MalformedQueryError("label is longer than 63 bytes")
         labels.append(data[at + 1 : at + 1 + length].lower())
         at += 1 + length
         if at - HEADER_BYTES >= _NAME_BYTES_MAX:
-            raise MalformedQuery("name is longer than 255 bytes")
-    raise MalformedQuery("name is cut short")
+            raise MalformedQueryError("name is longer than 255 bytes")
+    raise MalformedQueryError("name is cut short")
 
 
 def _label_text(label: bytes) -> str:
@@ -210,11 +210,11 @@ def _find_edns(data: bytes, at: int, records: int) -> tuple[int, int] | None:
     for _ in range(records):
         at = _skip_name(data, at)
         if at + _RECORD_TAIL.size > len(data):
-            raise MalformedQuery("record is cut short")
+            raise MalformedQueryError("record is cut short")
         type_, class_, ttl, length = _RECORD_TAIL.unpack_from(data, at)
         at += _RECORD_TAIL.size + length
         if at > len(data):
-            raise MalformedQuery("record is cut short")
+            raise MalformedQueryError("record is cut short")
         if type_ == Type.OPT:
             return class_, ttl >> 16 & 0xFF
     return None
@@ -229,7 +229,7 @@ def _skip_name(data: bytes, at: int) -> int:
         if length == 0:
             return at + 1
         at += 1 + length
-    raise MalformedQuery("name is cut short")
+    raise MalformedQueryError("name is cut short")
 
 
 def _encode_records(answer: Answer) -> list[bytes]:

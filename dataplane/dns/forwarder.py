@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from random import Random
 
 from dataplane.dns.codec import HEADER_BYTES, Rcode, rcode_of_untrusted
-from dataplane.dns.upstreams import Turns, Upstream, Upstreams
+from dataplane.dns.upstreams import Upstream, UpstreamOrder, Upstreams
 
 TIMEOUT_S = 2.0
 """From a question to SERVFAIL, however many upstreams there are: below the 5 s of the C library,
@@ -43,14 +43,14 @@ _IP_RECVERR, _IPV6_RECVERR = 11, 25
 
 
 @dataclass(frozen=True, slots=True)
-class Patience:
+class Timeouts:
     """How long to wait for upstreams, seconds."""
 
     timeout_s: float = TIMEOUT_S
     turn_s: float = TURN_S
     down_timeout_s: float = DOWN_TIMEOUT_S
 
-    def total_s(self, turns: Turns) -> float:
+    def total_s(self, turns: UpstreamOrder) -> float:
         """Return how long one question may take."""
         return self.timeout_s if turns.up else self.down_timeout_s
 
@@ -63,14 +63,14 @@ class Forwarder:
         read_upstreams: Callable[[], Sequence[Upstream]],
         rng: Random,
         *,
-        patience: Patience | None = None,
+        patience: Timeouts | None = None,
         exchanges_max: int = EXCHANGES_MAX,
     ) -> None:
         """Ask whom `read_upstreams` returns, in this order; it is called for each question."""
         self._read_upstreams = read_upstreams
         self._upstreams = Upstreams()
         self._rng = rng
-        self._patience = patience or Patience()
+        self._patience = patience or Timeouts()
         self._exchanges_max = exchanges_max
         self._exchanges: dict[_Exchange, None] = {}
         """Oldest first."""
@@ -151,7 +151,7 @@ class _Exchange:
         query: bytes,
         upstreams: Upstreams,
         rng: Random,
-        patience: Patience,
+        patience: Timeouts,
         finish: Callable[[bytes | Rcode], None],
     ) -> None:
         self._query = query

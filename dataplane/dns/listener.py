@@ -17,7 +17,7 @@ from random import Random
 
 from dataplane.dns.codec import (
     TCP_BYTES_MAX,
-    MalformedQuery,
+    MalformedQueryError,
     Query,
     Rcode,
     decode_query_untrusted,
@@ -122,7 +122,7 @@ class Listener:
         counters.queries += 1
         try:
             query = decode_query_untrusted(data)
-        except MalformedQuery:
+        except MalformedQueryError:
             counters.malformed += 1
             return None
         reply = self.zone.answer(query, self._rng)

@@ -18,7 +18,7 @@ Upstream = tuple[str, int]
 
 
 @dataclass(frozen=True, slots=True)
-class Turns:
+class UpstreamOrder:
     """In which order one question is asked."""
 
     up: tuple[Upstream, ...]
@@ -40,10 +40,10 @@ class Upstreams:
             self._addresses = tuple(dict.fromkeys(addresses))
             self._down_until = {u: t for u, t in self._down_until.items() if u in self._addresses}
 
-    def turns(self, now: float) -> Turns:
+    def turns(self, now: float) -> UpstreamOrder:
         """Return the order in which to ask; both parts as configured."""
         down = {u for u, until in self._down_until.items() if now < until}
-        return Turns(
+        return UpstreamOrder(
             tuple(u for u in self._addresses if u not in down),
             tuple(u for u in self._addresses if u in down),
         )

@@ -9,24 +9,29 @@ from __future__ import annotations
 
 import socket
 
-from dataplane.ingress.client_hello import HANDSHAKE, Hello, MalformedHello, read_hello_untrusted
-from dataplane.ingress.connections import IN, ONCE, Side, Sides, State
+from dataplane.ingress.client_hello import (
+    HANDSHAKE,
+    ClientHello,
+    MalformedHelloError,
+    read_hello_untrusted,
+)
+from dataplane.ingress.connections import IN, ONCE, Connection, Connections, State
 from dataplane.ingress.connector import Connector
-from dataplane.ingress.http1 import HEAD_BYTES_MAX, MalformedRequest
+from dataplane.ingress.http1 import HEAD_BYTES_MAX, MalformedRequestError
 from dataplane.ingress.messages import Failure
 from dataplane.ingress.proxy_protocol import (
     HEADER_BYTES_MAX,
-    MalformedProxyHeader,
+    MalformedProxyHeaderError,
     read_proxy_header_untrusted,
 )
 from dataplane.ingress.relay import AGAIN, Relay
 from dataplane.ingress.responses import BAD_REQUEST, NOT_FOUND, proof_of, read_plain_untrusted
-from dataplane.ingress.routes import Speech
+from dataplane.ingress.routes import ProtocolMode
 from dataplane.ingress.scheduler import Scheduler
 from dataplane.ingress.shares import holder_of
 from dataplane.ingress.table import RouteTable
 from dataplane.ingress.tls import TlsStream
-from dataplane.ingress.tls_contexts import Contexts
+from dataplane.ingress.tls_contexts import TlsContexts
 
 ACCEPTS_MAX = 256
 """New connections that are taken at once."""
@@ -43,13 +48,13 @@ DECODE_ERROR, INTERNAL_ERROR = _ALERT + b"\x32", _ALERT + b"\x50"
 UNRECOGNIZED_NAME, NO_APPLICATION_PROTOCOL = _ALERT + b"\x70", _ALERT + b"\x78"
 
 
-class Admission:
+class Acceptor:
     """Clients that are not admitted yet."""
 
     def __init__(
         self,
-        sides: Sides,
-        contexts: Contexts,
+        sides: Connections,
+        contexts: TlsContexts,
         connector: Connector,
         relay: Relay,
         scheduler: Scheduler,
@@ -70,7 +75,7 @@ class Admission:
                 return
             sock.setblocking(False)
             is_balancer = table.is_balancer(address)
-            client = Side(sock, State.INTRODUCTION if is_balancer else State.GREETING, table)
+            client = Connection(sock, State.INTRODUCTION if is_balancer else State.GREETING, table)
             sides.add(client)
             sides.charge(client, holder_of(address))
             if not is_balancer and self._is_one_too_many(client):
@@ -84,12 +89,12 @@ class Admission:
                 sides.evict(sides.clients.victim())
             sides.release()
 
-    def meet(self, balancer: Side) -> None:
+    def meet(self, balancer: Connection) -> None:
         """Read for whom a balancer speaks, if it is whole."""
         try:
             data = bytes(self._look(balancer)[:HEADER_BYTES_MAX])
             header = read_proxy_header_untrusted(data) if data else None
-        except MalformedProxyHeader:
+        except MalformedProxyHeaderError:
             answer = BAD_REQUEST if balancer.table.has_redirects else DECODE_ERROR
             self._refuse(balancer, Failure.PROXY_HEADER, answer)
             return
@@ -105,7 +110,7 @@ class Admission:
         else:
             self._scheduler.add(balancer, IN)  # the handshake uses the client's time slice
 
-    def greet(self, client: Side) -> None:
+    def greet(self, client: Connection) -> None:
         """Read what a client asks for, if it is whole."""
         if client.table.plain is not None:
             client.target = client.table.plain
@@ -120,7 +125,7 @@ class Admission:
             return
         try:
             hello = read_hello_untrusted(data)
-        except MalformedHello:
+        except MalformedHelloError:
             self._refuse(client, Failure.MALFORMED_HELLO, DECODE_ERROR)
             return
         if hello is None:
@@ -129,7 +134,7 @@ class Admission:
         else:
             self._route(client, hello)
 
-    def shake_hands(self, client: Side) -> None:
+    def shake_hands(self, client: Connection) -> None:
         """Go on with a TLS handshake."""
         if client.tls is None:
             raise ConnectionAbortedError("no handshake without TLS")
@@ -157,14 +162,14 @@ class Admission:
                 self._sides.close(client)
         self._sides.release()
 
-    def _is_one_too_many(self, client: Side) -> bool:
+    def _is_one_too_many(self, client: Connection) -> bool:
         """Return whether the client's address has too many handshakes in progress."""
         if self._sides.greeting.count(client.holder) <= ADDRESS_GREETINGS_MAX:
             return False
         client.target.failures[Failure.TOO_MANY_OF_ADDRESS] += 1
         return True
 
-    def _look(self, client: Side) -> memoryview:
+    def _look(self, client: Connection) -> memoryview:
         """Return what a client has sent, and leave it where it is; empty: nothing yet."""
         try:
             size = client.sock.recv_into(self._buffer, 0, socket.MSG_PEEK)
@@ -175,7 +180,7 @@ class Admission:
                 raise ConnectionResetError("the client has gone")
         return memoryview(self._buffer)[:size]
 
-    def _route(self, client: Side, hello: Hello) -> None:
+    def _route(self, client: Connection, hello: ClientHello) -> None:
         """Choose what serves a client."""
         target = client.table.find(hello.route)
         if target is None:
@@ -186,7 +191,7 @@ class Admission:
         if not route.credential:
             self._admit(client)
             return
-        if route.speech is Speech.H2 and hello.protocols and b"h2" not in hello.protocols:
+        if route.speech is ProtocolMode.H2 and hello.protocols and b"h2" not in hello.protocols:
             self._refuse(client, Failure.PROTOCOL, NO_APPLICATION_PROTOCOL)
             return
         context = self._contexts.get(route.credential, route.speech)
@@ -199,16 +204,16 @@ class Admission:
         self._sides.limit(client, HANDSHAKE_S_MAX)
         self.shake_hands(client)
 
-    def _admit(self, client: Side) -> None:
+    def _admit(self, client: Connection) -> None:
         self._sides.admitted(client)
         client.target.connections += 1
         self._connector.connect(client)
 
-    def _redirect(self, client: Side, data: bytes) -> None:
+    def _redirect(self, client: Connection, data: bytes) -> None:
         """Answer a request without TLS."""
         try:
             request = read_plain_untrusted(data)
-        except MalformedRequest:
+        except MalformedRequestError:
             self._refuse(client, Failure.MALFORMED_REQUEST, BAD_REQUEST)
             return
         if request is None:
@@ -220,7 +225,7 @@ class Admission:
             self._relay.answer(client, proof_of(proof))
             return
         target = client.table.find(request.name)
-        if target is None or target.route.speech is not Speech.REDIRECT:
+        if target is None or target.route.speech is not ProtocolMode.REDIRECT:
             self._refuse(client, Failure.UNKNOWN_NAME, NOT_FOUND)
             return
         target.connections += 1
@@ -228,7 +233,7 @@ class Admission:
         self._sides.admitted(client)
         self._relay.answer(client, request.redirect())
 
-    def _refuse(self, client: Side, failure: Failure, answer: bytes) -> None:
+    def _refuse(self, client: Connection, failure: Failure, answer: bytes) -> None:
         """Tell a client why it is not served."""
         client.target.failures[failure] += 1
         self._sides.admitted(client)

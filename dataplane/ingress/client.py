@@ -8,14 +8,14 @@ from contextlib import closing
 from pathlib import Path
 
 from dataplane.ingress.messages import (
-    Do,
+    Command,
     Request,
     RouteStats,
     Status,
     decode_status,
     encode_request,
 )
-from dataplane.ingress.routes import Credential, EdgePort, Transparency, protocol_and_port
+from dataplane.ingress.routes import Credential, ProxyPort, TproxyConfig, protocol_and_port
 from dataplane.sidecar.control_client import ControlClient
 from dataplane.sidecar.ipc import DESCRIPTORS_MAX, close_all, receive, send
 from dataplane.sidecar.replies import REPLY_BYTES_MAX
@@ -32,14 +32,14 @@ def edge_ports(directory: Path) -> frozenset[tuple[str, int]]:
     Raises:
         OSError: it does not answer.
     """
-    edge = Edge.find(directory)
+    edge = ProxyClient.find(directory)
     if edge is None:
         return frozenset()
     with closing(edge):
         return frozenset(map(protocol_and_port, edge.ports()))
 
 
-class Edge(ControlClient):
+class ProxyClient(ControlClient):
     """A connection to a running edge."""
 
     name = "edge"
@@ -47,7 +47,7 @@ class Edge(ControlClient):
     log_name = LOG
 
     @classmethod
-    def start(cls, directory: Path) -> Edge:
+    def start(cls, directory: Path) -> ProxyClient:
         """Start an edge, where none runs, and return it once it works.
 
         Raises:
@@ -57,10 +57,10 @@ class Edge(ControlClient):
 
     def apply(
         self,
-        ports: Sequence[EdgePort],
+        ports: Sequence[ProxyPort],
         credentials: Sequence[Credential],
         listeners: Mapping[int, socket.socket],
-        transparency: Transparency | None = None,
+        transparency: TproxyConfig | None = None,
     ) -> None:
         """Let it serve exactly these ports; connections under way go on.
 
@@ -75,19 +75,21 @@ class Edge(ControlClient):
         for start in range(0, max(1, len(new)), DESCRIPTORS_MAX):
             part = new[start : start + DESCRIPTORS_MAX]
             numbers = tuple(port for port, _ in part)
-            request = Request(Do.APPLY, tuple(ports), tuple(credentials), numbers, transparency)
+            request = Request(
+                Command.APPLY, tuple(ports), tuple(credentials), numbers, transparency
+            )
             self._ask(request, [listener.fileno() for _, listener in part])
 
     def is_current(self) -> bool:
         """Return whether it runs the code that a new one would."""
-        return self._ask(Request(Do.STATUS)).version == code_version([_PROGRAM.parent])
+        return self._ask(Request(Command.STATUS)).version == code_version([_PROGRAM.parent])
 
     def retire(self) -> dict[int, socket.socket]:
         """Let it end with the last of its connections; return its listeners, for the next edge.
 
         New clients wait until that one has them.
         """
-        send(self._connection, encode_request(Request(Do.RETIRE)))
+        send(self._connection, encode_request(Request(Command.RETIRE)))
         document, descriptors = receive(self._connection, DESCRIPTORS_MAX, REPLY_BYTES_MAX)
         self.close()
         listeners: dict[int, socket.socket] = {}
@@ -105,15 +107,15 @@ class Edge(ControlClient):
 
     def ports(self) -> frozenset[int]:
         """Return the ports that it listens on."""
-        return self._ask(Request(Do.STATUS)).ports
+        return self._ask(Request(Command.STATUS)).ports
 
     def stats(self) -> tuple[RouteStats, ...]:
         """Return what it has counted, by port and name."""
-        return self._ask(Request(Do.STATUS)).routes
+        return self._ask(Request(Command.STATUS)).routes
 
     def stop(self) -> None:
         """Let it end, with all its connections, and return when its ports are free."""
-        self._await_end(lambda: self._ask(Request(Do.STOP)))
+        self._await_end(lambda: self._ask(Request(Command.STOP)))
         self.close()
 
     def _ask(self, request: Request, descriptors: Sequence[int] = ()) -> Status:

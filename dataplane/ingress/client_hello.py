@@ -28,12 +28,12 @@ _NAME_BYTES_MAX = 254
 _NAME_CHARACTERS = frozenset(ascii_lowercase + digits + "-._")
 
 
-class MalformedHello(Exception):
+class MalformedHelloError(Exception):
     """These bytes are no ClientHello that may be served."""
 
 
 @dataclass(frozen=True, slots=True)
-class Hello:
+class ClientHello:
     """What a client asks for."""
 
     name: str = ""
@@ -47,7 +47,7 @@ class Hello:
         return f"acme-tls/1 {self.name}" if self.protocols == (b"acme-tls/1",) else self.name
 
 
-def read_hello_untrusted(data: bytes | memoryview) -> Hello | None:
+def read_hello_untrusted(data: bytes | memoryview) -> ClientHello | None:
     """Return the hello that `data` begins with; None: more bytes are needed.
 
     Raises:
@@ -58,12 +58,12 @@ def read_hello_untrusted(data: bytes | memoryview) -> Hello | None:
     for _ in range(RECORDS_MAX):
         header = bytes(data[at : at + _RECORD_HEADER_BYTES])
         if header[:2] != bytes((HANDSHAKE, _VERSION_MAJOR))[: len(header)]:
-            raise MalformedHello("no handshake record")
+            raise MalformedHelloError("no handshake record")
         if len(header) < _RECORD_HEADER_BYTES:
             return None
         size = int.from_bytes(header[3:], "big")
         if not 0 < size <= _RECORD_BYTES_MAX:
-            raise MalformedHello("record length")
+            raise MalformedHelloError("record length")
         at += _RECORD_HEADER_BYTES
         message += bytes(data[at : at + size])
         at += size
@@ -72,41 +72,41 @@ def read_hello_untrusted(data: bytes | memoryview) -> Hello | None:
             return _read_body(body)
         if at > len(data):
             return None
-    raise MalformedHello("too many records")
+    raise MalformedHelloError("too many records")
 
 
 def _body(message: bytes) -> bytes | None:
     """Return the body of a handshake message; None: it is not whole."""
     if message and message[0] != _CLIENT_HELLO:
-        raise MalformedHello("another message than ClientHello")
+        raise MalformedHelloError("another message than ClientHello")
     size = int.from_bytes(message[1:_HEADER_BYTES], "big")
     if size > HELLO_BYTES_MAX:
-        raise MalformedHello("too long")
+        raise MalformedHelloError("too long")
     body = message[_HEADER_BYTES:]
     return body[:size] if body and len(body) >= size else None
 
 
-def _read_body(body: bytes) -> Hello:
+def _read_body(body: bytes) -> ClientHello:
     at = 34  # version, random
     for length_bytes in (1, 2, 1):  # session id, cipher suites, compression methods
         at += length_bytes + int.from_bytes(body[at : at + length_bytes], "big")
     if at == len(body):
-        return Hello()
+        return ClientHello()
     extensions = body[at + 2 :]
     if at > len(body) or int.from_bytes(body[at : at + 2], "big") != len(extensions):
-        raise MalformedHello("length of extensions")
+        raise MalformedHelloError("length of extensions")
     name = ""
     protocols: tuple[bytes, ...] = ()
     seen: set[int] = set()
     for kind, content in _extensions(extensions):
         if kind in seen:
-            raise MalformedHello("extension sent twice")
+            raise MalformedHelloError("extension sent twice")
         seen.add(kind)
         if kind == _SERVER_NAME:
             name = _read_name(content)
         elif kind == _ALPN:
             protocols = tuple(_read_protocols(content))
-    return Hello(name, protocols)
+    return ClientHello(name, protocols)
 
 
 def _extensions(data: bytes) -> Iterator[tuple[int, bytes]]:
@@ -116,7 +116,7 @@ def _extensions(data: bytes) -> Iterator[tuple[int, bytes]]:
         start = at + 4
         at = start + int.from_bytes(data[at + 2 : start], "big")
         if max(at, start) > len(data):
-            raise MalformedHello("extension is cut off")
+            raise MalformedHelloError("extension is cut off")
         yield kind, data[start:at]
 
 
@@ -129,19 +129,19 @@ def _read_name(content: bytes) -> str:
         or int.from_bytes(content[3:5], "big") != len(encoded)
         or len(encoded) > _NAME_BYTES_MAX
     ):
-        raise MalformedHello("server name")
+        raise MalformedHelloError("server name")
     name = encoded.decode("ascii", "replace").lower().removesuffix(".")
     if not name or not _NAME_CHARACTERS.issuperset(name):
-        raise MalformedHello("server name")
+        raise MalformedHelloError("server name")
     return name
 
 
 def _read_protocols(content: bytes) -> Iterator[bytes]:
     if int.from_bytes(content[:2], "big") != len(content) - 2:
-        raise MalformedHello("protocols")
+        raise MalformedHelloError("protocols")
     at = 2
     while at < len(content):
         start, at = at + 1, at + 1 + content[at]
         if not start < at <= len(content):
-            raise MalformedHello("protocols")
+            raise MalformedHelloError("protocols")
         yield content[start:at]

@@ -17,10 +17,10 @@ from itertools import count
 from math import inf
 from time import monotonic
 
-from dataplane.ingress.http1 import Heads
+from dataplane.ingress.http1 import RequestRewriter
 from dataplane.ingress.messages import Failure
-from dataplane.ingress.proxy_protocol import Ends
-from dataplane.ingress.routes import EdgeBackend
+from dataplane.ingress.proxy_protocol import AddressPair
+from dataplane.ingress.routes import ProxyBackend
 from dataplane.ingress.shares import Shares
 from dataplane.ingress.table import RouteTable, Target
 from dataplane.ingress.tls import TlsStream
@@ -50,7 +50,7 @@ class State(Enum):
     CLOSED = auto()
 
 
-class Side:
+class Connection:
     """One socket of a client or of a replica."""
 
     __slots__ = (
@@ -68,8 +68,8 @@ class Side:
         """The name that selected a TLS client's route (SNI)."""
         self.client_ca = b""
         """The CAs that its handshake verifies a client against (PEM); empty: none."""
-        self.peer: Side | None = None
-        self.candidates: tuple[EdgeBackend, ...] = ()
+        self.peer: Connection | None = None
+        self.candidates: tuple[ProxyBackend, ...] = ()
         """Of a replica: itself, then those to try after it."""
         self.holder = ""
         """The client whose share of resources this side uses; see `holder_of`."""
@@ -78,11 +78,11 @@ class Side:
         self.pending = 0
         """Events that wait in the scheduler."""
         self.is_suspended = False
-        self.introduced: Ends | None = None
+        self.introduced: AddressPair | None = None
         """What a balancer says of its client; None: it is the client itself."""
         self.failure = Failure.NO_REPLICA
         """Of a client that is UNAVAILABLE: why."""
-        self.heads: Heads | None = None
+        self.heads: RequestRewriter | None = None
         """Of a client that speaks HTTP."""
         self.held: memoryview | None = None
         """What it has no room for yet; until it has, its peer is not read."""
@@ -96,7 +96,7 @@ class Side:
         """Number of its time limit; 0: it has none."""
 
     @property
-    def ends(self) -> Ends:
+    def ends(self) -> AddressPair:
         """Return both ends of a client's connection. Raises OSError: it has gone."""
         if self.introduced is not None:
             return self.introduced
@@ -104,7 +104,7 @@ class Side:
             self.sock.getpeername(),
             self.sock.getsockname(),
         )
-        return Ends(client, client_port, server, server_port)
+        return AddressPair(client, client_port, server, server_port)
 
     @property
     def has_tls(self) -> bool:
@@ -112,36 +112,36 @@ class Side:
         return self.tls is not None
 
 
-class Sides:
+class Connections:
     """All of them."""
 
     def __init__(self) -> None:
         self.epoll = select.epoll()
         self.now = monotonic()
         """Start of the scheduler's current round."""
-        self.clients = Shares[Side]()
-        self.greeting = Shares[Side]()
+        self.clients = Shares[Connection]()
+        self.greeting = Shares[Connection]()
         """Clients that are not admitted yet."""
         self.held_bytes = 0
-        self._by_fd: dict[int, Side] = {}
+        self._by_fd: dict[int, Connection] = {}
         self._closed: list[socket.socket] = []
-        self._limits: list[tuple[float, int, Side]] = []
+        self._limits: list[tuple[float, int, Connection]] = []
         self._numbers = count(1)
 
     def __len__(self) -> int:
         return len(self._by_fd)
 
-    def add(self, side: Side) -> None:
+    def add(self, side: Connection) -> None:
         """Own a side from now on."""
         self._by_fd[side.fd] = side
 
-    def charge(self, client: Side, holder: str) -> None:
+    def charge(self, client: Connection, holder: str) -> None:
         """Count a client that is not admitted yet toward the shares of `holder`."""
         client.holder = holder
         self.clients.add(client, holder)
         self.greeting.add(client, holder)
 
-    def evict(self, side: Side) -> None:
+    def evict(self, side: Connection) -> None:
         """Close a connection to make room for others."""
         side.target.failures[Failure.TOO_MANY] += 1
         self.close(side)
@@ -149,7 +149,7 @@ class Sides:
     def shed_buffers(self, target_bytes: int) -> None:
         """Evict connections of the holders that buffer most, until `target_bytes` remain."""
         sizes = Counter[str]()
-        buffering: defaultdict[str, list[tuple[Side, int]]] = defaultdict(list)
+        buffering: defaultdict[str, list[tuple[Connection, int]]] = defaultdict(list)
         for side in reversed(self._by_fd.values()):
             if side.held is not None:
                 sizes[side.holder] += len(side.held)
@@ -163,11 +163,11 @@ class Sides:
             if buffering[holder]:
                 heappush(largest, (negated_size + size, holder))
 
-    def get(self, fd: int) -> Side | None:
+    def get(self, fd: int) -> Connection | None:
         """Return the side that has a socket."""
         return self._by_fd.get(fd)
 
-    def watch(self, side: Side, events: int) -> None:
+    def watch(self, side: Connection, events: int) -> None:
         """Wait for these events. Hang-ups and errors are always reported: see `ignore`."""
         if side.events != events:
             if side.events < 0:
@@ -176,25 +176,25 @@ class Sides:
                 self.epoll.modify(side.fd, events)
             side.events = events
 
-    def ignore(self, side: Side) -> None:
+    def ignore(self, side: Connection) -> None:
         """Wait for nothing, not even a hang-up."""
         if side.events >= 0:
             self.epoll.unregister(side.fd)
             side.events = -1
 
-    def suspend(self, side: Side) -> None:
+    def suspend(self, side: Connection) -> None:
         """Stop reporting a side's events until `resume`, or until `watch` changes them."""
         if side.events >= 0:
             self.epoll.modify(side.fd, select.EPOLLONESHOT)
             side.is_suspended = True
 
-    def resume(self, side: Side) -> None:
+    def resume(self, side: Connection) -> None:
         """Undo `suspend`."""
         side.is_suspended = False
         if side.events >= 0:
             self.epoll.modify(side.fd, side.events)
 
-    def limit(self, side: Side, seconds: float) -> None:
+    def limit(self, side: Connection, seconds: float) -> None:
         """Let `expired` return a side after this time; replaces an earlier limit."""
         side.due = next(self._numbers)
         heappush(self._limits, (monotonic() + seconds, side.due, side))
@@ -203,7 +203,7 @@ class Sides:
         """Return when `expired` should be asked."""
         return self._limits[0][0] if self._limits else inf
 
-    def expired(self) -> Iterator[Side]:
+    def expired(self) -> Iterator[Connection]:
         """Return the sides whose time is up."""
         now = monotonic()
         while self._limits and self._limits[0][0] <= now:
@@ -212,12 +212,12 @@ class Sides:
                 side.due = 0
                 yield side
 
-    def admitted(self, client: Side) -> None:
+    def admitted(self, client: Connection) -> None:
         """Note that a client has passed the handshake, or needs none."""
         self.greeting.discard(client)
         client.state, client.due = State.WAITING, 0
 
-    def close(self, side: Side) -> None:
+    def close(self, side: Connection) -> None:
         """Close a side and its peer."""
         for one in (side, side.peer):
             if one is None or one.state is State.CLOSED:
@@ -234,7 +234,7 @@ class Sides:
         if peer is not None:
             peer.peer = None
 
-    def close_peer(self, client: Side) -> None:
+    def close_peer(self, client: Connection) -> None:
         """Close a client's replica, if it has one."""
         replica, client.peer = client.peer, None
         if replica is not None:

@@ -7,12 +7,12 @@ import socket
 from ipaddress import IPv4Address
 from time import monotonic
 
-from dataplane.ingress.connections import IN, OUT, Side, Sides, State
+from dataplane.ingress.connections import IN, OUT, Connection, Connections, State
 from dataplane.ingress.messages import Failure
 from dataplane.ingress.proxy_protocol import write_proxy_header
 from dataplane.ingress.relay import Relay
 from dataplane.ingress.responses import unavailable
-from dataplane.ingress.routes import EdgeBackend, Speech, Transparency
+from dataplane.ingress.routes import ProtocolMode, ProxyBackend, TproxyConfig
 from dataplane.ingress.transparent import speak_as
 from dataplane.sidecar.privileges import reset_connection
 
@@ -31,24 +31,24 @@ _ERRORS = {
 class Connector:
     """Clients that are WAITING or UNAVAILABLE, and replicas that are CONNECTING."""
 
-    def __init__(self, sides: Sides, relay: Relay) -> None:
+    def __init__(self, sides: Connections, relay: Relay) -> None:
         """Pass pairs on to the relay."""
         self._sides, self._relay = sides, relay
-        self.transparency: Transparency | None = None
+        self.transparency: TproxyConfig | None = None
         """Whose addresses replicas see."""
 
-    def connect(self, client: Side) -> None:
+    def connect(self, client: Connection) -> None:
         """Find a replica for a client."""
         client.failure = Failure.NO_REPLICA
         candidates = client.target.candidates(monotonic())
-        if client.target.route.speech is Speech.FORWARD and self.transparency is not None:
+        if client.target.route.speech is ProtocolMode.FORWARD and self.transparency is not None:
             source = IPv4Address(client.sock.getpeername()[0])
             local = IPv4Address(client.sock.getsockname()[0])
             may_forward = self.transparency.may_forward
             candidates = tuple(it for it in candidates if may_forward(source, local, it.address))
         self._try(client, candidates)
 
-    def handle(self, replica: Side, client: Side) -> None:
+    def handle(self, replica: Connection, client: Connection) -> None:
         """Handle what came of a connection."""
         error = replica.sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         if error:
@@ -59,11 +59,11 @@ class Connector:
             replica.sock.send(write_proxy_header(version, client.ends))
         self._relay.join(client, replica)
 
-    def refuse(self, client: Side) -> None:
+    def refuse(self, client: Connection) -> None:
         """Tell a client that has asked why it is not served."""
         self._relay.answer(client, unavailable(_ERRORS[client.failure]))
 
-    def pass_over(self, replica: Side, client: Side, error: int) -> None:
+    def pass_over(self, replica: Connection, client: Connection, error: int) -> None:
         """Leave a replica out for a while, and try the next one; error: an `errno`."""
         failed, *others = replica.candidates
         is_refused = error == errno.ECONNREFUSED
@@ -74,7 +74,7 @@ class Connector:
         self._sides.close_peer(client)
         self._try(client, tuple(others))
 
-    def _try(self, client: Side, candidates: tuple[EdgeBackend, ...]) -> None:
+    def _try(self, client: Connection, candidates: tuple[ProxyBackend, ...]) -> None:
         if not candidates:
             self._give_up(client)
             return
@@ -85,7 +85,7 @@ class Connector:
         # Replies to the client's address return to this node only from within the gateway pool.
         if self.transparency is not None and candidates[0].address in self.transparency.pool:
             speak_as(sock, client.ends.client, self.transparency)
-        replica = Side(sock, State.CONNECTING, client.table)
+        replica = Connection(sock, State.CONNECTING, client.table)
         replica.candidates, replica.target = candidates, client.target
         replica.holder = client.holder
         replica.peer, client.peer = client, replica
@@ -98,9 +98,9 @@ class Connector:
         self._sides.watch(replica, OUT)
         self._sides.limit(replica, CONNECT_S_MAX)
 
-    def _give_up(self, client: Side) -> None:
+    def _give_up(self, client: Connection) -> None:
         client.target.failures[client.failure] += 1
-        if client.target.route.speech is not Speech.HTTP or client.tls is None:
+        if client.target.route.speech is not ProtocolMode.HTTP or client.tls is None:
             reset_connection(client.sock)  # so that the client knows that it has failed
             self._sides.close(client)
         elif client.heads is not None or client.tls.has_input:

@@ -15,25 +15,27 @@ from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 
-from dataplane.ingress.client import LOG, SOCKET, Edge
+from dataplane.ingress.client import LOG, SOCKET, ProxyClient
 from dataplane.ingress.messages import RouteStats
-from dataplane.ingress.routes import UDP, Credential, EdgePort, Transparency
+from dataplane.ingress.routes import UDP, Credential, ProxyPort, TproxyConfig
 
 logger = logging.getLogger(__name__)
 
 BACKLOG = 4096
 LOOK_S = 1.0
 """Between two looks whether the process lives: nobody answers at its ports meanwhile."""
-_Wanted = tuple[Sequence[EdgePort], Mapping[str, Credential], Transparency | None]
+_Wanted = tuple[Sequence[ProxyPort], Mapping[str, Credential], TproxyConfig | None]
 
 
-class Keeper:
+class ProxyController:
     """The edge of this node, as its daemon sees it."""
 
-    def __init__(self, directory: Path, start: Callable[[Path], Edge] = Edge.start) -> None:
+    def __init__(
+        self, directory: Path, start: Callable[[Path], ProxyClient] = ProxyClient.start
+    ) -> None:
         """Use the run directory; nothing happens before `apply`.
 
-        start: `Edge.start`, in the network namespace that replicas are reached from.
+        start: `ProxyClient.start`, in the network namespace that replicas are reached from.
         """
         self._directory = directory
         self._start = start
@@ -45,9 +47,9 @@ class Keeper:
 
     async def apply(
         self,
-        ports: Sequence[EdgePort],
+        ports: Sequence[ProxyPort],
         credentials: Mapping[str, Credential],
-        transparency: Transparency | None,
+        transparency: TproxyConfig | None,
     ) -> None:
         """Serve exactly these ports; credentials: by what the routes call them.
 
@@ -77,7 +79,7 @@ class Keeper:
             return ()
 
     def _stats(self) -> tuple[RouteStats, ...]:
-        found = Edge.find(self._directory)
+        found = ProxyClient.find(self._directory)
         if found is None:
             return ()
         with closing(found):
@@ -87,7 +89,7 @@ class Keeper:
         ports, _, _ = self._wanted
         if not ports or self._running.locked():
             return
-        if (found := Edge.find(self._directory)) is not None:
+        if (found := ProxyClient.find(self._directory)) is not None:
             found.close()
             return
         logger.warning("the edge has ended, starting another: log=%s", self._directory / LOG)
@@ -99,12 +101,12 @@ class Keeper:
 
     def _serve(
         self,
-        ports: Sequence[EdgePort],
+        ports: Sequence[ProxyPort],
         credentials: Mapping[str, Credential],
-        transparency: Transparency | None,
+        transparency: TproxyConfig | None,
     ) -> None:
         if not ports:
-            found = Edge.find(self._directory)
+            found = ProxyClient.find(self._directory)
             if found is not None:
                 with closing(found):
                     found.stop()
@@ -112,7 +114,7 @@ class Keeper:
         digests = {name: credential.digest for name, credential in credentials.items()}
         with ExitStack() as opened:
             listeners = self._retire_old(opened)
-            found = Edge.find(self._directory)
+            found = ProxyClient.find(self._directory)
             edge = opened.enter_context(closing(found or self._start(self._directory)))
             held = edge.ports() | listeners.keys()
             refused: dict[int, str] = {}
@@ -139,7 +141,7 @@ class Keeper:
 
     def _retire_old(self, opened: ExitStack) -> dict[int, socket.socket]:
         """Let an edge of another version go; return its listeners, in which clients wait."""
-        found = Edge.find(self._directory)
+        found = ProxyClient.find(self._directory)
         if found is None:
             return {}
         with closing(found):

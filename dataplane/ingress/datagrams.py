@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from time import monotonic
 
 from dataplane.ingress.messages import Failure, RouteStats
-from dataplane.ingress.routes import EdgeBackend, EdgePort, Transparency
+from dataplane.ingress.routes import ProxyBackend, ProxyPort, TproxyConfig
 from dataplane.ingress.shares import Shares, holder_of
 from dataplane.ingress.table import Target
 from dataplane.ingress.transparent import speak_as
@@ -36,7 +36,7 @@ class _Flow:
     __slots__ = ("backend", "client", "heard_at", "port", "sock")
 
     def __init__(
-        self, port: int, client: _Client, backend: EdgeBackend, sock: socket.socket
+        self, port: int, client: _Client, backend: ProxyBackend, sock: socket.socket
     ) -> None:
         self.port, self.client, self.backend, self.sock = port, client, backend, sock
         self.heard_at = monotonic()
@@ -48,7 +48,7 @@ class Datagrams:
     def __init__(self, epoll: select.epoll, flows_max: int) -> None:
         """Let `epoll` wait for its sockets; `handle` what it says."""
         self._epoll, self._flows_max = epoll, flows_max
-        self.transparency: Transparency | None = None
+        self.transparency: TproxyConfig | None = None
         """Whose addresses replicas see."""
         self._listeners: dict[int, socket.socket] = {}
         self._targets: dict[int, Target] = {}
@@ -76,7 +76,7 @@ class Datagrams:
         self._listeners[port], self._ports[listener.fileno()] = listener, port
         self._epoll.register(listener.fileno(), select.EPOLLIN)
 
-    def apply(self, port: EdgePort) -> None:
+    def apply(self, port: ProxyPort) -> None:
         """Serve exactly this at its port; clients of replicas that are gone get others."""
         (route,) = port.routes
         target = self._targets.setdefault(port.port, Target(route))

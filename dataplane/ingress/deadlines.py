@@ -6,8 +6,8 @@ parsed: a long poll looks like an idle keep-alive connection, and both get the s
 
 from __future__ import annotations
 
-from dataplane.ingress.connections import Side
-from dataplane.ingress.routes import Speech
+from dataplane.ingress.connections import Connection
+from dataplane.ingress.routes import ProtocolMode
 
 FIRST_REQUEST_S_MAX = 30.0
 BODY_STALL_S_MAX = 50.0
@@ -18,10 +18,10 @@ PUBLISHED_PORT_IDLE_S_MAX = 5 * 24 * 3600.0
 """Matches nf_conntrack_tcp_timeout_established, which applies on nodes with root."""
 
 
-def deadline(client: Side, replica: Side) -> float:
+def deadline(client: Connection, replica: Connection) -> float:
     """Return when a connection expires unless it makes progress, in monotonic seconds."""
     active_at = max(client.opened_at, client.active_at, replica.active_at)
-    if client.target.route.speech is Speech.PLAIN:
+    if client.target.route.speech is ProtocolMode.PLAIN:
         return active_at + PUBLISHED_PORT_IDLE_S_MAX
     if not _has_started(client, replica):
         return client.opened_at + FIRST_REQUEST_S_MAX
@@ -32,9 +32,9 @@ def deadline(client: Side, replica: Side) -> float:
     return active_at + HTTP_IDLE_S_MAX
 
 
-def _has_started(client: Side, replica: Side) -> bool:
+def _has_started(client: Connection, replica: Connection) -> bool:
     if client.heads is not None:
         return client.heads.requests > 0
-    if client.target.route.speech is Speech.H2:  # servers send SETTINGS without being asked
+    if client.target.route.speech is ProtocolMode.H2:  # servers send SETTINGS without being asked
         return bool(client.active_at)
     return bool(client.active_at or replica.active_at)

@@ -52,7 +52,7 @@ _READ = re.compile(
 _HOST = re.compile(rb"([\w-][\w.-]*+|\[[0-9a-fA-F:.]++\])(?::\d{0,5})?")
 
 
-class MalformedRequest(Exception):
+class MalformedRequestError(Exception):
     """A request that two readers might understand differently, or that is too large."""
 
 
@@ -72,7 +72,7 @@ class _Stage(Enum):
     OTHER_PROTOCOL = auto()
 
 
-class Heads:
+class RequestRewriter:
     """The requests of one client's connection."""
 
     __slots__ = (
@@ -156,7 +156,7 @@ class Heads:
             at += size
         self.has_backlog = steps > STEPS_MAX
         if len(self._held) > HEAD_BYTES_MAX and not self.has_backlog:
-            raise MalformedRequest("too long")
+            raise MalformedRequestError("too long")
         return passed[0] if len(passed) == 1 else b"".join(passed)
 
     def reconnected(self) -> None:
@@ -195,14 +195,14 @@ class Heads:
         if data.startswith(b"\r\n", at):
             self._empty_lines += 1
             if self._empty_lines > EMPTY_LINES_MAX:
-                raise MalformedRequest("too many empty lines")
+                raise MalformedRequestError("too many empty lines")
             return 2
         end = data.find(b"\r\n\r\n", at)
         if end < 0:
             return 0
         head = data[at : end + 4]
         if len(head) > HEAD_BYTES_MAX or (found := _HEAD.fullmatch(head)) is None:
-            raise MalformedRequest("head")
+            raise MalformedRequestError("head")
         head = _REMOVED.sub(b"", head)
         fields = _read_fields(head)
         host = fields.get(b"host", b"")
@@ -227,7 +227,7 @@ class Heads:
     def _check_host(self, authority: bytes) -> None:
         found = _HOST.fullmatch(authority)
         if found is None:
-            raise MalformedRequest("host")
+            raise MalformedRequestError("host")
         if not self._owns(found[1].decode().lower().removesuffix(".")):
             raise MisdirectedRequestError
 
@@ -235,11 +235,11 @@ class Heads:
         coding, length = fields.get(b"transfer-encoding"), fields.get(b"content-length")
         if coding is not None:
             if coding.lower() != b"chunked" or length is not None:
-                raise MalformedRequest("length of the body")
+                raise MalformedRequestError("length of the body")
             self._stage = _Stage.CHUNK
         elif length is not None:
             if not length.isdigit() or len(length) > 18:  # noqa: PLR2004  (fits 64 bits)
-                raise MalformedRequest("length of the body")
+                raise MalformedRequestError("length of the body")
             self._left = int(length)
             self._stage = _Stage.BODY if self._left else _Stage.HEAD
 
@@ -249,28 +249,28 @@ class Heads:
         end = data.find(b"\n", at, at + limit) + 1
         if not end:
             if len(data) - at >= limit:
-                raise MalformedRequest("line of a chunk")
+                raise MalformedRequestError("line of a chunk")
             return 0
         line = data[at:end]
         match self._stage:
             case _Stage.CHUNK:
                 found = _CHUNK.fullmatch(line)
                 if found is None:
-                    raise MalformedRequest("chunk")
+                    raise MalformedRequestError("chunk")
                 size = int(found[1], 16)
                 self._left = size or HEAD_BYTES_MAX
                 self._stage = _Stage.CHUNK_DATA if size else _Stage.TRAILER
             case _Stage.TRAILER:
                 self._left -= len(line)
                 if _TRAILER.fullmatch(line) is None:
-                    raise MalformedRequest("trailer")
+                    raise MalformedRequestError("trailer")
                 if line == b"\r\n":
                     self._stage = _Stage.HEAD
                 elif _REMOVED.match(b"\n" + line) or _READ.match(b"\n" + line):
                     line = b""  # some servers merge trailers into the header fields
             case _:
                 if line != b"\r\n":
-                    raise MalformedRequest("end of a chunk")
+                    raise MalformedRequestError("end of a chunk")
                 self._stage = _Stage.CHUNK
         passed.append(line)
         return end - at
@@ -286,9 +286,9 @@ def _read_fields(head: bytes) -> dict[bytes, bytes]:
         elif name == b"connection":
             fields[name] += b"," + value
         else:
-            raise MalformedRequest("field sent twice")
+            raise MalformedRequestError("field sent twice")
     if b"forwarded" in fields.get(b"connection", b"").lower():
-        raise MalformedRequest("a proxy behind this one would remove what is set here")
+        raise MalformedRequestError("a proxy behind this one would remove what is set here")
     if b"transfer-encoding" in fields and b" HTTP/1.0\r" in head[: head.index(b"\n")]:
-        raise MalformedRequest("HTTP/1.0 has no chunks")
+        raise MalformedRequestError("HTTP/1.0 has no chunks")
     return fields

@@ -15,11 +15,11 @@ from typing import Any
 
 from dataplane.ingress.routes import (
     Credential,
-    EdgeBackend,
-    EdgePort,
-    EdgeRoute,
-    Speech,
-    Transparency,
+    ProtocolMode,
+    ProxyBackend,
+    ProxyPort,
+    ProxyRoute,
+    TproxyConfig,
 )
 from dataplane.sidecar import replies
 
@@ -60,7 +60,7 @@ class RouteStats:
 
     port: int
     name: str
-    """As in its `EdgeRoute`. The empty name also has the failures of clients without a route."""
+    """As in its `ProxyRoute`. The empty name also has the failures of clients without a route."""
     connections: int = 0
     requests: int = 0
     """Of HTTP/1.1."""
@@ -68,7 +68,7 @@ class RouteStats:
     """By `Failure`."""
 
 
-class Do(StrEnum):
+class Command(StrEnum):
     """What is asked for."""
 
     STATUS = "status"
@@ -82,13 +82,13 @@ class Do(StrEnum):
 class Request:
     """One request; each is answered by a `Status`."""
 
-    do: Do
-    ports: tuple[EdgePort, ...] = ()
+    do: Command
+    ports: tuple[ProxyPort, ...] = ()
     """Of APPLY: all there should be, as the credentials."""
     credentials: tuple[Credential, ...] = ()
     listeners: tuple[int, ...] = ()
     """Of APPLY: the ports of the sockets that come along, in their order."""
-    transparency: Transparency | None = None
+    transparency: TproxyConfig | None = None
     """Of APPLY. None: replicas see the edge's address."""
 
 
@@ -126,7 +126,7 @@ def decode_request(document: bytes) -> Request:
     try:
         read = json.loads(document)
         return Request(
-            Do(read["do"]),
+            Command(read["do"]),
             tuple(map(_port, read["ports"])),
             tuple(
                 Credential(chain.encode(), key.encode(), client_ca.encode())
@@ -171,7 +171,7 @@ def decode_status(document: bytes) -> Status:
         raise ValueError(f"no status: {error!r:.200}") from error
 
 
-def _plain_port(port: EdgePort) -> dict[str, object]:
+def _plain_port(port: ProxyPort) -> dict[str, object]:
     return {
         "port": port.port,
         "routes": list(map(_plain, port.routes)),
@@ -180,7 +180,7 @@ def _plain_port(port: EdgePort) -> dict[str, object]:
     }
 
 
-def _plain(route: EdgeRoute) -> dict[str, object]:
+def _plain(route: ProxyRoute) -> dict[str, object]:
     return {
         "name": route.name,
         "backends": [[str(backend.address), backend.port] for backend in route.backends],
@@ -190,15 +190,15 @@ def _plain(route: EdgeRoute) -> dict[str, object]:
     }
 
 
-def _transparency(plain: Any) -> Transparency | None:  # noqa: ANN401  (of json)
+def _transparency(plain: Any) -> TproxyConfig | None:  # noqa: ANN401  (of json)
     if plain is None:
         return None
     nodes, pool = plain
-    return Transparency(frozenset(map(IPv4Address, nodes)), IPv4Network(pool))
+    return TproxyConfig(frozenset(map(IPv4Address, nodes)), IPv4Network(pool))
 
 
-def _port(plain: Any) -> EdgePort:  # noqa: ANN401  (of json; written by `_plain_port`)
-    return EdgePort(
+def _port(plain: Any) -> ProxyPort:  # noqa: ANN401  (of json; written by `_plain_port`)
+    return ProxyPort(
         plain["port"],
         tuple(map(_route, plain["routes"])),
         tuple(map(IPv4Network, plain["balancers"])),
@@ -206,12 +206,12 @@ def _port(plain: Any) -> EdgePort:  # noqa: ANN401  (of json; written by `_plain
     )
 
 
-def _route(plain: Any) -> EdgeRoute:  # noqa: ANN401  (of json; written by `_plain`)
-    backends = tuple(EdgeBackend(IPv4Address(host), port) for host, port in plain["backends"])
-    return EdgeRoute(
+def _route(plain: Any) -> ProxyRoute:  # noqa: ANN401  (of json; written by `_plain`)
+    backends = tuple(ProxyBackend(IPv4Address(host), port) for host, port in plain["backends"])
+    return ProxyRoute(
         plain["name"],
         backends,
-        Speech(plain["speech"]),
+        ProtocolMode(plain["speech"]),
         plain["credential"],
         plain.get("proxy_protocol", 0),
     )

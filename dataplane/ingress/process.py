@@ -15,7 +15,7 @@ import socket
 from collections.abc import Sequence
 from time import monotonic
 
-from dataplane.ingress.messages import Do, Status, decode_request, encode_status
+from dataplane.ingress.messages import Command, Status, decode_request, encode_status
 from dataplane.ingress.proxy import Proxy
 from dataplane.sidecar.control_socket import ControlSocket, log
 from dataplane.sidecar.ipc import DESCRIPTORS_MAX
@@ -38,7 +38,7 @@ def run(listening: socket.socket, version: str) -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core would have private keys
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    process = EdgeProcess(listening, Proxy(), version)
+    process = ProxyProcess(listening, Proxy(), version)
     drop_privileges(TLS_PROXY)
     gc.collect()
     gc.freeze()
@@ -46,7 +46,7 @@ def run(listening: socket.socket, version: str) -> None:
     process.run()
 
 
-class EdgeProcess:
+class ProxyProcess:
     """The loop around a `Proxy`."""
 
     def __init__(self, listening: socket.socket, proxy: Proxy, version: str) -> None:
@@ -95,16 +95,16 @@ class EdgeProcess:
         request = decode_request(document)
         lent: Sequence[int] = ()
         match request.do:
-            case Do.APPLY:
+            case Command.APPLY:
                 listeners = dict(zip(request.listeners, sockets, strict=True))
                 self._proxy.apply(
                     request.ports, request.credentials, listeners, request.transparency
                 )
-            case Do.RETIRE:
+            case Command.RETIRE:
                 lent = self._proxy.listeners()[:DESCRIPTORS_MAX]  # closed when they are sent
                 self._retired_at = monotonic()
-            case Do.STOP:
+            case Command.STOP:
                 self._is_stopping = True
-            case Do.STATUS:
+            case Command.STATUS:
                 pass
         return encode_status(Status(self._proxy.ports, self._proxy.stats(), self._version)), lent

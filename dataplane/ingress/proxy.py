@@ -12,18 +12,18 @@ import socket
 from collections.abc import Mapping, Sequence
 from time import monotonic
 
-from dataplane.ingress.acceptor import Admission
-from dataplane.ingress.connections import EVENTS_MAX, IN, Side, Sides, State
+from dataplane.ingress.acceptor import Acceptor
+from dataplane.ingress.connections import EVENTS_MAX, IN, Connection, Connections, State
 from dataplane.ingress.connector import Connector
 from dataplane.ingress.datagrams import Datagrams
 from dataplane.ingress.deadlines import deadline
 from dataplane.ingress.messages import Failure, RouteStats
 from dataplane.ingress.relay import Relay
 from dataplane.ingress.responses import REQUEST_TIMEOUT
-from dataplane.ingress.routes import UDP, Credential, EdgePort, Transparency
+from dataplane.ingress.routes import UDP, Credential, ProxyPort, TproxyConfig
 from dataplane.ingress.scheduler import Scheduler
 from dataplane.ingress.table import RouteTable
-from dataplane.ingress.tls_contexts import Contexts
+from dataplane.ingress.tls_contexts import TlsContexts
 
 CLIENTS_MAX = 100_000
 """TCP connections of clients, in any state; that many take 2.2 GB."""
@@ -51,12 +51,12 @@ class Proxy:
         descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         self._descriptors = descriptors - DESCRIPTORS_SPARE
         self._flows_max = min(FLOWS_MAX, descriptors // 2)
-        self._sides = Sides()
+        self._sides = Connections()
         self._scheduler = Scheduler(self._sides)
-        self._contexts = Contexts()
+        self._contexts = TlsContexts()
         self._relay = Relay(self._sides, self._scheduler, self._reconnect)
         self._connector = Connector(self._sides, self._relay)
-        self._admission = Admission(
+        self._admission = Acceptor(
             self._sides, self._contexts, self._connector, self._relay, self._scheduler
         )
         self._datagrams = Datagrams(self._sides.epoll, self._flows_max)
@@ -98,10 +98,10 @@ class Proxy:
 
     def apply(
         self,
-        ports: Sequence[EdgePort],
+        ports: Sequence[ProxyPort],
         credentials: Sequence[Credential],
         listeners: Mapping[int, socket.socket],
-        transparency: Transparency | None = None,
+        transparency: TproxyConfig | None = None,
     ) -> None:
         """Have exactly these ports and credentials; connections under way go on.
 
@@ -185,7 +185,7 @@ class Proxy:
             free -= udp_ports + self._flows_max
         return max(1, min(CLIENTS_MAX, free // 2))
 
-    def _handle(self, side: Side, events: int) -> None:
+    def _handle(self, side: Connection, events: int) -> None:
         peer = side.peer
         match side.state:
             case State.OPEN if peer is not None:
@@ -207,7 +207,7 @@ class Proxy:
             case _:
                 self._sides.close(side)
 
-    def _end_late(self, side: Side) -> None:
+    def _end_late(self, side: Connection) -> None:
         if side.state is State.CONNECTING and side.peer is not None:
             if not side.pending:  # otherwise the replica has answered, and the proxy is late
                 self._connector.pass_over(side, side.peer, errno.ETIMEDOUT)
@@ -219,7 +219,7 @@ class Proxy:
         else:
             self._sides.close(side)
 
-    def _reconnect(self, client: Side) -> None:
+    def _reconnect(self, client: Connection) -> None:
         if client.table.find(client.server_name) is client.target:
             self._connector.connect(client)
         else:  # the addresses of an obsolete route may belong to other tasks by now

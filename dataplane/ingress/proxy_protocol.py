@@ -32,12 +32,12 @@ LOCAL_HEADER = _V2.pack(_SIGNATURE, _VERSION | _LOCAL, 0, 0)
 _PORT_MAX = 65535
 
 
-class MalformedProxyHeader(Exception):
+class MalformedProxyHeaderError(Exception):
     """These bytes are no PROXY header."""
 
 
 @dataclass(frozen=True, slots=True)
-class Ends:
+class AddressPair:
     """Both ends of a client's connection; their addresses are of one family."""
 
     client: str
@@ -52,11 +52,11 @@ class ProxyHeader:
     """What a balancer begins a connection with."""
 
     size_bytes: int
-    ends: Ends | None
+    ends: AddressPair | None
     """None: it speaks for itself, or does not know."""
 
 
-def write_proxy_header(version: int, ends: Ends) -> bytes:
+def write_proxy_header(version: int, ends: AddressPair) -> bytes:
     """Return the header of version 1 or 2 for a client's connection."""
     client, server = ip_address(ends.client), ip_address(ends.server)
     if version == 1:
@@ -80,26 +80,26 @@ def read_proxy_header_untrusted(data: bytes) -> ProxyHeader | None:
         return _read_v1(data)
     if _SIGNATURE.startswith(data) or _V1_START.startswith(data):
         return None
-    raise MalformedProxyHeader("no signature")
+    raise MalformedProxyHeaderError("no signature")
 
 
 def _read_v1(data: bytes) -> ProxyHeader | None:
     end = data.find(b"\n", 0, _V1_BYTES_MAX) + 1
     if not end:
         if len(data) >= _V1_BYTES_MAX:
-            raise MalformedProxyHeader("too long")
+            raise MalformedProxyHeaderError("too long")
         return None
     found = _V1.fullmatch(data, 0, end)
     if found is None:
-        raise MalformedProxyHeader("version 1")
+        raise MalformedProxyHeaderError("version 1")
     if found[1] is None:
         return ProxyHeader(end, None)
     try:
         client, server = (ip_address(text.decode()) for text in found.group(1, 2))
     except ValueError as error:
-        raise MalformedProxyHeader("address") from error
+        raise MalformedProxyHeaderError("address") from error
     if data[len("PROXY TCP") : len("PROXY TCP4")] != b"%d" % client.version:
-        raise MalformedProxyHeader("family")
+        raise MalformedProxyHeaderError("family")
     return ProxyHeader(end, _ends(client, int(found[3]), server, int(found[4])))
 
 
@@ -110,12 +110,12 @@ def _read_v2(data: bytes) -> ProxyHeader | None:
     size = _V2.size + length
     is_valid = command in (_VERSION | _LOCAL, _VERSION | _PROXY) and size <= HEADER_BYTES_MAX
     if not is_valid or kind >> 4 > _FAMILY_MAX or kind & 15 > _TRANSPORT_MAX:
-        raise MalformedProxyHeader("version 2")
+        raise MalformedProxyHeaderError("version 2")
     layout = _ENDS.get(kind)
     if command & 15 == _LOCAL or layout is None:  # a unix socket, or unspecified
         return ProxyHeader(size, None) if len(data) >= size else None
     if length < layout.size:
-        raise MalformedProxyHeader("addresses are cut off")
+        raise MalformedProxyHeaderError("addresses are cut off")
     if len(data) < size:
         return None
     client, server, client_port, server_port = layout.unpack_from(data, _V2.size)
@@ -129,12 +129,12 @@ def _ends(
     client_port: int,
     server: IPv4Address | IPv6Address,
     server_port: int,
-) -> Ends:
+) -> AddressPair:
     """Return the ends. IPv4 that was received by a socket of IPv6 is IPv4 again."""
     if client.version != server.version or max(client_port, server_port) > _PORT_MAX:
-        raise MalformedProxyHeader("two families, or a port that cannot be")
+        raise MalformedProxyHeaderError("two families, or a port that cannot be")
     if isinstance(client, IPv6Address) and isinstance(server, IPv6Address):
         client_v4, server_v4 = client.ipv4_mapped, server.ipv4_mapped
         if client_v4 is not None and server_v4 is not None:
-            return Ends(str(client_v4), client_port, str(server_v4), server_port)
-    return Ends(str(client), client_port, str(server), server_port)
+            return AddressPair(str(client_v4), client_port, str(server_v4), server_port)
+    return AddressPair(str(client), client_port, str(server), server_port)

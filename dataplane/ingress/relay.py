@@ -14,11 +14,16 @@ import ssl
 from collections.abc import Callable
 from functools import partial
 
-from dataplane.ingress.connections import IN, OUT, Side, Sides, State
-from dataplane.ingress.http1 import STATUS_BYTES, Heads, MalformedRequest, MisdirectedRequestError
+from dataplane.ingress.connections import IN, OUT, Connection, Connections, State
+from dataplane.ingress.http1 import (
+    STATUS_BYTES,
+    MalformedRequestError,
+    MisdirectedRequestError,
+    RequestRewriter,
+)
 from dataplane.ingress.messages import Failure
 from dataplane.ingress.responses import BAD_REQUEST, MISDIRECTED_REQUEST
-from dataplane.ingress.routes import Speech
+from dataplane.ingress.routes import ProtocolMode
 from dataplane.ingress.scheduler import Scheduler
 from dataplane.ingress.tls import TlsStream
 
@@ -38,7 +43,9 @@ AGAIN = (ssl.SSLWantReadError, ssl.SSLWantWriteError, BlockingIOError)
 class Relay:
     """The pairs of sides that are OPEN, and clients that get a last answer."""
 
-    def __init__(self, sides: Sides, scheduler: Scheduler, connect: Callable[[Side], None]) -> None:
+    def __init__(
+        self, sides: Connections, scheduler: Scheduler, connect: Callable[[Connection], None]
+    ) -> None:
         """Work on `sides`.
 
         Args:
@@ -49,17 +56,17 @@ class Relay:
         self._sides, self._scheduler, self._connect = sides, scheduler, connect
         self._buffer = memoryview(bytearray(BUFFER_BYTES))
 
-    def join(self, client: Side, replica: Side) -> None:
+    def join(self, client: Connection, replica: Connection) -> None:
         """Begin with a replica that has accepted the connection."""
         client.state = replica.state = State.OPEN
         client.due = replica.due = 0
         client.opened_at = self._sides.now
         if client.heads is not None:
             client.heads.reconnected()
-        elif client.target.route.speech is Speech.HTTP and client.has_tls:
+        elif client.target.route.speech is ProtocolMode.HTTP and client.has_tls:
             ends = client.ends
             owns = partial(client.table.is_same_service, client.server_name)
-            client.heads = Heads(ends.client, ends.server_port, owns)
+            client.heads = RequestRewriter(ends.client, ends.server_port, owns)
         self._watch(replica, client)
         self._watch(client, replica)
         if client.heads is not None and client.heads.is_partial:
@@ -67,7 +74,7 @@ class Relay:
         else:
             self._read(client, replica)  # its request is often there
 
-    def handle(self, side: Side, peer: Side, events: int) -> None:
+    def handle(self, side: Connection, peer: Connection, events: int) -> None:
         """Handle what has happened to one side of a pair."""
         if events & OUT and side.held is not None:
             self._flush(side, peer, side.held)
@@ -82,7 +89,7 @@ class Relay:
                 else:
                     self._sides.ignore(side)  # until its peer has room
 
-    def answer(self, client: Side, response: bytes) -> None:
+    def answer(self, client: Connection, response: bytes) -> None:
         """Send a client its last answer."""
         if client.held is not None:
             self._sides.close(client)
@@ -91,13 +98,13 @@ class Relay:
             (client.tls or client.sock).send(response)
         self._finish(client)
 
-    def linger(self, client: Side) -> None:
+    def linger(self, client: Connection) -> None:
         """Drop what a client sends after its last answer, until it closes."""
         with contextlib.suppress(*AGAIN):
             if not client.sock.recv_into(self._buffer):
                 self._sides.close(client)
 
-    def _read(self, side: Side, peer: Side) -> None:
+    def _read(self, side: Connection, peer: Connection) -> None:
         size = 0
         if side.heads is None or not side.heads.has_backlog:
             try:
@@ -112,21 +119,21 @@ class Relay:
         if side.is_ending and side.peer is peer and peer.held is None:
             self._continue(side, peer)
 
-    def _continue(self, side: Side, peer: Side) -> None:
+    def _continue(self, side: Connection, peer: Connection) -> None:
         """Handle input that is already read from the socket, so that no event will report it."""
         if side.heads is not None and side.heads.has_backlog:
             self._scheduler.add(side, IN)
         elif side.is_ending:
             self._end(side, peer)
 
-    def _receive(self, side: Side) -> int:
+    def _receive(self, side: Connection) -> int:
         if side.tls is None:
             return side.sock.recv_into(self._buffer)
         size = side.tls.recv_into(self._buffer)
         side.is_ending = side.tls.is_ended  # no event will tell of it again
         return size
 
-    def _end(self, side: Side, peer: Side) -> None:
+    def _end(self, side: Connection, peer: Connection) -> None:
         """Tell the peer that a side sends no more."""
         side.is_ending = False
         if peer.has_tls:
@@ -138,7 +145,7 @@ class Relay:
             peer.sock.shutdown(socket.SHUT_WR)
             self._watch(side, peer)
 
-    def _finish(self, client: Side) -> None:
+    def _finish(self, client: Connection) -> None:
         """Send a client no more, and wait until it closes."""
         self._sides.close_peer(client)
         if client.tls is not None:
@@ -148,13 +155,13 @@ class Relay:
         self._sides.limit(client, LINGER_S_MAX)
         self._sides.watch(client, IN)
 
-    def _pass_on(self, side: Side, peer: Side, data: memoryview) -> None:
+    def _pass_on(self, side: Connection, peer: Connection, data: memoryview) -> None:
         """Send what a side has sent to its peer."""
         heads = side.heads
         if heads is not None:
             try:
                 data = self._edit(side, heads, data)
-            except MalformedRequest:
+            except MalformedRequestError:
                 side.target.failures[Failure.MALFORMED_REQUEST] += 1
                 self.answer(side, BAD_REQUEST)
                 return
@@ -173,7 +180,7 @@ class Relay:
             if peer.heads.is_partial:
                 self._pass_on(peer, side, self._buffer[:0])
 
-    def _edit(self, client: Side, heads: Heads, data: memoryview) -> memoryview:
+    def _edit(self, client: Connection, heads: RequestRewriter, data: memoryview) -> memoryview:
         before = heads.requests
         edited = heads.feed_untrusted(bytes(data))
         client.target.requests += heads.requests - before
@@ -183,7 +190,7 @@ class Relay:
             self._sides.limit(client, HEAD_S_MAX)
         return memoryview(edited)
 
-    def _send(self, side: Side, peer: Side, data: memoryview) -> None:
+    def _send(self, side: Connection, peer: Connection, data: memoryview) -> None:
         """Send a side as much as it has room for; keep the rest."""
         if side.held is None:
             data = data[_send_some(side.tls or side.sock, data) :]
@@ -200,7 +207,7 @@ class Relay:
         self._watch(side, peer)
         self._watch(peer, side)
 
-    def _flush(self, side: Side, peer: Side, held: memoryview) -> None:
+    def _flush(self, side: Connection, peer: Connection, held: memoryview) -> None:
         """Send a side more of what was kept."""
         sent = _send_some(side.tls or side.sock, held)
         self._sides.held_bytes -= sent
@@ -211,7 +218,7 @@ class Relay:
             self._watch(peer, side)
             self._continue(peer, side)
 
-    def _watch(self, side: Side, peer: Side) -> None:
+    def _watch(self, side: Connection, peer: Connection) -> None:
         """Wait for data if they can be passed on, and for room if some is needed."""
         can_read = peer.held is None and not side.is_ended
         self._sides.watch(side, (IN if can_read else 0) | (0 if side.held is None else OUT))

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 
-from dataplane.ingress.http1 import HEAD_BYTES_MAX, MalformedRequest
+from dataplane.ingress.http1 import HEAD_BYTES_MAX, MalformedRequestError
 
 CHALLENGE_PATH = "/.well-known/acme-challenge/"
 """Before the token (RFC 8555, 8.3)."""
@@ -42,7 +42,7 @@ class PlainRequest:
         """Read a head. Raises MalformedRequest: it cannot be sent to https."""
         line, host = _REQUEST_LINE.match(head), _HOST.search(head)
         if line is None or host is None:
-            raise MalformedRequest("no path or host")
+            raise MalformedRequestError("no path or host")
         self._is_get, self._path = line[1] in (b"GET", b"HEAD"), line[2]
         self.name = host[1].decode().lower().removesuffix(".")
         is_challenge = line[2].startswith(CHALLENGE_PATH.encode())
@@ -69,5 +69,5 @@ def read_plain_untrusted(data: bytes) -> PlainRequest | None:
     if end >= 0:
         return PlainRequest(data[: end + 4])
     if len(data) >= HEAD_BYTES_MAX:
-        raise MalformedRequest("too long")
+        raise MalformedRequestError("too long")
     return None

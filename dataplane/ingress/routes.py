@@ -16,11 +16,11 @@ UDP = 1 << 16
 
 
 def protocol_and_port(number: int) -> tuple[str, int]:
-    """Return `tcp` or `udp`, and the port, that an `EdgePort` names by one number."""
+    """Return `tcp` or `udp`, and the port, that an `ProxyPort` names by one number."""
     return ("udp", number - UDP) if number & UDP else ("tcp", number)
 
 
-class Speech(StrEnum):
+class ProtocolMode(StrEnum):
     """What a client and a replica speak with each other."""
 
     HTTP = "http"
@@ -39,7 +39,7 @@ class Speech(StrEnum):
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class EdgeBackend:
+class ProxyBackend:
     """One replica."""
 
     address: IPv4Address
@@ -48,7 +48,7 @@ class EdgeBackend:
 
 
 @dataclass(frozen=True, slots=True)
-class EdgeRoute:
+class ProxyRoute:
     """Where one name leads."""
 
     name: str
@@ -57,9 +57,9 @@ class EdgeRoute:
     `acme-tls/1 app.example.com`: that name, for who validates it. `:8080/udp`: all of a PLAIN port.
     In lower case and ASCII.
     """
-    backends: tuple[EdgeBackend, ...]
+    backends: tuple[ProxyBackend, ...]
     """Sorted. New connections go to each in turn."""
-    speech: Speech
+    speech: ProtocolMode
     credential: str = ""
     """Digest of a `Credential`; empty: TLS is passed on to the replica, or it is REDIRECT."""
     proxy_protocol: int = 0
@@ -67,12 +67,12 @@ class EdgeRoute:
 
 
 @dataclass(frozen=True, slots=True)
-class EdgePort:
+class ProxyPort:
     """One published port."""
 
     port: int
     """With `UDP` if it is one of UDP; then it has one route, which is PLAIN."""
-    routes: tuple[EdgeRoute, ...]
+    routes: tuple[ProxyRoute, ...]
     """Sorted by name; each name once."""
     balancers: tuple[IPv4Network, ...] = ()
     """Who must begin each connection with a PROXY header. Nobody else may."""
@@ -82,7 +82,7 @@ class EdgePort:
 
 
 @dataclass(frozen=True, slots=True)
-class Transparency:
+class TproxyConfig:
     """Whose addresses replicas see as if there were no edge (`kernel.ingress_rules` lets them).
 
     Those of all clients but nodes and sandboxes.

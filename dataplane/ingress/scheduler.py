@@ -15,8 +15,8 @@ from collections import defaultdict, deque
 from collections.abc import Callable
 from time import monotonic
 
-from dataplane.ingress.connections import Side, Sides, State
-from dataplane.ingress.routes import Speech
+from dataplane.ingress.connections import Connection, Connections, State
+from dataplane.ingress.routes import ProtocolMode
 from dataplane.sidecar.privileges import reset_connection
 
 ROUND_S = 0.02
@@ -26,16 +26,16 @@ ROUND_S = 0.02
 class Scheduler:
     """The sides that have unhandled events."""
 
-    def __init__(self, sides: Sides) -> None:
+    def __init__(self, sides: Connections) -> None:
         self._sides = sides
-        self._queues: defaultdict[str, deque[Side]] = defaultdict(deque)
+        self._queues: defaultdict[str, deque[Connection]] = defaultdict(deque)
 
     @property
     def has_work(self) -> bool:
         """Return whether another round is needed even without new events."""
         return bool(self._queues)
 
-    def add(self, side: Side, events: int) -> None:
+    def add(self, side: Connection, events: int) -> None:
         """Queue epoll events for a side."""
         if side.pending:
             # Level-triggered events of waiting sides would crowd others out of every poll.
@@ -44,7 +44,7 @@ class Scheduler:
             self._queues[side.holder].append(side)
         side.pending |= events
 
-    def run_round(self, handle: Callable[[Side, int], None]) -> None:
+    def run_round(self, handle: Callable[[Connection, int], None]) -> None:
         """Give every address one time slice; close the sides for which `handle` raises OSError."""
         queues, closed = self._queues, State.CLOSED
         slice_s = ROUND_S / (len(queues) or 1)
@@ -68,12 +68,14 @@ class Scheduler:
                 del queues[holder]
 
 
-def _propagate_reset(side: Side, error: OSError) -> None:
+def _propagate_reset(side: Connection, error: OSError) -> None:
     """Reset a connection whose replica is dead, because a FIN would look like a normal end.
 
     The daemon aborts sockets to dead nodes. A forwarding node sees the TLS node's reset instead.
     """
-    is_forwarded = error.errno == errno.ECONNRESET and side.target.route.speech is Speech.FORWARD
+    is_forwarded = (
+        error.errno == errno.ECONNRESET and side.target.route.speech is ProtocolMode.FORWARD
+    )
     if side.peer is not None and (error.errno == errno.ECONNABORTED or is_forwarded):
         reset_connection(side.sock)
         reset_connection(side.peer.sock)

@@ -12,7 +12,7 @@ from copy import copy
 from ipaddress import IPv4Address, IPv4Network
 
 from dataplane.ingress.messages import Failure, RouteStats
-from dataplane.ingress.routes import EdgeBackend, EdgePort, EdgeRoute, Speech
+from dataplane.ingress.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
 
 EJECTED_S = 5.0
 TRIES_MAX = 5
@@ -24,18 +24,18 @@ class Target:
 
     __slots__ = ("_ejected", "_turn", "connections", "failures", "requests", "route")
 
-    def __init__(self, route: EdgeRoute) -> None:
+    def __init__(self, route: ProxyRoute) -> None:
         """Begin with the first replica."""
         self.route = route
         """May be replaced at any time: the next connection sees it."""
         self._turn = 0
-        self._ejected: dict[EdgeBackend, float] = {}
+        self._ejected: dict[ProxyBackend, float] = {}
         """Until when."""
         self.connections = 0
         self.requests = 0
         self.failures: Counter[Failure] = Counter()
 
-    def updated(self, route: EdgeRoute) -> Target:
+    def updated(self, route: ProxyRoute) -> Target:
         """Return the target for a new version of the route, with the same counters.
 
         If the protocol or TLS termination changes, open connections keep the previous route.
@@ -49,7 +49,7 @@ class Target:
         target.route = route
         return target
 
-    def candidates(self, now: float) -> tuple[EdgeBackend, ...]:
+    def candidates(self, now: float) -> tuple[ProxyBackend, ...]:
         """Return the replicas to try for a new connection, in order."""
         usable = self.route.backends
         if self._ejected:
@@ -60,7 +60,7 @@ class Target:
         self._turn = (self._turn + 1) % len(usable)
         return (usable[self._turn :] + usable[: self._turn])[:TRIES_MAX]
 
-    def eject(self, backend: EdgeBackend, now: float) -> None:
+    def eject(self, backend: ProxyBackend, now: float) -> None:
         """Leave out a replica that did not accept a connection."""
         self._ejected[backend] = now + EJECTED_S
 
@@ -72,7 +72,7 @@ class RouteTable:
 
     def __init__(self) -> None:
         self._targets: dict[str, Target] = {}
-        self.unrouted = Target(EdgeRoute("", (), Speech.BYTES))
+        self.unrouted = Target(ProxyRoute("", (), ProtocolMode.BYTES))
         """What clients have that got no route yet."""
         self.has_redirects = False
         """Whether HTTP without TLS is answered."""
@@ -80,9 +80,9 @@ class RouteTable:
         """What all clients are for."""
         self.balancers: tuple[IPv4Network, ...] = ()
         self.proofs: dict[str, str] = {}
-        """By token; see `EdgePort`."""
+        """By token; see `ProxyPort`."""
 
-    def apply(self, port: EdgePort) -> None:
+    def apply(self, port: ProxyPort) -> None:
         """Serve exactly this."""
         routes, self.balancers = port.routes, port.balancers
         self.proofs = {proof.partition(".")[0]: proof for proof in port.proofs}
@@ -91,9 +91,9 @@ class RouteTable:
         for route in routes:
             target = known.get(route.name)
             self._targets[route.name] = Target(route) if target is None else target.updated(route)
-        self.has_redirects = any(route.speech is Speech.REDIRECT for route in routes)
+        self.has_redirects = any(route.speech is ProtocolMode.REDIRECT for route in routes)
         targets = self._targets.values()
-        self.plain = next((it for it in targets if it.route.speech is Speech.PLAIN), None)
+        self.plain = next((it for it in targets if it.route.speech is ProtocolMode.PLAIN), None)
 
     def is_balancer(self, client: str) -> bool:
         """Return whether a client must begin with a PROXY header."""
@@ -115,7 +115,8 @@ class RouteTable:
             return False
         return one is other or (
             bool(one.route.backends)
-            and one.route.speech is not Speech.FORWARD  # all such routes have the same backends
+            and one.route.speech
+            is not ProtocolMode.FORWARD  # all such routes have the same backends
             and one.route.backends == other.route.backends
             and one.route.credential == other.route.credential
         )

@@ -11,22 +11,26 @@ import ssl
 from collections.abc import Sequence
 from typing import BinaryIO
 
-from dataplane.ingress.routes import Credential, Speech
+from dataplane.ingress.routes import Credential, ProtocolMode
 from dataplane.memfd import memfd_create
 from dataplane.sidecar.privileges import descriptor_path
 
 CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20"
 """Of TLS 1.2; those of 1.3 are all sound."""
-PROTOCOLS = {Speech.HTTP: ("http/1.1",), Speech.H2: ("h2",), Speech.ACME: (Speech.ACME.value,)}
+PROTOCOLS = {
+    ProtocolMode.HTTP: ("http/1.1",),
+    ProtocolMode.H2: ("h2",),
+    ProtocolMode.ACME: (ProtocolMode.ACME.value,),
+}
 """ALPN: what is agreed on with clients that offer anything."""
 
 
-class Contexts:
+class TlsContexts:
     """The contexts of all credentials."""
 
     def __init__(self) -> None:
         self._credentials: dict[str, Credential] = {}
-        self._made: dict[tuple[str, Speech], ssl.SSLContext | None] = {}
+        self._made: dict[tuple[str, ProtocolMode], ssl.SSLContext | None] = {}
 
     def set_credentials(self, credentials: Sequence[Credential]) -> None:
         """Have exactly these; connections under way keep theirs."""
@@ -38,7 +42,7 @@ class Contexts:
         credential = self._credentials.get(digest)
         return b"" if credential is None else credential.client_ca
 
-    def get(self, digest: str, speech: Speech) -> ssl.SSLContext | None:
+    def get(self, digest: str, speech: ProtocolMode) -> ssl.SSLContext | None:
         """Return the context for a credential; None: it is missing or cannot be used."""
         key = digest, speech
         if key not in self._made:
@@ -52,7 +56,7 @@ class Contexts:
         return self._made[key]
 
 
-def server_context(credential: Credential, speech: Speech) -> ssl.SSLContext:
+def server_context(credential: Credential, speech: ProtocolMode) -> ssl.SSLContext:
     """Return what ends TLS with a credential.
 
     Raises:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import contextlib
 import socket
 
-from dataplane.ingress.routes import Transparency
+from dataplane.ingress.routes import TproxyConfig
 
 _IP_TRANSPARENT, _IP_BIND_ADDRESS_NO_PORT = 19, 24
 
 
-def speak_as(sock: socket.socket, client: str, transparency: Transparency) -> None:
+def speak_as(sock: socket.socket, client: str, transparency: TproxyConfig) -> None:
     """Let a socket have the client's address, if that may be; a replica is more than its log."""
     if transparency.is_shown(client):
         with contextlib.suppress(OSError):

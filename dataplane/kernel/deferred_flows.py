@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from dataplane.diff import Flow, ForgetGone, ForgetUnbalanced, endpoints
+from dataplane.diff import Flow, FlushRemovedBackends, FlushUnbalanced, endpoints
 from dataplane.state import NodeState
 
 DEFERRED_MAX = 4096
@@ -20,20 +20,22 @@ class DeferredFlows:
 
     def __init__(self) -> None:
         self._flows: dict[tuple[str, Flow], None] = {}
-        self._unbalanced: dict[str | None, ForgetUnbalanced] = {}
+        self._unbalanced: dict[str | None, FlushUnbalanced] = {}
         """At most one for each sandbox."""
         self.dropped = 0
 
     def __len__(self) -> int:
         return len(self._flows) + len(self._unbalanced)
 
-    def add(self, operations: Iterable[ForgetGone | ForgetUnbalanced], state: NodeState) -> None:
+    def add(
+        self, operations: Iterable[FlushRemovedBackends | FlushUnbalanced], state: NodeState
+    ) -> None:
         """Owe these, and nothing more that is wrong where a node holds `state`.
 
         An address may have been given to another endpoint meanwhile: its connections stay.
         """
         for operation in operations:
-            if isinstance(operation, ForgetGone):
+            if isinstance(operation, FlushRemovedBackends):
                 self._flows.update(((operation.sandbox, flow), None) for flow in operation.flows)
             else:
                 self._add_unbalanced(operation)
@@ -51,13 +53,13 @@ class DeferredFlows:
             del self._flows[next(iter(self._flows))]
             self.dropped += 1
 
-    def _add_unbalanced(self, operation: ForgetUnbalanced) -> None:
+    def _add_unbalanced(self, operation: FlushUnbalanced) -> None:
         name = operation.sandbox
-        before = self._unbalanced.get(name, ForgetUnbalanced(name))
+        before = self._unbalanced.get(name, FlushUnbalanced(name))
         vips, ports = before.vips | operation.vips, before.ports | operation.ports
-        self._unbalanced[name] = ForgetUnbalanced(name, vips, ports)
+        self._unbalanced[name] = FlushUnbalanced(name, vips, ports)
 
-    def take(self) -> ForgetGone | ForgetUnbalanced | None:
+    def take(self) -> FlushRemovedBackends | FlushUnbalanced | None:
         """Return what to forget next, of endpoints that are gone a single flow; None: nothing."""
         if self._unbalanced:
             return self._unbalanced.pop(next(iter(self._unbalanced)))
@@ -65,4 +67,4 @@ class DeferredFlows:
             return None
         name, flow = next(iter(self._flows))
         del self._flows[name, flow]
-        return ForgetGone(name, (flow,))
+        return FlushRemovedBackends(name, (flow,))

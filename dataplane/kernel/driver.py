@@ -27,26 +27,26 @@ from pathlib import Path
 from dataplane.addressing import Address, is_sealed
 from dataplane.diff import (
     Flow,
-    ForgetGone,
-    ForgetUnbalanced,
+    FlushRemovedBackends,
+    FlushUnbalanced,
     Operation,
-    RemoveSeal,
-    SetSeal,
+    RemoveEncryption,
+    SetEncryption,
     endpoints,
     operations,
 )
 from dataplane.driver import Driver, DriverError, DriverStats, Outcome, Paths, T, TunnelStats
 from dataplane.kernel import encryption, forwarding, names, pmtu, resets
 from dataplane.kernel.deferred_flows import DeferredFlows
-from dataplane.kernel.executor import Failures, Performer, subject
+from dataplane.kernel.executor import Executor, Failures, subject
 from dataplane.kernel.features import find_abilities
 from dataplane.kernel.listeners import open_ports
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.kernel.observe import observe
-from dataplane.kernel.rules.ingress_rules import Abilities
+from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.rules.nftables import find_nft
 from dataplane.kernel.uplink import device_mtu
-from dataplane.kernel.watch import Damage, Watch
+from dataplane.kernel.watch import Drift, Watch
 from dataplane.plan import OVERLAY_MTU, NodePlan
 from dataplane.state import NodeState, Port, wanted_state
 
@@ -57,8 +57,8 @@ _ERRORS_SHOWN_MAX = 3
 SETTLE_S = 0.2
 """Between the first notice of a change by others and its repair: most come in bursts."""
 REPAIRS_A_MINUTE = 20
-_ALL = Abilities()
-_Later = ForgetGone | ForgetUnbalanced
+_ALL = KernelFeatures()
+_Later = FlushRemovedBackends | FlushUnbalanced
 
 
 class KernelDriver:
@@ -76,7 +76,7 @@ class KernelDriver:
         *,
         node: Path | None = None,
         keepalive_s: int = 0,
-        kernel: Abilities = _ALL,
+        kernel: KernelFeatures = _ALL,
         on_new_key: Callable[[], None] = lambda: None,
     ) -> None:
         self._on_new_key = on_new_key
@@ -84,12 +84,12 @@ class KernelDriver:
         self._directory = run_directory / names.PINS
         self._node = node
         wire = None if node is None else _Outside().open_wire
-        self._surroundings = encryption.Surroundings(wire, keepalive_s)
+        self._surroundings = encryption.UnderlayConfig(wire, keepalive_s)
         self._usable = kernel
         self._lock = asyncio.Lock()
         # An application that was cancelled goes on in its thread: the next one waits for it.
         self._running = threading.Lock()
-        self._performer: Performer | None = None
+        self._performer: Executor | None = None
         self._state: NodeState | None = None
         """What the node holds; None: not known."""
         self._stats = DriverStats()
@@ -262,7 +262,7 @@ class KernelDriver:
         forgotten = 0 if self._performer is None else self._performer.forgotten
         return replace(self._stats, forgotten=forgotten, dropped=self._deferred.dropped)
 
-    async def _apply_in_thread(self, plan: NodePlan, damage: Damage | None = None) -> Outcome:
+    async def _apply_in_thread(self, plan: NodePlan, damage: Drift | None = None) -> Outcome:
         key = self.tunnel_key
         try:
             return await asyncio.to_thread(self._on_node, lambda: self._apply(plan, damage))
@@ -273,7 +273,7 @@ class KernelDriver:
     def _on_node(self, function: Callable[[], T]) -> T:
         return run_in_namespace(self._node, function)
 
-    def _apply(self, plan: NodePlan, damage: Damage | None = None) -> Outcome:
+    def _apply(self, plan: NodePlan, damage: Drift | None = None) -> Outcome:
         with self._running:
             started = time.perf_counter()
             performer = self._prepare()
@@ -301,7 +301,7 @@ class KernelDriver:
             if is_observed and plan == self._plan and (todo or corrected):
                 repaired = ", ".join(dict.fromkeys((*map(subject, todo), *corrected)))
                 logger.warning("others changed this node's network, repaired: %s", repaired)
-            if any(isinstance(operation, SetSeal | RemoveSeal) for operation in todo):
+            if any(isinstance(operation, SetEncryption | RemoveEncryption) for operation in todo):
                 self._tunnel_key = self._read_tunnel_key()
             self._plan = None if failures else plan
             if not failures:
@@ -376,27 +376,27 @@ class KernelDriver:
             logger.warning("failed to list connections: sandbox=%s error=%s", name, error)
             return
         gone = backends - {address for _, address in endpoints(state)}
-        self._deferred.add([ForgetGone(name, tuple(map(Flow, sorted(gone))))], state)
+        self._deferred.add([FlushRemovedBackends(name, tuple(map(Flow, sorted(gone))))], state)
 
-    def _prepare(self) -> Performer:
+    def _prepare(self) -> Executor:
         if self._performer is None:
             nft = find_nft()
             if nft is None:
                 raise DriverError("neither libnftables.so.1 nor the nft command is installed")
             self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
             kernel = find_abilities(nft, self._usable)
-            self._performer = Performer(self._directory, nft, kernel, self._surroundings)
+            self._performer = Executor(self._directory, nft, kernel, self._surroundings)
         return self._performer
 
     def _observe(
-        self, performer: Performer, wanted: NodeState
+        self, performer: Executor, wanted: NodeState
     ) -> tuple[NodeState, list[str], dict[str, str]]:
         try:
             return observe(self._directory, wanted, performer.kernel)
         except OSError as error:
             raise DriverError(f"cannot read the state of the network: {error}") from error
 
-    def _look(self, watch: Watch) -> Damage:
+    def _look(self, watch: Watch) -> Drift:
         """Return what others have changed; the MTU of the underlay's device is part of it."""
         damage = watch.look()
         base = None if self._state is None else self._state.base

@@ -27,7 +27,7 @@ from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 
 from dataplane.addressing import sealed_address
-from dataplane.diff import SetSeal
+from dataplane.diff import SetEncryption
 from dataplane.driver import Tunnel, TunnelStats
 from dataplane.kernel.names import SEALED_DEVICE, sealed_path
 from dataplane.kernel.netlink import dumps, wireguard
@@ -45,16 +45,16 @@ from dataplane.kernel.netns import (
 )
 from dataplane.kernel.rules import encryption_rules
 from dataplane.kernel.rules.nftables import Nft
-from dataplane.plan import OVERLAY_MTU, SealedNode
-from dataplane.state import SealState
-from dataplane.wireguard.client import Speaker
-from dataplane.wireguard.messages import PeerState, SealedPeer
+from dataplane.plan import OVERLAY_MTU, EncryptedPeer
+from dataplane.state import EncryptionState
+from dataplane.wireguard.client import WireGuardClient
+from dataplane.wireguard.messages import PeerState, WireGuardPeer
 
 OpenWire = Callable[[int], socket.socket]
 
 
 @dataclass(frozen=True, slots=True)
-class Surroundings:
+class UnderlayConfig:
     """How this node's tunnels reach the others'."""
 
     open_wire: OpenWire | None = None
@@ -63,7 +63,7 @@ class Surroundings:
     """How often each tunnel says something: address translation lets answers in; 0: never."""
 
 
-USUAL = Surroundings()
+USUAL = UnderlayConfig()
 SYSCTLS = (("net/ipv6/conf/default/disable_ipv6", "1"),)
 _EVERYWHERE = IPv4Network("0.0.0.0/0")
 _KEY_BYTES = 32
@@ -132,9 +132,9 @@ def open_wire(port: int) -> socket.socket:
 
 
 def set_seal(
-    directory: Path, operation: SetSeal, nft: Nft, surroundings: Surroundings = USUAL
+    directory: Path, operation: SetEncryption, nft: Nft, surroundings: UnderlayConfig = USUAL
 ) -> None:
-    """Perform `SetSeal`.
+    """Perform `SetEncryption`.
 
     Raises:
         OSError: this machine has neither WireGuard nor TUN devices, or the port is taken.
@@ -162,7 +162,7 @@ def remove_seal(directory: Path) -> None:
 
 def stop_speaker(directory: Path) -> None:
     """Stop the WireGuard process, if one runs. Its device and private key are lost."""
-    if (speaker := Speaker.find(directory.parent)) is not None:
+    if (speaker := WireGuardClient.find(directory.parent)) is not None:
         speaker.stop()
 
 
@@ -172,7 +172,7 @@ def has_unconfined_speaker(directory: Path) -> bool:
     Raises:
         OSError: If the process does not respond.
     """
-    if (speaker := Speaker.find(directory.parent)) is None:
+    if (speaker := WireGuardClient.find(directory.parent)) is None:
         return False
     with contextlib.closing(speaker):
         return not speaker.status().is_confined
@@ -185,7 +185,7 @@ def public_key(directory: Path) -> bytes:
         return b""
     if _kind(path) == "wireguard":
         return run_in_namespace(path, _read_public_key)
-    if (speaker := Speaker.find(directory.parent)) is None:
+    if (speaker := WireGuardClient.find(directory.parent)) is None:
         return b""
     try:
         return speaker.public_key()
@@ -204,7 +204,7 @@ def read_tunnels(directory: Path, now: float) -> TunnelStats | None:
         return None
     if _kind(path) == "wireguard":
         return TunnelStats(is_kernel=True, tunnels=run_in_namespace(path, _read_peers))
-    if (speaker := Speaker.find(directory.parent)) is None:
+    if (speaker := WireGuardClient.find(directory.parent)) is None:
         return None
     try:
         status = speaker.status()
@@ -214,7 +214,7 @@ def read_tunnels(directory: Path, now: float) -> TunnelStats | None:
     return TunnelStats(is_kernel=False, tunnels=tunnels, dropped=status.dropped)
 
 
-def greet(directory: Path, peers: Iterable[SealedNode]) -> None:
+def greet(directory: Path, peers: Iterable[EncryptedPeer]) -> None:
     """Send an empty datagram to each peer: without fresh keys, that begins a handshake."""
     path = sealed_path(directory)
     if not is_namespace(path):
@@ -242,7 +242,7 @@ def _kind(path: Path) -> str:
     return run_in_namespace(path, read)
 
 
-def _make_device(directory: Path, seal: SealState, surroundings: Surroundings) -> str:
+def _make_device(directory: Path, seal: EncryptionState, surroundings: UnderlayConfig) -> str:
     """Make the device, with a new key, and return its kind."""
     if surroundings.open_wire is not None:  # the kernel's would have its socket in here
         _start_speaker(directory, seal, surroundings.open_wire)
@@ -270,12 +270,12 @@ def _give_key() -> None:
         channel.request(wireguard.set_key(_family(channel), SEALED_DEVICE, key))
 
 
-def _start_speaker(directory: Path, seal: SealState, open_socket: OpenWire) -> None:
+def _start_speaker(directory: Path, seal: EncryptionState, open_socket: OpenWire) -> None:
     stop_speaker(directory)  # its device is gone
     tunnel = run_in_namespace(sealed_path(directory), _open_tun)
     try:
         with open_socket(seal.port) as wire:
-            Speaker.start(directory.parent, tunnel, wire.fileno()).close()
+            WireGuardClient.start(directory.parent, tunnel, wire.fileno()).close()
     finally:
         os.close(tunnel)
 
@@ -291,9 +291,9 @@ def _open_tun() -> int:
     return descriptor
 
 
-def _tell_kernel(path: Path, operation: SetSeal, keepalive_s: int) -> None:
+def _tell_kernel(path: Path, operation: SetEncryption, keepalive_s: int) -> None:
     before, after = operation.before, operation.after
-    known = frozenset[SealedNode]() if before is None else before.peers
+    known = frozenset[EncryptedPeer]() if before is None else before.peers
     gone = {peer.key for peer in known} - {peer.key for peer in after.peers}
     new = sorted(after.peers - known, key=lambda peer: peer.index)
 
@@ -315,14 +315,14 @@ def _tell_kernel(path: Path, operation: SetSeal, keepalive_s: int) -> None:
     run_in_namespace(path, tell)
 
 
-def _tell_speaker(directory: Path, seal: SealState, keepalive_s: int) -> None:
-    speaker = Speaker.find(directory.parent)
+def _tell_speaker(directory: Path, seal: EncryptionState, keepalive_s: int) -> None:
+    speaker = WireGuardClient.find(directory.parent)
     if speaker is None:
         raise OSError(errno.ECONNREFUSED, "the process that encrypts has ended")
     try:
         speaker.set_peers(
             [
-                SealedPeer(
+                WireGuardPeer(
                     peer.key, sealed_address(peer.index), (peer.address, seal.port), keepalive_s
                 )
                 for peer in sorted(seal.peers, key=lambda peer: peer.index)
@@ -333,7 +333,7 @@ def _tell_speaker(directory: Path, seal: SealState, keepalive_s: int) -> None:
         speaker.close()
 
 
-def _open_way(seal: SealState) -> None:
+def _open_way(seal: EncryptionState) -> None:
     """Let the namespace's packets go to the device, and nowhere else."""
     device = socket.if_nametoindex(SEALED_DEVICE)
     with Channel() as channel:

@@ -17,42 +17,42 @@ from dataplane.kernel.netlink import conntrack, dumps
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.kernel.rules import nft
-from dataplane.kernel.rules.ingress_rules import Abilities
+from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.rules.nftables import Nft, NftError
 from dataplane.kernel.rules.rule_writer import RuleWriter
 from dataplane.plan import Protocol
 
-_OnNode = diff.MakeBase | diff.RemoveBase | diff.AddPeers | diff.DropPeers | diff.SetRules
+_OnNode = diff.CreateBase | diff.RemoveBase | diff.AddPeers | diff.DropPeers | diff.SetRules
 _OnNetwork = (
-    diff.MakeNetwork | diff.SetSegment | diff.AddRemotes | diff.DropRemotes | diff.RemoveNetwork
+    diff.CreateNetwork | diff.SetSegment | diff.AddRemotes | diff.DropRemotes | diff.RemoveNetwork
 )
-_OnSandbox = diff.MakeSandbox | diff.Plug | diff.Unplug | diff.RemoveSandboxes
+_OnSandbox = diff.CreateSandbox | diff.Attach | diff.Detach | diff.RemoveSandboxes
 _GONE = (errno.ENOENT,)
 _NOT_YET = (errno.EINVAL, errno.EOPNOTSUPP)
 """What kernels say that list connections by a filter, but delete none by it."""
 _TRACKED = Path("/proc/sys/net/netfilter/nf_conntrack_count")
 """Connections of the namespace of whoever reads it."""
 SUBJECTS: dict[type[diff.Operation], str] = {
-    diff.MakeBase: "gateway and ingress devices",
+    diff.CreateBase: "gateway and ingress devices",
     diff.RemoveBase: "gateway and ingress devices",
     diff.AddPeers: "routes to other nodes",
     diff.DropPeers: "routes to other nodes",
-    diff.SetSeal: "encrypted tunnels",
-    diff.RemoveSeal: "encrypted tunnels",
-    diff.MakeNetwork: "bridge",
+    diff.SetEncryption: "encrypted tunnels",
+    diff.RemoveEncryption: "encrypted tunnels",
+    diff.CreateNetwork: "bridge",
     diff.SetSegment: "tunnel",
     diff.RemoveNetwork: "bridge",
     diff.AddRemotes: "entries for other nodes",
     diff.DropRemotes: "entries for other nodes",
-    diff.MakeSandbox: "namespace",
-    diff.Plug: "interface",
-    diff.Unplug: "interface",
+    diff.CreateSandbox: "namespace",
+    diff.Attach: "interface",
+    diff.Detach: "interface",
     diff.RemoveSandboxes: "old sandboxes",
     diff.SetServices: "firewall rules",
     diff.SetRules: "the node's firewall rules",
-    diff.ForgetFlows: "tracked connections",
-    diff.ForgetGone: "tracked connections",
-    diff.ForgetUnbalanced: "tracked connections",
+    diff.FlushFlows: "tracked connections",
+    diff.FlushRemovedBackends: "tracked connections",
+    diff.FlushUnbalanced: "tracked connections",
 }
 _REFUSALS = (OSError, NftError, ValueError)
 """What the kernel and the libraries say when they can't; anything else is a bug."""
@@ -77,12 +77,12 @@ class Failures:
         """Take note of an operation that failed."""
         text = f"{subject(operation)}: {error}"
         match operation:
-            case diff.RemoveSandboxes() | diff.RemoveSeal():
+            case diff.RemoveSandboxes() | diff.RemoveEncryption():
                 self.leftovers.append(text)
-            case diff.SetSeal():
+            case diff.SetEncryption():
                 self.seal = text
             case (
-                diff.MakeNetwork(network=network)
+                diff.CreateNetwork(network=network)
                 | diff.SetSegment(network=network)
                 | diff.AddRemotes(network=network)
                 | diff.DropRemotes(network=network)
@@ -90,13 +90,13 @@ class Failures:
             ):
                 self.networks.setdefault(network, text)
             case (
-                diff.MakeSandbox(sandbox=str(sandbox))
-                | diff.Plug(sandbox=str(sandbox))
-                | diff.Unplug(sandbox=str(sandbox))
+                diff.CreateSandbox(sandbox=str(sandbox))
+                | diff.Attach(sandbox=str(sandbox))
+                | diff.Detach(sandbox=str(sandbox))
                 | diff.SetServices(sandbox=str(sandbox))
-                | diff.ForgetFlows(sandbox=str(sandbox))
-                | diff.ForgetGone(sandbox=str(sandbox))
-                | diff.ForgetUnbalanced(sandbox=str(sandbox))
+                | diff.FlushFlows(sandbox=str(sandbox))
+                | diff.FlushRemovedBackends(sandbox=str(sandbox))
+                | diff.FlushUnbalanced(sandbox=str(sandbox))
             ):
                 self.sandboxes.setdefault(sandbox, text)
             case _:
@@ -112,7 +112,7 @@ class Failures:
         return getattr(operation, "sandbox", None) in self.sandboxes
 
 
-class Performer:
+class Executor:
     """Performs operations on this node.
 
     directory: where namespaces are pinned. kernel: what it is able to do.
@@ -122,8 +122,8 @@ class Performer:
         self,
         directory: Path,
         nft: Nft,
-        kernel: Abilities,
-        surroundings: seal.Surroundings = seal.USUAL,
+        kernel: KernelFeatures,
+        surroundings: seal.UnderlayConfig = seal.USUAL,
     ) -> None:
         self._directory = directory
         self._surroundings = surroundings
@@ -173,7 +173,7 @@ class Performer:
     def _perform(self, operation: diff.Operation) -> None:
         match operation:
             case (
-                diff.MakeBase()
+                diff.CreateBase()
                 | diff.RemoveBase()
                 | diff.AddPeers()
                 | diff.DropPeers()
@@ -181,23 +181,23 @@ class Performer:
             ):
                 self._on_node(operation)
             case (
-                diff.MakeNetwork()
+                diff.CreateNetwork()
                 | diff.SetSegment()
                 | diff.AddRemotes()
                 | diff.DropRemotes()
                 | diff.RemoveNetwork()
             ):
                 self._on_network(operation)
-            case diff.SetSeal():
+            case diff.SetEncryption():
                 seal.set_seal(self._directory, operation, self.nft, self._surroundings)
-            case diff.RemoveSeal():
+            case diff.RemoveEncryption():
                 seal.remove_seal(self._directory)
-            case diff.ForgetFlows():
+            case diff.FlushFlows():
                 self._forget(operation)
-            case diff.ForgetGone(sandbox, flows):
+            case diff.FlushRemovedBackends(sandbox, flows):
                 run_in_namespace(self._place(sandbox), lambda: resets.reset_flows(flows))
                 self.forgotten += len(flows)
-            case diff.ForgetUnbalanced():
+            case diff.FlushUnbalanced():
                 self._forget_unbalanced(operation)
             case diff.SetServices():
                 raise AssertionError("services are set several at a time")
@@ -207,7 +207,7 @@ class Performer:
     def _on_node(self, operation: _OnNode) -> None:
         has_hook = self.kernel.has_egress_hook
         match operation:
-            case diff.MakeBase():
+            case diff.CreateBase():
                 node.make_base(self._directory, operation.base, has_egress_hook=has_hook)
             case diff.RemoveBase():
                 node.remove_base(self.nft)
@@ -222,7 +222,7 @@ class Performer:
 
     def _on_network(self, operation: _OnNetwork) -> None:
         match operation:
-            case diff.MakeNetwork():
+            case diff.CreateNetwork():
                 networks.make_network(self._directory, operation.network)
             case diff.SetSegment():
                 networks.set_segment(self._directory, operation)
@@ -237,18 +237,18 @@ class Performer:
 
     def _on_sandbox(self, operation: _OnSandbox) -> None:
         match operation:
-            case diff.MakeSandbox():
+            case diff.CreateSandbox():
                 sandboxes.make_sandbox(self._directory, operation.sandbox)
-            case diff.Plug():
+            case diff.Attach():
                 sandboxes.plug(self._directory, operation)
-            case diff.Unplug():
+            case diff.Detach():
                 sandboxes.unplug(self._directory, operation)
             case diff.RemoveSandboxes():
                 sandboxes.remove_sandboxes(self._directory, operation)
             case _:
                 assert_never(operation)
 
-    def _forget(self, operation: diff.ForgetFlows) -> None:
+    def _forget(self, operation: diff.FlushFlows) -> None:
         def forget() -> None:
             with Channel(NETLINK_NETFILTER) as channel:
                 # To forget, the kernel looks at every connection of the machine, for each flow.
@@ -262,7 +262,7 @@ class Performer:
 
         run_in_namespace(self._place(operation.sandbox), forget)
 
-    def _forget_unbalanced(self, operation: diff.ForgetUnbalanced) -> None:
+    def _forget_unbalanced(self, operation: diff.FlushUnbalanced) -> None:
         def forget() -> None:
             if _TRACKED.read_text().strip() == "0":
                 return

@@ -9,22 +9,22 @@ from __future__ import annotations
 from pathlib import Path
 
 from dataplane.kernel.rules import ingress_rules
-from dataplane.kernel.rules.ingress_rules import Abilities
+from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.rules.nftables import Nft, NftError
 
-_ALL = Abilities()
+_ALL = KernelFeatures()
 _SYSCTLS = Path("/proc/sys/net/netfilter")
 _TCP_TIMEOUT = "nf_conntrack_tcp_timeout_"
 _NFT_NAMES = {"max_retrans": "retrans", "unacknowledged": "unack"}
 """Those that nft has other names for than sysctl."""
 
 
-def find_abilities(nft: Nft, usable: Abilities = _ALL) -> Abilities:
+def find_abilities(nft: Nft, usable: KernelFeatures = _ALL) -> KernelFeatures:
     """Return what this kernel has of what it may lack; usable: what of that may be used."""
     has_timeouts = usable.has_timeouts and _takes(nft, ingress_rules.timeouts_probe())
     timeouts_s = _timeouts()  # there, now that the probe has had the module loaded
     has_timeouts = has_timeouts and _takes(nft, ingress_rules.timeouts_probe(timeouts_s))
-    return Abilities(
+    return KernelFeatures(
         has_egress_hook=usable.has_egress_hook and _takes(nft, ingress_rules.EGRESS_HOOK_PROBE),
         has_timeouts=has_timeouts,
         timeouts_s=timeouts_s if has_timeouts else (),

@@ -35,17 +35,17 @@ from dataplane.kernel.networks import SYSCTLS as NETWORK_SYSCTLS
 from dataplane.kernel.node import SYSCTLS as NODE_SYSCTLS
 from dataplane.kernel.node import is_ingress_device
 from dataplane.kernel.rules import encryption_rules, ingress_rules, nft, vip_rules
-from dataplane.kernel.rules.ingress_rules import Abilities
+from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.sandboxes import SYSCTLS as SANDBOX_SYSCTLS
 from dataplane.kernel.sandboxes import uplink_sysctls
 from dataplane.plan import Peer, RemoteEndpoint, VirtualService
 from dataplane.state import (
     Base,
+    EncryptionState,
     NetworkState,
     NodeState,
     Port,
     SandboxState,
-    SealState,
     Segment,
     Uplink,
 )
@@ -56,7 +56,7 @@ _NFPROTO_NETDEV = 5
 _EVERYWHERE = IPv4Network("0.0.0.0/0")
 Sysctls = tuple[tuple[str, str], ...]
 _BROKEN_BASE = Base(0, _NOWHERE, 0, 0, _EVERYWHERE)
-_BROKEN_SEAL = SealState(_NOWHERE, 0, 0, 0, frozenset(), frozenset())
+_BROKEN_SEAL = EncryptionState(_NOWHERE, 0, 0, 0, frozenset(), frozenset())
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +92,7 @@ class _Views:
 
 
 def observe(
-    directory: Path, wanted: NodeState, kernel: Abilities
+    directory: Path, wanted: NodeState, kernel: KernelFeatures
 ) -> tuple[NodeState, list[str], dict[str, str]]:
     """Return what the node holds, what was put right on sight, and what cannot be looked at.
 
@@ -256,7 +256,7 @@ def _peers(node: _View, base: Base | None, *, has_egress_hook: bool) -> frozense
     return frozenset(found)
 
 
-def _seal(view: _View, wanted: SealState | None) -> SealState:
+def _seal(view: _View, wanted: EncryptionState | None) -> EncryptionState:
     is_whole = (
         wanted is not None
         and _is_usable(view, names.SEALED_DEVICE)

@@ -14,7 +14,7 @@ from ipaddress import IPv4Network
 from pathlib import Path
 
 from dataplane.addressing import endpoint_mac
-from dataplane.diff import Plug, RemoveSandboxes, Unplug
+from dataplane.diff import Attach, Detach, RemoveSandboxes
 from dataplane.kernel.names import (
     INSIDE_GROUP,
     NETWORK_BRIDGE,
@@ -69,8 +69,8 @@ def make_sandbox(directory: Path, sandbox: str) -> None:
     furnish_namespace(sandbox_path(directory, sandbox), SYSCTLS, raise_loopback)
 
 
-def plug(directory: Path, operation: Plug) -> None:
-    """Perform `Plug`."""
+def plug(directory: Path, operation: Attach) -> None:
+    """Perform `Attach`."""
     path = sandbox_path(directory, operation.sandbox)
     name = interface_name(operation.number)
     _remove_interface(path, name)
@@ -144,8 +144,8 @@ def _configure(name: str, interface: Port | Uplink) -> None:
         )
 
 
-def unplug(directory: Path, operation: Unplug) -> None:
-    """Perform `Unplug`."""
+def unplug(directory: Path, operation: Detach) -> None:
+    """Perform `Detach`."""
     path = sandbox_path(directory, operation.sandbox)
     _remove_interface(path, interface_name(operation.number))
 

@@ -46,7 +46,7 @@ _AUTHOR_OFFSET = 12
 
 
 @dataclass(slots=True)
-class Damage:
+class Drift:
     """What others have changed."""
 
     is_routing: bool = False
@@ -111,9 +111,9 @@ class Watch:
             for _ in _receive(hearing):
                 pass
 
-    def look(self) -> Damage:
+    def look(self) -> Drift:
         """Return what others have changed since the last look."""
-        damage = Damage()
+        damage = Drift()
         for number, received in _receive(self._routing):
             if received is None:
                 damage.is_routing = True

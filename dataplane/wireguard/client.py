@@ -8,11 +8,11 @@ from pathlib import Path
 
 from dataplane.sidecar.control_client import ControlClient
 from dataplane.wireguard.messages import (
-    Do,
+    Command,
     PeerState,
     Request,
-    SealedPeer,
     Status,
+    WireGuardPeer,
     decode_status,
     encode_request,
 )
@@ -22,7 +22,7 @@ SOCKET, LOG = "speaker.sock", "speaker.log"
 _PROGRAM = Path(__file__).with_name("__main__.py")
 
 
-class Speaker(ControlClient):
+class WireGuardClient(ControlClient):
     """A connection to a running speaker."""
 
     name = "speaker"
@@ -30,7 +30,7 @@ class Speaker(ControlClient):
     log_name = LOG
 
     @classmethod
-    def start(cls, directory: Path, tunnel: int, wire: int) -> Speaker:
+    def start(cls, directory: Path, tunnel: int, wire: int) -> WireGuardClient:
         """Start a speaker, where none runs, and return it once it works.
 
         Args:
@@ -50,9 +50,9 @@ class Speaker(ControlClient):
         """Return what others know it by."""
         return self.status().key
 
-    def set_peers(self, peers: Sequence[SealedPeer]) -> None:
+    def set_peers(self, peers: Sequence[WireGuardPeer]) -> None:
         """Let it have exactly these peers; sessions of those that stay go on."""
-        self._ask(Request(Do.SET_PEERS, tuple(peers)))
+        self._ask(Request(Command.SET_PEERS, tuple(peers)))
 
     def peers(self) -> list[PeerState]:
         """Return how each peer is."""
@@ -60,11 +60,11 @@ class Speaker(ControlClient):
 
     def status(self) -> Status:
         """Return all that it tells of itself."""
-        return self._ask(Request(Do.STATUS))
+        return self._ask(Request(Command.STATUS))
 
     def stop(self) -> None:
         """Let it end, and return when the tunnel device and the socket are free."""
-        self._await_end(lambda: self._ask(Request(Do.STOP)))
+        self._await_end(lambda: self._ask(Request(Command.STOP)))
         self.close()
 
     def _ask(self, request: Request) -> Status:

@@ -21,10 +21,10 @@ from dataplane.wireguard.macs import (
     MACS_BYTES,
     Address,
     Admission,
-    Checker,
+    CookieChecker,
     Verdict,
 )
-from dataplane.wireguard.messages import PeerState, SealedPeer
+from dataplane.wireguard.messages import PeerState, WireGuardPeer
 from dataplane.wireguard.noise import (
     INITIATION,
     INITIATION_BYTES,
@@ -32,8 +32,8 @@ from dataplane.wireguard.noise import (
     RESPONSE,
     RESPONSE_BYTES,
     Identity,
-    MalformedMessage,
-    Replayed,
+    MalformedMessageError,
+    ReplayError,
     read_initiation_untrusted,
 )
 from dataplane.wireguard.peer import Burst, Drop, Peer, Shared
@@ -64,7 +64,7 @@ class Device:
             random_bytes: returns as many; fit for keys.
         """
         self._shared = Shared(Identity(random_bytes(KEY_BYTES)), random_bytes)
-        self._checker = Checker(self.public_key, random_bytes)
+        self._checker = CookieChecker(self.public_key, random_bytes)
         self._admission = Admission()
         self._peers: dict[bytes, Peer] = {}
         self._by_address: dict[bytes, Peer] = {}
@@ -86,7 +86,7 @@ class Device:
         outgoing, self._shared.outgoing = self._shared.outgoing, []
         return outgoing
 
-    def set_peers(self, wanted: Sequence[SealedPeer], now: float) -> None:
+    def set_peers(self, wanted: Sequence[WireGuardPeer], now: float) -> None:
         """Have exactly these peers; sessions of those that stay go on.
 
         One whose key is none is left out: nobody could ever speak for it.
@@ -99,7 +99,7 @@ class Device:
             if peer is None:
                 try:
                     peer = self._peers[each.key] = Peer(each, self._shared)
-                except MalformedMessage:
+                except MalformedMessageError:
                     self._shared.dropped[Drop.UNKNOWN_KEY] += 1
                     continue
             peer.configure(each, now)
@@ -173,9 +173,9 @@ class Device:
         for counter, sealed in group:
             try:
                 opened.append(session.open_untrusted(counter, sealed))
-            except Replayed:
+            except ReplayError:
                 dropped[Drop.REPLAYED] += 1
-            except MalformedMessage:
+            except MalformedMessageError:
                 dropped[Drop.MALFORMED] += 1
         if not opened:
             return []
@@ -204,16 +204,16 @@ class Device:
                 peer = self._initiator_of(message, 8)
                 peer.finish_untrusted(message[:-MACS_BYTES], source, now)
                 self._note(peer)
-        except Replayed:
+        except ReplayError:
             dropped[Drop.REPLAYED] += 1
-        except MalformedMessage:
+        except MalformedMessageError:
             dropped[Drop.MALFORMED] += 1
 
     def _initiator_of(self, message: bytes, offset: int) -> Peer:
         """Return the peer to which the handshake was begun whose index is at `offset`."""
         peer = self._shared.handshakes.get(int.from_bytes(message[offset : offset + 4], "little"))
         if peer is None:
-            raise MalformedMessage("no such handshake is under way")
+            raise MalformedMessageError("no such handshake is under way")
         return peer
 
     def _receive_initiation(self, message: bytes, source: Address, now: float) -> None:

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.ciphers import Cipher
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from cryptography.hazmat.primitives.ciphers.algorithms import ChaCha20
 
-from dataplane.wireguard.noise import MalformedMessage
+from dataplane.wireguard.noise import MalformedMessageError
 
 COOKIE_REPLY = 3
 COOKIE_REPLY_BYTES = 64
@@ -43,7 +43,7 @@ _WORD = (1 << 32) - 1
 Address = tuple[str, int]
 
 
-class Stamper:
+class CookieGenerator:
     """Puts the MACs on what is sent to one peer."""
 
     def __init__(self, peer: bytes) -> None:
@@ -65,17 +65,17 @@ class Stamper:
             MalformedMessage: the peer did not send it.
         """
         if not self._sent_mac:
-            raise MalformedMessage("no cookie reply")
+            raise MalformedMessageError("no cookie reply")
         _, _, nonce, sealed = _REPLY.unpack(reply)
         try:
             cookie = _cipher(self._cookie_key, nonce).decrypt(_rest(nonce), sealed, self._sent_mac)
         except InvalidTag as error:
-            raise MalformedMessage("cookie reply was not sealed for this message") from error
+            raise MalformedMessageError("cookie reply was not sealed for this message") from error
         self._cookie, self._cookie_until = cookie, now + COOKIE_S
         self._sent_mac = b""  # one reply to a message
 
 
-class Checker:
+class CookieChecker:
     """Checks the MACs of what is received, and gives cookies away."""
 
     def __init__(self, public: bytes, random_bytes: Callable[[int], bytes]) -> None:

@@ -21,7 +21,7 @@ Endpoint = tuple[IPv4Address, int]
 
 
 @dataclass(frozen=True, slots=True)
-class SealedPeer:
+class WireGuardPeer:
     """A peer as the daemon wants it."""
 
     key: bytes
@@ -46,7 +46,7 @@ class PeerState:
     sent_bytes: int
 
 
-class Do(StrEnum):
+class Command(StrEnum):
     """What is asked for."""
 
     STATUS = "status"
@@ -58,8 +58,8 @@ class Do(StrEnum):
 class Request:
     """One request; each is answered by a `Status`."""
 
-    do: Do
-    peers: tuple[SealedPeer, ...] = ()
+    do: Command
+    peers: tuple[WireGuardPeer, ...] = ()
     """Of SET_PEERS: all there should be."""
 
 
@@ -90,10 +90,10 @@ def decode_request(document: bytes) -> Request:
     try:
         read = json.loads(document)
         peers = tuple(
-            SealedPeer(bytes.fromhex(key), IPv4Address(inside), _endpoint(endpoint), keepalive_s)
+            WireGuardPeer(bytes.fromhex(key), IPv4Address(inside), _endpoint(endpoint), keepalive_s)
             for key, inside, endpoint, keepalive_s in read["peers"]
         )
-        return Request(Do(read["do"]), peers)
+        return Request(Command(read["do"]), peers)
     except (LookupError, TypeError) as error:
         raise ValueError(f"no request: {error!r}") from error
 

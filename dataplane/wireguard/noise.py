@@ -36,11 +36,11 @@ _STAMP = struct.Struct("!QI")
 _TAI64_EPOCH = 1 << 62
 
 
-class MalformedMessage(Exception):
+class MalformedMessageError(Exception):
     """A datagram that no honest peer sends to this one: drop it."""
 
 
-class Replayed(MalformedMessage):
+class ReplayError(MalformedMessageError):
     """It was valid once: somebody repeats it."""
 
 
@@ -61,7 +61,7 @@ class Identity:
         try:
             return self._private.exchange(X25519PublicKey.from_public_bytes(key))
         except ValueError as error:
-            raise MalformedMessage("degenerate key") from error
+            raise MalformedMessageError("degenerate key") from error
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +133,7 @@ class _State:
         try:
             text = ChaCha20Poly1305(key).decrypt(_NONCE, sealed, self._hash)
         except InvalidTag as error:
-            raise MalformedMessage("handshake was not sealed for this key") from error
+            raise MalformedMessageError("handshake was not sealed for this key") from error
         self._hash = _hash(self._hash + sealed)
         return text
 
@@ -175,10 +175,10 @@ class Initiation:
             MalformedMessage: nobody with the peer's private key answered this handshake.
         """
         if len(response) != RESPONSE_BYTES:
-            raise MalformedMessage("response has a wrong length")
+            raise MalformedMessageError("response has a wrong length")
         kind, remote_index, index, ephemeral, empty = _RESPONSE.unpack(response)
         if kind != RESPONSE or index != self.index:
-            raise MalformedMessage("no response to this handshake")
+            raise MalformedMessageError("no response to this handshake")
         state = self._state.copy()
         state.mix_ephemeral(ephemeral)
         state.mix(self._ephemeral.shared_with(ephemeral))
@@ -195,10 +195,10 @@ def read_initiation_untrusted(identity: Identity, message: bytes) -> ReceivedIni
         MalformedMessage: it is none, or not for this key.
     """
     if len(message) != INITIATION_BYTES:
-        raise MalformedMessage("initiation has a wrong length")
+        raise MalformedMessageError("initiation has a wrong length")
     kind, index, ephemeral, sealed_key, sealed_stamp = _INITIATION.unpack(message)
     if kind != INITIATION:
-        raise MalformedMessage("no initiation")
+        raise MalformedMessageError("no initiation")
     state = _State.start(identity.public)
     state.mix_ephemeral(ephemeral)
     key = state.mix_and_open(identity.shared_with(ephemeral), sealed_key)

@@ -15,14 +15,14 @@ from enum import StrEnum
 from ipaddress import IPv4Address
 from math import inf
 
-from dataplane.wireguard.macs import Address, Stamper
-from dataplane.wireguard.messages import PeerState, SealedPeer
+from dataplane.wireguard.macs import Address, CookieGenerator
+from dataplane.wireguard.messages import PeerState, WireGuardPeer
 from dataplane.wireguard.noise import (
     Identity,
     Initiation,
-    MalformedMessage,
+    MalformedMessageError,
     ReceivedInitiation,
-    Replayed,
+    ReplayError,
     TransportKeys,
     respond,
     stamp_of,
@@ -107,7 +107,7 @@ class Shared:
 class Peer:
     """A peer as this side sees it."""
 
-    def __init__(self, wanted: SealedPeer, shared: Shared) -> None:
+    def __init__(self, wanted: WireGuardPeer, shared: Shared) -> None:
         """Know the peer; nothing is sent before `configure`.
 
         Raises:
@@ -117,10 +117,10 @@ class Peer:
         self.key = wanted.key
         self.inside = b""
         self.timers = Timers(shared.jitter_s)
-        self._wanted: SealedPeer | None = None
+        self._wanted: WireGuardPeer | None = None
         self._shared = shared
         self._address: Address | None = None
-        self._stamper = Stamper(wanted.key)
+        self._stamper = CookieGenerator(wanted.key)
         self._previous: Session | None = None
         self._current: Session | None = None
         self._next: Session | None = None
@@ -133,7 +133,7 @@ class Peer:
         self._handshake_at: float | None = None
         self._received_bytes, self._sent_bytes = 0, 0
 
-    def configure(self, wanted: SealedPeer, now: float) -> None:
+    def configure(self, wanted: WireGuardPeer, now: float) -> None:
         """Be as wanted; a change is followed by a handshake, if it is known where to."""
         if wanted == self._wanted:
             return
@@ -206,9 +206,9 @@ class Peer:
             Replayed: somebody repeats an old message, or the peer sends too many.
         """
         if received.stamp <= self._latest_stamp:
-            raise Replayed("initiation is not newer than the last one")
+            raise ReplayError("initiation is not newer than the last one")
         if now - self._stamp_taken_at < INITIATION_S_MIN:
-            raise Replayed("too many initiations")
+            raise ReplayError("too many initiations")
         index = self._shared.new_index()
         message, keys = respond(received, index=index, ephemeral=self._shared.random_bytes(32))
         self._latest_stamp, self._stamp_taken_at = received.stamp, now
@@ -227,7 +227,7 @@ class Peer:
             MalformedMessage: the peer did not send it.
         """
         if self._initiation is None:
-            raise MalformedMessage("no handshake is under way")
+            raise MalformedMessageError("no handshake is under way")
         keys = self._initiation.finish_untrusted(response)
         index = self._initiation.index
         self._end_initiation()

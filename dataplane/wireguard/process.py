@@ -21,8 +21,8 @@ from time import monotonic
 from dataplane.sidecar.control_socket import ControlSocket, log
 from dataplane.sidecar.privileges import WIREGUARD, drop_privileges
 from dataplane.wireguard.device import Device
-from dataplane.wireguard.messages import Do, Status, decode_request, encode_status
-from dataplane.wireguard.udp import Wire
+from dataplane.wireguard.messages import Command, Status, decode_request, encode_status
+from dataplane.wireguard.udp import UdpSocket
 
 FILE_BYTES_MAX = 16 * 1024 * 1024
 """Of the log, and of an answer: thousands of peers."""
@@ -40,17 +40,17 @@ def run(listening: socket.socket, tunnel: int, wire: socket.socket) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is the daemon's
     resource.setrlimit(resource.RLIMIT_FSIZE, (FILE_BYTES_MAX, FILE_BYTES_MAX))
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core would have the private key
-    speaker = SpeakerProcess(listening, tunnel, Wire(wire))
+    speaker = WireGuardProcess(listening, tunnel, UdpSocket(wire))
     drop_privileges(WIREGUARD)
     gc.collect()
     gc.freeze()
     speaker.run()
 
 
-class SpeakerProcess:
+class WireGuardProcess:
     """The loop around a `Device`."""
 
-    def __init__(self, listening: socket.socket, tunnel: int, wire: Wire) -> None:
+    def __init__(self, listening: socket.socket, tunnel: int, wire: UdpSocket) -> None:
         """Take over the descriptors."""
         self._device = Device(os.urandom)
         self._control = ControlSocket(listening, self._answer)
@@ -131,11 +131,11 @@ class SpeakerProcess:
             os.close(descriptor)
         request = decode_request(document)
         match request.do:
-            case Do.SET_PEERS:
+            case Command.SET_PEERS:
                 self._device.set_peers(request.peers, monotonic())
-            case Do.STOP:
+            case Command.STOP:
                 self._is_stopping = True
-            case Do.STATUS:
+            case Command.STATUS:
                 pass
         return encode_status(self._status()), ()
 

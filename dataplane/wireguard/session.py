@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
-from dataplane.wireguard.noise import MalformedMessage, Replayed, TransportKeys
+from dataplane.wireguard.noise import MalformedMessageError, ReplayError, TransportKeys
 
 TRANSPORT = 4
 HEADER = struct.Struct("<IIQ")
@@ -96,9 +96,9 @@ class Session:
         try:
             packet = self._decrypt(b"\0\0\0\0" + counter, sealed, None)
         except InvalidTag as error:
-            raise MalformedMessage("datagram was not sealed for this session") from error
+            raise MalformedMessageError("datagram was not sealed for this session") from error
         if not self._accept(int.from_bytes(counter, "little")):
-            raise Replayed("counter was used before")
+            raise ReplayError("counter was used before")
         return packet
 
 

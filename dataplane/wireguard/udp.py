@@ -41,7 +41,7 @@ class Received:
     source: Address
 
 
-class Wire:
+class UdpSocket:
     """The socket."""
 
     def __init__(self, bound: socket.socket) -> None:

@@ -22,7 +22,14 @@ from gossip.handshake import Handshakes
 from gossip.members import Member
 from gossip.messages import NODES, WHOLE, Delta, Digest, DigestEntry, Stage, Stamp
 from gossip.outbox import Outbox
-from gossip.replication.digests import ALL_BUCKETS, BUCKETS, HASH_BYTES, Digests, Lead, compare
+from gossip.replication.digests import (
+    ALL_BUCKETS,
+    BUCKETS,
+    HASH_BYTES,
+    DigestOrder,
+    Digests,
+    compare,
+)
 from gossip.replication.transfer import DATAGRAMS_MAX, Gap, Transfer
 from gossip.scopes import Scopes
 from gossip.timers import TokenBucket, TokenBuckets
@@ -282,10 +289,12 @@ class Syncer:
                     self._look_at(owner, other.stamp.life, peer, now=now)
                     continue
                 other = None  # it asks for all
-            lead = Lead.MINE if other is None else compare(entry, other)
-            if lead is Lead.MINE and (other is not None or self._digests.counts(scope, entry)):
+            lead = DigestOrder.MINE if other is None else compare(entry, other)
+            if lead is DigestOrder.MINE and (
+                other is not None or self._digests.counts(scope, entry)
+            ):
                 gaps.append((entry, other))
-            elif lead is Lead.THEIRS:
+            elif lead is DigestOrder.THEIRS:
                 pull.append(entry)
         if scope != NODES:
             pull += (DigestEntry(owner, Stamp(0, 0)) for owner in theirs if owner not in mine)

@@ -33,7 +33,7 @@ _DELTA_OVERHEAD_BYTES = 240
 """Owner, scope, stamp, span and head of a delta."""
 
 
-class Lead(Enum):
+class DigestOrder(Enum):
     """Who knows more."""
 
     NONE = 0
@@ -182,12 +182,12 @@ class Digests:
         return list(self._scopes.table.logs(scope))
 
 
-def compare(mine: DigestEntry, other: DigestEntry) -> Lead:
+def compare(mine: DigestEntry, other: DigestEntry) -> DigestOrder:
     """Tell who knows more of an owner; nobody if they speak of two lives of it."""
     if mine.stamp.life != other.stamp.life:
-        return Lead.NONE
+        return DigestOrder.NONE
     if mine.stamp != other.stamp:
-        return Lead.MINE if mine.stamp > other.stamp else Lead.THEIRS
+        return DigestOrder.MINE if mine.stamp > other.stamp else DigestOrder.THEIRS
     ours, theirs = (mine.maximum, mine.gc), (other.maximum, other.gc)
     if mine.maximum == other.maximum and bool(mine.proved) != bool(other.proved):
         # An earlier head than the one that is known there told what was collected here: it can be
@@ -196,8 +196,8 @@ def compare(mine: DigestEntry, other: DigestEntry) -> Lead:
     if ours == theirs:
         ours, theirs = (mine.proved, 0), (other.proved, 0)
     if ours == theirs:
-        return Lead.NONE
-    return Lead.MINE if ours > theirs else Lead.THEIRS
+        return DigestOrder.NONE
+    return DigestOrder.MINE if ours > theirs else DigestOrder.THEIRS
 
 
 def _stretches(log: Log | None, mine: DigestEntry, start: int) -> list[_Stretch]:

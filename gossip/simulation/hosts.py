@@ -12,9 +12,9 @@ from random import Random
 from typing import Any
 
 from gossip.keys import Cipher, InvalidTag
-from gossip.members import Listed
+from gossip.members import MemberEntry
 from gossip.messages import Address
-from gossip.protocol import Machine
+from gossip.protocol import GossipProtocol
 
 NEVER = float("inf")
 _TAG_BYTES = 16
@@ -69,12 +69,12 @@ class Node:
     name: str
     number: int
     address: Address
-    machine: Machine
+    machine: GossipProtocol
     service_s: float
     """How long it is busy with one packet: an inbox is never processed in zero time."""
     source: Address
     """Where others see its packets come from: another address if its port is translated."""
-    listed: list[Listed] = field(default_factory=list[Listed])
+    listed: list[MemberEntry] = field(default_factory=list[MemberEntry])
     """The managers' list, as it is on its disk."""
     is_list_due: bool = False
     """Whether a newer list is on its way."""
@@ -96,7 +96,7 @@ class Node:
     outbox: list[tuple[bytes, Address]] = field(default_factory=list[tuple[bytes, Address]])
     """What waits while it is blocked."""
 
-    def begin(self, machine: Machine) -> None:
+    def begin(self, machine: GossipProtocol) -> None:
         """Begin a new life."""
         self.machine = machine
         self.is_up, self.is_paused, self.is_blocked, self.is_serving = True, False, False, False

@@ -19,10 +19,10 @@ from functools import partial
 from random import Random
 
 from gossip.core import GossipConfig
-from gossip.members import Listed
+from gossip.members import MemberEntry
 from gossip.messages import Address, State
 from gossip.outbox import StreamPush
-from gossip.protocol import Machine
+from gossip.protocol import GossipProtocol
 from gossip.simulation.hosts import NEVER, Clock, Faults, MemoryKeys, Node
 from gossip.views import Event
 
@@ -75,7 +75,7 @@ class SimNetwork:
         """Called with every event of a node."""
         self.on_packet: Callable[[Node, bytes], None] | None = None
         """Called with every datagram that a node takes."""
-        self.listed: dict[str, Listed] = {}
+        self.listed: dict[str, MemberEntry] = {}
         """The managers' list."""
         self.untold: set[str] = set()
         """Nodes without a session: they are told nothing."""
@@ -110,7 +110,7 @@ class SimNetwork:
         """The nodes that run."""
         return [node for node in self.nodes.values() if node.is_up]
 
-    def machine(self, name: str) -> Machine:
+    def machine(self, name: str) -> GossipProtocol:
         """Return a node's machine."""
         return self.nodes[name].machine
 
@@ -127,7 +127,7 @@ class SimNetwork:
         address = (f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}", 7946)
         node = Node(name, number, address, self.make_machine(name), self.service_s, address)
         self.nodes[name] = self._by_address[address] = node
-        self.listed[name] = Listed(name, *address, "10.1.0.1", MemoryKeys(name).public)
+        self.listed[name] = MemberEntry(name, *address, "10.1.0.1", MemoryKeys(name).public)
         return node
 
     def remove(self, name: str) -> None:
@@ -148,7 +148,7 @@ class SimNetwork:
             node.listed = list(self.listed.values())
             self.do(node.name, lambda m: m.set_list(node.listed, now=self.now))
 
-    def do(self, name: str, action: Callable[[Machine], object]) -> None:
+    def do(self, name: str, action: Callable[[GossipProtocol], object]) -> None:
         """Let a node do something now."""
         node = self.nodes[name]
         action(node.machine)
@@ -259,9 +259,9 @@ class SimNetwork:
         """Return the records a node sees in a scope."""
         return {(r.owner, r.key): r.value for r in self.machine(name).records(scope)}
 
-    def make_machine(self, name: str, *, clock_s: float = 0.0) -> Machine:
+    def make_machine(self, name: str, *, clock_s: float = 0.0) -> GossipProtocol:
         """Return a machine of this network, not started yet."""
-        return Machine(
+        return GossipProtocol(
             node_id=name,
             cluster_id="cluster",
             config=self.config,
@@ -287,7 +287,7 @@ class SimNetwork:
         if self.on_step is not None:
             self.on_step(node)
 
-    def _hand_out(self, node: Node, machine: Machine) -> None:
+    def _hand_out(self, node: Node, machine: GossipProtocol) -> None:
         for event in machine.events():
             if self.on_event is not None:
                 self.on_event(node, event)
@@ -365,7 +365,7 @@ class SimNetwork:
             at = max(self.now, node.busy_until)
             self._clock.at(at, self._serve_next, node, node.machine)
 
-    def _serve_next(self, node: Node, machine: Machine) -> None:
+    def _serve_next(self, node: Node, machine: GossipProtocol) -> None:
         if node.machine is not machine:
             return
         node.is_serving = False
@@ -384,7 +384,7 @@ class SimNetwork:
         self._clock.at(self.now + wait, finish)
 
     def _finish_push(
-        self, node: Node, machine: Machine, other: Node | None, push: StreamPush
+        self, node: Node, machine: GossipProtocol, other: Node | None, push: StreamPush
     ) -> None:
         is_sent = other is not None and self._passes(node, other)
         if is_sent and other is not None and not other.is_paused:

@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterable
 
 from gossip.core import Core
 from gossip.handshake import Handshakes
-from gossip.members import Listed, Member
-from gossip.messages import NODES, Accusation, Hello, State
+from gossip.members import Member, MemberEntry
+from gossip.messages import NODES, Hello, State, Suspect
 from gossip.outbox import Outbox
 from gossip.queues import Rank
 from gossip.replication.dissemination import Disseminator
@@ -63,13 +63,13 @@ class Membership:
         self._hearsay = TokenBucket(rate=_HEARSAY_PER_S, most=_HEARSAY_BURST)
         self._alarms = TokenBucket(rate=1 / _ALARM_PAUSE_S, most=1)
 
-    def set_list(self, listed: Iterable[Listed], *, now: float) -> None:
+    def set_list(self, listed: Iterable[MemberEntry], *, now: float) -> None:
         """Take the managers' list of nodes, without this one, in place of the last."""
         for member in self._core.members.set_list(listed, now=now):
             self._forget(member)
         self.handshakes.greet_soon(now=now)
 
-    def take_accusation(self, accusation: Accusation, *, now: float) -> None:
+    def take_accusation(self, accusation: Suspect, *, now: float) -> None:
         """Probe whom another accuses, and pass the accusation on if it matters."""
         member = self._core.members.get(accusation.subject)
         accuser = self._core.members.get(accusation.accuser)
@@ -131,7 +131,7 @@ class Membership:
         self.prober.check(node_id, now=now)
 
     def _accuse(self, member: Member, accuser: str, rank: Rank, *, now: float) -> None:
-        accusation = Accusation(member.node_id, member.life, accuser)
+        accusation = Suspect(member.node_id, member.life, accuser)
         name = ("accused", member.node_id, accuser)
         self._disseminator.put(NODES, rank, name, accusation, now=now)
 

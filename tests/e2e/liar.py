@@ -21,7 +21,7 @@ from cluster.allocation.records import (
     INGRESS_SCOPE,
     EndpointRecord,
     Phase,
-    Place,
+    RecordKey,
     RecordPort,
     encode,
     encode_body,
@@ -32,7 +32,7 @@ from cluster.ca.tls import node_of_untrusted, tls_contexts
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import TaskId
 from cluster.node.storage import gossip_keys, state_file
-from cluster.node.storage.keystore import Vault
+from cluster.node.storage.keystore import KeyStore
 from dataplane.plan import Protocol
 from gossip.core import GossipConfig
 from gossip.peer import Peer
@@ -41,7 +41,9 @@ STOLEN_PORT = 9999
 LATER = 10**9
 
 
-def lies(network: str, truth: dict[Place, EndpointRecord]) -> Iterator[tuple[str, EndpointRecord]]:
+def lies(
+    network: str, truth: dict[RecordKey, EndpointRecord]
+) -> Iterator[tuple[str, EndpointRecord]]:
     """Yield what it would like to be."""
     own = next(r for p, r in truth.items() if p.scope == network)
     offer = next(r for p, r in truth.items() if p.scope == INGRESS_SCOPE)
@@ -69,7 +71,7 @@ async def lie(data_root: Path, network: str) -> None:
         cluster_id=record.cluster,
         data_address=record.data_address,
         config=GossipConfig.local(),
-        keys=gossip_keys.load(Vault(data_root)),
+        keys=gossip_keys.load(KeyStore(data_root)),
         rng=secrets.SystemRandom(),
         server_ssl=lambda: contexts.gossip_server,
         client_ssl=lambda: contexts.gossip_client,

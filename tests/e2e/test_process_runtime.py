@@ -24,11 +24,11 @@ from random import Random
 
 import pytest
 
-from cluster.runtime.base import Execution, Exit, RuntimeFailure, TaskFile
+from cluster.runtime.base import Exit, RunSpec, TaskFile, TaskRuntimeError
 from cluster.runtime.capabilities import DEFAULT, mask_of
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.launcher import Launcher
-from cluster.runtime.shim.config import Launch, encode
+from cluster.runtime.shim.config import ShimConfig, encode
 from cluster.runtime.supervised import SupervisedRuntime
 from dataplane.dns.names import names_of
 from dataplane.dns.server import DnsServer, open_listening_sockets
@@ -45,13 +45,13 @@ ROOT = Path(__file__).parents[2]
 DAEMON = """\
 import asyncio, sys
 from pathlib import Path
-from cluster.runtime.base import Execution
+from cluster.runtime.base import RunSpec
 from cluster.runtime.launcher import Launcher
 from cluster.runtime.supervised import SupervisedRuntime
 from tests.images import DirectoryImages
 async def main():
     runtime = SupervisedRuntime(Path(sys.argv[1]), images=DirectoryImages())
-    execution = Execution("adopted", "web.1", "host", tuple(sys.argv[2:]))
+    execution = RunSpec("adopted", "web.1", "host", tuple(sys.argv[2:]))
     await runtime.prepare(execution)
     print(await runtime.start(execution, None), flush=True)
     await asyncio.sleep(1000)
@@ -144,18 +144,18 @@ def image(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return root
 
 
-def execution(*command: str, image: str = "host") -> Execution:
+def execution(*command: str, image: str = "host") -> RunSpec:
     number = next(_numbers)
     # Control groups are the machine's, so ids must differ between test runs.
-    return Execution(f"task{os.getpid()}x{number}", f"web.{number}", image, tuple(command))
+    return RunSpec(f"task{os.getpid()}x{number}", f"web.{number}", image, tuple(command))
 
 
-def script(text: str) -> Execution:
+def script(text: str) -> RunSpec:
     return execution("sh", "-c", text)
 
 
 async def run(
-    runtime: SupervisedRuntime, task: Execution, sandbox: Path | None = None
+    runtime: SupervisedRuntime, task: RunSpec, sandbox: Path | None = None
 ) -> tuple[Exit, list[str]]:
     """Run a task to its end and return how it ended and its lines."""
     await runtime.prepare(task)
@@ -202,7 +202,7 @@ async def test_a_task_outlives_its_daemon(tmp_path: Path, runtime: SupervisedRun
     assert await runtime.adopt() == ["adopted"]
     lines = await first_lines(runtime, "adopted", 3)
     assert [int(line) for line in lines] == list(range(int(lines[0]), int(lines[0]) + 3))
-    adopted = Execution("adopted", "web.1", "host", ("true",))
+    adopted = RunSpec("adopted", "web.1", "host", ("true",))
     assert await runtime.start(adopted, None) == pid
     await runtime.stop("adopted", signal="SIGTERM", grace_s=10)
     assert await runtime.wait("adopted") == Exit(128 + signal.SIGTERM)
@@ -333,7 +333,7 @@ async def test_secrets_and_configs_are_files_at_any_path(
         assert await run(runtime, task) == (Exit(0), expected), root
     made = [etc / "hw-app" for etc in (Path("/etc"), image / "etc")]
     assert not any(path.exists() for path in made), "a mount point stays behind"
-    with pytest.raises(RuntimeFailure, match="/etc is a directory, so no file can be mounted"):
+    with pytest.raises(TaskRuntimeError, match="/etc is a directory, so no file can be mounted"):
         await run(runtime, replace(script("true"), files=(TaskFile("/etc", b"x"),)))
 
 
@@ -366,9 +366,9 @@ async def test_a_start_that_fails_leaves_nothing(
 ) -> None:
     task = script("sleep 1000")
     await runtime.prepare(task)
-    with pytest.raises(RuntimeFailure, match="no such file"):
+    with pytest.raises(TaskRuntimeError, match="no such file"):
         await runtime.start(task, tmp_path / "nowhere")
-    with pytest.raises(RuntimeFailure, match="was not started"):
+    with pytest.raises(TaskRuntimeError, match="was not started"):
         await runtime.wait(task.task_id)
     assert await runtime.start(task, None) > 0
 
@@ -431,7 +431,7 @@ async def test_a_program_may_ask_for_a_capability_that_its_task_lacks(
 
 
 async def test_an_image_must_have_the_command(runtime: SupervisedRuntime, image: Path) -> None:
-    with pytest.raises(RuntimeFailure, match="executable file not found"):
+    with pytest.raises(TaskRuntimeError, match="executable file not found"):
         await runtime.prepare(execution("python3", image=str(image)))
 
 
@@ -440,7 +440,7 @@ async def test_an_image_shares_nothing_with_the_node(
 ) -> None:
     (tmp_path / "alias").symlink_to(tmp_path)
     for image in ("/", tmp_path, tmp_path / "alias", tmp_path / "shared/keys"):
-        with pytest.raises(RuntimeFailure, match="cannot be an image: it contains, or lies in"):
+        with pytest.raises(TaskRuntimeError, match="cannot be an image: it contains, or lies in"):
             await runtime.prepare(execution("sh", image=str(image)))
 
 
@@ -477,7 +477,7 @@ async def test_a_task_is_told_why_its_program_is_not_there(
     program = tmp_path / "program"
     program.write_text("#!/bin/sh\n")
     program.chmod(0o755)
-    with pytest.raises(RuntimeFailure, match=r"no such file .* folders that the node shares"):
+    with pytest.raises(TaskRuntimeError, match=r"no such file .* folders that the node shares"):
         await run(runtime, execution(str(program)))
 
 
@@ -489,7 +489,7 @@ async def test_a_program_that_only_others_may_run_is_no_unshared_one(
     program.parent.mkdir(mode=0o700)
     program.write_text("#!/bin/sh\n")
     program.chmod(0o755)
-    with pytest.raises(RuntimeFailure, match=r"it is there, .* \(`--user` chooses"):
+    with pytest.raises(TaskRuntimeError, match=r"it is there, .* \(`--user` chooses"):
         await run(runtime, execution(str(program)))
     assert (await run(runtime, replace(execution(str(program)), user="0")))[0] == Exit(0)
 
@@ -537,7 +537,7 @@ async def test_a_fork_bomb_stays_small(runtime: SupervisedRuntime) -> None:
 
 async def test_other_users(runtime: SupervisedRuntime) -> None:
     if not has_other_users():
-        with pytest.raises(RuntimeFailure, match="cannot run as user 1234"):
+        with pytest.raises(TaskRuntimeError, match="cannot run as user 1234"):
             await run(runtime, replace(script("true"), user="1234"))
         return
     task = replace(script("id -u; id -g; echo $HOME; touch /etc/hw"), user="nobody")
@@ -568,7 +568,7 @@ async def test_thirty_tasks_start_together(runtime: SupervisedRuntime) -> None:
 
 
 def test_a_start_that_was_given_up_does_not_happen_later(tmp_path: Path) -> None:
-    launch = Launch(directory=str(tmp_path), arguments=("touch", str(tmp_path / "ran")))
+    launch = ShimConfig(directory=str(tmp_path), arguments=("touch", str(tmp_path / "ran")))
     ours, theirs = socket.socketpair()
     ours.sendall(encode(launch))
     ours.shutdown(socket.SHUT_WR)  # all that can be seen of a daemon that hung up

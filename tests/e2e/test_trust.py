@@ -17,13 +17,18 @@ from cluster.ca.certificates import new_request, new_root_ca, read_identity_untr
 from cluster.ca.files import CertificateDirectory
 from cluster.ca.tls import ALPN_RAFT, identity_of, pinning_context
 from cluster.ca.tokens import TOKEN_LENGTH
-from cluster.dispatch.channel import Channel, ChannelClosed, CloseCode
-from cluster.dispatch.http_client import NotThatManager, call, http_session
+from cluster.dispatch.channel import Channel, ChannelClosedError, CloseCode
+from cluster.dispatch.http_client import PeerIdentityError, call, http_session
 from cluster.dispatch.join import join
-from cluster.dispatch.manager_client import Peers
+from cluster.dispatch.manager_client import ManagerClient
 from cluster.dispatch.messages import ManagerAddress, Registration
-from cluster.dispatch.requests import JOIN_PATH, LogQuery, RenewRequest, SightingReport
-from cluster.model.errors import Conflict, Forbidden, Invalid, Unavailable
+from cluster.dispatch.requests import JOIN_PATH, LivenessReport, LogQuery, RenewRequest
+from cluster.model.errors import (
+    ConflictError,
+    ForbiddenError,
+    InvalidArgumentError,
+    UnavailableError,
+)
 from cluster.model.ids import ClusterId, NodeId
 from cluster.model.logs import LogOptions
 from cluster.model.node import Availability, NodeDescription, Role
@@ -67,7 +72,7 @@ async def first_word(certified: Certified, manager: ManagerAddress) -> CloseCode
     """Return why a manager ends a session before anything was said in it."""
     async with certified.peers() as peers:
         channel = await peers.open_session(manager)
-        with pytest.raises(ChannelClosed) as told:
+        with pytest.raises(ChannelClosedError) as told:
             await channel.receive()
         await channel.close(CloseCode.NORMAL, "")
         return CloseCode(told.value.code or 0)
@@ -139,7 +144,7 @@ async def test_joining_again_with_the_same_key_is_the_same_node(
     first = await attempt(tokens.worker)
     assert await attempt(tokens.worker) == first
     assert len(world.snapshot().nodes) == 2
-    with pytest.raises(Conflict, match="has joined already, as worker"):
+    with pytest.raises(ConflictError, match="has joined already, as worker"):
         await attempt(tokens.manager)
 
 
@@ -166,7 +171,7 @@ async def test_wrong_tokens_get_clear_words(world: World, manager: Manager, tmp_
         other: "^remote CA does not match fingerprint. Expected: [0-9a-f]{64}, got: .*another",
     }
     for wrong, words in cases.items():
-        with pytest.raises(Invalid, match=words) as caught:
+        with pytest.raises(InvalidArgumentError, match=words) as caught:
             await join_with(world, [manager.address], wrong)
         assert wrong[-25:] not in str(caught.value) or wrong == "docker"
     assert len(world.snapshot().nodes) == 1
@@ -177,14 +182,16 @@ async def test_someone_in_between_is_noticed_before_the_token_is_shown(
 ) -> None:
     impostor = World(tmp_path / "impostor", real_clock, seed=5)
     async with running(Manager(impostor)) as between:
-        with pytest.raises(Invalid, match="remote CA does not match fingerprint"):
+        with pytest.raises(InvalidArgumentError, match="remote CA does not match fingerprint"):
             await join_with(world, [between.address], world.cluster.join_tokens.worker)
     # This one hands out our CA certificate (it is public) but has no key for it.
     impostor = World(tmp_path / "impostor2", real_clock, seed=6)
     async with running(Manager(impostor)) as between:
         stolen = replace(impostor.cluster, ca_certificate=world.cluster.ca_certificate)
         await impostor.propose(PutCluster(stolen))
-        with pytest.raises(Invalid, match="is not who was called: its certificate is wrong"):
+        with pytest.raises(
+            InvalidArgumentError, match="is not who was called: its certificate is wrong"
+        ):
             await join_with(world, [between.address], world.cluster.join_tokens.worker)
         assert len(impostor.snapshot().nodes) == 1
 
@@ -195,9 +202,11 @@ async def test_a_worker_cannot_pose_as_a_manager(world: World) -> None:
     posing.certified = world.certify(Role.WORKER)
     posing.contexts = posing.certified.contexts()
     async with running(posing):
-        with pytest.raises(Invalid, match=r"is not who was called: node \w+ is not a manager"):
+        with pytest.raises(
+            InvalidArgumentError, match=r"is not who was called: node \w+ is not a manager"
+        ):
             await join_with(world, [posing.address], world.cluster.join_tokens.worker)
-        with pytest.raises(NotThatManager, match="is not a manager"):
+        with pytest.raises(PeerIdentityError, match="is not a manager"):
             await open_session(world.certify(Role.WORKER), posing.at)
 
 
@@ -205,13 +214,13 @@ async def test_the_next_address_is_tried(world: World, manager: Manager) -> None
     token = world.cluster.join_tokens.worker
     joined = await join_with(world, ["127.0.0.1:1", manager.address], token)
     assert joined.identity.node in world.snapshot().nodes
-    with pytest.raises(Unavailable, match=r"the manager at 127\.0\.0\.1:1 cannot be reached"):
+    with pytest.raises(UnavailableError, match=r"the manager at 127\.0\.0\.1:1 cannot be reached"):
         await join_with(world, ["127.0.0.1:1"], token)
 
 
 async def test_malformed_joins_are_refused(world: World, manager: Manager) -> None:
     async with http_session() as session:
-        with pytest.raises(Invalid, match="malformed request: JoinRequest"):
+        with pytest.raises(InvalidArgumentError, match="malformed request: JoinRequest"):
             await call(
                 session,
                 manager.address,
@@ -219,7 +228,7 @@ async def test_malformed_joins_are_refused(world: World, manager: Manager) -> No
                 context=pinning_context(),
                 body=RenewRequest(b"x"),
             )
-        with pytest.raises(Invalid, match="at most 65536 bytes"):
+        with pytest.raises(InvalidArgumentError, match="at most 65536 bytes"):
             await call(
                 session,
                 manager.address,
@@ -228,7 +237,7 @@ async def test_malformed_joins_are_refused(world: World, manager: Manager) -> No
                 body=RenewRequest(b"x" * 70_000),
             )
     bad = replace(REGISTRATION, address="not an address")
-    with pytest.raises(Invalid, match="does not appear to be an IPv4 or IPv6 address"):
+    with pytest.raises(InvalidArgumentError, match="does not appear to be an IPv4 or IPv6 address"):
         await join_with(world, [manager.address], world.cluster.join_tokens.worker, bad)
 
 
@@ -245,10 +254,10 @@ async def test_a_member_may_have_a_session(world: World, manager: Manager) -> No
 async def test_no_certificate_no_session(manager: Manager) -> None:
     async with http_session() as session:
         for path in ("/v1/session", "/v1/logs"):
-            with pytest.raises(Forbidden, match="a certificate of this cluster is needed"):
+            with pytest.raises(ForbiddenError, match="a certificate of this cluster is needed"):
                 await call(session, manager.address, path, context=pinning_context())
         for path in ("/v1/renew", "/v1/raft/join", "/v1/sightings"):
-            with pytest.raises(Forbidden, match="a certificate of this cluster is needed"):
+            with pytest.raises(ForbiddenError, match="a certificate of this cluster is needed"):
                 await call(
                     session,
                     manager.address,
@@ -260,20 +269,20 @@ async def test_no_certificate_no_session(manager: Manager) -> None:
 
 async def test_a_foreign_ca_is_not_believed(world: World, manager: Manager) -> None:
     foreign = world.certify(Role.MANAGER, root=new_root_ca(real_clock()), node=manager.node)
-    with pytest.raises(Unavailable, match="does not accept this node's certificate"):
+    with pytest.raises(UnavailableError, match="does not accept this node's certificate"):
         await open_session(foreign, manager.at)
 
 
 async def test_another_clusters_certificate_is_not_believed(world: World, manager: Manager) -> None:
     """Even one that our own CA has signed."""
     other = world.certify(Role.MANAGER, cluster=ClusterId("o" * 25), node=manager.node)
-    with pytest.raises(Forbidden, match="is of cluster ooooo"):
+    with pytest.raises(ForbiddenError, match="is of cluster ooooo"):
         await open_session(other, manager.at)
     posing = Manager(world)
     posing.certified, posing.contexts = other, other.contexts()
     async with listening(posing):
         at = ManagerAddress(other.node, posing.address)
-        with pytest.raises(NotThatManager, match="is of another cluster"):
+        with pytest.raises(PeerIdentityError, match="is of another cluster"):
             await open_session(world.certify(Role.WORKER), at)
 
 
@@ -293,7 +302,9 @@ async def test_another_manager_than_the_one_called_is_not_believed(world: World)
     async with running_managers(world, 2) as (first, second):
         await world.add_node(worker, Role.WORKER)
         mixed_up = ManagerAddress(first.node, second.address)
-        with pytest.raises(NotThatManager, match=r"its certificate is wrong .*Hostname mismatch"):
+        with pytest.raises(
+            PeerIdentityError, match=r"its certificate is wrong .*Hostname mismatch"
+        ):
             await open_session(worker, mixed_up)
 
 
@@ -306,7 +317,7 @@ async def test_a_certificate_out_of_its_time_only_renews(
 ) -> None:
     expired = world.certify(Role.WORKER, now=real_clock() + days * 86400)
     await world.add_node(expired, Role.WORKER)
-    with pytest.raises(Forbidden, match=words):
+    with pytest.raises(ForbiddenError, match=words):
         await open_session(expired, manager.at)
     async with expired.peers() as peers:
         renewed = await peers.renew([manager.at], new_request().csr)
@@ -323,11 +334,11 @@ async def test_a_kept_connection_does_not_hide_a_renewed_certificate(
     await world.add_node(old, Role.MANAGER)
     contexts = old.contexts()
     async with http_session() as session:
-        peers = Peers(session, contexts)
-        with pytest.raises(Forbidden, match="expired on"):
-            await peers.report_sightings(manager.at, SightingReport(()))
+        peers = ManagerClient(session, contexts)
+        with pytest.raises(ForbiddenError, match="expired on"):
+            await peers.report_sightings(manager.at, LivenessReport(()))
         contexts.reload(world.certify(Role.MANAGER, node=old.node).directory)
-        await peers.report_sightings(manager.at, SightingReport(()))
+        await peers.report_sightings(manager.at, LivenessReport(()))
 
 
 async def test_too_long_expired_or_removed_does_not_even_renew(
@@ -338,7 +349,7 @@ async def test_too_long_expired_or_removed_does_not_even_renew(
     stranger = world.certify(Role.WORKER, now=real_clock() - 10 * 86400)
     for certified, words in ((ancient, "hours ago"), (stranger, "is not a member")):
         async with certified.peers() as peers:
-            with pytest.raises(Forbidden, match=words):
+            with pytest.raises(ForbiddenError, match=words):
                 await peers.renew([manager.at], new_request().csr)
 
 
@@ -348,7 +359,7 @@ async def test_the_grace_is_a_setting(world: World, manager: Manager) -> None:
     spec = replace(world.cluster.spec, renewal_grace_s=86400.0)
     await world.propose(PutCluster(replace(world.cluster, spec=spec)))
     async with expired.peers() as peers:
-        with pytest.raises(Forbidden, match="--cert-renewal-grace"):
+        with pytest.raises(ForbiddenError, match="--cert-renewal-grace"):
             await peers.renew([manager.at], new_request().csr)
 
 
@@ -357,7 +368,7 @@ async def test_a_manager_from_the_future_is_not_believed(world: World) -> None:
     ahead.certified = world.certify(Role.MANAGER, now=real_clock() + 10 * 86400)
     ahead.contexts = ahead.certified.contexts()
     async with running(ahead):
-        with pytest.raises(NotThatManager, match=r"not yet valid.*; is a clock wrong"):
+        with pytest.raises(PeerIdentityError, match=r"not yet valid.*; is a clock wrong"):
             await open_session(world.certify(Role.WORKER), ahead.at)
 
 
@@ -367,7 +378,7 @@ async def test_an_expired_manager_is_not_believed(world: World) -> None:
     old.contexts = old.certified.contexts()
     worker = world.certify(Role.WORKER)
     async with running(old):
-        with pytest.raises(NotThatManager, match="has expired; is a clock wrong"):
+        with pytest.raises(PeerIdentityError, match="has expired; is a clock wrong"):
             await open_session(worker, old.at)
         # It renews its own certificate, being an authority, and is believed again.
         fresh = world.certify(Role.MANAGER, node=old.node)
@@ -398,11 +409,11 @@ async def test_manager_endpoints_need_a_manager_by_certificate_and_by_wish(
     certified = world.certify(certified_as)
     await world.add_node(certified, known_as)
     async with certified.peers() as peers:
-        with pytest.raises(Forbidden, match="is not a manager"):
+        with pytest.raises(ForbiddenError, match="is not a manager"):
             await peers.raft_join(manager.at, "127.0.0.1:2377")
-        with pytest.raises(Forbidden, match="is not a manager"):
-            await peers.report_sightings(manager.at, SightingReport(()))
-        with pytest.raises(Forbidden, match="is not a manager"):
+        with pytest.raises(ForbiddenError, match="is not a manager"):
+            await peers.report_sightings(manager.at, LivenessReport(()))
+        with pytest.raises(ForbiddenError, match="is not a manager"):
             async for _ in peers.logs(manager.at, LogQuery((), LogOptions())):
                 pass
     assert manager.raft_joins == []
@@ -416,13 +427,13 @@ async def test_whoever_was_removed_may_nothing_and_hears_what_to_do(
     await world.propose(DeleteNode(certified.node, timestamp=real_clock()))
     words = f"node {certified.node} was removed .*`swarm leave --force` .* then join again"
     async with certified.peers() as peers:
-        with pytest.raises(Forbidden, match=words):
+        with pytest.raises(ForbiddenError, match=words):
             await peers.renew([manager.at], new_request().csr)
-        with pytest.raises(Forbidden, match=words):
+        with pytest.raises(ForbiddenError, match=words):
             await peers.raft_join(manager.at, "127.0.0.1:2377")
-        with pytest.raises(Forbidden, match=words):
-            await peers.report_sightings(manager.at, SightingReport(()))
-        with pytest.raises(Forbidden, match=words):
+        with pytest.raises(ForbiddenError, match=words):
+            await peers.report_sightings(manager.at, LivenessReport(()))
+        with pytest.raises(ForbiddenError, match=words):
             async for _ in peers.logs(manager.at, LogQuery((), LogOptions())):
                 pass
     assert await first_word(certified, manager.at) is CloseCode.REMOVED
@@ -433,7 +444,7 @@ async def test_managers_may(world: World) -> None:
     async with running_managers(world, 2) as (first, second):
         async with second.certified.peers() as peers:
             assert await peers.raft_join(first.at, second.address) == (first.at,)
-            await peers.report_sightings(first.at, SightingReport(()))
+            await peers.report_sightings(first.at, LivenessReport(()))
         assert first.raft_joins == [(second.node, second.address)]
 
 
@@ -441,9 +452,9 @@ async def test_a_manager_that_has_not_caught_up_says_so(world: World) -> None:
     new = Manager(world)
     new.has_caught_up = False
     async with listening(new):
-        with pytest.raises(Unavailable, match="has not caught up"):
+        with pytest.raises(UnavailableError, match="has not caught up"):
             await join_with(world, [new.address], world.cluster.join_tokens.worker)
-        with pytest.raises(Unavailable, match="has not caught up"):
+        with pytest.raises(UnavailableError, match="has not caught up"):
             await open_session(world.certify(Role.WORKER), new.at)
 
 

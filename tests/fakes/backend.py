@@ -22,7 +22,7 @@ from cluster.agent.tasks.run_spec import NodeFacts, execution
 from cluster.api.backend.agent_view import AgentView
 from cluster.api.backend.exposition import Family, Kind, Metric, collect
 from cluster.api.backend.interfaces import (
-    EngineFacts,
+    EngineInfo,
     InitRequest,
     JoinRequest,
     LocalGossip,
@@ -42,7 +42,7 @@ from cluster.dispatch.http_client import Reply
 from cluster.images.store import ImageStore
 from cluster.model.assignment import Assignment, ServiceInfo
 from cluster.model.cluster import Cluster, JoinTokens
-from cluster.model.errors import Forbidden, Invalid, Unavailable
+from cluster.model.errors import ForbiddenError, InvalidArgumentError, UnavailableError
 from cluster.model.finding import Finding
 from cluster.model.health import HealthReport
 from cluster.model.ids import ClusterId, NetworkId, NodeId, TaskId, new_id
@@ -124,8 +124,8 @@ class MemoryBackend:
     async def settled(self) -> None:
         return
 
-    def facts(self) -> EngineFacts:
-        return EngineFacts(
+    def facts(self) -> EngineInfo:
+        return EngineInfo(
             engine_id="engine-1",
             hostname=self._hostname,
             version="0.1.0",
@@ -144,7 +144,7 @@ class MemoryBackend:
 
     async def fresh_snapshot(self) -> Snapshot:
         if not self.has_leader:
-            raise Unavailable("no leader within 5 s; nothing was read")
+            raise UnavailableError("no leader within 5 s; nothing was read")
         return self.snapshot()
 
     def watch(self) -> AbstractContextManager[asyncio.Event]:
@@ -166,12 +166,12 @@ class MemoryBackend:
     @asynccontextmanager
     async def ask_managers(self, path: str) -> AsyncGenerator[Reply]:
         if self.managers is None:
-            raise Forbidden("no task of this node mounts the engine's socket")
+            raise ForbiddenError("no task of this node mounts the engine's socket")
         async with self.managers.get(URL(path, encoded=True)) as response:
             yield Reply(response.status, response.content_type, response.content.iter_any())
 
     async def connect_node(self, node: NodeId) -> socket.socket:
-        raise Unavailable(f"no manager reaches node {node}")
+        raise UnavailableError(f"no manager reaches node {node}")
 
     def local_tasks(self) -> LocalTasks | None:
         if self._membership.node is None:
@@ -199,7 +199,7 @@ class MemoryBackend:
     async def change_container(self, request: ContainerRequest) -> None:
         node = self._membership.node
         if node is None:
-            raise Unavailable("this node is in no cluster")
+            raise UnavailableError("this node is in no cluster")
         await self.propose(decide(self.snapshot(), node, request, self.now()))
 
     async def request_removal(self, removal: VolumeRemoval) -> RemovalPermit:
@@ -276,7 +276,7 @@ class MemoryBackend:
 
     async def restore(self, request: RestoreRequest) -> NodeId:
         if (request.data, request.key) != (b"sealed", self.backup_key()):
-            raise Invalid("this backup cannot be used")
+            raise InvalidArgumentError("this backup cannot be used")
         return await self.swarm_init(InitRequest(advertise_address=request.advertise_address))
 
     async def swarm_leave(self, *, force: bool) -> None:
@@ -285,7 +285,7 @@ class MemoryBackend:
 
     async def swarm_unlock(self, key: str) -> None:
         if key != "SWMKEY-1-right":
-            raise Invalid("swarm could not be unlocked: invalid key provided")
+            raise InvalidArgumentError("swarm could not be unlocked: invalid key provided")
         self._membership = replace(self._membership, state=LocalState.ACTIVE)
 
     def new_join_token(self, cluster: Cluster) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from cluster.dispatch.channel import ChannelClosed, CloseCode
+from cluster.dispatch.channel import ChannelClosedError, CloseCode
 
 
 class MemoryChannel:
@@ -14,22 +14,22 @@ class MemoryChannel:
         self.is_lost = False
         """Whether what is sent from here vanishes, as when the other machine has no power."""
         self.closed_with: tuple[CloseCode, str] | None = None
-        self.incoming: asyncio.Queue[bytes | ChannelClosed] = asyncio.Queue()
+        self.incoming: asyncio.Queue[bytes | ChannelClosedError] = asyncio.Queue()
         self._is_closed = False
         self.other = self
 
     async def send(self, data: bytes) -> None:
         if self._is_closed:
-            raise ChannelClosed(None, "closed")
+            raise ChannelClosedError(None, "closed")
         if not self.is_lost:
             self.other.incoming.put_nowait(data)
         await asyncio.sleep(0)
 
     async def receive(self) -> bytes:
         if self._is_closed and self.incoming.empty():
-            raise ChannelClosed(None, "closed")
+            raise ChannelClosedError(None, "closed")
         data = await self.incoming.get()
-        if isinstance(data, ChannelClosed):
+        if isinstance(data, ChannelClosedError):
             self._is_closed = True
             raise data
         return data
@@ -40,8 +40,8 @@ class MemoryChannel:
         if not self._is_closed:
             self._is_closed = True
             if not self.is_lost:
-                self.other.incoming.put_nowait(ChannelClosed(code, reason))
-            self.incoming.put_nowait(ChannelClosed(code, reason))
+                self.other.incoming.put_nowait(ChannelClosedError(code, reason))
+            self.incoming.put_nowait(ChannelClosedError(code, reason))
 
 
 def channel_pair() -> tuple[MemoryChannel, MemoryChannel]:

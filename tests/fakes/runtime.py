@@ -25,11 +25,11 @@ from cluster.model.logs import LogStream
 from cluster.runtime.base import (
     Exec,
     ExecSpec,
-    Execution,
     Exit,
     LogLine,
-    RuntimeFailure,
+    RunSpec,
     Streams,
+    TaskRuntimeError,
     ignore,
 )
 from cluster.runtime.prepare import signal_number
@@ -80,24 +80,24 @@ class MemoryRuntime:
 
     async def prepare(
         self,
-        execution: Execution,
+        execution: RunSpec,
         tell: Callable[[str], None] = ignore,  # noqa: ARG002
     ) -> None:
         """See `Runtime.prepare`."""
         if self._images is not None and execution.image not in self._images:
-            raise RuntimeFailure(f"No such image: {execution.image}")
+            raise TaskRuntimeError(f"No such image: {execution.image}")
         arguments = execution.arguments
         if arguments and arguments[0] not in _PROGRAMS:
             name = arguments[0]
-            raise RuntimeFailure(f'exec: "{name}": executable file not found in $PATH')
+            raise TaskRuntimeError(f'exec: "{name}": executable file not found in $PATH')
         signal_number(execution.stop_signal)
         self._tasks.setdefault(execution.task_id, _Task(arguments, self._clock_ns))
 
-    async def start(self, execution: Execution, sandbox: Path | None) -> int:  # noqa: ARG002
+    async def start(self, execution: RunSpec, sandbox: Path | None) -> int:  # noqa: ARG002
         """See `Runtime.start`; the pid is made up."""
         task = self._tasks.get(execution.task_id)
         if task is None:
-            raise RuntimeFailure(f"task {execution.task_id} was not prepared")
+            raise TaskRuntimeError(f"task {execution.task_id} was not prepared")
         if not task.is_started:
             task.start()
         return self.pid(execution.task_id)
@@ -112,13 +112,13 @@ class MemoryRuntime:
         """See `Runtime.image`; these tasks have none."""
         return None
 
-    async def execute(self, execution: Execution, spec: ExecSpec) -> Exec:
+    async def execute(self, execution: RunSpec, spec: ExecSpec) -> Exec:
         """See `Runtime.execute`."""
         if not self.pid(execution.task_id):
-            raise RuntimeFailure(f"container {execution.task_id} is not running")
+            raise TaskRuntimeError(f"container {execution.task_id} is not running")
         return _Exec(_Task(spec.command, self._clock_ns))
 
-    async def renew_socket(self, execution: Execution) -> None:
+    async def renew_socket(self, execution: RunSpec) -> None:
         """Do nothing: these tasks mount nothing."""
 
     def announce_client(self, task_id: str) -> None:
@@ -126,13 +126,13 @@ class MemoryRuntime:
 
     async def attach(self, task_id: str, *, is_watching: bool = True) -> Streams:  # noqa: ARG002
         """See `Runtime.attach`; these tasks read nothing."""
-        raise RuntimeFailure(f"nobody can attach to task {task_id}")
+        raise TaskRuntimeError(f"nobody can attach to task {task_id}")
 
     async def wait(self, task_id: str) -> Exit:
         """See `Runtime.wait`."""
         task = self._tasks.get(task_id)
         if task is None or not task.is_started:
-            raise RuntimeFailure(f"task {task_id} was not started")
+            raise TaskRuntimeError(f"task {task_id} was not started")
         await task.ended.wait()
         return task.exit
 
@@ -156,11 +156,11 @@ class MemoryRuntime:
         if task is not None and task.is_started:
             task.receive_signal(number)
 
-    async def reset(self, execution: Execution) -> None:
+    async def reset(self, execution: RunSpec) -> None:
         """See `Runtime.reset`."""
         old = self._tasks.get(execution.task_id)
         if old is None or old.is_retired or self.pid(execution.task_id):
-            raise RuntimeFailure(f"task {execution.task_id} cannot be restarted")
+            raise TaskRuntimeError(f"task {execution.task_id} cannot be restarted")
         new = self._tasks[execution.task_id] = _Task(execution.arguments, self._clock_ns)
         new.lines, new.lines_written = old.lines, old.lines_written
 

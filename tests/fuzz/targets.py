@@ -41,7 +41,7 @@ from cluster.ca.certificates import (
 from cluster.ca.errors import CertificateError
 from cluster.ca.tokens import format_token, new_token, parse_token_untrusted
 from cluster.consensus import messages as raft
-from cluster.consensus.errors import MalformedMessageError, StorageFailure
+from cluster.consensus.errors import MalformedMessageError, StorageError
 from cluster.consensus.storage import frames
 from cluster.consensus.storage.snapshots import decode_image_untrusted
 from cluster.dispatch import messages as session
@@ -52,18 +52,17 @@ from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.state.snapshot import Snapshot
 from dataplane.dns import codec as dns
 from dataplane.dns.zone import Forward, Zone
-from dataplane.ingress.client_hello import MalformedHello, read_hello_untrusted
-from dataplane.ingress.http1 import MalformedRequest
+from dataplane.ingress.client_hello import MalformedHelloError, read_hello_untrusted
+from dataplane.ingress.http1 import MalformedRequestError
 from dataplane.ingress.proxy_protocol import write_proxy_header
 from dataplane.ingress.responses import read_plain_untrusted
 from dataplane.kernel.netlink import codec, dumps
 from dataplane.plan import Protocol
-from dataplane.wireguard.macs import Stamper
+from dataplane.wireguard.macs import CookieGenerator
 from gossip import packets as gossip
 from gossip.core import GossipConfig
 from gossip.keys import SEAL_OVERHEAD_BYTES, read_envelope_untrusted
 from gossip.messages import (
-    Accusation,
     Ack,
     Delta,
     Digest,
@@ -78,6 +77,7 @@ from gossip.messages import (
     Record,
     Stage,
     Stamp,
+    Suspect,
     Update,
 )
 from tests.unit.consensus.test_messages import EXAMPLES as RAFT_MESSAGES
@@ -221,25 +221,25 @@ _PACKETS_MAX = 40
 
 
 def _agent_record(data: bytes) -> None:
-    with contextlib.suppress(records.MalformedRecord):
+    with contextlib.suppress(records.MalformedRecordError):
         sealed = records.decode_untrusted(data)
         again = records.encode(sealed.phase, sealed.body, sealed.token)
         assert records.decode_untrusted(again) == sealed
         record = records.decode_body_untrusted(sealed.body, sealed.phase)
         body = records.encode_body(record)
         assert records.decode_body_untrusted(body, sealed.phase) == record
-    with contextlib.suppress(records.MalformedRecord):
+    with contextlib.suppress(records.MalformedRecordError):
         decode_applied_untrusted(data)
 
 
 def _dispatch_from_node(data: bytes) -> None:
-    with contextlib.suppress(session.MalformedMessage):
+    with contextlib.suppress(session.MalformedMessageError):
         message = session.decode_from_node_untrusted(data)
         session.encode(message)
 
 
 def _dispatch_from_manager(data: bytes) -> None:
-    with contextlib.suppress(session.MalformedMessage):
+    with contextlib.suppress(session.MalformedMessageError):
         message = session.decode_from_manager_untrusted(data)
         assert session.decode_from_manager_untrusted(session.encode(message)) == message
 
@@ -247,10 +247,10 @@ def _dispatch_from_manager(data: bytes) -> None:
 def _dispatch_request(data: bytes) -> None:
     for kind in (
         requests.JoinRequest, requests.JoinResponse, requests.RenewRequest,
-        requests.RaftJoinRequest, requests.SightingReport, requests.LogQuery, requests.ErrorBody,
+        requests.RaftJoinRequest, requests.LivenessReport, requests.LogQuery, requests.ErrorBody,
         requests.ContainerCall,
     ):  # fmt: skip
-        with contextlib.suppress(session.MalformedMessage):
+        with contextlib.suppress(session.MalformedMessageError):
             requests.decode_untrusted(data, kind)
 
 
@@ -271,7 +271,7 @@ def _raft_stream(data: bytes) -> None:
 
 
 def _raft_log(data: bytes) -> None:
-    with contextlib.suppress(StorageFailure):
+    with contextlib.suppress(StorageError):
         list(frames.read_frames(data, 0))
 
 
@@ -296,7 +296,7 @@ def _join_token(data: bytes) -> None:
 
 def _dns_query(data: bytes) -> None:
     dns.rcode_of_untrusted(data)
-    with contextlib.suppress(dns.MalformedQuery):
+    with contextlib.suppress(dns.MalformedQueryError):
         query = dns.decode_query_untrusted(data)
         reply = Zone().answer(query, Random(1))
         if not isinstance(reply, Forward):
@@ -322,7 +322,7 @@ def _node_report(data: bytes) -> None:
 
 
 def _hello(data: bytes) -> None:
-    with contextlib.suppress(MalformedHello):
+    with contextlib.suppress(MalformedHelloError):
         hello = read_hello_untrusted(data)
         assert hello is None or hello == read_hello_untrusted(data + b"more")
 
@@ -333,7 +333,7 @@ def _proxy_header(data: bytes) -> None:
 
 def _web_request(data: bytes) -> None:
     web.check_any_cut(data, Random(len(data)))
-    with contextlib.suppress(MalformedRequest):
+    with contextlib.suppress(MalformedRequestError):
         request = read_plain_untrusted(data)
         assert request is None or request.redirect().count(b"\r\n\r\n") == 1
 
@@ -346,7 +346,7 @@ def _wireguard(data: bytes) -> None:
     one, two = link.ends
     data = data or b"\0"  # the wire hands over no empty datagrams, nor the tunnel empty packets
     link.inject(two, data, one.address)
-    stamped = Stamper(two.device.public_key).put_macs(data, link.now)
+    stamped = CookieGenerator(two.device.public_key).put_macs(data, link.now)
     link.inject(two, stamped, one.address)
     one.device.send([data], link.now)
     link.collect()
@@ -422,7 +422,7 @@ _SAID: tuple[Message, ...] = (
     Hello(9, "10.0.0.1", 7946, "10.0.0.1", 2**64 - 1, 5),
     PingRequest(8, "b", b"sealed"),
     Nack(8),
-    Accusation("b", 9, "a"),
+    Suspect("b", 9, "a"),
     Update("net", "a", Stamp(8, 1), Record("k", 3, 5, b"v", b"s" * 64)),
     Digest("net", Stage.COMPARE, 0, b"h" * 8),
     Digest("net", Stage.PULL, 0, b"", (DigestEntry("a", Stamp(8, 1), 3, 0),)),
@@ -438,7 +438,7 @@ _ENDPOINT = records.EndpointRecord(
 _REQUESTS: tuple[requests.Body, ...] = (
     requests.ErrorBody("Invalid", "no"),
     requests.RaftJoinRequest("127.0.0.1:2377"),
-    requests.SightingReport((requests.ReportedSighting(NodeId("n1"), 1.5, is_connected=True),)),
+    requests.LivenessReport((requests.LivenessEntry(NodeId("n1"), 1.5, is_connected=True),)),
 )
 
 TARGETS: Mapping[str, Target] = MappingProxyType(

@@ -19,8 +19,8 @@ from pathlib import Path
 from dataplane.kernel import netns
 from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import Channel
-from dataplane.wireguard.client import Speaker
-from dataplane.wireguard.messages import SealedPeer
+from dataplane.wireguard.client import WireGuardClient
+from dataplane.wireguard.messages import WireGuardPeer
 from tests.netns.lab import segment_as_on_a_wire
 
 PORT = 51900
@@ -87,18 +87,18 @@ class SealedNode:
         wire.bind(("0.0.0.0", port))
         return wire
 
-    def start_speaker(self) -> Speaker:
+    def start_speaker(self) -> WireGuardClient:
         """Start a speaker, and keep nothing of what it was given."""
         tunnel = self.open_tunnel()
         try:
             with self.open_wire() as wire:
-                return Speaker.start(self.directory, tunnel, wire.fileno())
+                return WireGuardClient.start(self.directory, tunnel, wire.fileno())
         finally:
             os.close(tunnel)
 
-    def as_peer(self, key: bytes) -> SealedPeer:
+    def as_peer(self, key: bytes) -> WireGuardPeer:
         """Return what the other node's speaker is to know of this one's."""
-        return SealedPeer(key, self.inside, (self.address, PORT))
+        return WireGuardPeer(key, self.inside, (self.address, PORT))
 
 
 @contextlib.contextmanager
@@ -115,7 +115,7 @@ def two_sealed_nodes(directory: Path) -> Generator[tuple[SealedNode, SealedNode]
     finally:
         for node in nodes:
             with contextlib.suppress(OSError):
-                speaker = Speaker.find(node.directory)
+                speaker = WireGuardClient.find(node.directory)
                 if speaker is not None:
                     speaker.stop()
             netns.delete_namespace(node.sealed)

@@ -16,13 +16,13 @@ import msgspec
 from dataplane.driver import DriverError
 from dataplane.kernel.driver import KernelDriver
 from dataplane.kernel.netns import CLONE_NEWNET, open_namespace
-from dataplane.kernel.rules.ingress_rules import LEAST_ABILITIES, Abilities
+from dataplane.kernel.rules.ingress_rules import LEAST_ABILITIES, KernelFeatures
 from tests.netns.wire import Answer, decode_plan
 
 
 async def serve(run_directory: Path, options: list[str]) -> None:
     driver = KernelDriver(
-        run_directory, kernel=LEAST_ABILITIES if "bare-kernel" in options else Abilities()
+        run_directory, kernel=LEAST_ABILITIES if "bare-kernel" in options else KernelFeatures()
     )
     async with asyncio.TaskGroup() as group:
         running = group.create_task(driver.run())

@@ -7,20 +7,20 @@ from pathlib import Path
 from click.testing import CliRunner
 
 from cluster.cli.main import main
-from cluster.model.finding import Verdict
+from cluster.model.finding import Severity
 from cluster.node.doctor.host_checks import check_without_daemon
 from cluster.node.storage.state_file import FILE_NAME
 
 
 def test_a_machine_that_has_joined_misses_its_daemon(tmp_path: Path) -> None:
-    def findings() -> dict[str, Verdict]:
+    def findings() -> dict[str, Severity]:
         return {finding.check: finding.verdict for finding in check_without_daemon(tmp_path)}
 
     before = findings()
-    assert before["kernel"] is not Verdict.TROUBLE
+    assert before["kernel"] is not Severity.TROUBLE
     assert before.keys() >= {"firewall", "images", "encryption", "limits", "clock", "ports"}
     (tmp_path / FILE_NAME).touch()
-    assert findings()["cluster"] is Verdict.TROUBLE
+    assert findings()["cluster"] is Severity.TROUBLE
 
 
 def test_the_command_does_without_a_daemon(tmp_path: Path) -> None:

@@ -12,8 +12,8 @@ from ipaddress import IPv4Address
 from pathlib import Path
 
 from dataplane.addressing import GATEWAY_POOL
-from dataplane.ingress.client import Edge
-from dataplane.ingress.routes import EdgeBackend, EdgePort, EdgeRoute, Speech, Transparency
+from dataplane.ingress.client import ProxyClient
+from dataplane.ingress.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute, TproxyConfig
 from dataplane.kernel import netns
 from dataplane.kernel.node import prepare_for_edge
 from tests.netns.lab import Lab, count, tcp_ask
@@ -24,18 +24,18 @@ from tests.unit.dataplane.ingress.site import client_context
 WEB = (Replica("a", 1, 11), Replica("b", 2, 12), Replica("c", 3, 13))
 APP = authority().issue("app.test")
 HTTPS = 443
-BACKENDS = tuple(EdgeBackend(replica.gateway_address, TCP_PORT) for replica in WEB)
-PORTS = (EdgePort(HTTPS, (EdgeRoute("", BACKENDS, Speech.BYTES, APP.digest),)),)
-NODES = Transparency(frozenset(map(underlay, (1, 2, 3))), GATEWAY_POOL)
+BACKENDS = tuple(ProxyBackend(replica.gateway_address, TCP_PORT) for replica in WEB)
+PORTS = (ProxyPort(HTTPS, (ProxyRoute("", BACKENDS, ProtocolMode.BYTES, APP.digest),)),)
+NODES = TproxyConfig(frozenset(map(underlay, (1, 2, 3))), GATEWAY_POOL)
 
 
 @contextlib.contextmanager
-def edge(namespace: Path) -> Generator[Edge]:
+def edge(namespace: Path) -> Generator[ProxyClient]:
     """Run an edge on a node."""
 
-    def start(directory: Path) -> tuple[Edge, socket.socket]:
+    def start(directory: Path) -> tuple[ProxyClient, socket.socket]:
         prepare_for_edge()
-        return Edge.start(directory), socket.create_server(("0.0.0.0", HTTPS))
+        return ProxyClient.start(directory), socket.create_server(("0.0.0.0", HTTPS))
 
     # The path of a unix socket is short, and that of `tmp_path` may be long.
     with tempfile.TemporaryDirectory() as name:

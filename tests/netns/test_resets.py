@@ -11,7 +11,7 @@ import pytest
 
 from dataplane.addressing import endpoint_mac
 from dataplane.diff import DropRemotes
-from dataplane.ingress.routes import EdgeBackend, EdgePort, EdgeRoute, Speech
+from dataplane.ingress.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
 from dataplane.kernel.netns import open_socket_in
 from dataplane.kernel.networks import drop_remotes
 from tests.netns.lab import Lab, connection, tcp_ask, udp_client, udp_say
@@ -33,7 +33,7 @@ async def test_idle_connections_to_a_dead_node_are_reset(three: Lab, order: str)
     await three.apply(HEALTHY)
     await three.serve(SURVIVOR, VICTIM)
     node, sandbox = three.nodes[1], three.sandbox(CLIENT)
-    route = EdgeRoute("", (EdgeBackend(VICTIM.gateway_address, TCP_PORT),), Speech.PLAIN)
+    route = ProxyRoute("", (ProxyBackend(VICTIM.gateway_address, TCP_PORT),), ProtocolMode.PLAIN)
     paths = {
         "VIP": (sandbox, VIP, TCP_PORT),
         "task address": (sandbox, VICTIM.address, TCP_PORT),
@@ -43,7 +43,9 @@ async def test_idle_connections_to_a_dead_node_are_reset(three: Lab, order: str)
         "proxy": (three.client, underlay(1), HTTPS),
     }
     async with AsyncExitStack() as stack:
-        stack.enter_context(edge(node.namespace)).apply((EdgePort(HTTPS, (route,)),), (), {}, NODES)
+        stack.enter_context(edge(node.namespace)).apply(
+            (ProxyPort(HTTPS, (route,)),), (), {}, NODES
+        )
         readers: dict[str, asyncio.StreamReader] = {}
         for name, path in paths.items():
             readers[name], _ = await stack.enter_async_context(connection(*path))

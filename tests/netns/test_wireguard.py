@@ -14,9 +14,9 @@ from dataplane.kernel import netns
 from dataplane.kernel.driver import KernelDriver
 from dataplane.kernel.netlink.channel import Channel
 from dataplane.kernel.netlink.rtnetlink import remove_link
-from dataplane.plan import NodePlan, Seal, Underlay
+from dataplane.plan import NodePlan, Underlay, WireGuardConfig
 from dataplane.sidecar.control_socket import CONNECTIONS_MAX
-from dataplane.wireguard.client import SOCKET, Speaker
+from dataplane.wireguard.client import SOCKET, WireGuardClient
 from dataplane.wireguard.messages import Status, decode_status
 from dataplane.wireguard.process import LOOK_S
 from tests.netns.conftest import NEEDS_TUNNELS
@@ -40,7 +40,7 @@ def inner_socket(node: SealedNode, kind: int = socket.SOCK_DGRAM) -> socket.sock
     return made
 
 
-def join(nodes: Nodes) -> tuple[Speaker, Speaker]:
+def join(nodes: Nodes) -> tuple[WireGuardClient, WireGuardClient]:
     one, two = nodes
     first, second = one.start_speaker(), two.start_speaker()
     second.set_peers([one.as_peer(first.public_key())])
@@ -48,7 +48,7 @@ def join(nodes: Nodes) -> tuple[Speaker, Speaker]:
     return first, second
 
 
-def ask_for(speaker: Speaker, seconds: float) -> None:
+def ask_for(speaker: WireGuardClient, seconds: float) -> None:
     until = time.monotonic() + seconds
     while time.monotonic() < until:
         speaker.public_key()
@@ -66,7 +66,7 @@ def test_speakers_carry_packets_and_outlive_who_started_them(nodes: Nodes) -> No
 
         key = first.public_key()
         first.close()
-        found = Speaker.find(nodes[0].directory)
+        found = WireGuardClient.find(nodes[0].directory)
         assert found is not None
         assert found.public_key() == key
         (state,) = found.peers()
@@ -115,14 +115,14 @@ def test_a_stopped_speaker_leaves_everything_free(nodes: Nodes) -> None:
     for _ in range(3):  # the device's name and the port are free each time
         speaker = one.start_speaker()
         speaker.stop()
-    assert Speaker.find(one.directory) is None
+    assert WireGuardClient.find(one.directory) is None
 
 
 def test_several_clients_are_served_and_the_oldest_makes_room(nodes: Nodes) -> None:
     one, _ = nodes
     speakers = [one.start_speaker()]
     for _ in range(CONNECTIONS_MAX):
-        found = Speaker.find(one.directory)
+        found = WireGuardClient.find(one.directory)
         assert found is not None
         speakers.append(found)
     assert len({speaker.public_key() for speaker in speakers[1:]}) == 1
@@ -135,7 +135,7 @@ def test_several_clients_are_served_and_the_oldest_makes_room(nodes: Nodes) -> N
 def test_a_speaker_that_cannot_start_says_so(nodes: Nodes) -> None:
     one, _ = nodes
     with (one.directory / "no-socket").open("wb") as file, pytest.raises(OSError, match="see "):
-        Speaker.start(one.directory, file.fileno(), file.fileno())
+        WireGuardClient.start(one.directory, file.fileno(), file.fileno())
 
 
 def test_a_speaker_ends_with_its_tunnel_device(nodes: Nodes) -> None:
@@ -150,7 +150,7 @@ def test_a_speaker_ends_with_its_tunnel_device(nodes: Nodes) -> None:
     with pytest.raises(ConnectionError):
         ask_for(speaker, seconds=5)
     speaker.close()
-    assert Speaker.find(one.directory) is None
+    assert WireGuardClient.find(one.directory) is None
     assert "has gone" in (one.directory / "speaker.log").read_text()
 
 
@@ -169,7 +169,7 @@ async def test_unconfined_speaker_of_previous_release_is_reported(
 ) -> None:
     node, _ = nodes
     monkeypatch.setattr("dataplane.kernel.encryption.open_wire", node.open_wire)
-    plan = NodePlan(underlay=Underlay(1, node.address), seal=Seal(PORT))
+    plan = NodePlan(underlay=Underlay(1, node.address), seal=WireGuardConfig(PORT))
     driver = KernelDriver(node.directory, node=node.outside)
     try:
         await driver.apply(plan)

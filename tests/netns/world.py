@@ -9,6 +9,7 @@ from dataplane.addressing import GATEWAY_POOL, endpoint_mac, gateway_subnet, sea
 from dataplane.plan import (
     OVERLAY_MTU,
     SEAL_BYTES,
+    EncryptedPeer,
     IngressBackend,
     Interface,
     Network,
@@ -18,10 +19,9 @@ from dataplane.plan import (
     PublishedPort,
     RemoteEndpoint,
     Sandbox,
-    Seal,
-    SealedNode,
     Underlay,
     VirtualService,
+    WireGuardConfig,
 )
 
 CLIENT = 100
@@ -130,12 +130,12 @@ class World:
     def _tunnel(self, node: int) -> IPv4Address:
         return underlay(node) if self.keys is None else sealed_address(node)
 
-    def _seal(self, node: int) -> Seal | None:
+    def _seal(self, node: int) -> WireGuardConfig | None:
         if self.keys is None:
             return None
         peers = (
-            SealedNode(number, underlay(number), key)
+            EncryptedPeer(number, underlay(number), key)
             for number, key in enumerate(self.keys, 1)
             if key and number != node
         )
-        return Seal(SEALED_PORT, tuple(peers))
+        return WireGuardConfig(SEALED_PORT, tuple(peers))

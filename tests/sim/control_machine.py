@@ -217,7 +217,7 @@ class Machine:
             case steps.Remove():
                 del self._runners[task.id]
                 self._retired.discard(task.id)
-            case steps.Rest() | steps.AwaitFiles() | steps.AwaitSandbox():
+            case steps.Wait() | steps.AwaitFiles() | steps.AwaitSandbox():
                 pass
             case _:
                 assert_never(step)

@@ -12,7 +12,7 @@ from itertools import repeat
 from cluster.api.swarm.volume_bindings import release_changes
 from cluster.control.volume_moves import LEASE_S, check_move, volume_group
 from cluster.control.volume_removal import VolumeRemoval, decide_removal
-from cluster.model.errors import Conflict, FailedPrecondition
+from cluster.model.errors import ConflictError, FailedPreconditionError
 from cluster.model.ids import NodeId, new_id
 from cluster.model.volume import VolumeMove, mounted_volumes
 from cluster.state.changes import AdvanceMove, BeginMove, MoveStep
@@ -29,7 +29,7 @@ def move(
     """Move a volume, yielding between ticks. The move is interrupted after `fault_phase`."""
     rng, move_id = world.rng, new_id(world.rng)
     fault = rng.choice(("canceled", "killed", "frozen"))
-    with suppress(Conflict):
+    with suppress(ConflictError):
         for phase in _phases(world, move_id, volume, source, target):
             if phase == fault_phase:
                 world.note(f"move interrupted when {phase}", fault)
@@ -58,10 +58,10 @@ def _phases(
 
     def check() -> None:
         if not {source, target} <= world.snapshot.nodes.keys():
-            raise Conflict("a node was removed")
+            raise ConflictError("a node was removed")
         check_move(world.snapshot, plan, world.now)
         if not destination.volumes.keys().isdisjoint(names) or set(names) - origin.volumes.keys():
-            raise Conflict("the target has the volume, or the source lacks it")
+            raise ConflictError("the target has the volume, or the source lacks it")
 
     check()
     world.commit([BeginMove(plan)])
@@ -70,11 +70,11 @@ def _phases(
     deadline = world.now + STOP_TIMEOUT_S
     while not world.snapshot.moves.get(move_id, plan).is_stopped:
         if world.now > deadline:
-            raise Conflict("its users did not stop")
+            raise ConflictError("its users did not stop")
         yield "waiting"
     yield "stopped"
     if any(mounted_volumes(it.task).intersection(names) for it in origin.processes.values()):
-        raise Conflict("the volume is still in use")
+        raise ConflictError("the volume is still in use")
     copies = {name: dict(origin.volumes.get(name, {})) for name in names}
     yield "copied"  # without the verification, which would hide a writer that the leader missed
     check()
@@ -82,7 +82,7 @@ def _phases(
     yield "marked"
     for name, rows in copies.items():
         if destination.volumes.setdefault(name, rows) is not rows:
-            raise Conflict("the volume already exists")
+            raise ConflictError("the volume already exists")
         yield "installed"
     world.commit([AdvanceMove(move_id, MoveStep.COMPLETE)])
     world.note("move completed", names)
@@ -95,7 +95,7 @@ def remove_stale_copy(world: World, volume: str, node: NodeId) -> None:
     machine = world.machines[node]
     if any(volume in mounted_volumes(it.task) for it in machine.processes.values()):
         return
-    with suppress(Conflict):
+    with suppress(ConflictError):
         _, changes = decide_removal(world.snapshot, node, VolumeRemoval(volume, is_done=True))
         machine.volumes.pop(volume, None)
         world.commit(changes)
@@ -106,7 +106,7 @@ def release_lost_volumes(world: World) -> None:
     """Run `volume release` for the volumes of removed nodes, which gives their rows up."""
     lost = {(it.volume, it.node) for it in all_bindings(world.snapshot)}
     for volume, node in sorted(it for it in lost if it[1] not in world.snapshot.nodes):
-        with suppress(FailedPrecondition):  # until the leader has orphaned a late assignment
+        with suppress(FailedPreconditionError):  # until the leader has orphaned a late assignment
             world.commit(release_changes(world.snapshot, volume, node))
             world.ledger.give_up(world.machines[node], volume)
             world.note("volume release", f"{volume} on {node}")

@@ -17,7 +17,7 @@ from random import Random
 from cluster.aio.reconcile import RESYNC_AFTER_S
 from cluster.allocation.issue import Issuer
 from cluster.control.incremental import IncrementalBatch
-from cluster.control.liveness import Evidence, LivenessMonitor, Sighting
+from cluster.control.liveness import LivenessInputs, LivenessMonitor, LivenessSample
 from cluster.control.volume_moves import Leases
 from cluster.dispatch.assignments import Sources, assignment_of, is_same, sources_of, view_of
 from cluster.model.assignment import Assignment
@@ -145,7 +145,7 @@ class World:
         self.counts = Counter[str]()
         self.log: list[str] = []
         self._sessions: dict[NodeId, _Session] = {}
-        self._sightings: dict[NodeId, Sighting] = {}
+        self._sightings: dict[NodeId, LivenessSample] = {}
         self._is_cold = False
         self._leader = _Leader(self.rng, self.now)
         self._issuer = Issuer()
@@ -185,7 +185,7 @@ class World:
             return
         if session.statuses and self.has_leader and self.rng.random() < 0.5:
             self.commit([ReportStatus(task, node, it) for task, it in session.statuses[1].items()])
-        self._sightings[node] = Sighting(node, self.now, False, is_restarting)
+        self._sightings[node] = LivenessSample(node, self.now, False, is_restarting)
 
     def elect(self, after_s: float, *, is_cold: bool) -> None:
         """Replace the leader. Its last proposal may or may not have reached a majority."""
@@ -233,7 +233,7 @@ class World:
                 return
             session = self._sessions[node] = _Session()
             machine.begin_session()
-        self._sightings[node] = Sighting(node, self.now, True)
+        self._sightings[node] = LivenessSample(node, self.now, True)
         self._describe(machine)
         if session.statuses is None and machine.outbox:
             session.statuses = (self._arrival(), dict(machine.outbox))
@@ -275,13 +275,13 @@ class World:
             leader.proposal = None
             _check_orders(self.snapshot)
 
-    def _evidence(self) -> Evidence:
+    def _evidence(self) -> LivenessInputs:
         heard = self._sightings
         dead = [
             it.node for it in heard.values() if it.last_heard_at + GOSSIP_DEAD_AFTER_S < self.now
         ]
         unseen = [it for it in self.snapshot.nodes if it not in heard] if self._is_cold else ()
-        return Evidence(self._leader.started_at, heard, dead, unseen)
+        return LivenessInputs(self._leader.started_at, heard, dead, unseen)
 
     def restore(self, snapshot: Snapshot) -> None:
         """Start all managers again with this state."""

@@ -12,7 +12,6 @@ from random import Random
 from gossip.messages import (
     LEFT_KEY,
     NODES,
-    Accusation,
     Ack,
     Address,
     Delta,
@@ -26,9 +25,10 @@ from gossip.messages import (
     Record,
     Stage,
     Stamp,
+    Suspect,
     Update,
 )
-from gossip.protocol import Machine
+from gossip.protocol import GossipProtocol
 from gossip.signatures import head_of
 from gossip.simulation.hosts import MemoryKeys
 from gossip.simulation.network import UNIX_S
@@ -38,7 +38,7 @@ NAME, SCOPE = "liar", "net"
 _ALL_BUCKETS = 2**64 - 1
 
 
-class _Mouth(Machine):
+class _Mouth(GossipProtocol):
     """A machine that says what it is told to, beside what it says by itself."""
 
     def say(self, to: str, messages: tuple[Message, ...]) -> None:
@@ -55,7 +55,7 @@ class _Mouth(Machine):
 class LiarNetwork(SimNetwork):
     """Honest nodes, and one that is not."""
 
-    def make_machine(self, name: str, *, clock_s: float = 0.0) -> Machine:
+    def make_machine(self, name: str, *, clock_s: float = 0.0) -> GossipProtocol:
         """See `SimNetwork`."""
         if name != NAME:
             return super().make_machine(name, clock_s=clock_s)
@@ -167,8 +167,8 @@ class Liar:
         """Return a lie about who is up, and where."""
         rng, net, life = self._rng, self._net, victim.machine.introduction[1]
         lies: list[list[Message]] = [
-            [Accusation(victim.name, life, name) for name in (NAME, *net.nodes, "nobody")],
-            [Accusation(node.name, node.machine.introduction[1], NAME) for node in net.up],
+            [Suspect(victim.name, life, name) for name in (NAME, *net.nodes, "nobody")],
+            [Suspect(node.name, node.machine.introduction[1], NAME) for node in net.up],
             [Ack(rng.getrandbits(64)), Nack(rng.getrandbits(64)), Ping(1, is_suspect=True)],
             [PingRequest(1, victim.name, rng.randbytes(60))] * 20,
             [Hello(life, *victim.address, "10.66.6.6", rng.getrandbits(64), rng.getrandbits(64))],

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from random import Random
 
-from gossip.keys import Sealer, node_tag, read_envelope_untrusted
+from gossip.keys import PacketCipher, node_tag, read_envelope_untrusted
 from gossip.messages import Message
 from gossip.packets import unpack_untrusted
 from gossip.simulation.hosts import MemoryKeys, Node
@@ -31,5 +31,5 @@ def opened(net: SimNetwork, packet: bytes) -> tuple[str, str, list[Message]]:
     envelope = read_envelope_untrusted(packet)
     sender, receiver = names[envelope.sender], names[envelope.receiver]
     cipher = MemoryKeys(receiver).pair(MemoryKeys(sender).public)
-    body = Sealer(receiver, "cluster", b"").open_untrusted(packet, cipher)
+    body = PacketCipher(receiver, "cluster", b"").open_untrusted(packet, cipher)
     return sender, receiver, unpack_untrusted(body)

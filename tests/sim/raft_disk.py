@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from random import Random
 
-from cluster.consensus.errors import StorageFailure
+from cluster.consensus.errors import StorageError
 
 SECTOR = 512
 
@@ -76,7 +76,7 @@ class SimDirectory:
         if self.fail_after is not None:
             self.fail_after -= 1
             if self.fail_after < 0:
-                raise StorageFailure("cannot write: no space left on device")
+                raise StorageError("cannot write: no space left on device")
         if name == "create" and self.cut_after_create is not None:
             self.cut_after, self.cut_after_create = self.cut_after_create, None
         if self.cut_after is not None:

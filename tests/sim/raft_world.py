@@ -17,8 +17,8 @@ from typing import TypeVar
 from cluster.consensus.bootstrap import Bootstrap, InitialState, Join, found, load
 from cluster.consensus.config import RaftConfig
 from cluster.consensus.core import RaftCore
-from cluster.consensus.errors import StorageFailure
-from cluster.consensus.interfaces import Fate, SubmitDone
+from cluster.consensus.errors import StorageError
+from cluster.consensus.interfaces import SubmitDone, SubmitResult
 from cluster.consensus.members import (
     OPEN_SESSION,
     CommandEntry,
@@ -64,7 +64,7 @@ CONFIG = RaftConfig(
 _T = TypeVar("_T")
 
 
-class Violation(Exception):
+class ViolationError(Exception):
     """Something that must never happen did."""
 
 
@@ -191,7 +191,7 @@ class SimNode:
             call()
         except PowerCut:
             self.world.crash(self.node_id)
-        except StorageFailure:
+        except StorageError:
             if self.world.disks[self.node_id].fail_after is None:
                 raise
             self.world.crash(self.node_id)
@@ -266,11 +266,13 @@ class Checker:
             entry = wal.entry(index)
             known, who, _ = self.applied.setdefault(index, (entry, node.node_id, core.term))
             if known != entry:
-                raise Violation(f"{node.node_id} applies {entry}, {who} applied {known}")
+                raise ViolationError(f"{node.node_id} applies {entry}, {who} applied {known}")
         node.checked_index = applied
         expected = effective_members(core.roster.applied, wal.entries_from(applied + 1))
         if core.roster.members != expected:
-            raise Violation(f"{node.node_id} has members {core.roster.members}, not {expected}")
+            raise ViolationError(
+                f"{node.node_id} has members {core.roster.members}, not {expected}"
+            )
 
     def check_message(self, node: SimNode, message: EngineMessage) -> None:
         """Check a message before it leaves."""
@@ -278,14 +280,16 @@ class Checker:
         if isinstance(message, AppendEntries | SnapshotChunk | SnapshotPending):
             return
         if wal.has_unsynced:
-            raise Violation(f"{node.node_id} sends {message} before a sync")
+            raise ViolationError(f"{node.node_id} sends {message} before a sync")
         if isinstance(message, AppendReply) and message.success and message.next_index > 1:
             leader = self.last_lives.get(self.leaders.get(message.term, ""))
             last = message.next_index - 1
             if leader is None or leader.core.term != message.term or last <= wal.first_index:
                 return
             if leader.wal.holds(last) and leader.wal.entry(last) != wal.entry(last):
-                raise Violation(f"{node.node_id} acknowledges {last}, but has another entry there")
+                raise ViolationError(
+                    f"{node.node_id} acknowledges {last}, but has another entry there"
+                )
 
     def check_held(self, node: SimNode, index: int) -> None:
         """Check that an entry would survive a power loss of every manager at this moment."""
@@ -297,7 +301,7 @@ class Checker:
             2 * len(holders & members) > len(members)
             for members in (set(node.core.roster.members), node.checked_members)
         ):
-            raise Violation(f"{node.node_id} commits {entry}, which only {holders} hold")
+            raise ViolationError(f"{node.node_id} commits {entry}, which only {holders} hold")
 
     def _check_quorum(self, node: SimNode) -> None:
         wal = node.wal
@@ -308,7 +312,7 @@ class Checker:
         term = node.core.term
         other = self.leaders.setdefault(term, node.node_id)
         if other != node.node_id:
-            raise Violation(f"{other} and {node.node_id} lead in term {term}")
+            raise ViolationError(f"{other} and {node.node_id} lead in term {term}")
         if (node.node_id, term) in self.complete:
             return
         self.complete.add((node.node_id, term))
@@ -316,7 +320,7 @@ class Checker:
             if index <= node.wal.first_index + 1 or committed_by >= term:
                 continue  # the leader of an older term, which learns late that it has won
             if not node.wal.holds(index) or node.wal.entry(index) != entry:
-                raise Violation(f"leader {node.node_id} lacks {entry}, applied by {who}")
+                raise ViolationError(f"leader {node.node_id} lacks {entry}, applied by {who}")
 
 
 @dataclass(slots=True)
@@ -366,21 +370,21 @@ class Client:
         if attempt == self.attempt:
             self.attempt_command()
 
-    def on_session(self, fate: Fate, index: int, outcome: Outcome) -> None:
+    def on_session(self, fate: SubmitResult, index: int, outcome: Outcome) -> None:
         """Have a session."""
         del outcome
-        if fate is Fate.APPLIED and not self.session:
+        if fate is SubmitResult.APPLIED and not self.session:
             self.session = index
             self.attempt_command()
 
     def on_outcome(
-        self, node: SimNode, sequence: int, fate: Fate, index: int, outcome: Outcome
+        self, node: SimNode, sequence: int, fate: SubmitResult, index: int, outcome: Outcome
     ) -> None:
         """Take the acknowledgement."""
-        if fate is not Fate.APPLIED or self.is_done or sequence != self.sequence:
+        if fate is not SubmitResult.APPLIED or self.is_done or sequence != self.sequence:
             return
         if outcome.verdict != 0:
-            raise Violation(f"{self.name}.{self.sequence}: {outcome}")
+            raise ViolationError(f"{self.name}.{self.sequence}: {outcome}")
         self.is_done = True
         self.world.checker.check_held(node, index)
         self.world.acknowledge(self, index)
@@ -624,10 +628,10 @@ class World:
         )
         leader.kick()
 
-    def _on_removed(self, node_id: str, fate: Fate) -> None:
+    def _on_removed(self, node_id: str, fate: SubmitResult) -> None:
         """Wipe the removed manager's machine; with a new disk it may join again."""
         self._count(f"remove {fate.value}")
-        if fate is Fate.APPLIED:
+        if fate is SubmitResult.APPLIED:
             self.removed.add(node_id)
             if node_id in self.nodes:
                 self.later(0.0, self._retire, node_id)
@@ -659,7 +663,7 @@ class World:
         def done(index: int | None) -> None:
             self.counts["reads" if index is not None else "reads refused"] += 1
             if index is not None and index < before:
-                raise Violation(f"{node.node_id} reads at {index}, {before} was acknowledged")
+                raise ViolationError(f"{node.node_id} reads at {index}, {before} was acknowledged")
 
         node.enter(lambda: node.core.ask_read(done))
         node.kick()
@@ -683,7 +687,9 @@ class World:
         """Heal everything, and check that all is as it should be, and soon."""
         self._heal()
         if not self._play(self.now + heal_s, self._is_settled):
-            raise Violation(f"not settled {heal_s} s after all faults ended: {self._describe()}")
+            raise ViolationError(
+                f"not settled {heal_s} s after all faults ended: {self._describe()}"
+            )
         self._check_end()
 
     def run(self, trouble_s: float) -> None:
@@ -747,13 +753,13 @@ class World:
     def _check_end(self) -> None:
         leader = self.leader()
         if leader is None:
-            raise Violation("no leader at the end")
+            raise ViolationError("no leader at the end")
         final = leader.ledger.commands
         if len(set(final)) != len(final):
-            raise Violation("a command was applied twice")
+            raise ViolationError("a command was applied twice")
         lost = self.acknowledged.keys() - set(final)
         if lost:
-            raise Violation(f"{len(lost)} acknowledged commands are lost, {min(lost)!r} first")
+            raise ViolationError(f"{len(lost)} acknowledged commands are lost, {min(lost)!r} first")
         for node_id in leader.core.roster.members:
             if self.nodes[node_id].ledger.commands != final:
-                raise Violation(f"{node_id} has another state than {leader.node_id}")
+                raise ViolationError(f"{node_id} has another state than {leader.node_id}")

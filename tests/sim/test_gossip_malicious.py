@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from gossip.messages import NODES, Accusation, State
+from gossip.messages import NODES, State, Suspect
 from gossip.views import Event, MemberChanged
 from tests.sim.gossip_liar import NAME, SCOPE, Liar, LiarNetwork
 from tests.sim.gossip_network import SEEDS, Node, size
@@ -130,7 +130,7 @@ def test_recordings_raise_nobody(seed: int) -> None:
 def test_one_accuser_is_not_enough_however_often_it_speaks(seed: int) -> None:
     world = World(seed)
     victim, *others = world.honest
-    accusation = Accusation(victim.name, victim.machine.introduction[1], NAME)
+    accusation = Suspect(victim.name, victim.machine.introduction[1], NAME)
     for _ in range(size(seed, 300, small=(5, 15), full_every=50)):
         for node in others:
             world.liar.say(node.name, accusation)

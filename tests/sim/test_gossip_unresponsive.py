@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from gossip.core import GossipConfig
-from gossip.messages import Accusation
+from gossip.messages import Suspect
 from gossip.simulation.network import SimNetwork
 from gossip.simulation.scenarios import cluster
 from tests.sim.gossip_liar import NAME
@@ -41,7 +41,7 @@ def test_false_accusations_make_no_member_unresponsive(seed: int) -> None:
     world = World(seed)
     for _ in range(40):
         for victim in world.honest:
-            accusation = Accusation(victim.name, victim.machine.introduction[1], NAME)
+            accusation = Suspect(victim.name, victim.machine.introduction[1], NAME)
             for node in world.honest:
                 world.liar.say(node.name, accusation)
         world.net.run(0.1)

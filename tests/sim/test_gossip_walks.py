@@ -13,7 +13,6 @@ from typing import assert_never
 import pytest
 
 from gossip.messages import (
-    Accusation,
     Ack,
     Address,
     Delta,
@@ -23,6 +22,7 @@ from gossip.messages import (
     Nack,
     Ping,
     PingRequest,
+    Suspect,
     Update,
 )
 from gossip.simulation.hosts import Node
@@ -93,7 +93,7 @@ class _Recorded(SimNetwork):
                 text = str(self._numbers[sequence])
             case PingRequest(packet=packet, target=target):
                 text = f"to {target}: {self._text(opened(self, packet)[2][0])}"
-            case Accusation(subject=subject, accuser=accuser):
+            case Suspect(subject=subject, accuser=accuser):
                 text = f"of {subject} by {accuser}"
             case Update(scope=scope, owner=owner, record=record):
                 text = f"{scope}: {owner} {record.key}={(record.value or b'').decode()}"

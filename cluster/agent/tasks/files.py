@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from cluster.agent.tasks.run_spec import NodeFacts
 from cluster.model.assignment import FileContent
 from cluster.model.container import FileReference
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import FileId
 from cluster.model.secret_config import template_data, template_text
 from cluster.model.service import TaskSpec
@@ -41,7 +41,7 @@ def task_files(task: Task, node: NodeFacts, contents: Contents) -> tuple[TaskFil
         left -= len(data)
         if left < 0:
             limit = f"{TASK_FILES_BYTES_MAX >> 20} MiB"
-            raise Invalid(f"the task's secrets and configs have more than {limit}")
+            raise InvalidArgumentError(f"the task's secrets and configs have more than {limit}")
         return data
 
     def finder(kind: str, references: tuple[FileReference, ...]) -> Callable[[str], str]:
@@ -88,4 +88,4 @@ def _find(kind: str, references: tuple[FileReference, ...], name: str) -> FileRe
     for reference in references:
         if name == reference.name:
             return reference
-    raise Invalid(f"a template reads {kind} {name!r}, which the service does not have")
+    raise InvalidArgumentError(f"a template reads {kind} {name!r}, which the service does not have")

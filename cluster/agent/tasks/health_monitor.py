@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from cluster.agent.tasks.health import Probe, judge, pause_s
 from cluster.model.health import CheckResult, Health, HealthReport
-from cluster.runtime.base import Exec, ExecSpec, RuntimeFailure
+from cluster.runtime.base import Exec, ExecSpec, TaskRuntimeError
 
 OUTPUT_BYTES_MAX = 4096
 """Kept of what one check writes, as Docker does."""
@@ -58,7 +58,7 @@ class HealthChecks:
             try:
                 async with asyncio.timeout_at(deadline):
                     check = await execute(ExecSpec(probe.command))
-            except (RuntimeFailure, TimeoutError) as error:
+            except (TaskRuntimeError, TimeoutError) as error:
                 reason = str(error) or _too_long(probe)
                 return CheckResult(began_at, self.now(), _DID_NOT_END, reason)
         try:

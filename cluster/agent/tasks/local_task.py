@@ -131,7 +131,7 @@ class Network(Protocol):
         ...
 
 
-class Memory(Protocol):
+class TaskStateStore(Protocol):
     """What the next daemon will know (`worker`)."""
 
     def holds(self, task: TaskId) -> bool:
@@ -145,12 +145,12 @@ class Memory(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Host:
+class TaskContext:
     """What all tasks of a node share."""
 
     runtime: Runtime
     network: Network
-    memory: Memory
+    memory: TaskStateStore
     contents: Callable[[], Contents]
     """Returns the secrets and configs that managers have sent since the daemon started."""
     declared_ports: Callable[[TaskId], AbstractSet[Port]]

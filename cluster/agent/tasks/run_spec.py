@@ -11,7 +11,7 @@ from cluster.model.container import HOST_GATEWAY, NodeNetwork
 from cluster.model.service import TaskSpec
 from cluster.model.task import SlotHistory, Task, hostname, task_name
 from cluster.model.templates import Value, expand, values_of
-from cluster.runtime.base import Execution
+from cluster.runtime.base import RunSpec
 
 CLUSTER_DNS = "127.0.0.11"
 """Where every sandbox has its DNS server; Docker's."""
@@ -42,7 +42,7 @@ def identity(task: Task) -> tuple[tuple[str, str], ...]:
     )
 
 
-def execution(task: Task, node: NodeFacts) -> Execution:
+def execution(task: Task, node: NodeFacts) -> RunSpec:
     """Return what the runtime needs to run `task` on `node`; placeholders are filled.
 
     Raises:
@@ -55,7 +55,7 @@ def execution(task: Task, node: NodeFacts) -> Execution:
     addresses = [attachment.address for attachment in task.attachments] or [_OWN_ADDRESS]
     hosts = ((node.gateway if a == HOST_GATEWAY else a, n) for a, n in spec.hosts)
     history = task.history or SlotHistory()
-    return Execution(
+    return RunSpec(
         task_id=task.id,
         name=task_name(task),
         image=spec.image,

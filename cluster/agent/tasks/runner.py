@@ -22,14 +22,14 @@ from cluster.agent.tasks import state_machine as machine
 from cluster.agent.tasks.files import has_contents, task_files
 from cluster.agent.tasks.health import Probe, probe_of, trouble
 from cluster.agent.tasks.local_restart import Cause, restart_delay_s, restarted
-from cluster.agent.tasks.local_task import Host, LocalTask
+from cluster.agent.tasks.local_task import LocalTask, TaskContext
 from cluster.agent.tasks.run_spec import execution
 from cluster.allocation.records import Phase
 from cluster.model.container import HealthCheck
-from cluster.model.errors import ClusterError, Invalid
+from cluster.model.errors import ClusterError, InvalidArgumentError
 from cluster.model.health import Health, HealthReport
 from cluster.model.task import NODE_SHUT_DOWN, TaskState, TaskStatus, is_ended
-from cluster.runtime.base import Exec, ExecSpec, Execution, Exit, RuntimeFailure
+from cluster.runtime.base import Exec, ExecSpec, Exit, RunSpec, TaskRuntimeError
 
 logger = logging.getLogger(__name__)
 
@@ -63,7 +63,7 @@ _LOST = 128 + SIGKILL
 class TaskRunner:
     """Runs one task."""
 
-    def __init__(self, host: Host, local: LocalTask) -> None:
+    def __init__(self, host: TaskContext, local: LocalTask) -> None:
         """Begin with what is known; `local` is shared with the worker."""
         self.local = local
         self._host = host
@@ -105,7 +105,7 @@ class TaskRunner:
     async def _renew_socket(self) -> None:
         try:
             await self._host.runtime.renew_socket(self._execution())
-        except RuntimeFailure as error:
+        except TaskRuntimeError as error:
             logger.warning("task=%s cannot use the API: %s", self.local.task.id, error)
 
     async def run(self) -> None:
@@ -129,7 +129,7 @@ class TaskRunner:
         while local.has_process:
             try:
                 end = await self._host.runtime.wait(local.task.id)
-            except RuntimeFailure as error:
+            except TaskRuntimeError as error:
                 self._lost(str(error))
             except Exception:
                 logger.exception("task=%s cannot be waited for, will retry", local.task.id)
@@ -197,7 +197,7 @@ class TaskRunner:
                 await self._stop()
             case machine.Remove():
                 await self._host.runtime.remove(self.local.task.id)
-            case machine.Rest():
+            case machine.Wait():
                 await self._wake.wait()
             case _:
                 assert_never(step)
@@ -258,7 +258,7 @@ class TaskRunner:
             return
         try:
             await self._host.runtime.prepare(self._execution(), self._tell_progress)
-        except (RuntimeFailure, ClusterError) as error:
+        except (TaskRuntimeError, ClusterError) as error:
             local.failure = str(error)
         else:
             local.is_prepared = True
@@ -287,7 +287,7 @@ class TaskRunner:
                 pid = await self._host.runtime.start(
                     replace(self._execution(), files=files), sandbox
                 )
-            except (RuntimeFailure, Invalid) as error:
+            except (TaskRuntimeError, InvalidArgumentError) as error:
                 local.failure = str(error)
                 return
             finally:
@@ -338,7 +338,7 @@ class TaskRunner:
             return
         try:
             await host.runtime.reset(self._execution())
-        except RuntimeFailure as error:
+        except TaskRuntimeError as error:
             logger.warning("task not restarted: task=%s error=%s", local.task.id, error)
             self._is_exit_final = True
         if machine.next_step(self._view()) != machine.Restart():
@@ -368,7 +368,7 @@ class TaskRunner:
         """Start a further command in the running task; see `Runtime.execute`."""
         return await self._host.runtime.execute(self._execution(), spec)
 
-    def _execution(self) -> Execution:
+    def _execution(self) -> RunSpec:
         return execution(self.local.task, self._host.node())
 
     def _begin_checks(self, probe: Probe | None) -> None:
@@ -475,7 +475,7 @@ class TaskRunner:
         spec = local.task.spec
         try:
             await runtime.stop(local.task.id, signal=spec.stop_signal, grace_s=spec.stop_grace_s)
-        except RuntimeFailure as error:
+        except TaskRuntimeError as error:
             logger.warning("task=%s killed, for it cannot be stopped: %s", local.task.id, error)
             await runtime.stop(local.task.id, signal="SIGKILL", grace_s=0.0)
         while local.has_process:

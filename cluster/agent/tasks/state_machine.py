@@ -118,13 +118,13 @@ class Remove:
 
 
 @dataclass(frozen=True, slots=True)
-class Rest:
+class Wait:
     """Nothing to do until something changes."""
 
 
 Step = (
     Report | Prepare | AwaitSandbox | AwaitRecord | AwaitFiles | Start | Drain | Stop | Remove
-    | Rest | AwaitManagers | Restart
+    | Wait | AwaitManagers | Restart
 )  # fmt: skip
 
 
@@ -138,7 +138,7 @@ def next_step(view: TaskView) -> Step:
         is_ready = view.is_restart_due and view.has_sandbox and view.has_names
         return Restart() if is_ready else AwaitManagers()
     if view.interruption:
-        return _towards_shutdown(view) if view.is_started else Rest()
+        return _towards_shutdown(view) if view.is_started else Wait()
     return _towards_running(view)
 
 
@@ -150,7 +150,7 @@ def _after_end(view: TaskView) -> Step:
     if _is_alive(view):
         # The managers gave it up while this node was away; its process has survived them.
         return Stop()
-    return Remove() if view.is_deleted else Rest()
+    return Remove() if view.is_deleted else Wait()
 
 
 def _towards_shutdown(view: TaskView) -> Step:
@@ -172,12 +172,12 @@ def _towards_running(view: TaskView) -> Step:  # noqa: PLR0911  (one return per 
             return _prepare(view)
         case TaskState.READY:
             if view.desired <= TaskState.READY:
-                return Rest()
+                return Wait()
             return Report(TaskState.STARTING, "starting")
         case TaskState.STARTING:
             return _start(view)
         case TaskState.RUNNING:
-            return Rest()
+            return Wait()
         case _:
             raise AssertionError(f"{view.state!r} is an ended state")
 
@@ -192,7 +192,7 @@ def _supervise(view: TaskView) -> Step:
         return _report_exit(view.exit, view.failure)
     if view.health is Health.UNHEALTHY:
         return Stop() if view.is_drained else Drain()
-    return Rest()
+    return Wait()
 
 
 def _prepare(view: TaskView) -> Step:
@@ -213,7 +213,7 @@ def _start(view: TaskView) -> Step:
     if not view.has_files:
         return AwaitFiles()
     if view.may_overlap:
-        return Rest()
+        return Wait()
     return Start() if view.is_remembered else AwaitRecord()
 
 

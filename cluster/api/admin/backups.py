@@ -7,7 +7,7 @@ from dataclasses import replace
 from aiohttp import web
 
 from cluster.api.backend.interfaces import Backend, LocalState, RestoreRequest
-from cluster.api.http.errors import ALREADY_IN_SWARM, NotAllowed, TooLarge
+from cluster.api.http.errors import ALREADY_IN_SWARM, BodyTooLargeError, NodeRoleError
 from cluster.api.http.request import (
     Route,
     answer,
@@ -24,7 +24,7 @@ KEY_HEADER = "Hivewire-Backup-Key"
 """Of a request to restore: the key, which must not be in a path that servers log."""
 
 
-class Backups:
+class BackupRoutes:
     """Makes backups, and takes them back."""
 
     def __init__(self, backend: Backend) -> None:
@@ -63,12 +63,12 @@ class Backups:
     async def restore(self, request: web.Request) -> web.Response:
         """Make this node the manager that a backup was made of."""
         if self._backend.membership().state is not LocalState.INACTIVE:
-            raise NotAllowed(ALREADY_IN_SWARM)
+            raise NodeRoleError(ALREADY_IN_SWARM)
         data = bytearray()
         async for chunk in request.content.iter_any():
             data += chunk
             if len(data) > BACKUP_BYTES_MAX:
-                raise TooLarge(f"a backup has at most {BACKUP_BYTES_MAX} bytes")
+                raise BodyTooLargeError(f"a backup has at most {BACKUP_BYTES_MAX} bytes")
         advertised = request.query.get("advertiseAddr", "")
         key = request.headers.get(KEY_HEADER, "")
         return answer(await self._backend.restore(RestoreRequest(bytes(data), key, advertised)))

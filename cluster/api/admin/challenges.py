@@ -11,14 +11,14 @@ from collections import deque
 from aiohttp import web
 
 from cluster.api.http.request import Route, answer
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 
 PATH = "/hivewire/challenges"
 NONCES_MAX = 16
 NONCE_LENGTH_MAX = 64
 
 
-class Challenges:
+class ChallengeRoutes:
     """Keeps the latest nonces in memory. Only administrators may add or read them."""
 
     def __init__(self) -> None:
@@ -32,7 +32,9 @@ class Challenges:
         """Store the query parameter `nonce`."""
         nonce = request.query.get("nonce", "")
         if not nonce.isalnum() or len(nonce) > NONCE_LENGTH_MAX:
-            raise Invalid(f"invalid nonce: expected 1 to {NONCE_LENGTH_MAX} letters and digits")
+            raise InvalidArgumentError(
+                f"invalid nonce: expected 1 to {NONCE_LENGTH_MAX} letters and digits"
+            )
         self._nonces.append(nonce)
         return answer({})
 

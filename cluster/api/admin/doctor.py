@@ -13,7 +13,7 @@ from cluster.api.http.request import Route, answer
 PATH = "/hivewire/doctor"
 
 
-class Doctor:
+class DoctorRoutes:
     """Examines this node."""
 
     def __init__(self, backend: Backend) -> None:

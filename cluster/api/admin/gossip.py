@@ -13,9 +13,9 @@ from aiohttp import web
 from cluster.api.backend.interfaces import Backend, LocalGossip, LocalState
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import timestamp
-from cluster.api.http.errors import NOT_PART_OF_SWARM, NotAllowed
+from cluster.api.http.errors import NOT_PART_OF_SWARM, NodeRoleError
 from cluster.api.http.request import Route, answer
-from cluster.model.errors import NotFound, Unavailable
+from cluster.model.errors import NotFoundError, UnavailableError
 
 if TYPE_CHECKING:  # see `cluster.api.backend.interfaces`
     from gossip.peer import LogView, MemberView, StoredView
@@ -24,7 +24,7 @@ PREFIX = "/hivewire/gossip"
 _ADVICE = 'use "swarm init" or "swarm join" to make it part of one'
 
 
-class Gossip:
+class GossipRoutes:
     """Shows the gossip layer of this node."""
 
     def __init__(self, backend: Backend) -> None:
@@ -55,15 +55,15 @@ class Gossip:
         for scope in {view.scope for view in local.peer.logs()}:
             if wanted in (scope, local.names.get(scope)):
                 return answer([_record(view, local) for view in local.peer.stored(scope)])
-        raise NotFound(f"this node holds no table {wanted!r}")
+        raise NotFoundError(f"this node holds no table {wanted!r}")
 
     def _local(self) -> LocalGossip:
         local = self._backend.gossip()
         if local is not None:
             return local
         if self._backend.membership().state is LocalState.INACTIVE:
-            raise NotAllowed(f"{NOT_PART_OF_SWARM}: {_ADVICE}")
-        raise Unavailable("no manager has told this node about its swarm yet; try again")
+            raise NodeRoleError(f"{NOT_PART_OF_SWARM}: {_ADVICE}")
+        raise UnavailableError("no manager has told this node about its swarm yet; try again")
 
 
 def _member(view: MemberView, local: LocalGossip) -> Json:

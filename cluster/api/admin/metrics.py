@@ -58,7 +58,7 @@ API: tuple[Metric[Requests], ...] = (
 )
 
 
-class Metrics:
+class MetricsRoutes:
     """Answers `/metrics`."""
 
     def __init__(self, backend: Backend, requests: Requests) -> None:

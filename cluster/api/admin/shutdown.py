@@ -12,14 +12,14 @@ from cluster.api.backend.interfaces import Backend
 from cluster.api.http.access import USER_HEADER
 from cluster.api.http.request import Route, query_integer
 from cluster.api.node_proxy import PROXIED_HEADER
-from cluster.model.errors import Forbidden, Invalid
+from cluster.model.errors import ForbiddenError, InvalidArgumentError
 
 PATH = "/hivewire/shutdown"
 MOVE_TIMEOUT_S = 30
 MOVE_TIMEOUT_S_MAX = 600
 
 
-class Shutdown:
+class ShutdownRoutes:
     """Handles the shutdown calls, on workers and managers."""
 
     def __init__(self, backend: Backend) -> None:
@@ -34,7 +34,7 @@ class Shutdown:
         _require_local(request)
         timeout_s = query_integer(request, "moveTimeout", MOVE_TIMEOUT_S)
         if not 0 <= timeout_s <= MOVE_TIMEOUT_S_MAX:
-            raise Invalid(
+            raise InvalidArgumentError(
                 f"invalid move timeout '{timeout_s}s': expected 0 to {MOVE_TIMEOUT_S_MAX} seconds"
             )
         await self._backend.prepare_shutdown(timeout_s)
@@ -49,4 +49,4 @@ class Shutdown:
 
 def _require_local(request: web.Request) -> None:
     if USER_HEADER in request.headers or PROXIED_HEADER in request.headers:
-        raise Forbidden("a shutdown is controlled only through the node's own socket")
+        raise ForbiddenError("a shutdown is controlled only through the node's own socket")

@@ -23,7 +23,12 @@ from cluster.api.http.request import (
 )
 from cluster.ca.errors import CertificateError
 from cluster.model.cluster import Cluster
-from cluster.model.errors import Conflict, FailedPrecondition, Invalid, NotFound
+from cluster.model.errors import (
+    ConflictError,
+    FailedPreconditionError,
+    InvalidArgumentError,
+    NotFoundError,
+)
 from cluster.model.user import USERS_MAX, User, UserRole
 from cluster.state.changes import PutCluster
 
@@ -32,7 +37,7 @@ VALIDITY_S_MAX = 10 * 365 * 24 * 3600.0
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.@-]{0,63}")
 
 
-class Users:
+class UserRoutes:
     """Adds, lists and removes users."""
 
     def __init__(self, backend: Backend) -> None:
@@ -61,16 +66,18 @@ class Users:
         cluster, now = require_cluster(snapshot), self._backend.now()
         require_same_release(snapshot)
         if any(user.name == name for user in cluster.users):
-            raise Conflict(f"user {name} exists: for a new certificate, `hivewire user rm` first")
+            raise ConflictError(
+                f"user {name} exists: for a new certificate, `hivewire user rm` first"
+            )
         if len(cluster.users) >= USERS_MAX:
-            raise FailedPrecondition(f"a cluster has at most {USERS_MAX} users")
+            raise FailedPreconditionError(f"a cluster has at most {USERS_MAX} users")
         root = cluster.user_ca or certificates.new_root_ca(now, "hivewire-user-ca")
         try:
             issued = certificates.issue_for_api(
                 root, body.text("CSR").encode(), name=name, now=now, validity_s=validity_s
             )
         except CertificateError as error:
-            raise Invalid(str(error)) from error
+            raise InvalidArgumentError(str(error)) from error
         user = User(name, role, certificates.certificate_digest_untrusted(issued), now + validity_s)
         await self._put(replace(cluster, users=(*cluster.users, user), user_ca=root))
         pems = {"Certificate": issued.decode(), "CACertificate": root.certificate.decode()}
@@ -82,7 +89,7 @@ class Users:
         name = request.match_info["name"]
         users = tuple(user for user in cluster.users if user.name != name)
         if users == cluster.users:
-            raise NotFound(f"user {name} not found")
+            raise NotFoundError(f"user {name} not found")
         await self._put(replace(cluster, users=users, user_ca=cluster.user_ca if users else None))
         return web.Response(status=204)
 
@@ -93,11 +100,11 @@ class Users:
 def _read_user(body: Fields) -> tuple[str, UserRole, float]:
     name, role, validity_s = body.text("Name"), body.text("Role"), body.seconds("Expiry", 0.0)
     if not _NAME.fullmatch(name):
-        raise Invalid(f"invalid user name {name!r}: up to 64 letters, digits and _.@-")
+        raise InvalidArgumentError(f"invalid user name {name!r}: up to 64 letters, digits and _.@-")
     if role not in set(UserRole):
-        raise Invalid(f"invalid role {role!r}: one of {', '.join(UserRole)}")
+        raise InvalidArgumentError(f"invalid role {role!r}: one of {', '.join(UserRole)}")
     if not 0 < validity_s <= VALIDITY_S_MAX:
-        raise Invalid("a user's certificate needs an expiry, of ten years at most")
+        raise InvalidArgumentError("a user's certificate needs an expiry, of ten years at most")
     return name, UserRole(role), validity_s
 
 

@@ -11,7 +11,7 @@ import msgspec
 
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.interfaces import Backend
-from cluster.model.errors import Conflict, Unavailable
+from cluster.model.errors import ConflictError, UnavailableError
 from cluster.model.node import Node, node_name
 from cluster.model.text import loggable
 
@@ -77,12 +77,12 @@ class VolumePeer:
                 sending = group.create_task(call.send(method, path, headers, body))
                 try:
                     status, _ = await call.read_head_untrusted()
-                except Unavailable as error:
+                except UnavailableError as error:
                     raise self._disconnected() from error
                 sending.cancel()
             if status != HTTPStatus.OK:
                 refusal = await self.decode_untrusted(self._body(call), _Refusal)
-                raise Conflict(f"node {self.name}: {loggable(refusal.message)}")
+                raise ConflictError(f"node {self.name}: {loggable(refusal.message)}")
             yield self._body(call)
 
     async def decode_untrusted(self, body: AsyncIterator[bytes], kind: type[_T]) -> _T:
@@ -91,18 +91,18 @@ class VolumePeer:
         async for piece in body:
             data += piece
             if len(data) > RESPONSE_BYTES_MAX:
-                raise Unavailable(f"node {self.name} sent an oversized response")
+                raise UnavailableError(f"node {self.name} sent an oversized response")
         try:
             return msgspec.json.decode(data, type=kind)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            raise Unavailable(f"node {self.name} sent an invalid response") from error
+            raise UnavailableError(f"node {self.name} sent an invalid response") from error
 
     async def _body(self, call: NodeCall) -> AsyncIterator[bytes]:
         try:
             async for piece in call.body_untrusted():
                 yield piece
-        except Unavailable as error:
+        except UnavailableError as error:
             raise self._disconnected() from error
 
-    def _disconnected(self) -> Unavailable:
-        return Unavailable(f"lost the connection to node {self.name} (see its log)")
+    def _disconnected(self) -> UnavailableError:
+        return UnavailableError(f"lost the connection to node {self.name} (see its log)")

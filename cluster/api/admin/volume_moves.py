@@ -28,7 +28,7 @@ from cluster.api.http.streaming import Write, stream_written
 from cluster.control.slots import is_live, is_wanted
 from cluster.control.volume_moves import LEASE_S, check_move, volume_group
 from cluster.model.container import is_container_image
-from cluster.model.errors import ClusterError, Conflict, Invalid, Unavailable
+from cluster.model.errors import ClusterError, ConflictError, InvalidArgumentError, UnavailableError
 from cluster.model.ids import new_id
 from cluster.model.node import Availability, Node, NodeState
 from cluster.model.task import Task, TaskState, slot_name
@@ -61,7 +61,7 @@ class Progress(msgspec.Struct, rename="pascal", omit_defaults=True):
     error: str = ""
 
 
-class VolumeMoves:
+class VolumeMoveRoutes:
     """Moves volumes."""
 
     def __init__(self, backend: Backend) -> None:
@@ -79,7 +79,7 @@ class VolumeMoves:
         check_name(name)
         source, target = (find_node(snapshot, request.query.get(it, "")) for it in ("from", "to"))
         if source.id == target.id:
-            raise Invalid(f"volume {name} is already on that node")
+            raise InvalidArgumentError(f"volume {name} is already on that node")
         return await stream_written(
             request,
             {"Content-Type": "application/x-ndjson"},
@@ -148,15 +148,17 @@ class _Mover:
             if self._holds_lease:
                 await self._advance(MoveStep.RENEW)
                 if self._move.id not in self._backend.snapshot().moves:
-                    raise Conflict("the move's lease has expired")
+                    raise ConflictError("the move's lease has expired")
 
     def _check_nodes(self) -> None:
         nodes = self._backend.snapshot().nodes
         for peer in (self._source, self._target):
             if peer.id not in nodes or nodes[peer.id].state is NodeState.DOWN:
-                raise Conflict(f"node {peer.name} is down")
+                raise ConflictError(f"node {peer.name} is down")
         if (availability := nodes[self._target.id].spec.availability) is not Availability.ACTIVE:
-            raise Conflict(f"node {self._target.name} has availability {availability}. Activate it")
+            raise ConflictError(
+                f"node {self._target.name} has availability {availability}. Activate it"
+            )
 
     async def _plan(self) -> dict[str, int]:
         """Check the move without stopping anything, and return each volume's size in bytes."""
@@ -167,7 +169,7 @@ class _Mover:
         sizes: dict[str, int] = {}
         for name in names:
             if name.startswith("/") or "{{" in name:
-                raise Conflict(f"its users also need {name}, which is specific to the node")
+                raise ConflictError(f"its users also need {name}, which is specific to the node")
             size_bytes = await self._source.get(f"{EXPORT_PATH}/{name}/size", int)
             sizes[name] = min(max(1, size_bytes), VOLUME_BYTES_MAX)
         if others := ", ".join(names[1:]):
@@ -180,7 +182,7 @@ class _Mover:
         check_move(snapshot, self._move, self._backend.now())
         if names := sorted(taken.intersection(self._move.volumes)):
             is_stale = all(target.id in snapshot.stale_copies.get(it, {}) for it in names)
-            raise Conflict(
+            raise ConflictError(
                 f"node {target.name} already has {'a stale copy of' if is_stale else 'a volume'} "
                 f"{', '.join(names)}. If you no longer need it, run "
                 f"`hivewire volume rm --node {target.name} {' '.join(names)}`"
@@ -210,7 +212,7 @@ class _Mover:
             await self._report(Progress(f"Stopping {_slots(users)}"))
         timeout_s = STOP_MARGIN_S + max((it.spec.stop_grace_s for it in users), default=0)
         if not await self._wait(lambda it: it.moves.get(move.id, move).is_stopped, timeout_s):
-            raise Conflict(f"its users did not stop within {timeout_s:g} s")
+            raise ConflictError(f"its users did not stop within {timeout_s:g} s")
 
     async def _copy(self, name: str, size_bytes: int) -> None:
         status, clock = f"Copying {name}", asyncio.get_running_loop().time
@@ -237,7 +239,7 @@ class _Mover:
             original = group.create_task(self._source.get(f"{EXPORT_PATH}/{name}/digest", str))
             copy = group.create_task(self._target.get(f"{self._staging}/{name}/digest", str))
         if original.result() != copy.result():
-            raise Conflict(
+            raise ConflictError(
                 f"the copy of {name} differs from the original. Check that no other process "
                 "writes to it, and that the target's file system supports its metadata"
             )
@@ -254,7 +256,7 @@ class _Mover:
         self._outcome = "No data was lost: `hivewire volume ls` shows which copy is current"
         try:
             await self._advance(MoveStep.COMPLETE)
-        except Conflict:  # an attempt that timed out may have been committed
+        except ConflictError:  # an attempt that timed out may have been committed
             stale = (await self._backend.fresh_snapshot()).stale_copies.get(self._name, {})
             if stale.get(self._source.id) != self._target.id:
                 raise
@@ -280,11 +282,11 @@ class _Mover:
         clock = asyncio.get_running_loop().time
         deadline = clock() + LEASE_S
         while clock() < deadline:
-            with suppress(Unavailable):
+            with suppress(UnavailableError):
                 await self._backend.propose([AdvanceMove(self._move.id, step)])
                 return
             await asyncio.sleep(RETRY_S)
-        raise Unavailable("the cluster has no leader")
+        raise UnavailableError("the cluster has no leader")
 
     async def _wait(self, condition: Callable[[Snapshot], bool], timeout_s: float) -> bool:
         with self._backend.watch() as changed, suppress(TimeoutError):

@@ -28,9 +28,9 @@ from cluster.api.http.streaming import (
     stream_written,
     while_connected,
 )
-from cluster.images.image import ImageFailure
+from cluster.images.image import ImageError
 from cluster.linux.confinement import helper_command
-from cluster.model.errors import Conflict, Invalid
+from cluster.model.errors import ConflictError, InvalidArgumentError
 from cluster.volumes.catalog import Volume
 
 EXPORT_PATH = "/hivewire/volume-exports"
@@ -49,7 +49,7 @@ class ImageRequest(msgspec.Struct):
     auth: str
 
 
-class VolumeTransfers:
+class VolumeTransferRoutes:
     """Exports this node's volumes, and imports those of other nodes."""
 
     def __init__(self, backend: Backend) -> None:
@@ -104,9 +104,9 @@ class VolumeTransfers:
             pull = self._backend.images.ensure(wanted.image, wanted.auth, is_restart=True)
             await while_connected(request, pull)
         except msgspec.ValidationError as error:
-            raise Invalid(f"invalid image request: {error}") from error
-        except ImageFailure as error:
-            raise Conflict(f"failed to pull the image: {error}") from error
+            raise InvalidArgumentError(f"invalid image request: {error}") from error
+        except ImageError as error:
+            raise ConflictError(f"failed to pull the image: {error}") from error
         return answer(None)
 
     async def open_staging(self, request: web.Request) -> web.StreamResponse:
@@ -138,7 +138,7 @@ class VolumeTransfers:
         try:
             volume = msgspec.convert(await read_body_untrusted(request), Volume)
         except msgspec.ValidationError as error:
-            raise Invalid(f"invalid volume: {error}") from error
+            raise InvalidArgumentError(f"invalid volume: {error}") from error
         # The source is untrusted: driver options would let it mount this node's directories.
         safe = Volume(
             request.match_info["name"],
@@ -152,7 +152,7 @@ class VolumeTransfers:
     async def _find(self, request: web.Request) -> Volume:
         volume = await self._backend.volumes.find(request.match_info["name"])
         if volume.options:
-            raise Conflict(f"volume {volume.name} has driver options, so its data is external")
+            raise ConflictError(f"volume {volume.name} has driver options, so its data is external")
         return volume
 
     async def _unused(self, request: web.Request) -> Path:
@@ -163,7 +163,7 @@ class VolumeTransfers:
             if users <= {task.id for task in ended_tasks(self._backend)}:
                 return store.mount_point(volume)
             await asyncio.sleep(RELEASE_RETRY_S)
-        raise Conflict(f"volume {volume.name} is still in use")
+        raise ConflictError(f"volume {volume.name} is still in use")
 
     async def _staged(self, request: web.Request) -> Path:
         match = request.match_info
@@ -176,7 +176,7 @@ class VolumeTransfers:
     @asynccontextmanager
     async def _helper(self, verb: str, directory: Path) -> AsyncGenerator[Process]:
         if self._helpers.locked():
-            raise Conflict(f"{HELPERS_MAX} volumes are already being moved")
+            raise ConflictError(f"{HELPERS_MAX} volumes are already being moved")
         command = helper_command("cluster.volumes.archive", verb, str(directory))
         async with self._helpers:
             process = await asyncio.create_subprocess_exec(
@@ -193,7 +193,9 @@ class VolumeTransfers:
 async def _finish(process: Process) -> bytes:
     output, errors = await process.communicate()
     if process.returncode:
-        raise Conflict(errors.decode(errors="replace").strip() or "the helper process was killed")
+        raise ConflictError(
+            errors.decode(errors="replace").strip() or "the helper process was killed"
+        )
     return output
 
 
@@ -202,6 +204,6 @@ def _reporting_disk_errors(handler: Handler) -> Handler:
         try:
             return await handler(request)
         except OSError as error:
-            raise Conflict(str(error)) from error
+            raise ConflictError(str(error)) from error
 
     return reporting

@@ -78,7 +78,7 @@ class Membership:
 
 
 @dataclass(frozen=True, slots=True)
-class EngineFacts:
+class EngineInfo:
     """The machine and this daemon: what `info` and `version` print. Constant while it runs."""
 
     engine_id: str
@@ -274,7 +274,7 @@ class Backend(Protocol):
         """Return when a membership that has just begun, or begins anew, is ready, or soon."""
         ...
 
-    def facts(self) -> EngineFacts:
+    def facts(self) -> EngineInfo:
         """Return what does not change while the daemon runs."""
         ...
 

@@ -18,7 +18,7 @@ from cluster.api.http.lookup import find_node, find_service
 from cluster.api.http.request import fresh_snapshot
 from cluster.api.swarm.https_commit import commit_service
 from cluster.api.swarm.services import update_change
-from cluster.model.errors import Conflict, Forbidden, Invalid
+from cluster.model.errors import ConflictError, ForbiddenError, InvalidArgumentError
 from cluster.model.node import Availability
 from cluster.model.service import Service, ServiceMode
 from cluster.state.changes import Change, PutNode, PutService
@@ -43,11 +43,11 @@ async def perform_untrusted(backend: Backend, body: Json) -> None:
         ClusterError: as for the same change through Docker's API.
     """
     if not backend.facts().allows_ui_actions:
-        raise Forbidden("the page is read-only: `hivewire daemon --ui-actions` allows actions")
+        raise ForbiddenError("the page is read-only: `hivewire daemon --ui-actions` allows actions")
     try:
         action = msgspec.convert(body, Action)
     except msgspec.ValidationError as error:
-        raise Invalid(f"invalid action: {error}") from None
+        raise InvalidArgumentError(f"invalid action: {error}") from None
     snapshot = await fresh_snapshot(backend)
     change = _change(action, snapshot, backend.now())
     if isinstance(change, PutService):
@@ -68,7 +68,7 @@ def _change(action: Action, snapshot: Snapshot, now: float) -> Change:
         return PutNode(changed, expect=node.meta.version)
     service = find_service(snapshot, action.id)
     if service.meta.version != action.version:
-        raise Conflict(f"service {service.spec.name} has changed meanwhile; look at it again")
+        raise ConflictError(f"service {service.spec.name} has changed meanwhile; look at it again")
     body = None if action.action == "rollback" else _edited(service, action)
     return update_change(service, body, snapshot, now)
 
@@ -79,5 +79,5 @@ def _edited(service: Service, action: Action) -> Json:
         task = as_object(body.get("TaskTemplate")) or {}
         return body | {"TaskTemplate": {**task, "ForceUpdate": service.spec.task.force_update + 1}}
     if service.spec.mode is not ServiceMode.REPLICATED or action.replicas is None:
-        raise Invalid("scale needs a replicated service and a number of replicas")
+        raise InvalidArgumentError("scale needs a replicated service and a number of replicas")
     return body | {"Mode": {"Replicated": {"Replicas": action.replicas}}}

@@ -17,7 +17,7 @@ from cluster.api.dashboard.reports import Report, decode_untrusted
 from cluster.api.dashboard.sampling import PERIOD_S_MAX
 from cluster.api.http.node_client import calling
 from cluster.api.http.streaming import lines
-from cluster.model.errors import ClusterError, Unavailable
+from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.ids import NodeId
 from cluster.model.node import NodeState
 
@@ -97,7 +97,7 @@ class Collector(Generic[Report]):
             await call.send("GET", self._path)
             status, _ = await call.read_head_untrusted()
             if status != HTTPStatus.OK:
-                raise Unavailable(f"status {status}")
+                raise UnavailableError(f"status {status}")
             async for line in lines(call.body_untrusted()):
                 await take(decode_untrusted(line, self._kind))
                 await asyncio.sleep(max(PAUSE_S, len(line) / BYTES_PER_S_MAX))

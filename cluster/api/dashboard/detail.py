@@ -11,7 +11,7 @@ from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.interfaces import Backend
 from cluster.api.dashboard.collector import Collector
 from cluster.api.dashboard.merge import service_tables
-from cluster.api.dashboard.overview import POLL_S, REPORT_PATH, Knowledge
+from cluster.api.dashboard.overview import POLL_S, REPORT_PATH, ClusterView
 from cluster.api.dashboard.reports import Line, ServiceReport
 from cluster.api.dashboard.rows import Tables
 from cluster.api.dashboard.sampling import report_service
@@ -30,7 +30,7 @@ async def watch_service(
     send: Callable[[Tables], Awaitable[None]],
 ) -> None:
     """Send the tables of `service_tables` and `logs` again and again, until cancelled."""
-    known = Knowledge(backend)
+    known = ClusterView(backend)
     logs: dict[str, Line] = {}
 
     def keep_lines(node: NodeId, report: ServiceReport) -> None:

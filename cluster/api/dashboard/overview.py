@@ -22,7 +22,7 @@ from cluster.api.dashboard.rows import EventRow, NetworkRow, NodeRow, Source, Ta
 from cluster.api.dashboard.sampling import PERIOD_S, report_node
 from cluster.api.dashboard.state import ServiceRows, network_row, node_row
 from cluster.api.dashboard.worker_snapshot import worker_snapshot
-from cluster.api.engine.events import Events
+from cluster.api.engine.events import EventRoutes
 from cluster.state.snapshot import Snapshot
 
 REPORT_PATH = "/hivewire/report"
@@ -42,7 +42,7 @@ _WORKER = (
 )
 
 
-class Knowledge:
+class ClusterView:
     """What this node knows of the cluster, manager or not; `refresh` it."""
 
     def __init__(self, backend: Backend) -> None:
@@ -78,7 +78,7 @@ class Knowledge:
 class Overview:
     """Shares one computation among the viewers."""
 
-    def __init__(self, backend: Backend, events: Events, places: asyncio.Semaphore) -> None:
+    def __init__(self, backend: Backend, events: EventRoutes, places: asyncio.Semaphore) -> None:
         """places: see `Collector`."""
         self._places = places
         self._backend = backend
@@ -124,13 +124,13 @@ class Overview:
 class _Model:
     """What is kept from round to round."""
 
-    def __init__(self, backend: Backend, events: Events, places: asyncio.Semaphore) -> None:
+    def __init__(self, backend: Backend, events: EventRoutes, places: asyncio.Semaphore) -> None:
         self._backend = backend
         self._events = events
         self.collector = Collector(
             backend, places, NodeReport, path=REPORT_PATH, report_own=partial(report_node, backend)
         )
-        self._known = Knowledge(backend)
+        self._known = ClusterView(backend)
         self._rows = ServiceRows()
         self._networks: dict[str, NetworkRow] = {}
         self._timeline: dict[str, EventRow] = {}

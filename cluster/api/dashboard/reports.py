@@ -11,7 +11,7 @@ from typing import Annotated, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 
 TEXT_LENGTH_MAX = 1000
 """Characters of a log line or a health check's output."""
@@ -109,4 +109,4 @@ def decode_untrusted(line: bytes, kind: type[Report]) -> Report:
     try:
         return msgspec.json.decode(line, type=kind)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise Invalid(f"malformed report: {error}") from error
+        raise InvalidArgumentError(f"malformed report: {error}") from error

@@ -23,11 +23,11 @@ from cluster.api.dashboard.detail import watch_service
 from cluster.api.dashboard.overview import REPORT_PATH, Overview
 from cluster.api.dashboard.rows import Tables, Viewer, changes
 from cluster.api.dashboard.sampling import report_node, report_service
-from cluster.api.engine.events import Events
+from cluster.api.engine.events import EventRoutes
 from cluster.api.http.access import is_read_only
 from cluster.api.http.request import Route, answer, read_body_untrusted
 from cluster.api.http.streaming import Write, stream_written
-from cluster.model.errors import NotFound, Unavailable
+from cluster.model.errors import NotFoundError, UnavailableError
 from cluster.model.ids import ServiceId
 
 PREFIX = "/hivewire/ui"
@@ -55,10 +55,10 @@ _HEADERS = {
 }
 
 
-class Ui:
+class DashboardRoutes:
     """Serves the page and the read model."""
 
-    def __init__(self, backend: Backend, events: Events) -> None:
+    def __init__(self, backend: Backend, events: EventRoutes) -> None:
         self._backend = backend
         self._places = asyncio.Semaphore(CONNECTIONS_MAX)
         self._overview = Overview(backend, events, self._places)
@@ -90,7 +90,7 @@ class Ui:
         """Stream the tables of the service with this full id."""
         service = ServiceId(request.match_info["id"])
         if not (service.isascii() and service.isalnum()):  # it becomes a path on other nodes
-            raise NotFound(f"service {service} not found")
+            raise NotFoundError(f"service {service} not found")
         watch = partial(watch_service, self._backend, self._places, service)
         return await self._stream(request, "service", lambda write: watch(self._sender(write)))
 
@@ -122,7 +122,9 @@ class Ui:
     ) -> web.StreamResponse:
         limit = STREAMS_MAX[kind] - (ADMIN_STREAMS if is_read_only(request) else 0)
         if self._streams[kind] >= limit:
-            raise Unavailable(f"{self._streams[kind]} such views are open on this node; close one")
+            raise UnavailableError(
+                f"{self._streams[kind]} such views are open on this node; close one"
+            )
         self._streams[kind] += 1
         try:
             return await stream_written(request, _HEADERS | {"Content-Type": content_type}, run)

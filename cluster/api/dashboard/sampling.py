@@ -29,9 +29,9 @@ from cluster.api.dashboard.reports import (
     Traffic,
 )
 from cluster.api.swarm.log_follow import has_output
-from cluster.model.errors import Unavailable
+from cluster.model.errors import UnavailableError
 from cluster.model.ids import TaskId
-from cluster.runtime.base import RuntimeFailure
+from cluster.runtime.base import TaskRuntimeError
 from dataplane.driver import NamespaceCounters, port_target, vip_target
 
 PERIOD_S = 3.0
@@ -169,7 +169,7 @@ class _Output:
         return lines
 
     async def _read(self, local: LocalTasks, task: TaskId) -> None:
-        with contextlib.suppress(RuntimeFailure):  # it was removed meanwhile, or never started
+        with contextlib.suppress(TaskRuntimeError):  # it was removed meanwhile, or never started
             lines = local.runtime.logs(task, follow=True, tail=TAIL_LINES, since_ns=0)
             async with contextlib.aclosing(lines):
                 async for line in lines:
@@ -191,7 +191,7 @@ def _pause_s(period_s: float, took_s: float) -> float:
 def _local(backend: Backend) -> tuple[AgentView, LocalTasks]:
     agent, local = backend.agent_view(), backend.local_tasks()
     if agent is None or local is None:
-        raise Unavailable("this node is in no cluster, or has just started")
+        raise UnavailableError("this node is in no cluster, or has just started")
     return agent, local
 
 

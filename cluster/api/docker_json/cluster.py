@@ -24,7 +24,7 @@ from cluster.model.cluster import (
     ClusterSpec,
     JoinTokens,
 )
-from cluster.model.errors import Invalid, Unimplemented
+from cluster.model.errors import InvalidArgumentError, UnimplementedError
 from cluster.model.labels import REPLACEMENT_DELAY_S_MAX
 from cluster.model.node import Availability
 from dataplane.addressing import GATEWAY_POOL_PREFIX_LENGTH
@@ -63,10 +63,12 @@ def read_init(body: Json) -> InitRequest:
     data_path_port = _data_path_port(request, "DataPathPort") or DATA_PATH_PORT
     encrypted_path_port = _data_path_port(request, "EncryptedPathPort") or ENCRYPTED_PATH_PORT
     if data_path_port == encrypted_path_port:
-        raise Invalid(f"clear and encrypted networks cannot share port {data_path_port}")
+        raise InvalidArgumentError(
+            f"clear and encrypted networks cannot share port {data_path_port}"
+        )
     spec = read_cluster_spec(request.fields("Spec").raw(), ClusterSpec())
     if read_ca_wish(request.fields("Spec").raw()) is not None:
-        raise Unimplemented(
+        raise UnimplementedError(
             "a new cluster makes its root certificate itself: then replace it by `docker swarm ca "
             "--rotate`"
         )
@@ -95,10 +97,12 @@ def read_join(body: Json) -> JoinRequest:
     request = Fields(canonical(body))
     remotes = tuple(a for a in request.texts("RemoteAddrs") if a)
     if not remotes:
-        raise Invalid("at least 1 RemoteAddr is required to join")
+        raise InvalidArgumentError("at least 1 RemoteAddr is required to join")
     token = request.text("JoinToken")
     if not token:
-        raise Invalid(f"{_INVALID}A valid join token is necessary to join this cluster")
+        raise InvalidArgumentError(
+            f"{_INVALID}A valid join token is necessary to join this cluster"
+        )
     return JoinRequest(
         remote_addresses=remotes,
         token=token,
@@ -118,19 +122,19 @@ def read_cluster_spec(body: Json, old: ClusterSpec) -> ClusterSpec:
     value = canonical(body)
     spec = Fields(value)
     if spec.text("Name") not in ("", "default"):
-        raise Invalid(f'{_INVALID}swarm must be named "default"')
+        raise InvalidArgumentError(f'{_INVALID}swarm must be named "default"')
     encryption = spec.fields("EncryptionConfig")
     ca = spec.fields("CAConfig")
     if ca.raw().get("ExternalCAs"):
-        raise Unimplemented(
+        raise UnimplementedError(
             "CAConfig.ExternalCAs is not offered: bring a root certificate and its key"
         )
     heartbeat_s = spec.fields("Dispatcher").seconds("HeartbeatPeriod", 0.0)
     if 0 < heartbeat_s < HEARTBEAT_PERIOD_S_MIN:
-        raise Invalid(f"{_INVALID}heartbeat time period must be at least 1s")
+        raise InvalidArgumentError(f"{_INVALID}heartbeat time period must be at least 1s")
     validity_s = ca.seconds("NodeCertExpiry", 0.0)
     if 0 < validity_s < CERTIFICATE_VALIDITY_S_MIN:
-        raise Invalid(f"{_INVALID}minimum certificate expiry time is 1h0m0s")
+        raise InvalidArgumentError(f"{_INVALID}minimum certificate expiry time is 1h0m0s")
     history = spec.fields("Orchestration").integer(
         "TaskHistoryRetentionLimit", old.task_history_limit, minimum=-1
     )
@@ -140,7 +144,9 @@ def read_cluster_spec(body: Json, old: ClusterSpec) -> ClusterSpec:
     validate_tls_constraints(constraints)
     delay_s = spec.fields("Orchestration").seconds("ReplacementDelay", old.replacement_delay_s)
     if delay_s > REPLACEMENT_DELAY_S_MAX:
-        raise Invalid(f"invalid replacement delay '{delay_s:g}s': expected at most 24h")
+        raise InvalidArgumentError(
+            f"invalid replacement delay '{delay_s:g}s': expected at most 24h"
+        )
     return replace(
         old,
         tls_constraints=constraints,
@@ -157,7 +163,7 @@ def read_cluster_spec(body: Json, old: ClusterSpec) -> ClusterSpec:
 
 
 @dataclass(frozen=True, slots=True)
-class CaWish:
+class CaRotationRequest:
     """The cluster's root certificate is to be replaced."""
 
     certificate: bytes
@@ -165,7 +171,7 @@ class CaWish:
     key: bytes = field(repr=False)
 
 
-def read_ca_wish(body: Json) -> CaWish | None:
+def read_ca_wish(body: Json) -> CaRotationRequest | None:
     """Return what an update request wants of the root certificate; None: nothing.
 
     Raises:
@@ -174,22 +180,26 @@ def read_ca_wish(body: Json) -> CaWish | None:
     ca = Fields(canonical(body)).fields("CAConfig")
     certificate, key = ca.text("SigningCACert"), ca.text("SigningCAKey")
     if bool(certificate) != bool(key):
-        raise Invalid(f"{_INVALID}a root certificate and its key are needed, both or none")
+        raise InvalidArgumentError(
+            f"{_INVALID}a root certificate and its key are needed, both or none"
+        )
     if not certificate and not ca.integer("ForceRotate", 0):
         return None
-    return CaWish(certificate.encode(), key.encode())
+    return CaRotationRequest(certificate.encode(), key.encode())
 
 
 def _acme(settings: Fields) -> Acme:
     """Return who issues certificates for names on the web."""
     directory, mail = settings.text("Directory"), settings.text("Mail")
     if directory and not _HTTPS_URL.fullmatch(directory):
-        raise Invalid(f"ACME.Directory is a URL that begins with https://, not {directory!r}")
+        raise InvalidArgumentError(
+            f"ACME.Directory is a URL that begins with https://, not {directory!r}"
+        )
     if mail and not _MAIL.fullmatch(mail):
-        raise Invalid(f"ACME.Mail is an address for mail, not {mail!r}")
+        raise InvalidArgumentError(f"ACME.Mail is an address for mail, not {mail!r}")
     certificate = settings.text("CACertificate")
     if certificate and "BEGIN CERTIFICATE" not in certificate:
-        raise Invalid("ACME.CACertificate has no certificate (PEM)")
+        raise InvalidArgumentError("ACME.CACertificate has no certificate (PEM)")
     return Acme(directory, mail, settings.flag("TermsAgreed"), certificate)
 
 
@@ -199,14 +209,14 @@ def read_availability(request: Fields) -> Availability:
     try:
         return Availability(text.lower() or "active")
     except ValueError:
-        raise Invalid(f"invalid Availability: {text!r}") from None
+        raise InvalidArgumentError(f"invalid Availability: {text!r}") from None
 
 
 def _data_path_port(request: Fields, name: str) -> int:
     """Return a port as asked for; 0: none is."""
     port = request.integer(name)
     if port and not DATA_PATH_PORT_MIN <= port <= DATA_PATH_PORT_MAX:
-        raise Invalid(
+        raise InvalidArgumentError(
             f"Datapath port number is not valid (must be {DATA_PATH_PORT_MIN}.."
             f"{DATA_PATH_PORT_MAX}), not {port}"
         )
@@ -215,18 +225,20 @@ def _data_path_port(request: Fields, name: str) -> int:
 
 def _address_pool(texts: tuple[str, ...], size: int) -> tuple[str, ...]:
     if size > SUBNET_SIZE_MAX:
-        raise Invalid(f"invalid subnet size {size}: at most {SUBNET_SIZE_MAX}")
+        raise InvalidArgumentError(f"invalid subnet size {size}: at most {SUBNET_SIZE_MAX}")
     pools: list[IPv4Network] = []
     for text in texts:
         try:
             pool = IPv4Network(text)
         except ValueError as error:
-            raise Invalid(f"invalid address pool {text!r}: {error}") from None
+            raise InvalidArgumentError(f"invalid address pool {text!r}: {error}") from None
         if pool.prefixlen > size:
-            raise Invalid(f"invalid address pool {text}: smaller than one /{size} subnet")
+            raise InvalidArgumentError(
+                f"invalid address pool {text}: smaller than one /{size} subnet"
+            )
         for other in pools:
             if pool.overlaps(other):
-                raise Invalid(f"address pool {text} overlaps {other}")
+                raise InvalidArgumentError(f"address pool {text} overlaps {other}")
         pools.append(pool)
     return tuple(str(pool) for pool in pools) or DEFAULT_ADDRESS_POOL
 
@@ -237,10 +249,10 @@ def _gateway_pool(text: str) -> str:
     try:
         pool = IPv4Network(text)
     except ValueError as error:
-        raise Invalid(f"invalid gateway address pool {text!r}: {error}") from None
+        raise InvalidArgumentError(f"invalid gateway address pool {text!r}: {error}") from None
     if pool.prefixlen != GATEWAY_POOL_PREFIX_LENGTH:
         size = f"/{GATEWAY_POOL_PREFIX_LENGTH}"
-        raise Invalid(f"invalid gateway address pool {text}: a {size} is needed")
+        raise InvalidArgumentError(f"invalid gateway address pool {text}: a {size} is needed")
     return str(pool)
 
 

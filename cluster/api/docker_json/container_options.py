@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cluster.api.docker_json.fields import INT64_MAX, Fields, Json
 from cluster.model.container import ContainerOptions, Ulimit
-from cluster.model.errors import Invalid, Unimplemented
+from cluster.model.errors import InvalidArgumentError, UnimplementedError
 from cluster.runtime.capabilities import ALL, NAMES
 
 _LIMITS = frozenset(
@@ -28,7 +28,7 @@ def read_options(container: Fields, *, is_container: bool) -> ContainerOptions:
     """
     for key in _PROCESS_LACKS:
         if container.has(key) and container.raw()[key] and not is_container:
-            raise Unimplemented(f"{container.path(key)} is offered to container images only")
+            raise UnimplementedError(f"{container.path(key)} is offered to container images only")
     return ContainerOptions(
         groups=container.texts("Groups"),
         ulimits=tuple(map(_ulimit, container.items("Ulimits"))),
@@ -74,7 +74,7 @@ def _capabilities(container: Fields, key: str) -> tuple[str, ...]:
         name = text.upper()
         name = name if name == ALL or name.startswith("CAP_") else f"CAP_{name}"
         if name not in (ALL, *NAMES):
-            raise Invalid(f'invalid {key}: unknown capability: "{text}"')
+            raise InvalidArgumentError(f'invalid {key}: unknown capability: "{text}"')
         names.append(name)
     return tuple(names)
 
@@ -82,10 +82,10 @@ def _capabilities(container: Fields, key: str) -> tuple[str, ...]:
 def _ulimit(limit: Fields) -> Ulimit:
     name = limit.text("Name")
     if name not in _LIMITS:
-        raise Invalid(f"invalid ulimit type: {name}")
+        raise InvalidArgumentError(f"invalid ulimit type: {name}")
     soft, hard = (limit.integer(key, minimum=-1, maximum=INT64_MAX) for key in ("Soft", "Hard"))
     if hard != -1 and not -1 < soft <= hard:
-        raise Invalid(
+        raise InvalidArgumentError(
             f"ulimit soft limit must be less than or equal to hard limit: {soft} > {hard}"
         )
     return Ulimit(name, soft, hard)
@@ -95,19 +95,21 @@ def _sysctls(container: Fields) -> tuple[tuple[str, str], ...]:
     wanted = container.text_map("Sysctls")
     for name in wanted:
         if name not in _SYSCTLS and not name.startswith(_SYSCTL_ROOMS):
-            raise Invalid(f"sysctl {name!r} is not in a separate kernel namespace")
+            raise InvalidArgumentError(f"sysctl {name!r} is not in a separate kernel namespace")
     return tuple(wanted.items())
 
 
 def _privileges(privileges: Fields) -> bool:
     """Return whether the container may gain none."""
     if privileges.has("CredentialSpec"):
-        raise Unimplemented(f"{privileges.path('CredentialSpec')} is for Windows")
+        raise UnimplementedError(f"{privileges.path('CredentialSpec')} is for Windows")
     for key in ("Seccomp", "AppArmor"):
         mode = privileges.fields(key).text("Mode")
         if mode not in ("", "default"):
-            raise Unimplemented(f"{privileges.fields(key).path('Mode')}: {mode} is not offered")
+            raise UnimplementedError(
+                f"{privileges.fields(key).path('Mode')}: {mode} is not offered"
+            )
     labels = privileges.fields("SELinuxContext")
     if any(labels.text(key) for key in ("User", "Role", "Type", "Level")):
-        raise Unimplemented(f"{privileges.path('SELinuxContext')}: labels are not offered")
+        raise UnimplementedError(f"{privileges.path('SELinuxContext')}: labels are not offered")
     return privileges.flag("NoNewPrivileges")

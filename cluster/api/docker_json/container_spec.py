@@ -19,7 +19,7 @@ from cluster.api.docker_json.mounts import read_mounts
 from cluster.api.docker_json.node_network import read_dns_options, read_hosts
 from cluster.images.reference import parse_reference
 from cluster.model.container import HOST_IMAGE, is_container_image
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.labels import check_container_labels
 from cluster.model.secret_config import FileKind
 from cluster.model.service import TaskSpec
@@ -69,21 +69,21 @@ def read_image(reference: str) -> str:
         Invalid: there is none, or it cannot be run.
     """
     if not reference:
-        raise Invalid(f"{_INVALID}ContainerSpec: image reference must be provided")
+        raise InvalidArgumentError(f"{_INVALID}ContainerSpec: image reference must be provided")
     if not reference.startswith("/") and re.split("[:@]", reference)[0] == HOST_IMAGE:
         return HOST_IMAGE
     if is_container_image(reference):
         try:
             parse_reference(reference)
-        except Invalid as error:
-            raise Invalid(f"{_INVALID}ContainerSpec: {reference!r}: {error}") from None
+        except InvalidArgumentError as error:
+            raise InvalidArgumentError(f"{_INVALID}ContainerSpec: {reference!r}: {error}") from None
     return reference
 
 
 def _arguments(container: Fields, image: str) -> tuple[str, ...]:
     arguments = container.texts("Args")
     if not is_container_image(image) and not any((*container.texts("Command"), *arguments)[:1]):
-        raise Invalid(
+        raise InvalidArgumentError(
             f"a command is required: image {image!r} runs programs of a node, and does not say "
             "which"
         )
@@ -100,7 +100,7 @@ def _environment(container: Fields) -> tuple[tuple[str, str], ...]:
     for line in container.texts("Env"):
         name, _, value = line.partition("=")
         if not name:
-            raise Invalid(f"{container.path('Env')}: {line!r} has no variable name")
+            raise InvalidArgumentError(f"{container.path('Env')}: {line!r} has no variable name")
         check(container.path("Env"), value)
         variables[name] = value
     return tuple(variables.items())
@@ -109,14 +109,14 @@ def _environment(container: Fields) -> tuple[tuple[str, str], ...]:
 def _working_directory(container: Fields) -> str:
     directory = container.text("Dir")
     if directory and not directory.startswith("/"):
-        raise Invalid(f"the working directory {directory!r} must be an absolute path")
+        raise InvalidArgumentError(f"the working directory {directory!r} must be an absolute path")
     return directory
 
 
 def _hostname(container: Fields) -> str:
     name = container.text("Hostname")
     if len(name) > HOSTNAME_TEMPLATE_LENGTH_MAX:
-        raise Invalid(
+        raise InvalidArgumentError(
             f"invalid {container.path('Hostname')}: expected at most "
             f"{HOSTNAME_TEMPLATE_LENGTH_MAX} characters"
         )

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.fields import Fields, Json
-from cluster.model.errors import Invalid, Unimplemented
+from cluster.model.errors import InvalidArgumentError, UnimplementedError
 from cluster.runtime.base import ExecSpec
 
 TERMINAL_SIZE_MAX = 2**16 - 1
@@ -33,13 +33,13 @@ def read_exec(body: Json) -> ExecRequest:
     fields = Fields(canonical(body))
     command = fields.texts("Cmd")
     if not any(command[:1]):
-        raise Invalid("No exec command specified")
+        raise InvalidArgumentError("No exec command specified")
     if fields.flag("Privileged"):
-        raise Unimplemented("`docker exec --privileged` is not offered: a command has its task's "
+        raise UnimplementedError("`docker exec --privileged` is not offered: a command has its task's "
                             "rights")  # fmt: skip
     directory = fields.text("WorkingDir")
     if directory and not directory.startswith("/"):
-        raise Invalid(f"the working directory {directory!r} must be an absolute path")
+        raise InvalidArgumentError(f"the working directory {directory!r} must be an absolute path")
     return ExecRequest(
         ExecSpec(
             command=command,
@@ -58,7 +58,7 @@ def read_exec(body: Json) -> ExecRequest:
 def _environment(fields: Fields) -> tuple[tuple[str, str], ...]:
     variables = [line.partition("=") for line in fields.texts("Env")]
     if not all(name for name, _, _ in variables):
-        raise Invalid(f"{fields.path('Env')}: a variable without a name")
+        raise InvalidArgumentError(f"{fields.path('Env')}: a variable without a name")
     return tuple((name, value) for name, _, value in variables)
 
 
@@ -69,4 +69,6 @@ def read_size(fields: Fields) -> tuple[int, int]:
         case [int() as rows, int() as columns] if max(rows, columns) <= TERMINAL_SIZE_MAX:
             return max(0, rows), max(0, columns)
         case _:
-            raise Invalid(f"{fields.path('ConsoleSize')}: rows and columns are expected")
+            raise InvalidArgumentError(
+                f"{fields.path('ConsoleSize')}: rows and columns are expected"
+            )

@@ -1,6 +1,6 @@
 """Typed, checked reading of one JSON object whose keys `canonical` has put in order (pure).
 
-Invariants: every failure is an `Invalid` that names the path of the value; absent and null are the
+Invariants: every failure is an `InvalidArgumentError` that names the path of the value; absent and null are the
 same; nothing is converted silently.
 """
 
@@ -10,7 +10,7 @@ from typing import cast
 
 import msgspec
 
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 
 Json = dict[str, object]
 
@@ -27,14 +27,14 @@ def decode_object_untrusted(body: bytes) -> Json:
         Invalid: it is empty, not JSON, no object, or nested too deep.
     """
     if not body.strip():
-        raise Invalid("invalid JSON: got EOF while reading request body")
+        raise InvalidArgumentError("invalid JSON: got EOF while reading request body")
     try:
         value: object = msgspec.json.decode(body)
     except (ValueError, RecursionError) as error:
-        raise Invalid(f"invalid JSON: {error}") from None
+        raise InvalidArgumentError(f"invalid JSON: {error}") from None
     decoded = as_object(value)
     if decoded is None:
-        raise Invalid(f"invalid JSON: an object is expected, not {_kind(value)}")
+        raise InvalidArgumentError(f"invalid JSON: an object is expected, not {_kind(value)}")
     _check_depth(decoded)
     return decoded
 
@@ -59,7 +59,7 @@ def _check_depth(value: object) -> None:
         if not below:
             return
         level = below
-    raise Invalid(f"invalid JSON: nested deeper than {DEPTH_MAX} levels")
+    raise InvalidArgumentError(f"invalid JSON: nested deeper than {DEPTH_MAX} levels")
 
 
 class Fields:
@@ -93,7 +93,7 @@ class Fields:
         if not isinstance(value, str):
             raise self._wrong(key, "a string", value)
         if "\0" in value:
-            raise Invalid(f"{self.path(key)} contains a NUL character")
+            raise InvalidArgumentError(f"{self.path(key)} contains a NUL character")
         return value
 
     def flag(self, key: str, *, default: bool = False) -> bool:
@@ -115,7 +115,9 @@ class Fields:
         if not isinstance(value, int) or isinstance(value, bool):
             raise self._wrong(key, "a whole number", value)
         if not minimum <= value <= maximum:
-            raise Invalid(f"{self.path(key)} must be between {minimum} and {maximum}, not {value}")
+            raise InvalidArgumentError(
+                f"{self.path(key)} must be between {minimum} and {maximum}, not {value}"
+            )
         return value
 
     def number(self, key: str) -> float:
@@ -126,7 +128,7 @@ class Fields:
         if not isinstance(value, int | float) or isinstance(value, bool):
             raise self._wrong(key, "a number", value)
         if abs(value) > UINT64_MAX:
-            raise Invalid(f"{self.path(key)} is too large")
+            raise InvalidArgumentError(f"{self.path(key)} is too large")
         return float(value)
 
     def seconds(self, key: str, default: float) -> float:
@@ -152,7 +154,7 @@ class Fields:
             if not isinstance(item, str):
                 raise self._wrong(f"{key}[{i}]", "a string", item)
             if "\0" in item:
-                raise Invalid(f"{self.path(key)}[{i}] contains a NUL character")
+                raise InvalidArgumentError(f"{self.path(key)}[{i}] contains a NUL character")
             texts.append(item)
         return tuple(texts)
 
@@ -175,11 +177,15 @@ class Fields:
             return Fields({}, path)
         inner = as_object(value)
         if inner is None:
-            raise Invalid(f"invalid JSON: {path} must be an object, not {_kind(value)}")
+            raise InvalidArgumentError(
+                f"invalid JSON: {path} must be an object, not {_kind(value)}"
+            )
         return Fields(inner, path)
 
-    def _wrong(self, key: str, wanted: str, value: object) -> Invalid:
-        return Invalid(f"invalid JSON: {self.path(key)} must be {wanted}, not {_kind(value)}")
+    def _wrong(self, key: str, wanted: str, value: object) -> InvalidArgumentError:
+        return InvalidArgumentError(
+            f"invalid JSON: {self.path(key)} must be {wanted}, not {_kind(value)}"
+        )
 
 
 def _kind(value: object) -> str:

@@ -9,7 +9,7 @@ import msgspec
 from cluster.api.docker_json.fields import Fields, Json, as_list, as_object
 from cluster.api.docker_json.formats import whole_number
 from cluster.model.container import FileReference
-from cluster.model.errors import Invalid, Unimplemented
+from cluster.model.errors import InvalidArgumentError, UnimplementedError
 from cluster.model.ids import FileId
 from cluster.model.secret_config import FileKind
 from cluster.model.service import ServiceSpec
@@ -30,17 +30,19 @@ def read_references(kind: FileKind, container: Fields) -> tuple[FileReference, .
     references: dict[str, FileReference] = {}
     for item in container.items(f"{title}s"):
         if item.has("Runtime"):
-            raise Unimplemented(f"{item.path('Runtime')}: credential specs are for Windows only")
+            raise UnimplementedError(
+                f"{item.path('Runtime')}: credential specs are for Windows only"
+            )
         name, file = item.text(f"{title}Name"), item.fields("File")
         target = file.text("Name")
         if not name or not item.text(f"{title}ID"):
-            raise Invalid(f"{_INVALID}malformed {kind} reference")
+            raise InvalidArgumentError(f"{_INVALID}malformed {kind} reference")
         if not target.strip("/"):
-            raise Invalid(
+            raise InvalidArgumentError(
                 f"{_INVALID}malformed file target reference, invalid file target name provided"
             )
         if target in references:
-            raise Invalid(
+            raise InvalidArgumentError(
                 f"{_INVALID}{kind} references '{references[target].name}' and '{name}' have a "
                 f"conflicting target: '{target}'"
             )
@@ -67,7 +69,9 @@ def references_view(kind: FileKind, references: tuple[FileReference, ...]) -> li
 def _owner(file: Fields, key: str) -> int:
     number = whole_number(file.text(key) or "0", ID_MAX)
     if number is None:
-        raise Invalid(f"{file.path(key)}: {file.text(key)!r} is no number of a user or group")
+        raise InvalidArgumentError(
+            f"{file.path(key)}: {file.text(key)!r} is no number of a user or group"
+        )
     return number
 
 

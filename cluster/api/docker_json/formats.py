@@ -8,7 +8,7 @@ import signal
 from datetime import UTC, datetime
 
 from cluster.api.docker_json.fields import INT64_MAX
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 
 NAME_LENGTH_MAX = 63
 """A DNS label's limit: a service's name is one."""
@@ -49,7 +49,7 @@ def read_time_ns_untrusted(text: str) -> int:
     except ValueError:
         return _rfc3339_ns(text)
     if not math.isfinite(seconds) or not 0 <= seconds < 2**33:
-        raise Invalid(f"invalid value for a time: {text!r}")
+        raise InvalidArgumentError(f"invalid value for a time: {text!r}")
     whole, _, fraction = text.partition(".")
     if whole.isdecimal() and (fraction.isdecimal() or not fraction):
         return int(whole) * 1_000_000_000 + int(fraction[:9].ljust(9, "0"))
@@ -60,7 +60,7 @@ def _rfc3339_ns(text: str) -> int:
     try:
         moment = datetime.fromisoformat(text)
     except ValueError:
-        raise Invalid(f"invalid value for a time: {text!r}") from None
+        raise InvalidArgumentError(f"invalid value for a time: {text!r}") from None
     if moment.tzinfo is None:
         moment = moment.replace(tzinfo=UTC)
     return max(0, int(moment.timestamp() * 1e9))
@@ -113,12 +113,12 @@ def nanoseconds(seconds: float) -> int:
 def check_service_name(name: str) -> None:
     """Raise Invalid, in Swarm's words, for a name that a service cannot have."""
     if len(name) > NAME_LENGTH_MAX:
-        raise Invalid(
+        raise InvalidArgumentError(
             f"rpc error: code = InvalidArgument desc = name must be {NAME_LENGTH_MAX} characters "
             "or fewer"
         )
     if not _SERVICE_NAME.fullmatch(name):
-        raise Invalid(
+        raise InvalidArgumentError(
             "rpc error: code = InvalidArgument desc = name must be valid as a DNS name component"
         )
 
@@ -126,9 +126,9 @@ def check_service_name(name: str) -> None:
 def check_network_name(name: str) -> None:
     """Raise Invalid for a name that a network cannot have."""
     if not name:
-        raise Invalid("rpc error: code = InvalidArgument desc = name must be provided")
+        raise InvalidArgumentError("rpc error: code = InvalidArgument desc = name must be provided")
     if len(name) > NAME_LENGTH_MAX or not _NETWORK_NAME.fullmatch(name):
-        raise Invalid(
+        raise InvalidArgumentError(
             f"invalid network name {name!r}: letters, digits, '_', '.' and '-', starting with a "
             f"letter or digit, at most {NAME_LENGTH_MAX} characters"
         )
@@ -137,7 +137,9 @@ def check_network_name(name: str) -> None:
 def check_dns_name(what: str, name: str) -> None:
     """Raise Invalid for a name that DNS could not answer for."""
     if len(name) > NAME_LENGTH_MAX or not _DNS_NAME.fullmatch(name):
-        raise Invalid(f"{what}: {name!r} is no host name of at most {NAME_LENGTH_MAX} characters")
+        raise InvalidArgumentError(
+            f"{what}: {name!r} is no host name of at most {NAME_LENGTH_MAX} characters"
+        )
 
 
 def whole_number(text: str, maximum: int) -> int | None:
@@ -167,4 +169,4 @@ def signal_name(text: str) -> str:
         name = wanted if wanted.startswith("SIG") else f"SIG{wanted}"
         if name in signal.Signals.__members__:
             return signal.Signals[name].name
-    raise Invalid(f"invalid stop signal: {text!r}")
+    raise InvalidArgumentError(f"invalid stop signal: {text!r}")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.formats import nanoseconds, timestamp
 from cluster.model.container import HealthCheck
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.health import HealthReport
 
 _SHORTEST_NS = 1_000_000
@@ -66,7 +66,7 @@ def _test(check: Fields) -> tuple[str, ...]:
         case () | ("NONE", *_) | ("CMD" | "CMD-SHELL", _, *_):
             return test
         case _:
-            raise Invalid(
+            raise InvalidArgumentError(
                 f"{check.path('Test')}: [NONE], [CMD, program, argument, …] or [CMD-SHELL, line] "
                 f"is expected, not {list(test)}"
             )
@@ -74,5 +74,5 @@ def _test(check: Fields) -> tuple[str, ...]:
 
 def _duration_s(check: Fields, key: str) -> float:
     if 0 < check.integer(key) < _SHORTEST_NS:
-        raise Invalid(f"ContainerSpec: {key} in HealthConfig cannot be less than 1ms")
+        raise InvalidArgumentError(f"ContainerSpec: {key} in HealthConfig cannot be less than 1ms")
     return check.seconds(key, 0.0)

@@ -11,7 +11,7 @@ import re
 from cluster.api.docker_json.fields import INT64_MAX, Fields
 from cluster.api.docker_json.formats import whole_number
 from cluster.model.container import LogDriver
-from cluster.model.errors import Invalid, Unimplemented
+from cluster.model.errors import InvalidArgumentError, UnimplementedError
 
 KEPT = ("json-file", "local")
 _WITHOUT_EFFECT = frozenset({"compress", "env", "env-regex", "labels", "labels-regex", "mode",
@@ -32,16 +32,16 @@ def read_log_driver(task: Fields) -> LogDriver:
     if name == "none":
         return LogDriver(name)
     if name not in ("", "default", *KEPT):
-        raise Unimplemented(
+        raise UnimplementedError(
             f'logging driver "{name}" is not offered: use {" or ".join(KEPT)}, and read the output '
             "by `docker service logs`"
         )
     for key in options:
         if key not in {"max-size", "max-file"} | _WITHOUT_EFFECT:
-            raise Invalid(f"unknown log opt '{key}' for {name or KEPT[0]} log driver")
+            raise InvalidArgumentError(f"unknown log opt '{key}' for {name or KEPT[0]} log driver")
     files = whole_number(options.get("max-file", "1"), _FILES_MAX)
     if not files:
-        raise Invalid(f"max-file must be a number from 1 to {_FILES_MAX}")
+        raise InvalidArgumentError(f"max-file must be a number from 1 to {_FILES_MAX}")
     size = _bytes(options["max-size"]) if "max-size" in options else 0
     return LogDriver(name, min(size * files, INT64_MAX))
 
@@ -55,5 +55,5 @@ def log_warnings(task: Fields) -> list[str]:
 def _bytes(text: str) -> int:
     match = _SIZE.fullmatch(text)
     if match is None or not float(match[1]):
-        raise Invalid(f"invalid max-size {text!r}: write 10m and the like")
+        raise InvalidArgumentError(f"invalid max-size {text!r}: write 10m and the like")
     return int(float(match[1]) * _UNITS[match[2].lower()])

@@ -6,7 +6,7 @@ from posixpath import normpath
 
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.model.container import Mount, MountKind
-from cluster.model.errors import Invalid, Unimplemented
+from cluster.model.errors import InvalidArgumentError, UnimplementedError
 from cluster.model.templates import check, is_template
 from cluster.volumes.driver import backing, check_driver, check_name
 
@@ -32,7 +32,9 @@ def read_mounts(container: Fields) -> tuple[Mount, ...]:
     for mount in mounts:
         target = normpath(mount.target)
         if target in seen:
-            raise Invalid(f"{_INVALID}ContainerSpec: duplicate mount point: {mount.target}")
+            raise InvalidArgumentError(
+                f"{_INVALID}ContainerSpec: duplicate mount point: {mount.target}"
+            )
         seen.add(target)
     return mounts
 
@@ -43,14 +45,18 @@ def _mount(mount: Fields) -> Mount:
     for key, text in (("Source", source), ("Target", target)):
         check(mount.path(key), text)
     if not target:
-        raise Invalid(f'invalid mount config for type "{kind}": field Target must not be empty')
+        raise InvalidArgumentError(
+            f'invalid mount config for type "{kind}": field Target must not be empty'
+        )
     if not target.startswith("/") and not is_template(target):
-        raise Invalid(f"invalid mount target, must be an absolute path: {target}")
+        raise InvalidArgumentError(f"invalid mount target, must be an absolute path: {target}")
     if normpath(target) in ("/", "//"):
-        raise Invalid(f"invalid mount config for type \"{kind}\": destination can't be '/'")
+        raise InvalidArgumentError(
+            f"invalid mount config for type \"{kind}\": destination can't be '/'"
+        )
     for part, owner in _PARTS.items():
         if kind is not owner and mount.has(part):
-            raise Invalid(
+            raise InvalidArgumentError(
                 f'invalid mount config for type "{kind}": field {part} must not be specified'
             )
     read = {MountKind.BIND: _bind, MountKind.VOLUME: _volume, MountKind.TMPFS: _tmpfs}[kind]
@@ -60,26 +66,26 @@ def _mount(mount: Fields) -> Mount:
 def _kind(name: str) -> MountKind:
     if name not in tuple(MountKind):
         if name in ("npipe", "cluster", "image"):
-            raise Unimplemented(
+            raise UnimplementedError(
                 f'mounts of type "{name}" are not offered: use bind, volume or tmpfs'
             )
-        raise Invalid(f'mount type unknown: "{name}"')
+        raise InvalidArgumentError(f'mount type unknown: "{name}"')
     return MountKind(name)
 
 
 def _bind(mount: Fields, source: str, target: str) -> Mount:
     if not source.startswith("/") and not is_template(source):
-        raise Invalid(f"invalid bind mount source, must be an absolute path: {source}")
+        raise InvalidArgumentError(f"invalid bind mount source, must be an absolute path: {source}")
     options = mount.fields("BindOptions")
     propagation = options.text("Propagation")
     if propagation in ("shared", "rshared"):
-        raise Unimplemented(
+        raise UnimplementedError(
             f'bind propagation "{propagation}" is not offered: a task mounts nothing on its machine'
         )
     if propagation not in _PROPAGATION:
-        raise Invalid(f'invalid propagation mode: "{propagation}"')
+        raise InvalidArgumentError(f'invalid propagation mode: "{propagation}"')
     if options.flag("ReadOnlyNonRecursive"):
-        raise Unimplemented(f"{options.path('ReadOnlyNonRecursive')} is not offered")
+        raise UnimplementedError(f"{options.path('ReadOnlyNonRecursive')} is not offered")
     return Mount(
         MountKind.BIND,
         target,
@@ -93,7 +99,9 @@ def _bind(mount: Fields, source: str, target: str) -> Mount:
 
 def _volume(mount: Fields, source: str, target: str) -> Mount:
     if source.startswith("/"):
-        raise Invalid(f"invalid volume mount source, must not be an absolute path: {source}")
+        raise InvalidArgumentError(
+            f"invalid volume mount source, must not be an absolute path: {source}"
+        )
     if source and not is_template(source):
         check_name(source)
     options = mount.fields("VolumeOptions")
@@ -107,7 +115,7 @@ def _volume(mount: Fields, source: str, target: str) -> Mount:
     if not any(map(is_template, driver_options.values())):
         backing(driver_options)
     if options.text("Subpath"):
-        raise Unimplemented(f"{options.path('Subpath')} is not offered yet")
+        raise UnimplementedError(f"{options.path('Subpath')} is not offered yet")
     return Mount(
         MountKind.VOLUME,
         target,
@@ -122,10 +130,10 @@ def _volume(mount: Fields, source: str, target: str) -> Mount:
 
 def _tmpfs(mount: Fields, source: str, target: str) -> Mount:
     if source:
-        raise Invalid("invalid tmpfs source, source must be empty")
+        raise InvalidArgumentError("invalid tmpfs source, source must be empty")
     options = mount.fields("TmpfsOptions")
     if options.has("Options"):
-        raise Unimplemented(f"{options.path('Options')} is not offered")
+        raise UnimplementedError(f"{options.path('Options')} is not offered")
     return Mount(
         MountKind.TMPFS,
         target,

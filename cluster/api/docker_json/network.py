@@ -9,7 +9,7 @@ from cluster.api.docker_json.canonical import canonical, unknown_warnings
 from cluster.api.docker_json.fields import Fields, Json, as_object
 from cluster.api.docker_json.formats import check_network_name, timestamp, whole_number
 from cluster.api.docker_json.service_view import meta_view, with_prefix
-from cluster.model.errors import Forbidden, Invalid, Unimplemented
+from cluster.model.errors import ForbiddenError, InvalidArgumentError, UnimplementedError
 from cluster.model.ids import NetworkId, NodeId
 from cluster.model.network import ENCRYPTED_OPTION, MTU_OPTION, Network, NetworkSpec, SubnetSpec
 from cluster.model.node import NodeState, without_zone
@@ -38,7 +38,7 @@ def read_network_spec(body: Json) -> NetworkSpec:
     name = request.text("Name")
     check_network_name(name)
     if name in _PREDEFINED:
-        raise Forbidden(f"operation is not permitted on predefined {name} network")
+        raise ForbiddenError(f"operation is not permitted on predefined {name} network")
     _check_kind(request)
     spec = NetworkSpec(
         name=name,
@@ -52,7 +52,7 @@ def read_network_spec(body: Json) -> NetworkSpec:
     )
     if spec.ingress and (spec.attachable or spec.internal):
         kind = "attachable" if spec.attachable else "internal"
-        raise Invalid(f"the ingress network cannot be {kind}")
+        raise InvalidArgumentError(f"the ingress network cannot be {kind}")
     return spec
 
 
@@ -64,18 +64,20 @@ def network_warning(spec: NetworkSpec) -> str:
 def _check_kind(request: Fields) -> None:
     driver = request.text("Driver") or "overlay"
     if driver != "overlay":
-        raise Invalid(
+        raise InvalidArgumentError(
             f"network driver {driver!r} is not offered: create an overlay network (--driver "
             "overlay)"
         )
     if request.text("Scope") not in ("", "swarm"):
-        raise Invalid(f"overlay networks have the scope 'swarm', not {request.text('Scope')!r}")
+        raise InvalidArgumentError(
+            f"overlay networks have the scope 'swarm', not {request.text('Scope')!r}"
+        )
     if request.flag("ConfigOnly") or request.fields("ConfigFrom").text("Network"):
-        raise Unimplemented("configuration-only networks are not offered")
+        raise UnimplementedError("configuration-only networks are not offered")
     if request.flag("EnableIPv6"):
-        raise Unimplemented("IPv6 overlay networks are not offered yet")
+        raise UnimplementedError("IPv6 overlay networks are not offered yet")
     if not request.flag("EnableIPv4", default=True):
-        raise Invalid("an overlay network needs IPv4")
+        raise InvalidArgumentError("an overlay network needs IPv4")
 
 
 def _options(request: Fields) -> dict[str, str]:
@@ -83,29 +85,35 @@ def _options(request: Fields) -> dict[str, str]:
     for option, value in options.items():
         if option == ENCRYPTED_OPTION:
             if value not in ENCRYPTED_VALUES:
-                raise Invalid(f"invalid value {value!r} of option 'encrypted': true or false")
+                raise InvalidArgumentError(
+                    f"invalid value {value!r} of option 'encrypted': true or false"
+                )
             continue
         if option != MTU_OPTION:
-            raise Unimplemented(f"network option {option!r} is not offered")
+            raise UnimplementedError(f"network option {option!r} is not offered")
         if (whole_number(value, MTUS.stop) or 0) not in MTUS:
-            raise Invalid(f"invalid MTU {value!r}: {MTUS.start} to {MTUS.stop - 1} bytes")
+            raise InvalidArgumentError(
+                f"invalid MTU {value!r}: {MTUS.start} to {MTUS.stop - 1} bytes"
+            )
     return options
 
 
 def _subnets(ipam: Fields) -> tuple[SubnetSpec, ...]:
     if ipam.text("Driver") not in ("", "default"):
-        raise Invalid(f"IPAM driver {ipam.text('Driver')!r} is not offered: use 'default'")
+        raise InvalidArgumentError(
+            f"IPAM driver {ipam.text('Driver')!r} is not offered: use 'default'"
+        )
     if ipam.text_map("Options"):
-        raise Unimplemented(f"{ipam.path('Options')} is not offered")
+        raise UnimplementedError(f"{ipam.path('Options')} is not offered")
     subnets: list[SubnetSpec] = []
     for config in ipam.items("Config"):
         if config.text_map("AuxiliaryAddresses"):
-            raise Unimplemented(f"{config.path('AuxiliaryAddresses')} is not offered yet")
+            raise UnimplementedError(f"{config.path('AuxiliaryAddresses')} is not offered yet")
         subnet = SubnetSpec(config.text("Subnet"), config.text("Gateway"), config.text("IPRange"))
         if subnet.subnet:
             subnets.append(subnet)
         elif subnet.gateway or subnet.ip_range:
-            raise Invalid("a gateway or an IP range needs the subnet that it is in")
+            raise InvalidArgumentError("a gateway or an IP range needs the subnet that it is in")
     return tuple(subnets)
 
 

@@ -10,7 +10,7 @@ from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.cluster import read_availability
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.service_view import meta_view
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.node import (
     Node,
     NodeSpec,
@@ -32,7 +32,7 @@ def read_node_spec(body: Json, old: NodeSpec) -> NodeSpec:
     spec = Fields(canonical(body))
     role = spec.text("Role").lower() or old.role.value
     if role not in (Role.MANAGER.value, Role.WORKER.value):
-        raise Invalid(f"invalid Role: {spec.text('Role')!r}")
+        raise InvalidArgumentError(f"invalid Role: {spec.text('Role')!r}")
     return replace(
         old,
         role=Role(role),

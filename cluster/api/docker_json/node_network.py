@@ -12,7 +12,7 @@ from ipaddress import ip_address
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.formats import timestamp
 from cluster.model.container import HOST_GATEWAY, DnsOptions, NodeNetwork
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.service import NetworkAttachmentSpec, PortSpec
 
 RESOLVERS_MAX = 3
@@ -27,11 +27,15 @@ def read_dns_options(container: Fields) -> DnsOptions:
     for server in servers:
         _check_address(config.path("Nameservers"), server)
     if len(servers) > RESOLVERS_MAX:
-        raise Invalid(f"{config.path('Nameservers')}: {RESOLVERS_MAX} at most, not {len(servers)}")
+        raise InvalidArgumentError(
+            f"{config.path('Nameservers')}: {RESOLVERS_MAX} at most, not {len(servers)}"
+        )
     options = config.texts("Options")
     for word in (*search, *options):
         if word.split() != [word]:
-            raise Invalid(f"{config.path('Search')}, Options: {word!r} is not one word")
+            raise InvalidArgumentError(
+                f"{config.path('Search')}, Options: {word!r} is not one word"
+            )
     return DnsOptions(servers, search, options)
 
 
@@ -75,14 +79,16 @@ def split_networks(
     if not own:
         return others, None
     if own != [NodeNetwork.BRIDGE] and len(attachments) > 1:
-        raise Invalid(f"network {own[0]} cannot be combined with others: name it alone")
+        raise InvalidArgumentError(
+            f"network {own[0]} cannot be combined with others: name it alone"
+        )
     if own != [NodeNetwork.BRIDGE] and ports:
         why = (
             "its tasks listen on their node's own ports"
             if own == [NodeNetwork.HOST]
             else "nobody can reach its tasks"
         )
-        raise Invalid(f"a service on network {own[0]} cannot publish ports: {why}")
+        raise InvalidArgumentError(f"a service on network {own[0]} cannot publish ports: {why}")
     return others, own[0]
 
 
@@ -112,4 +118,4 @@ def _check_address(where: str, text: str) -> None:
     try:
         ip_address(text)
     except ValueError:
-        raise Invalid(f"{where}: no IP address") from None
+        raise InvalidArgumentError(f"{where}: no IP address") from None

@@ -20,7 +20,7 @@ from cluster.api.docker_json.formats import check_dns_name
 from cluster.api.docker_json.node_network import split_networks
 from cluster.api.docker_json.service_view import task_spec_view
 from cluster.control.standalone import MakeContainer
-from cluster.model.errors import Invalid, Unimplemented
+from cluster.model.errors import InvalidArgumentError, UnimplementedError
 from cluster.model.ids import NetworkId
 from cluster.model.service import NetworkAttachmentSpec, Resources, TaskSpec
 
@@ -63,12 +63,12 @@ def read_run(body: Json) -> TaskSpec:
     _refuse_the_rest(host, {*_HOST_CONFIG, *_HOST_CONFIG_READ})
     restart = host.fields("RestartPolicy").text("Name")
     if restart not in ("", "no"):
-        raise Unimplemented(
+        raise UnimplementedError(
             f"--restart {restart} is not offered for containers: services are started again, see "
             "`docker service create`"
         )
     if host.fields("PortBindings").raw():
-        raise Unimplemented(
+        raise UnimplementedError(
             "--publish is not offered for containers: see `docker service create --publish`"
         )
     return _task_spec(Fields(_container(config, host)), config, host)
@@ -98,7 +98,9 @@ def validate_container(request: MakeContainer) -> None:
     parsed = _task_spec(Fields(container | {"Secrets": None, "Configs": None}), config, host)
     for field in dataclasses.fields(TaskSpec):
         if getattr(parsed, field.name) != getattr(spec, field.name):
-            raise Invalid(f"invalid {field.name}: expected a value that `docker run` can set")
+            raise InvalidArgumentError(
+                f"invalid {field.name}: expected a value that `docker run` can set"
+            )
 
 
 def _task_spec(container: Fields, config: Fields, host: Fields) -> TaskSpec:
@@ -119,7 +121,7 @@ def _task_spec(container: Fields, config: Fields, host: Fields) -> TaskSpec:
 def _refuse_the_rest(fields: Fields, known: set[str]) -> None:
     for key, value in fields.raw().items():
         if key not in known and not _says_nothing(value):
-            raise Unimplemented(f"{fields.path(key)} is not offered for containers")
+            raise UnimplementedError(f"{fields.path(key)} is not offered for containers")
 
 
 def _says_nothing(value: object) -> bool:
@@ -154,7 +156,7 @@ def _container(config: Fields, host: Fields) -> Json:
     container["Hosts"] = [f"{address} {name}" for name, _, address in hosts]
     for option in host.texts("SecurityOpt"):
         if option not in ("no-new-privileges", "no-new-privileges:true"):
-            raise Unimplemented(f"--security-opt {option} is not offered")
+            raise UnimplementedError(f"--security-opt {option} is not offered")
         container["Privileges"] = {"NoNewPrivileges": True}
     return container
 
@@ -163,7 +165,7 @@ def _bind(text: str) -> Json:
     """Return the mount that `-v SOURCE:TARGET[:OPTIONS]` means."""
     parts = text.split(":")
     if len(parts) not in _BIND_PARTS:
-        raise Invalid(f"invalid volume specification: '{text}'")
+        raise InvalidArgumentError(f"invalid volume specification: '{text}'")
     source, target, *rest = parts
     options = [option for option in ",".join(rest).split(",") if option]
     mount: Json = {"Type": "volume", "Source": source, "Target": target}
@@ -177,7 +179,7 @@ def _bind(text: str) -> Json:
         elif option in _PROPAGATIONS and mount["Type"] == "bind":
             mount["BindOptions"] = {"CreateMountpoint": True, "Propagation": option}
         elif option not in ("z", "Z"):  # labels of SELinux, which is not used
-            raise Invalid(f"invalid mode: {option} in volume specification '{text}'")
+            raise InvalidArgumentError(f"invalid mode: {option} in volume specification '{text}'")
     return mount
 
 
@@ -185,7 +187,7 @@ def _tmpfs(host: Fields) -> Mapping[str, str]:
     wanted = host.text_map("Tmpfs")
     for path, options in wanted.items():
         if options:
-            raise Unimplemented(f"--tmpfs {path}:{options}: options are not offered; use --mount "
+            raise UnimplementedError(f"--tmpfs {path}:{options}: options are not offered; use --mount "
                                 "type=tmpfs,…")  # fmt: skip
     return wanted
 
@@ -198,7 +200,7 @@ def _networks(config: Fields, host: Fields) -> tuple[NetworkAttachmentSpec, ...]
         if name in ("", "default"):
             continue
         if name.startswith("container:"):
-            raise Unimplemented("--network container:… is not offered")
+            raise UnimplementedError("--network container:… is not offered")
         endpoint = endpoints.fields(name)
         _refuse_the_rest(endpoint, {"Aliases", "DNSNames"})
         aliases = tuple(dict.fromkeys(endpoint.texts("Aliases")))

@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.service_view import meta_view
-from cluster.model.errors import Invalid, Unimplemented
-from cluster.model.secret_config import ClusterFile, FileKind
+from cluster.model.errors import InvalidArgumentError, UnimplementedError
+from cluster.model.secret_config import FileKind, SecretOrConfig
 
 NAME_LENGTH_MAX = 64
 TEMPLATE_DRIVER = "golang"
@@ -40,12 +40,14 @@ def read_file_spec(kind: FileKind, body: Json) -> FileSpec:
     """
     spec = Fields(canonical(body))
     if spec.fields("Driver").text("Name"):
-        raise Unimplemented(
+        raise UnimplementedError(
             f"{kind} drivers are plugins, which are not offered: give the {kind}'s data"
         )
     templating = spec.fields("Templating").text("Name")
     if templating not in ("", TEMPLATE_DRIVER):
-        raise Invalid(f"template driver {templating!r} is not offered: use {TEMPLATE_DRIVER!r}")
+        raise InvalidArgumentError(
+            f"template driver {templating!r} is not offered: use {TEMPLATE_DRIVER!r}"
+        )
     return FileSpec(
         spec.text("Name"), spec.text_map("Labels"), _data(spec.text("Data")), bool(templating)
     )
@@ -54,7 +56,7 @@ def read_file_spec(kind: FileKind, body: Json) -> FileSpec:
 def check_file_name(name: str) -> None:
     """Raise Invalid, in Swarm's words, for a name that no secret or config can have."""
     if len(name) > NAME_LENGTH_MAX or not _NAME.fullmatch(name):
-        raise Invalid(
+        raise InvalidArgumentError(
             f"{_INVALID}invalid name, only {NAME_LENGTH_MAX} [a-zA-Z0-9-_.] characters allowed, "
             "and the start and end character must be [a-zA-Z0-9]"
         )
@@ -63,12 +65,12 @@ def check_file_name(name: str) -> None:
 def check_file_size(kind: FileKind, data: bytes) -> None:
     """Raise Invalid, in Swarm's words, for data that has no right size."""
     if not 0 < len(data) < kind.bytes_max:
-        raise Invalid(
+        raise InvalidArgumentError(
             f"{_INVALID}{kind} data must be larger than 0 and less than {kind.bytes_max} bytes"
         )
 
 
-def file_view(file: ClusterFile) -> Json:
+def file_view(file: SecretOrConfig) -> Json:
     """Return a secret or config as `GET /secrets/{id}` shows it."""
     spec: Json = {"Name": file.name, "Labels": file.labels}
     if file.kind is FileKind.CONFIG:
@@ -83,4 +85,4 @@ def _data(text: str) -> bytes:
     try:
         return urlsafe_b64decode(text.translate({43: "-", 47: "_"}).rstrip("=") + "==")
     except (binascii.Error, ValueError):
-        raise Invalid("Data is no base64") from None
+        raise InvalidArgumentError("Data is no base64") from None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cluster.api.docker_json.fields import UINT64_MAX, Fields, Json
 from cluster.api.docker_json.formats import nanoseconds, timestamp
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.service import FailureAction, UpdateConfig, UpdateOrder, UpdateStatus
 
 _INVALID = "rpc error: code = InvalidArgument desc = TaskSpec: "
@@ -21,12 +21,14 @@ def read_update_config(spec: Fields, key: str) -> UpdateConfig:
     config = spec.fields(key)
     action, order = config.text("FailureAction") or "pause", config.text("Order") or "stop-first"
     if action not in tuple(FailureAction) or (key == "RollbackConfig" and action == "rollback"):
-        raise Invalid(f"unrecognized update failure action {action}")
+        raise InvalidArgumentError(f"unrecognized update failure action {action}")
     if order not in tuple(UpdateOrder):
-        raise Invalid(f"unrecognized update order {order}")
+        raise InvalidArgumentError(f"unrecognized update order {order}")
     ratio = config.number("MaxFailureRatio")
     if not 0 <= ratio <= 1:
-        raise Invalid(f"{_INVALID}update-maxfailureratio cannot be less than 0 or bigger than 1")
+        raise InvalidArgumentError(
+            f"{_INVALID}update-maxfailureratio cannot be less than 0 or bigger than 1"
+        )
     return UpdateConfig(
         parallelism=config.integer("Parallelism", maximum=UINT64_MAX),
         delay_s=_duration_s(config, "Delay"),
@@ -39,7 +41,7 @@ def read_update_config(spec: Fields, key: str) -> UpdateConfig:
 
 def _duration_s(config: Fields, key: str) -> float:
     if config.integer(key, minimum=-UINT64_MAX) < 0:
-        raise Invalid(f"{_INVALID}update-{key.lower()} cannot be negative")
+        raise InvalidArgumentError(f"{_INVALID}update-{key.lower()} cannot be negative")
     return config.seconds(key, 0.0)
 
 

@@ -17,7 +17,7 @@ from cluster.api.engine.containers import find_container
 from cluster.api.engine.stats import first_pid
 from cluster.api.http.request import Route, query_flag
 from cluster.api.http.streaming import cut_off_on_error, pieces_of, stream, while_connected
-from cluster.model.errors import Forbidden, Invalid, NotFound
+from cluster.model.errors import ForbiddenError, InvalidArgumentError, NotFoundError
 
 if TYPE_CHECKING:
     from cluster.runtime.archiver import Verb
@@ -26,7 +26,7 @@ PATH = "/containers/{id}/archive"
 STAT_HEADER = "X-Docker-Container-Path-Stat"
 COPIES_MAX = 16
 """Under way, each a process; more wait."""
-_ERRORS = {errno.ENOENT: NotFound, errno.EROFS: Forbidden, errno.EACCES: Forbidden}
+_ERRORS = {errno.ENOENT: NotFoundError, errno.EROFS: ForbiddenError, errno.EACCES: ForbiddenError}
 
 
 class _Archiver:
@@ -59,10 +59,12 @@ class _Archiver:
         self._input.close()
         _, why = await self._process.communicate()
         if code := self._process.returncode:
-            raise _ERRORS.get(code, Invalid)(f"in the container, {why.decode(errors='replace')}")
+            raise _ERRORS.get(code, InvalidArgumentError)(
+                f"in the container, {why.decode(errors='replace')}"
+            )
 
 
-class Archives:
+class ArchiveRoutes:
     """Reads and writes the files of containers."""
 
     def __init__(self, backend: Backend) -> None:
@@ -104,7 +106,7 @@ class Archives:
 
         name, path = request.match_info["id"], request.query.get("path", "")
         if not path or "\0" in path:
-            raise Invalid(f"invalid path {path!r}")
+            raise InvalidArgumentError(f"invalid path {path!r}")
         async with self._turns:
             pid = await first_pid(*find_container(self._backend, name))
             process = await asyncio.create_subprocess_exec(

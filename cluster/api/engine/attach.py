@@ -18,13 +18,13 @@ from cluster.api.engine.containers import find_container, wait_for_start
 from cluster.api.engine.execs import read_window
 from cluster.api.engine.hijack import converse, is_upgrade
 from cluster.api.http.request import Route, query_flag
-from cluster.model.errors import Conflict
+from cluster.model.errors import ConflictError
 from cluster.model.ids import TaskId
 from cluster.model.logs import LogStream
-from cluster.runtime.base import RuntimeFailure, Streams
+from cluster.runtime.base import Streams, TaskRuntimeError
 
 
-class Attachments:
+class AttachRoutes:
     """Connects clients with the containers of this node."""
 
     def __init__(self, backend: Backend) -> None:
@@ -63,8 +63,8 @@ class Attachments:
         local, task = find_container(self._backend, request.match_info["id"])
         rows, columns = read_window(request)
         if container_state(task) is not ContainerState.RUNNING:
-            raise Conflict(f"container {request.match_info['id']} is not running")
-        with contextlib.suppress(RuntimeFailure):  # it has no terminal, or has just ended
+            raise ConflictError(f"container {request.match_info['id']} is not running")
+        with contextlib.suppress(TaskRuntimeError):  # it has no terminal, or has just ended
             console = await local.runtime.attach(task.id, is_watching=False)
             console.resize(rows, columns)
             await console.close()
@@ -94,7 +94,7 @@ class _Attached:
     async def output(self) -> AsyncGenerator[tuple[LogStream, bytes]]:
         """Yield what the container writes, until it has ended."""
         await wait_for_start(self._backend, self._task)
-        with contextlib.suppress(RuntimeFailure):  # it has no console, or none any more
+        with contextlib.suppress(TaskRuntimeError):  # it has no console, or none any more
             self._console = await self._local.runtime.attach(self._task)
         self._is_open.set()
         if self._console is not None:
@@ -134,5 +134,5 @@ class _Attached:
     async def ended(self) -> None:
         """Return once the container has ended."""
         await wait_for_start(self._backend, self._task)
-        with contextlib.suppress(RuntimeFailure):
+        with contextlib.suppress(TaskRuntimeError):
             await self._local.runtime.wait(self._task)

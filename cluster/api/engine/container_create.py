@@ -27,17 +27,22 @@ from cluster.api.http.filters import read_filters_untrusted
 from cluster.api.http.request import Route, answer, read_body_untrusted
 from cluster.control.standalone import MakeContainer, StartContainer
 from cluster.model.container import is_container_image
-from cluster.model.errors import Invalid, NotFound, Unavailable, Unimplemented
+from cluster.model.errors import (
+    InvalidArgumentError,
+    NotFoundError,
+    UnavailableError,
+    UnimplementedError,
+)
 from cluster.model.ids import TaskId, new_id
 from cluster.model.task import Task, TaskState, container_id, is_ended, is_standalone
-from cluster.runtime.base import RuntimeFailure
+from cluster.runtime.base import TaskRuntimeError
 
 _PRUNE_FILTERS = frozenset({"label", "label!", "until"})
 READY_S = 60.0
 """For a container to be prepared or started; its image is here already."""
 
 
-class Runs:
+class ContainerCreateRoutes:
     """Makes and starts containers."""
 
     def __init__(self, backend: Backend) -> None:
@@ -56,15 +61,15 @@ class Runs:
         body = await read_body_untrusted(request)
         spec = read_run(body)
         if is_container_image(spec.image) and not await self._backend.images.restore(spec.image):
-            raise NotFound(f"No such image: {spec.image}")
+            raise NotFoundError(f"No such image: {spec.image}")
         task_id = TaskId(new_id(self._backend.rng))
         name = request.query.get("name", "").removeprefix("/") or f"run-{task_id[:12]}"
         check_dns_name("--name", name)
         is_removed = Fields(body).fields("HostConfig").flag("AutoRemove")
         try:
             await self._backend.change_container(MakeContainer(task_id, name, spec, is_removed))
-        except NotFound as error:  # a network: 404 would have clients pull the image again
-            raise Invalid(str(error)) from error
+        except NotFoundError as error:  # a network: 404 would have clients pull the image again
+            raise InvalidArgumentError(str(error)) from error
         try:
             await self._wait(task_id, TaskState.READY)
         except BaseException:
@@ -79,7 +84,7 @@ class Runs:
             case ContainerState.RUNNING:
                 return web.Response(status=304)
             case ContainerState.EXITED:
-                raise Unimplemented(
+                raise UnimplementedError(
                     "a container runs once: create another one (`docker run`), or a service"
                 )
             case _:
@@ -117,8 +122,8 @@ class Runs:
             return
         try:
             await local.runtime.wait(task_id)
-        except RuntimeFailure:
-            raise Invalid(task.status.error) from None
+        except TaskRuntimeError:
+            raise InvalidArgumentError(task.status.error) from None
 
     async def _wait(self, task_id: TaskId, state: TaskState) -> None:
         """Return once a task has come so far.
@@ -134,11 +139,11 @@ class Runs:
                     if task is None and last is not None:
                         if state is TaskState.READY:
                             why = "the container was removed before it was ready"
-                            raise Invalid(last.status.error or why)
+                            raise InvalidArgumentError(last.status.error or why)
                         return  # it has ended, and was removed at once
                     last = task
                     if task is not None and task.status.state is TaskState.REJECTED:
-                        raise Invalid(task.status.error)
+                        raise InvalidArgumentError(task.status.error)
                     if task is not None and (task.status.state >= state or task.status.pid):
                         return
                     await asyncio.sleep(POLL_S)
@@ -146,4 +151,6 @@ class Runs:
             why = "no manager gives it to this node: is that drained?"
             if last is not None:
                 why = last.status.error or last.status.message
-            raise Unavailable(f"the container is not ready after {READY_S:g} s: {why}") from None
+            raise UnavailableError(
+                f"the container is not ready after {READY_S:g} s: {why}"
+            ) from None

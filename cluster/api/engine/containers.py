@@ -29,10 +29,15 @@ from cluster.api.http.streaming import stream
 from cluster.api.swarm.logs import FRAME_HEADER_BYTES, content_type, frame, read_options_untrusted
 from cluster.control.standalone import RemoveContainer
 from cluster.model.container import NodeNetwork
-from cluster.model.errors import Conflict, Invalid, NotFound, Unimplemented
+from cluster.model.errors import (
+    ConflictError,
+    InvalidArgumentError,
+    NotFoundError,
+    UnimplementedError,
+)
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.task import Task, container_id, is_standalone, slot_name, task_name
-from cluster.runtime.base import RuntimeFailure
+from cluster.runtime.base import TaskRuntimeError
 
 _FILTERS = frozenset({
     "ancestor", "exited", "health", "id", "is-task", "label", "name", "network", "status",
@@ -53,7 +58,7 @@ _NOT_OFFERED = {
 }
 
 
-class Containers:
+class ContainerRoutes:
     """Lists, shows and ends the tasks of this node."""
 
     def __init__(self, backend: Backend) -> None:
@@ -128,7 +133,7 @@ class Containers:
             if container_state(task) is not ContainerState.EXITED:
                 try:
                     code = (await local.runtime.wait(task.id)).code
-                except RuntimeFailure as error:
+                except TaskRuntimeError as error:
                     seen = local_task(self._backend, task.id)
                     code = 0 if seen is None else seen.status.exit_code
                     if not code:
@@ -145,7 +150,7 @@ class Containers:
         """Stop a container as its service would; `restart` too, for its service starts another."""
         local, task = self._find(request)
         if request.path.endswith("/restart") and is_standalone(task):
-            raise Unimplemented("a container runs once: create another one, or a service")
+            raise UnimplementedError("a container runs once: create another one, or a service")
         if container_state(task) is not ContainerState.RUNNING:
             return web.Response(status=304)
         grace_s = query_integer(request, "t", int(task.spec.stop_grace_s))
@@ -159,13 +164,13 @@ class Containers:
         """Kill a container, or send it another signal, which it may handle."""
         local, task = self._find(request)
         if container_state(task) is not ContainerState.RUNNING:
-            raise Conflict(f"cannot kill container: {request.match_info['id']}: container "
+            raise ConflictError(f"cannot kill container: {request.match_info['id']}: container "
                            f"{container_id(task.id)} is not running")  # fmt: skip
         match signal_name(request.query.get("signal") or "SIGKILL"):
             case "SIGKILL":
                 await local.runtime.stop(task.id, signal="SIGKILL", grace_s=KILL_GRACE_S)
             case "SIGSTOP":
-                raise Unimplemented("SIGSTOP is not offered: a container cannot be paused")
+                raise UnimplementedError("SIGSTOP is not offered: a container cannot be paused")
             case signal:
                 local.runtime.send_signal(task.id, signal)
         return web.Response(status=204)
@@ -175,12 +180,12 @@ class Containers:
         local, task = self._find(request)
         is_running = container_state(task) is ContainerState.RUNNING
         if not is_running and not is_standalone(task):
-            raise Conflict(
+            raise ConflictError(
                 f"{task_name(task)} has ended and belongs to service {task.service_name}, which "
                 "keeps it for a while: see `docker swarm update --task-history-limit`"
             )
         if is_running and not query_flag(request, "force"):
-            raise Conflict(
+            raise ConflictError(
                 f'cannot remove container "/{task_name(task)}": container is running: stop the '
                 "container before removing or force remove"
             )
@@ -197,7 +202,7 @@ class Containers:
 
 def _refusing(message: str) -> Handler:
     async def handler(_request: web.Request) -> web.Response:
-        raise Unimplemented(message)
+        raise UnimplementedError(message)
 
     return handler
 
@@ -212,7 +217,7 @@ def find_container(backend: Backend, text: str) -> tuple[LocalTasks, Task]:
     """
     local = backend.local_tasks()
     if local is None:
-        raise NotFound(f"No such container: {text}")
+        raise NotFoundError(f"No such container: {text}")
     tasks = [task for task in local.assignment.tasks.values() if container_state(task)]
     running = [task for task in tasks if container_state(task) is ContainerState.RUNNING]
     name = text.removeprefix("/")
@@ -223,9 +228,9 @@ def find_container(backend: Backend, text: str) -> tuple[LocalTasks, Task]:
         or [task for task in tasks if text and container_id(task.id).startswith(text)]
     )
     if not found:
-        raise NotFound(f"No such container: {text}")
+        raise NotFoundError(f"No such container: {text}")
     if len(found) > 1:
-        raise Invalid(f"multiple IDs found with provided prefix: {text}")
+        raise InvalidArgumentError(f"multiple IDs found with provided prefix: {text}")
     return local, found[0]
 
 
@@ -240,7 +245,7 @@ async def wait_for_start(backend: Backend, task_id: TaskId) -> None:
 
 async def forget_container(backend: Backend, task_id: TaskId) -> None:
     """Have the managers remove a container; one that went by itself (`--rm`) is as good."""
-    with contextlib.suppress(NotFound):
+    with contextlib.suppress(NotFoundError):
         await backend.change_container(RemoveContainer(task_id))
 
 

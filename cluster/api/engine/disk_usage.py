@@ -14,7 +14,7 @@ from cluster.api.http.request import Route, answer
 from cluster.images.inventory import total_bytes
 
 
-class DiskUsage:
+class DiskUsageRoutes:
     """Measures what can be had back with `prune`."""
 
     def __init__(self, backend: Backend) -> None:

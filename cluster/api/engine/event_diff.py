@@ -12,7 +12,7 @@ from typing import Generic, Protocol, TypeVar
 
 from cluster.api.docker_json.fields import Json
 from cluster.api.http.filters import Filters
-from cluster.model.acme_certificate import WebCertificate, certificate_key
+from cluster.model.acme_certificate import AcmeCertificate, certificate_key
 from cluster.model.node import Node, node_name
 from cluster.model.service import Service, ServiceMode
 from cluster.state.snapshot import Snapshot
@@ -148,7 +148,7 @@ def _certificate_events(old: Snapshot, new: Snapshot, time_ns: int) -> Iterator[
         if https is None or not https.is_automatic:
             continue
         key = certificate_key(https.names)
-        before = old.certificates.get(key) or WebCertificate(https.names)
+        before = old.certificates.get(key) or AcmeCertificate(https.names)
         after = new.certificates.get(key, before)
         attributes = {"name": service.spec.name}
         if after.failures > before.failures:

@@ -52,7 +52,7 @@ MANAGERS_RETRY_S = 1.0
 """Before a worker asks for events again."""
 
 
-class Events:
+class EventRoutes:
     """Remembers and streams events."""
 
     def __init__(self, backend: Backend) -> None:

@@ -21,9 +21,14 @@ from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.engine.containers import find_container
 from cluster.api.engine.hijack import converse, say
 from cluster.api.http.request import Route, answer, query_integer, read_body_untrusted
-from cluster.model.errors import Conflict, Invalid, NotFound, Unavailable
+from cluster.model.errors import (
+    ConflictError,
+    InvalidArgumentError,
+    NotFoundError,
+    UnavailableError,
+)
 from cluster.model.task import Task, container_id
-from cluster.runtime.base import Exec, RuntimeFailure
+from cluster.runtime.base import Exec, TaskRuntimeError
 
 EXECS_MAX = 256
 _NOT_FOUND, _CANNOT_RUN = 127, 126
@@ -47,7 +52,7 @@ class _Started:
     code: int | None = None
 
 
-class Execs:
+class ExecRoutes:
     """Runs commands in the containers of this node."""
 
     def __init__(self, backend: Backend) -> None:
@@ -68,7 +73,7 @@ class Execs:
         local, task = find_container(self._backend, request.match_info["id"])
         wanted = read_exec(await read_body_untrusted(request))
         if container_state(task) is not ContainerState.RUNNING:
-            raise Conflict(f"container {container_id(task.id)} is not running")
+            raise ConflictError(f"container {container_id(task.id)} is not running")
         self._make_room()
         exec_id = exec_id_prefix(task.node or "") + self._backend.rng.randbytes(24).hex()
         self._known[exec_id] = _Started(exec_id, local, task, wanted)
@@ -79,16 +84,16 @@ class Execs:
         started = self._find(request)
         body = Fields(await read_body_untrusted(request))
         if started.is_started:
-            raise Conflict(f"exec {started.id} was started already")
+            raise ConflictError(f"exec {started.id} was started already")
         started.is_started = True
         wanted, is_detached = started.request, body.flag("Detach")
         try:
             program = await started.local.execute(started.task.id, wanted.spec)
-        except RuntimeFailure as error:
+        except TaskRuntimeError as error:
             started.code = _NOT_FOUND if "not found" in str(error) else _CANNOT_RUN
             message = f"OCI runtime exec failed: {error}"
             if is_detached:
-                raise Invalid(message) from error
+                raise InvalidArgumentError(message) from error
             return await say(request, f"{message}\r\n", is_raw=wanted.spec.has_tty)
         started.program, started.pid = program, program.pid
         try:
@@ -114,7 +119,7 @@ class Execs:
         """Set the size of a command's terminal."""
         program = self._find(request).program
         if program is None:
-            raise Conflict(f"exec {request.match_info['id']} does not run")
+            raise ConflictError(f"exec {request.match_info['id']} does not run")
         program.resize(*read_window(request))
         return web.Response(status=200)
 
@@ -126,14 +131,14 @@ class Execs:
         exec_id = request.match_info["id"]
         found = self._known.get(exec_id)
         if found is None:
-            raise NotFound(f"No such exec instance: {exec_id}")
+            raise NotFoundError(f"No such exec instance: {exec_id}")
         return found
 
     def _make_room(self) -> None:
         if len(self._known) >= EXECS_MAX:
             idle = next((e for e in self._known.values() if e.program is None), None)
             if idle is None:
-                raise Unavailable(f"{EXECS_MAX} commands run in containers already: end some")
+                raise UnavailableError(f"{EXECS_MAX} commands run in containers already: end some")
             del self._known[idle.id]
 
 

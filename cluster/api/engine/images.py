@@ -19,17 +19,17 @@ from cluster.api.docker_json.formats import read_moment_untrusted
 from cluster.api.docker_json.image import created_at, history_view, image_summaries, image_view
 from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.request import Route, answer, query_flag
-from cluster.images.gc import Collector, Removed
+from cluster.images.gc import GarbageCollector, Removed
 from cluster.images.inventory import StoredImage, find
 from cluster.images.reference import Reference, parse_reference
 from cluster.images.store import ImageStore
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 
 _FILTERS = frozenset({"before", "dangling", "label", "reference", "since", "until"})
 _PRUNE_FILTERS = frozenset({"dangling", "label", "label!", "until"})
 
 
-class Images:
+class ImageRoutes:
     """Lists, names and removes images."""
 
     def __init__(self, backend: Backend) -> None:
@@ -78,13 +78,13 @@ class Images:
         image = await self._find(request)
         name = name_of(request.query.get("repo", ""), request.query.get("tag", ""))
         if name.digest:
-            raise Invalid("refusing to create a tag with a digest reference")
+            raise InvalidArgumentError("refusing to create a tag with a digest reference")
         await self._backend.images.tag(image, name)
         return web.Response(status=201)
 
     async def delete(self, request: web.Request) -> web.Response:
         """Remove a name, and the image with its last one."""
-        collector, name = Collector(self._backend.images), request.match_info["name"]
+        collector, name = GarbageCollector(self._backend.images), request.match_info["name"]
         is_forced = query_flag(request, "force")
         return answer(
             _removed_view(await asyncio.to_thread(collector.remove, name, is_forced=is_forced))
@@ -101,7 +101,7 @@ class Images:
             is_asked = (is_all or not image.tags) and filters.prunes(labels)
             return is_asked and _matches(image, filters, now)
 
-        removed = await asyncio.to_thread(Collector(self._backend.images).prune, may_go)
+        removed = await asyncio.to_thread(GarbageCollector(self._backend.images).prune, may_go)
         return answer(
             {
                 "ImagesDeleted": _removed_view(removed) or None,

@@ -20,7 +20,7 @@ from cluster.api.engine.hijack import is_upgrade, pass_through
 from cluster.api.engine.stats import first_pid
 from cluster.api.http.request import DRY_RUN, Route, query_flag, query_integer
 from cluster.api.http.streaming import pieces_of
-from cluster.model.errors import Conflict, Invalid
+from cluster.model.errors import ConflictError, InvalidArgumentError
 from cluster.model.task import task_name
 from dataplane.kernel.netns import run_in_namespace
 
@@ -28,7 +28,7 @@ CONNECT_S = 5.0
 _PORTS = range(1, 2**16)
 
 
-class PortForward:
+class PortForwardRoutes:
     """Carries one TCP connection for each request."""
 
     def __init__(self, backend: Backend) -> None:
@@ -45,12 +45,14 @@ class PortForward:
             return web.Response(status=204)
         port = query_integer(request, "port")
         if port not in _PORTS or not is_upgrade(request):
-            raise Invalid("a port from 1 to 65535 and the header `Upgrade: tcp` are needed")
+            raise InvalidArgumentError(
+                "a port from 1 to 65535 and the header `Upgrade: tcp` are needed"
+            )
         namespace = Path(f"/proc/{await first_pid(local, task)}/ns/net")
         hosts = ("127.0.0.1", "::1", *(it.address for it in task.attachments))
         connection = await _connect(namespace, hosts, port)
         if connection is None:
-            raise Conflict(f"nothing listens on port {port} of {task_name(task)}")
+            raise ConflictError(f"nothing listens on port {port} of {task_name(task)}")
         reader, writer = await asyncio.open_connection(sock=connection)
         try:
             return await pass_through(
@@ -65,7 +67,7 @@ async def _connect(namespace: Path, hosts: tuple[str, ...], port: int) -> socket
     try:
         is_own = await asyncio.to_thread(namespace.samefile, "/proc/self/ns/net")
     except OSError as error:
-        raise Conflict(f"cannot enter the container's network: {error.strerror}") from error
+        raise ConflictError(f"cannot enter the container's network: {error.strerror}") from error
     for host in hosts:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         make = partial(socket.socket, family, socket.SOCK_STREAM, socket.IPPROTO_TCP)

@@ -15,19 +15,19 @@ from cluster.api.engine.images import name_of
 from cluster.api.http.request import Route
 from cluster.api.http.streaming import stream
 from cluster.api.swarm.registries import refusal_of, registry_auth
-from cluster.images.image import ImageFailure, ImageNotFound, Progress
+from cluster.images.image import ImageError, ImageNotFoundError, Progress
 from cluster.images.reference import Reference
-from cluster.model.errors import NotFound, Unimplemented
+from cluster.model.errors import NotFoundError, UnimplementedError
 from cluster.model.node import go_architecture
 
 _LAYER_CHARS = 12
 """Of a layer's digest, for people."""
 
-_Lines = asyncio.Queue[Json | ImageFailure | None]
+_Lines = asyncio.Queue[Json | ImageError | None]
 """What a pull says; a failure or None is the last."""
 
 
-class Pulls:
+class PullRoutes:
     """Pulls images for clients, who see how far it is."""
 
     def __init__(self, backend: Backend) -> None:
@@ -41,28 +41,32 @@ class Pulls:
         """Pull an image; a client that goes away ends it."""
         query = request.query
         if "fromSrc" in query:
-            raise Unimplemented("'docker import' is not offered: push the image to a registry")
+            raise UnimplementedError("'docker import' is not offered: push the image to a registry")
         source = query.get("fromImage", "")
         name = name_of(source, query.get("tag", ""))
         if not query.get("tag") and ":" not in source.rpartition("/")[2]:
-            raise Unimplemented("'docker pull --all-tags' is not offered: name a tag")
+            raise UnimplementedError("'docker pull --all-tags' is not offered: name a tag")
         self._check_platform(query.get("platform", ""))
         auth, lines = registry_auth(request), _Lines()
         async with TaskGroup() as group:
             pulling = group.create_task(self._pull(name, auth, lines))
             first = await lines.get()
-            if not isinstance(first, ImageFailure):
+            if not isinstance(first, ImageError):
                 response = await stream(request, "application/json", _encoded(first, lines))
                 pulling.cancel()
                 return response
         # Nothing was sent yet, so the status can say it. Who may not see an image is answered that
         # there is none, as by Docker.
-        raise NotFound(str(first)) if isinstance(first, ImageNotFound) else refusal_of(first)
+        raise (
+            NotFoundError(str(first))
+            if isinstance(first, ImageNotFoundError)
+            else refusal_of(first)
+        )
 
     def _check_platform(self, platform: str) -> None:
         own = f"linux/{go_architecture(self._backend.facts().architecture)}"
         if platform and platform != own and not platform.startswith(f"{own}/"):
-            raise Unimplemented(f"this node runs images of {own}, not of {platform}")
+            raise UnimplementedError(f"this node runs images of {own}, not of {platform}")
 
     async def _pull(self, name: Reference, auth: str, lines: _Lines) -> None:
         images = self._backend.images
@@ -73,7 +77,7 @@ class Pulls:
 
         try:
             image = await images.pull(name, auth, tell)
-        except ImageFailure as failure:
+        except ImageError as failure:
             lines.put_nowait(failure)
             return
         is_new = before is None or before.digest != image.digest
@@ -96,9 +100,9 @@ def _progress_line(progress: Progress, name: Reference) -> Json:
 
 
 async def _encoded(first: Json | None, lines: _Lines) -> AsyncIterator[bytes]:
-    line: Json | ImageFailure | None = first
+    line: Json | ImageError | None = first
     while line is not None:
-        if isinstance(line, ImageFailure):
+        if isinstance(line, ImageError):
             text = str(line)
             yield _line({"errorDetail": {"message": text}, "error": text})
             return

@@ -18,7 +18,7 @@ from cluster.api.docker_json.formats import timestamp
 from cluster.api.engine.containers import find_container
 from cluster.api.http.request import Route, answer, query_flag
 from cluster.api.http.streaming import stream
-from cluster.model.errors import Conflict, Invalid
+from cluster.model.errors import ConflictError, InvalidArgumentError
 from cluster.model.task import Task, container_id, task_name
 from cluster.runtime.stats import Process, Usage, machine_s, processes_of, usage_of
 
@@ -27,7 +27,7 @@ _TITLES = ["UID", "PID", "PPID", "C", "STIME", "TTY", "TIME", "CMD"]
 _PS_ARGUMENTS = ("", "-ef", "ef")
 
 
-class Processes:
+class StatsRoutes:
     """Tells what runs in the containers of this node."""
 
     def __init__(self, backend: Backend) -> None:
@@ -44,9 +44,9 @@ class Processes:
         """Answer with a container's processes, as `ps -ef` shows them."""
         local, task = find_container(self._backend, request.match_info["id"])
         if request.query.get("ps_args", "") not in _PS_ARGUMENTS:
-            raise Invalid("of the options of ps, only -ef is offered")
+            raise InvalidArgumentError("of the options of ps, only -ef is offered")
         if container_state(task) is not ContainerState.RUNNING:
-            raise Conflict(f"container {container_id(task.id)} is not running")
+            raise ConflictError(f"container {container_id(task.id)} is not running")
         found = await asyncio.to_thread(processes_of, local.runtime.pid(task.id))
         now = self._backend.now()
         return answer({"Titles": _TITLES, "Processes": [_row(process, now) for process in found]})
@@ -95,7 +95,7 @@ async def first_pid(local: LocalTasks, task: Task) -> int:
     """Return the pid, on this node, of the oldest process of a container. Raises Conflict."""
     found = await asyncio.to_thread(processes_of, local.runtime.pid(task.id))
     if not found or container_state(task) is not ContainerState.RUNNING:
-        raise Conflict(f"container {task_name(task)} is not running")
+        raise ConflictError(f"container {task_name(task)} is not running")
     return min(found, key=lambda process: process.started_at).pid
 
 

@@ -35,7 +35,7 @@ _SECCOMP, _ROOTLESS = "name=seccomp,profile=builtin", "name=rootless"
 """How Docker says that tasks may make the usual system calls only, and that there is no root."""
 
 
-class System:
+class SystemRoutes:
     """What a client asks first."""
 
     def __init__(self, backend: Backend) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from aiohttp import web
 
 from cluster.api.http.request import Handler, Route, answer
-from cluster.model.errors import NotFound, Unimplemented
+from cluster.model.errors import NotFoundError, UnimplementedError
 
 _MISSING = (("/plugins/{id:.+}/json", 'plugin "{}" not found'),)
 _EMPTY = ("/plugins",)
@@ -26,7 +26,7 @@ _REFUSED = (
 """Method, path, what docker's client calls it, and what to do instead."""
 
 
-class Unsupported:
+class UnsupportedRoutes:
     """Answers for kinds of objects that do not exist here."""
 
     def routes(self) -> list[Route]:
@@ -51,13 +51,13 @@ class Unsupported:
 
 def _refused(text: str) -> Handler:
     async def handler(_request: web.Request) -> web.Response:
-        raise Unimplemented(text)
+        raise UnimplementedError(text)
 
     return handler
 
 
 def _missing(text: str) -> Handler:
     async def handler(request: web.Request) -> web.Response:
-        raise NotFound(text.format(request.match_info["id"]))
+        raise NotFoundError(text.format(request.match_info["id"]))
 
     return handler

@@ -14,7 +14,13 @@ from cluster.api.docker_json.formats import timestamp
 from cluster.api.http.filters import read_filters_untrusted
 from cluster.api.http.request import Route, answer, client_version, query_flag, read_body_untrusted
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
-from cluster.model.errors import ClusterError, Conflict, NotFound, Unavailable, Unimplemented
+from cluster.model.errors import (
+    ClusterError,
+    ConflictError,
+    NotFoundError,
+    UnavailableError,
+    UnimplementedError,
+)
 from cluster.model.task import Task, is_ended, is_standalone
 from cluster.volumes.catalog import ANONYMOUS, Volume
 from cluster.volumes.driver import DRIVER, check_driver
@@ -26,7 +32,7 @@ _NAMED_KEPT_SINCE = (1, 42)
 """Older clients expect `prune` to delete volumes with names, too."""
 
 
-class Volumes:
+class VolumeRoutes:
     """Lists, creates and deletes volumes."""
 
     def __init__(self, backend: Backend) -> None:
@@ -65,7 +71,9 @@ class Volumes:
         """Make a volume; one that there is stays as it is."""
         body = Fields(canonical(await read_body_untrusted(request)))
         if body.has("ClusterVolumeSpec"):
-            raise Unimplemented("cluster volumes (CSI) are not offered: a volume is on one node")
+            raise UnimplementedError(
+                "cluster volumes (CSI) are not offered: a volume is on one node"
+            )
         check_driver(body.text("Driver"))
         volume = await self._backend.volumes.create(
             body.text("Name"), body.text_map("Labels"), body.text_map("DriverOpts")
@@ -76,7 +84,7 @@ class Volumes:
         """Delete a volume that no task or service needs; `offline` skips asking the managers."""
         try:
             await self._remove(request.match_info["id"], is_offline=query_flag(request, "offline"))
-        except NotFound:
+        except NotFoundError:
             if not query_flag(request, "force"):
                 raise
         return web.Response(status=204)
@@ -99,7 +107,7 @@ class Volumes:
             size = await self._backend.volumes.size_bytes(volume.name)
             try:
                 await self._remove(volume.name)
-            except (Conflict, NotFound):
+            except (ConflictError, NotFoundError):
                 continue
             deleted.append(volume.name)
             reclaimed += size
@@ -113,17 +121,17 @@ class Volumes:
             return
         # The tasks that the move stopped remain in the service's history.
         history = {task.id for task in ended_tasks(backend) if not is_standalone(task)}
-        with suppress(NotFound):
+        with suppress(NotFoundError):
             await backend.volumes.remove(name, history)
         await backend.request_removal(VolumeRemoval(name, is_done=True))
 
     async def _permit(self, name: str) -> RemovalPermit:
         try:
             return await self._backend.request_removal(VolumeRemoval(name))
-        except Conflict:
+        except ConflictError:
             raise
         except ClusterError as error:
-            raise Unavailable(
+            raise UnavailableError(
                 f"failed to ask the managers whether a service needs volume {name}: {error}. "
                 f"To delete it regardless, run `hivewire volume rm --offline {name}`"
             ) from error

@@ -18,7 +18,7 @@ from aiohttp import web
 
 from cluster.api.http.forwarding import READABLE, without_private
 from cluster.api.http.request import Route
-from cluster.model.errors import Forbidden
+from cluster.model.errors import ForbiddenError
 from cluster.model.user import UserRole
 
 logger = logging.getLogger(__name__)
@@ -62,7 +62,7 @@ def authorized(route: Route) -> Route:
         if is_admin:
             return await route.handler(request)
         if not is_reading:
-            raise Forbidden(f"user {user} is read-only: this call needs the role admin")
+            raise ForbiddenError(f"user {user} is read-only: this call needs the role admin")
         return await redacted(request)
 
     return replace(route, handler=handler)

@@ -32,36 +32,36 @@ NOT_PART_OF_SWARM = "This node is not part of a swarm"
 PAGE_NOT_FOUND = "page not found"
 
 _PREFIX: dict[type[e.ClusterError], str] = {
-    e.FailedPrecondition: "rpc error: code = FailedPrecondition desc = ",
-    e.OutOfSequence: "rpc error: code = Unknown desc = ",
+    e.FailedPreconditionError: "rpc error: code = FailedPrecondition desc = ",
+    e.OutOfSequenceError: "rpc error: code = Unknown desc = ",
 }
 """Swarm's words around an error that comes from the cluster's state."""
 
 
-class NotAllowed(e.ClusterError):
+class NodeRoleError(e.ClusterError):
     """This node's standing in the cluster does not allow the call; Docker answers 503."""
 
 
-class Unauthorized(e.ClusterError):
+class UnauthorizedError(e.ClusterError):
     """A registry refuses the password that came with the call, or asks for one."""
 
 
-class TooLarge(e.ClusterError):
+class BodyTooLargeError(e.ClusterError):
     """The request body is larger than any legitimate one."""
 
 
 _STATUS: dict[type, int] = {
-    e.Invalid: 400,
-    e.NotFound: 404,
-    e.Conflict: 409,
-    e.Forbidden: 403,
-    e.FailedPrecondition: 400,
-    e.OutOfSequence: 500,
-    e.Unimplemented: 501,
-    e.Unavailable: 503,
-    NotAllowed: 503,
-    TooLarge: 413,
-    Unauthorized: 401,
+    e.InvalidArgumentError: 400,
+    e.NotFoundError: 404,
+    e.ConflictError: 409,
+    e.ForbiddenError: 403,
+    e.FailedPreconditionError: 400,
+    e.OutOfSequenceError: 500,
+    e.UnimplementedError: 501,
+    e.UnavailableError: 503,
+    NodeRoleError: 503,
+    BodyTooLargeError: 413,
+    UnauthorizedError: 401,
 }
 """As Docker answers: out of sequence is 500, in use is 400."""
 

@@ -12,7 +12,7 @@ import msgspec
 
 from cluster.api.docker_json.fields import as_list, as_object
 from cluster.api.http.patterns import Pattern
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 
 
 class Filters:
@@ -78,7 +78,7 @@ class Filters:
             return True
         if values <= {"false", "False", "0"}:
             return False
-        raise Invalid(f"invalid filter '{key}={','.join(sorted(values))}'")
+        raise InvalidArgumentError(f"invalid filter '{key}={','.join(sorted(values))}'")
 
 
 def read_filters_untrusted(text: str, allowed: frozenset[str]) -> Filters:
@@ -92,14 +92,14 @@ def read_filters_untrusted(text: str, allowed: frozenset[str]) -> Filters:
     try:
         decoded: object = msgspec.json.decode(text)
     except (ValueError, RecursionError) as error:
-        raise Invalid(f"invalid filter: {error}") from None
+        raise InvalidArgumentError(f"invalid filter: {error}") from None
     value = as_object(decoded)
     if value is None:
-        raise Invalid("invalid filter: an object is expected")
+        raise InvalidArgumentError("invalid filter: an object is expected")
     wanted: dict[str, tuple[str, ...]] = {}
     for key, item in value.items():
         if key not in allowed:
-            raise Invalid(f"invalid filter '{key}'")
+            raise InvalidArgumentError(f"invalid filter '{key}'")
         wanted[key] = _values(key, item)
     return Filters(wanted)
 
@@ -110,8 +110,8 @@ def _values(key: str, item: object) -> tuple[str, ...]:
         return tuple(name for name, on in by_name.items() if on)
     items = as_list(item)
     if items is None:
-        raise Invalid(f"invalid filter '{key}'")
+        raise InvalidArgumentError(f"invalid filter '{key}'")
     values = tuple(i for i in items if isinstance(i, str))
     if len(values) != len(items):
-        raise Invalid(f"invalid filter '{key}'")
+        raise InvalidArgumentError(f"invalid filter '{key}'")
     return values

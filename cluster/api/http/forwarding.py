@@ -23,7 +23,7 @@ from cluster.api.backend.interfaces import Backend, LocalState, Membership
 from cluster.api.docker_json.fields import as_list, as_object
 from cluster.api.http.request import Handler, Route
 from cluster.api.http.streaming import stream
-from cluster.model.errors import Forbidden
+from cluster.model.errors import ForbiddenError
 
 _KINDS = ("services", "tasks", "nodes", "networks", "secrets", "configs")
 READABLE = frozenset({*(f"/{kind}" for kind in _KINDS), *(f"/{kind}/{{id}}" for kind in _KINDS)})
@@ -63,7 +63,7 @@ class Forwarder:
                 asked = self._backend.ask_managers(request.path_qs)
                 try:
                     reply = await stack.enter_async_context(asked)
-                except Forbidden:  # then this node answers as Docker's workers do
+                except ForbiddenError:  # then this node answers as Docker's workers do
                     return await route.handler(request)
                 return await stream(request, reply.content_type, reply.pieces, status=reply.status)
 

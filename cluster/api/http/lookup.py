@@ -6,11 +6,11 @@ from collections.abc import Callable, Collection
 from typing import Protocol, TypeVar
 
 from cluster.model.container import NodeNetwork
-from cluster.model.errors import Forbidden, Invalid, NotFound
+from cluster.model.errors import ForbiddenError, InvalidArgumentError, NotFoundError
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.network import Network
 from cluster.model.node import Node
-from cluster.model.secret_config import ClusterFile, FileKind
+from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import Service
 from cluster.model.task import Task, is_standalone, task_name
 from cluster.model.text import printable
@@ -40,7 +40,7 @@ def find_network(snapshot: Snapshot, text: str) -> Network:
         Forbidden: it is one that every node has by itself.
     """
     if text in set(NodeNetwork):
-        raise Forbidden(f"{text} is a pre-defined network: every node has it as it is")
+        raise ForbiddenError(f"{text} is a pre-defined network: every node has it as it is")
     return _find("network", text, snapshot.networks.values(), lambda n: n.spec.name)
 
 
@@ -72,7 +72,7 @@ def find_task(snapshot: Snapshot, text: str) -> Task:
     return _find("task", text, replicas, task_name)
 
 
-def find_file(snapshot: Snapshot, kind: FileKind, text: str) -> ClusterFile:
+def find_file(snapshot: Snapshot, kind: FileKind, text: str) -> SecretOrConfig:
     """Return the secret or config. Raises NotFound, or Invalid when it is ambiguous."""
     files = [file for file in snapshot.files.values() if file.kind is kind]
     return _find(kind, text, files, lambda f: f.name)
@@ -91,7 +91,7 @@ def _find(
 
 def _only(kind: str, text: str, found: list[_Object]) -> _Object:
     if not found:
-        raise NotFound(f"{kind} {text} not found")
+        raise NotFoundError(f"{kind} {text} not found")
     if len(found) > 1:
-        raise Invalid(f"{kind} {text} is ambiguous ({len(found)} matches found)")
+        raise InvalidArgumentError(f"{kind} {text} is ambiguous ({len(found)} matches found)")
     return found[0]

@@ -14,7 +14,7 @@ from http import HTTPStatus
 import h11
 
 from cluster.api.backend.interfaces import Backend
-from cluster.model.errors import Invalid, Unavailable
+from cluster.model.errors import InvalidArgumentError, UnavailableError
 from cluster.model.ids import NodeId
 
 READ_BYTES_MAX = 64 * 1024
@@ -53,7 +53,7 @@ class NodeCall:
                     await self._write(h11.Data(piece))
                 await self._write(h11.EndOfMessage())
         except (h11.LocalProtocolError, UnicodeError) as error:
-            raise Invalid(f"the request cannot be passed on: {error}") from error
+            raise InvalidArgumentError(f"the request cannot be passed on: {error}") from error
 
     async def read_head_untrusted(self) -> tuple[int, dict[str, str]]:
         """Return the answer's status, and its printable headers by lower-case name."""
@@ -61,7 +61,7 @@ class NodeCall:
         if not isinstance(head, h11.Response | h11.InformationalResponse) or (
             head.status_code < HTTPStatus.OK and self._http.their_state is not h11.SWITCHED_PROTOCOL
         ):
-            raise Unavailable(f"node {self._node} did not answer")
+            raise UnavailableError(f"node {self._node} did not answer")
         fields = ((name.decode(), value.decode("latin-1")) for name, value in head.headers)
         return head.status_code, {name: value for name, value in fields if value.isprintable()}
 
@@ -90,7 +90,7 @@ class NodeCall:
             while (event := self._http.next_event()) is h11.NEED_DATA:
                 self._http.receive_data(await self._read())
         except h11.RemoteProtocolError as error:
-            raise Unavailable(f"node {self._node} broke off its answer") from error
+            raise UnavailableError(f"node {self._node} broke off its answer") from error
         return event
 
 

@@ -13,7 +13,7 @@ import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 
 STATES_MAX = 300
 """A pattern's, and so the work for each character of a text."""
@@ -81,13 +81,15 @@ class Pattern:
 
     def _add(self, state: _State) -> int:
         if len(self._states) >= STATES_MAX:
-            raise Invalid(f"invalid regular expression {self._text[:80]!r}: it is too large")
+            raise InvalidArgumentError(
+                f"invalid regular expression {self._text[:80]!r}: it is too large"
+            )
         self._states.append(state)
         return len(self._states) - 1
 
-    def _refusal(self) -> Invalid:
+    def _refusal(self) -> InvalidArgumentError:
         rest = self._text[self._at :][:10]
-        return Invalid(
+        return InvalidArgumentError(
             f"invalid regular expression {self._text[:80]!r}: {rest!r} is not understood"
         )
 

@@ -21,11 +21,16 @@ from cluster.api.http.errors import (
     NOT_A_MANAGER,
     NOT_IN_SWARM,
     PREPARING,
-    NotAllowed,
-    TooLarge,
+    BodyTooLargeError,
+    NodeRoleError,
 )
 from cluster.model.cluster import Cluster
-from cluster.model.errors import FailedPrecondition, Invalid, OutOfSequence, Unavailable
+from cluster.model.errors import (
+    FailedPreconditionError,
+    InvalidArgumentError,
+    OutOfSequenceError,
+    UnavailableError,
+)
 from cluster.model.meta import Meta
 from cluster.model.node import Role
 from cluster.state.snapshot import Snapshot
@@ -68,15 +73,15 @@ async def read_body_untrusted(request: web.Request) -> Json:
         Invalid, TooLarge: it is none; or too large.
     """
     if (request.content_length or 0) > BODY_BYTES_MAX:
-        raise TooLarge(_TOO_LARGE)
+        raise BodyTooLargeError(_TOO_LARGE)
     try:
         body = await request.read()
     except web.HTTPRequestEntityTooLarge:
-        raise TooLarge(_TOO_LARGE) from None
+        raise BodyTooLargeError(_TOO_LARGE) from None
     except (web.RequestPayloadError, http_exceptions.BadHttpMessage) as error:
-        raise Invalid(f"the request body cannot be read: {error}") from None
+        raise InvalidArgumentError(f"the request body cannot be read: {error}") from None
     if body and request.content_type != "application/json":
-        raise Invalid(
+        raise InvalidArgumentError(
             f"unsupported Content-Type header ({request.content_type}): must be 'application/json'"
         )
     return decode_object_untrusted(body)
@@ -116,7 +121,7 @@ def query_integer(request: web.Request, name: str, default: int = 0) -> int:
         return default
     digits = text.removeprefix("-")
     if not (digits.isascii() and digits.isdecimal()) or len(digits) > len(str(2**31)):
-        raise Invalid(f"invalid value for {name}: {text!r} is no whole number")
+        raise InvalidArgumentError(f"invalid value for {name}: {text!r} is no whole number")
     return max(-(2**31), min(int(text), 2**31 - 1))
 
 
@@ -129,7 +134,7 @@ def query_version(request: web.Request, kind: str) -> int:
     text = request.query.get("version", "")
     version = whole_number(text, UINT64_MAX)
     if version is None:
-        raise Invalid(
+        raise InvalidArgumentError(
             f"invalid {kind} version '{text}': strconv.ParseUint: parsing \"{text}\": "
             "invalid syntax"
         )
@@ -139,7 +144,7 @@ def query_version(request: web.Request, kind: str) -> int:
 def check_version(meta: Meta, version: int) -> None:
     """Raise OutOfSequence unless the object is as its caller last saw it."""
     if meta.version != version:
-        raise OutOfSequence
+        raise OutOfSequenceError
 
 
 def require_manager(membership: Membership) -> None:
@@ -148,13 +153,13 @@ def require_manager(membership: Membership) -> None:
         case LocalState.ACTIVE if membership.is_manager:
             return
         case LocalState.ACTIVE:
-            raise NotAllowed(membership.error or _not_a_manager(membership))
+            raise NodeRoleError(membership.error or _not_a_manager(membership))
         case LocalState.LOCKED:
-            raise NotAllowed(LOCKED)
+            raise NodeRoleError(LOCKED)
         case LocalState.PENDING if membership.node is not None:
-            raise NotAllowed(PREPARING)
+            raise NodeRoleError(PREPARING)
         case LocalState.INACTIVE | LocalState.PENDING | LocalState.ERROR:
-            raise NotAllowed(NOT_IN_SWARM)
+            raise NodeRoleError(NOT_IN_SWARM)
 
 
 def _not_a_manager(membership: Membership) -> str:
@@ -173,16 +178,16 @@ async def fresh_snapshot(backend: Backend) -> Snapshot:
     require_manager(backend.membership())
     try:
         return await backend.fresh_snapshot()
-    except Unavailable as error:
+    except UnavailableError as error:
         if backend.membership().state is LocalState.PENDING:  # it has begun anew meanwhile
             return await fresh_snapshot(backend)
-        raise Unavailable(NO_LEADER) from error
+        raise UnavailableError(NO_LEADER) from error
 
 
 def require_cluster(snapshot: Snapshot) -> Cluster:
     """Return the cluster object; a manager that has just started may not have it yet."""
     if snapshot.cluster is None:
-        raise Unavailable("this manager has not caught up with the cluster yet; try again")
+        raise UnavailableError("this manager has not caught up with the cluster yet; try again")
     return snapshot.cluster
 
 
@@ -191,6 +196,6 @@ def require_same_release(snapshot: Snapshot) -> None:
     managers = [node for node in snapshot.nodes.values() if node.spec.role is Role.MANAGER]
     releases = sorted({node.description.engine_version for node in managers})
     if len(releases) > 1:
-        raise FailedPrecondition(
+        raise FailedPreconditionError(
             f"the managers run different releases ({', '.join(releases)}): finish the upgrade first"
         )

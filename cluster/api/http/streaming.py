@@ -10,7 +10,7 @@ from typing import TypeVar
 from aiohttp import web
 
 from cluster.aio.task_group import TaskGroup, causes
-from cluster.model.errors import ClusterError, Unavailable
+from cluster.model.errors import ClusterError, UnavailableError
 
 logger = logging.getLogger(__name__)
 
@@ -113,7 +113,7 @@ async def lines(pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
             rest.clear()
         rest += unfinished
         if len(rest) > LINE_BYTES_MAX:
-            raise Unavailable(f"a line of more than {LINE_BYTES_MAX} bytes")
+            raise UnavailableError(f"a line of more than {LINE_BYTES_MAX} bytes")
 
 
 async def _raise_when_gone(request: web.Request) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cluster.api.backend.interfaces import EngineFacts
+from cluster.api.backend.interfaces import EngineInfo
 from cluster.control.constraints import meets, required_features
 from cluster.model.https import REDIRECT_PORT
 from cluster.model.node import Feature, Node, NodeState, node_name
@@ -17,7 +17,7 @@ from cluster.state.snapshot import Snapshot
 NODES_SHOWN_MAX = 5
 
 
-def capability_warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineFacts) -> list[str]:
+def capability_warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> list[str]:
     """Return a sentence for each such wish; facts: of the node that was asked."""
     nodes = [
         node
@@ -101,7 +101,7 @@ def _some_of(nodes: list[str]) -> str:
     return ", ".join(sorted(nodes)[:NODES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
-def _low_ports(spec: ServiceSpec, facts: EngineFacts) -> list[str]:
+def _low_ports(spec: ServiceSpec, facts: EngineInfo) -> list[str]:
     low = [
         f"{port.published_port}/{port.protocol}"
         for port in spec.ports

@@ -16,7 +16,7 @@ from cluster.api.docker_json.cluster import (
     tokens_view,
 )
 from cluster.api.docker_json.fields import Fields
-from cluster.api.http.errors import ALREADY_IN_SWARM, NOT_PART_OF_SWARM, NotAllowed
+from cluster.api.http.errors import ALREADY_IN_SWARM, NOT_PART_OF_SWARM, NodeRoleError
 from cluster.api.http.request import (
     Route,
     answer,
@@ -34,7 +34,7 @@ from cluster.api.swarm.tls_info import wanted_tls_info
 from cluster.api.swarm.tls_keys import check_tls_node_remains
 from cluster.ca.unlock_keys import KEY_BYTES, format_unlock_key
 from cluster.model.cluster import JoinTokens
-from cluster.model.errors import Conflict, FailedPrecondition
+from cluster.model.errors import ConflictError, FailedPreconditionError
 from cluster.state.changes import PutCluster
 
 LEAVE_WARNING = (
@@ -43,7 +43,7 @@ LEAVE_WARNING = (
 )
 
 
-class Swarm:
+class SwarmRoutes:
     """This node's membership, and the cluster's settings."""
 
     def __init__(self, backend: Backend) -> None:
@@ -77,8 +77,8 @@ class Swarm:
             self._require_outside()
         try:
             return answer(await self._backend.swarm_init(wish))
-        except FailedPrecondition as error:
-            raise NotAllowed(str(error)) from None
+        except FailedPreconditionError as error:
+            raise NodeRoleError(str(error)) from None
 
     async def join(self, request: web.Request) -> web.Response:
         """Join a cluster."""
@@ -86,8 +86,8 @@ class Swarm:
         self._require_outside()
         try:
             await self._backend.swarm_join(wish)
-        except FailedPrecondition as error:
-            raise NotAllowed(str(error)) from None
+        except FailedPreconditionError as error:
+            raise NodeRoleError(str(error)) from None
         return web.Response()
 
     async def leave(self, request: web.Request) -> web.Response:
@@ -95,9 +95,9 @@ class Swarm:
         force = query_flag(request, "force")
         membership = self._backend.membership()
         if membership.state is LocalState.INACTIVE:
-            raise NotAllowed(NOT_PART_OF_SWARM)
+            raise NodeRoleError(NOT_PART_OF_SWARM)
         if membership.is_manager and not force:
-            raise NotAllowed(leave_warning(self._backend.raft_view()))
+            raise NodeRoleError(leave_warning(self._backend.raft_view()))
         await self._backend.swarm_leave(force=force)
         return web.Response()
 
@@ -127,7 +127,7 @@ class Swarm:
         next_ca = cluster.next_ca
         if (wish := read_ca_wish(body)) is not None:
             if next_ca is not None:
-                raise FailedPrecondition(
+                raise FailedPreconditionError(
                     "the root certificate is being replaced already; a node that is down holds it "
                     "up: wait for it, or remove it by `docker node rm --force`"
                 )
@@ -159,16 +159,16 @@ class Swarm:
         key = Fields(await read_body_untrusted(request)).text("UnlockKey")
         match self._backend.membership().state:
             case LocalState.INACTIVE:
-                raise NotAllowed(NOT_PART_OF_SWARM)
+                raise NodeRoleError(NOT_PART_OF_SWARM)
             case LocalState.LOCKED:
                 await self._backend.swarm_unlock(key)
                 return web.Response()
             case _:
-                raise Conflict("swarm is not locked")
+                raise ConflictError("swarm is not locked")
 
     def _require_outside(self) -> None:
         if self._backend.membership().state is not LocalState.INACTIVE:
-            raise NotAllowed(ALREADY_IN_SWARM)
+            raise NodeRoleError(ALREADY_IN_SWARM)
 
 
 def leave_warning(raft: RaftView) -> str:

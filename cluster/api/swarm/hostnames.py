@@ -6,10 +6,10 @@ from dataclasses import replace
 
 from cluster.model.acme_certificate import certificate_key
 from cluster.model.cluster import LETS_ENCRYPT, ClusterSpec
-from cluster.model.errors import FailedPrecondition
+from cluster.model.errors import FailedPreconditionError
 from cluster.model.https import LABEL, PORT, Https, balancers_of
 from cluster.model.ids import ServiceId
-from cluster.model.secret_config import ClusterFile, FileKind
+from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import ServiceSpec
 from cluster.state.https import https_problem, name_conflict
 from cluster.state.snapshot import Snapshot
@@ -35,27 +35,27 @@ def check_web_names(
     if https is None:
         named = [other.spec.name for other in others if other.spec.https is not None]
         if named and _publishes_port(spec):
-            raise FailedPrecondition(
+            raise FailedPreconditionError(
                 f"port {PORT} answers for services by name ({', '.join(sorted(named))}): give this "
                 f"one a label {LABEL}, too"
             )
         return
     for each in (spec, *(other.spec for other in others)):
         if _publishes_port(each):
-            raise FailedPrecondition(
+            raise FailedPreconditionError(
                 f"label {LABEL} needs port {PORT}, which service {each.name} publishes"
             )
     for other in others:
         held = other.spec.https
         if held is not None and balancers_of((https, held)) != balancers_of((held, https)):
-            raise FailedPrecondition(
+            raise FailedPreconditionError(
                 f"balancers are for all names at port {PORT}, and service {other.spec.name} has "
                 f"{LABEL}.balancers={','.join(held.balancers)}: one service needs to name them"
             )
     if https.is_automatic and (
         snapshot.cluster is None or not snapshot.cluster.spec.acme.is_usable
     ):
-        raise FailedPrecondition(
+        raise FailedPreconditionError(
             f"service {spec.name} needs an automatic certificate, and the cluster has nobody to "
             "order it from: `hivewire swarm update --acme-directory "
             f"{LETS_ENCRYPT} --acme-mail YOU@EXAMPLE.COM --acme-agree` says that you agree to "
@@ -81,7 +81,7 @@ def certificate_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
     return [f"{names}: no certificate yet, which is ordered again now. Last failure: {found.error}"]
 
 
-def check_new_secret(new: ClusterFile, snapshot: Snapshot, now: float) -> None:
+def check_new_secret(new: SecretOrConfig, snapshot: Snapshot, now: float) -> None:
     """Check a secret that is created, or replaces the one of its name; now: Unix time.
 
     Raises:
@@ -103,7 +103,7 @@ def check_new_secret(new: ClusterFile, snapshot: Snapshot, now: float) -> None:
 
 def _check_name_conflict(spec: ServiceSpec, snapshot: Snapshot) -> None:
     if conflict := name_conflict(spec, snapshot):
-        raise FailedPrecondition(conflict)
+        raise FailedPreconditionError(conflict)
 
 
 def _check_secrets(
@@ -125,7 +125,7 @@ def check_acme(spec: ClusterSpec, snapshot: Snapshot) -> None:
     needed = [s.spec.name for s in snapshot.services.values()
               if s.spec.https is not None and s.spec.https.is_automatic]  # fmt: skip
     if needed and not spec.acme.is_usable:
-        raise FailedPrecondition(
+        raise FailedPreconditionError(
             f"services need certificates from an ACME authority: {', '.join(sorted(needed))}; "
             "give its directory, and say that you agree to its terms (--acme-agree)"
         )

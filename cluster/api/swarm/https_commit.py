@@ -12,8 +12,8 @@ from collections.abc import Callable, Sequence
 from cluster.api.backend.interfaces import Backend
 from cluster.api.http.request import fresh_snapshot, require_cluster
 from cluster.api.swarm.hostnames import check_new_secret, check_web_names
-from cluster.model.errors import OutOfSequence, Unavailable
-from cluster.model.secret_config import ClusterFile, FileKind
+from cluster.model.errors import OutOfSequenceError, UnavailableError
+from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.state.changes import Change, PutCluster, PutService
 from cluster.state.snapshot import Snapshot
 
@@ -39,7 +39,7 @@ async def commit_service(backend: Backend, snapshot: Snapshot, change: PutServic
 
 
 async def commit_file(
-    backend: Backend, snapshot: Snapshot, file: ClusterFile, changes: Sequence[Change]
+    backend: Backend, snapshot: Snapshot, file: SecretOrConfig, changes: Sequence[Change]
 ) -> None:
     """Commit the changes that install `file`, which was validated against `snapshot`.
 
@@ -64,11 +64,13 @@ async def _serialize(
         cluster = require_cluster(snapshot)
         try:
             await backend.propose([*changes, PutCluster(cluster, expect=cluster.meta.version)])
-        except OutOfSequence:
+        except OutOfSequenceError:
             snapshot = await fresh_snapshot(backend)
             if require_cluster(snapshot).meta.version == cluster.meta.version:
                 raise  # one of `changes` is outdated
             check(snapshot)
         else:
             return
-    raise Unavailable("failed to commit HTTPS settings: too many simultaneous changes; try again")
+    raise UnavailableError(
+        "failed to commit HTTPS settings: too many simultaneous changes; try again"
+    )

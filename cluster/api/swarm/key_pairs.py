@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.https import Https
 from cluster.state.https import certificate_names, covers, missing_secret, secrets_by_name
 from cluster.state.snapshot import Snapshot
@@ -32,7 +32,7 @@ def check_key_pair(https: Https, snapshot: Snapshot, now: float) -> None:
     """
     files = secrets_by_name(snapshot)
     if problem := missing_secret(https, files):
-        raise Invalid(problem)
+        raise InvalidArgumentError(problem)
     secrets = {name: file.data for name, file in files.items()}
     if https.client_ca:
         _certificates(https.client_ca, secrets[https.client_ca])
@@ -42,18 +42,20 @@ def check_key_pair(https: Https, snapshot: Snapshot, now: float) -> None:
     try:
         key = load_pem_private_key(secrets[https.secret], password=None).public_key()
     except _UNREADABLE as error:
-        raise Invalid(f"secret {https.secret} has no private key (PEM, no password)") from error
+        raise InvalidArgumentError(
+            f"secret {https.secret} has no private key (PEM, no password)"
+        ) from error
     if _encoded(key) != _encoded(certificate.public_key()):
-        raise Invalid(
+        raise InvalidArgumentError(
             f"secret {https.secret}: the private key is not that of its first certificate"
         )
     if datetime.fromtimestamp(now, UTC) > certificate.not_valid_after_utc:
-        raise Invalid(f"the certificate in secret {https.secret} expired on "
+        raise InvalidArgumentError(f"the certificate in secret {https.secret} expired on "
                       f"{certificate.not_valid_after_utc:%Y-%m-%d}")  # fmt: skip
     covered = certificate_names(secrets[https.secret])
     missing = [name for name in https.names if not covers(covered, name)]
     if missing:
-        raise Invalid(
+        raise InvalidArgumentError(
             f"the certificate in secret {https.secret} is for {', '.join(sorted(covered))}, "
             f"not for {', '.join(missing)}"
         )
@@ -63,7 +65,7 @@ def _certificates(name: str, data: bytes) -> list[x509.Certificate]:
     try:
         return x509.load_pem_x509_certificates(data)
     except ValueError as error:
-        raise Invalid(f"secret {name} has no certificate (PEM)") from error
+        raise InvalidArgumentError(f"secret {name} has no certificate (PEM)") from error
 
 
 def _encoded(key: PublicKeyTypes) -> bytes:

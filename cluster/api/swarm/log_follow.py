@@ -53,7 +53,7 @@ def unavailable_nodes(backend: Backend) -> dict[NodeId, str]:
     return found
 
 
-class Follower:
+class LogFollower:
     """Reads the output of one service for one client."""
 
     def __init__(self, backend: Backend, service: ServiceId, options: LogOptions) -> None:

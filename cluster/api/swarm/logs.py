@@ -19,8 +19,8 @@ from cluster.api.docker_json.formats import read_time_ns_untrusted, timestamp_ns
 from cluster.api.http.lookup import find_service, find_task
 from cluster.api.http.request import Route, client_version, fresh_snapshot, is_true, query_flag
 from cluster.api.http.streaming import stream
-from cluster.api.swarm.log_follow import Follower, has_output, unavailable_nodes
-from cluster.model.errors import Invalid
+from cluster.api.swarm.log_follow import LogFollower, has_output, unavailable_nodes
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.logs import LogOptions, LogStream
 from cluster.model.task import Task, slot_name
@@ -36,7 +36,7 @@ TAIL_MAX = 1_000_000
 """More lines than any task's log keeps."""
 
 
-class Logs:
+class LogRoutes:
     """Streams the output of services and tasks."""
 
     def __init__(self, backend: Backend) -> None:
@@ -55,7 +55,7 @@ class Logs:
         service = find_service(snapshot, request.match_info["id"])
         options = read_options_untrusted(request.query)
         if options.follow:
-            return await self._follow(request, Follower(self._backend, service.id, options))
+            return await self._follow(request, LogFollower(self._backend, service.id, options))
         tasks = [t for t in snapshot.tasks.values() if t.service == service.id]
         return await self._read(request, service.id, tasks, options)
 
@@ -84,7 +84,7 @@ class Logs:
 
         return await _stream(request, lines(), service, error)
 
-    async def _follow(self, request: web.Request, follower: Follower) -> web.StreamResponse:
+    async def _follow(self, request: web.Request, follower: LogFollower) -> web.StreamResponse:
         async with TaskGroup() as group:
             reading = group.create_task(follower.read())
             response = await _stream(request, follower.lines(), follower.service)
@@ -149,7 +149,7 @@ def read_options_untrusted(query: Mapping[str, str]) -> LogOptions:
     """
     stdout, stderr = is_true(query.get("stdout", "")), is_true(query.get("stderr", ""))
     if not (stdout or stderr):
-        raise Invalid("Bad parameters: you must choose at least one stream")
+        raise InvalidArgumentError("Bad parameters: you must choose at least one stream")
     tail = query.get("tail", "all")
     return LogOptions(
         follow=is_true(query.get("follow", "")),

@@ -13,7 +13,7 @@ from cluster.aio.fault_barrier import FaultBarrier
 from cluster.api.backend.interfaces import Backend
 from cluster.api.docker_json.network import network_view, network_warning, read_network_spec
 from cluster.api.docker_json.node_network import node_network_view
-from cluster.api.http.errors import NotAllowed
+from cluster.api.http.errors import NodeRoleError
 from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.lookup import find_network
 from cluster.api.http.request import (
@@ -28,12 +28,12 @@ from cluster.api.http.request import (
 from cluster.control.admission import validate_network
 from cluster.model.container import NodeNetwork
 from cluster.model.errors import (
-    Conflict,
-    FailedPrecondition,
-    Forbidden,
-    Invalid,
-    NotFound,
-    Unimplemented,
+    ConflictError,
+    FailedPreconditionError,
+    ForbiddenError,
+    InvalidArgumentError,
+    NotFoundError,
+    UnimplementedError,
 )
 from cluster.model.ids import NetworkId, is_same_name, new_id
 from cluster.model.meta import Meta
@@ -50,7 +50,7 @@ _FILTERS = frozenset({"driver", "id", "label", "name", "scope", "type", "danglin
 _PRUNE_FILTERS = frozenset({"label", "label!", "until"})
 
 
-class Networks:
+class NetworkRoutes:
     """Lists, creates and deletes networks."""
 
     def __init__(self, backend: Backend) -> None:
@@ -96,11 +96,11 @@ class Networks:
         if name in set(NodeNetwork):
             return answer(node_network_view(NodeNetwork(name)))
         if not self._backend.membership().is_manager:
-            raise NotFound(f"network {name} not found")
+            raise NotFoundError(f"network {name} not found")
         snapshot = await fresh_snapshot(self._backend)
         network = find_network(snapshot, name)
         if request.query.get("scope", "swarm") not in ("", "swarm", "global"):
-            raise NotFound(f"network {name} not found")
+            raise NotFoundError(f"network {name} not found")
         verbose = query_flag(request, "verbose")
         tunnels = await self._backend.tunnels() if verbose and network.spec.is_encrypted else None
         return answer(
@@ -112,8 +112,8 @@ class Networks:
         body = await read_body_untrusted(request)
         try:
             require_manager(self._backend.membership())
-        except NotAllowed as error:
-            raise Forbidden(str(error)) from None  # Docker answers 403 here
+        except NodeRoleError as error:
+            raise ForbiddenError(str(error)) from None  # Docker answers 403 here
         snapshot = await fresh_snapshot(self._backend)
         spec = _as_encrypted_as_all(read_network_spec(body), snapshot)
         _check_network(spec, snapshot)
@@ -151,7 +151,7 @@ class Networks:
         """Delete all networks that nothing uses, but ingress; waits as `delete` does."""
         filters = read_filters_untrusted(request.query.get("filters", ""), _PRUNE_FILTERS)
         if filters.values("until") or filters.values("label!"):
-            raise Unimplemented("network prune: only the label filter is offered")
+            raise UnimplementedError("network prune: only the label filter is offered")
         if not self._backend.membership().is_manager:
             return answer({"NetworksDeleted": None})
         snapshot = await fresh_snapshot(self._backend)
@@ -167,7 +167,7 @@ class Networks:
     async def _delete_if_unused(self, network_id: NetworkId) -> bool:
         try:
             await self._backend.propose([_deletion(self._backend.snapshot(), network_id)])
-        except (FailedPrecondition, NotFound):
+        except (FailedPreconditionError, NotFoundError):
             return False
         return True
 
@@ -175,7 +175,7 @@ class Networks:
         """Refuse: a container has its networks from its start."""
         await read_body_untrusted(request)
         find_network(await fresh_snapshot(self._backend), request.match_info["id"])
-        raise Unimplemented(
+        raise UnimplementedError(
             "a container's networks are those that it was made with: `docker run --network`"
         )
 
@@ -185,7 +185,7 @@ def _as_encrypted_as_all(spec: NetworkSpec, snapshot: Snapshot) -> NetworkSpec:
     if snapshot.cluster is None or not snapshot.cluster.encrypts_networks or spec.is_encrypted:
         return spec
     if ENCRYPTED_OPTION in spec.options:
-        raise Invalid(
+        raise InvalidArgumentError(
             f"network {spec.name} cannot be clear: this cluster encrypts every network "
             "(`swarm init --encrypt`)"
         )
@@ -195,16 +195,16 @@ def _as_encrypted_as_all(spec: NetworkSpec, snapshot: Snapshot) -> NetworkSpec:
 def _check_encryption(spec: NetworkSpec, snapshot: Snapshot) -> None:
     nodes = snapshot.nodes.values()
     if spec.is_encrypted and not any(Feature.ENCRYPTION in n.description.features for n in nodes):
-        raise FailedPrecondition(f"no node can encrypt networks: {ENCRYPTION_NEEDS}")
+        raise FailedPreconditionError(f"no node can encrypt networks: {ENCRYPTION_NEEDS}")
 
 
 def _check_network(spec: NetworkSpec, snapshot: Snapshot) -> None:
     """Raise what the state has against a new network."""
     for other in snapshot.networks.values():
         if is_same_name(other.spec.name, spec.name):
-            raise Conflict(f"network with name {other.spec.name} already exists")
+            raise ConflictError(f"network with name {other.spec.name} already exists")
         if other.spec.ingress and spec.ingress:
-            raise Conflict(
+            raise ConflictError(
                 f"rpc error: code = AlreadyExists desc = ingress network ({other.id}) is already "
                 "present"
             )

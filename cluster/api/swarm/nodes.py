@@ -25,7 +25,7 @@ from cluster.api.http.request import (
 from cluster.api.swarm.tls_info import node_tls_info
 from cluster.api.swarm.tls_keys import check_tls_node_remains, node_removal_warnings
 from cluster.api.swarm.volume_bindings import bound_volume_warnings, check_unforced_removal
-from cluster.model.errors import FailedPrecondition
+from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import NodeId
 from cluster.model.labels import VOLUMES_MISSING_LABEL
 from cluster.model.node import Availability, Node, NodeSpec, NodeState, Role, node_name
@@ -38,7 +38,7 @@ logger = logging.getLogger(__name__)
 _FILTERS = frozenset({"id", "label", "node.label", "membership", "name", "role"})
 
 
-class Nodes:
+class NodeRoutes:
     """Lists and changes nodes."""
 
     def __init__(self, backend: Backend) -> None:
@@ -113,13 +113,13 @@ class Nodes:
         raft = self._backend.raft_view()
         if node.spec.role is Role.MANAGER and node.id in raft.reachability:
             if node.state is not NodeState.DOWN or not query_flag(request, "force"):
-                raise FailedPrecondition(
+                raise FailedPreconditionError(
                     f"node {node.id} is a cluster manager and is a member of the raft cluster. It "
                     "must be demoted to worker before removal"
                 )
             check_demotion(snapshot, raft, node.id)
         if node.state is not NodeState.DOWN and not query_flag(request, "force"):
-            raise FailedPrecondition(f"node {node.id} is not down and can't be removed")
+            raise FailedPreconditionError(f"node {node.id} is not down and can't be removed")
         if not query_flag(request, "force"):
             check_unforced_removal(snapshot, node)
         await self._backend.propose([DeleteNode(node.id, timestamp=self._backend.now())])
@@ -153,10 +153,10 @@ def check_demotion(snapshot: Snapshot, raft: RaftView, node: NodeId) -> None:
         if i != node and i in snapshot.nodes and snapshot.nodes[i].spec.role is Role.MANAGER
     }
     if not others:
-        raise FailedPrecondition("attempting to demote the last manager of the swarm")
+        raise FailedPreconditionError("attempting to demote the last manager of the swarm")
     reachable = sum(r is Reachability.REACHABLE for r in others.values())
     if reachable <= len(others) // 2:
-        raise FailedPrecondition(
+        raise FailedPreconditionError(
             "can't remove member from the raft: this would result in a loss of quorum"
         )
 

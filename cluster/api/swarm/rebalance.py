@@ -17,7 +17,7 @@ from cluster.api.http.request import (
 )
 from cluster.control import rebalance
 from cluster.control.rollout import is_paused, is_updating
-from cluster.model.errors import FailedPrecondition
+from cluster.model.errors import FailedPreconditionError
 from cluster.model.labels import drain_timeout_s
 from cluster.model.node import node_name
 from cluster.model.service import Rebalance, Service, ServiceMode
@@ -33,7 +33,7 @@ async def start_rebalance(backend: Backend, request: web.Request) -> web.Respons
     service = find_service(snapshot, request.match_info["id"])
     require_same_release(snapshot)
     if problem := _problem(service):
-        raise FailedPrecondition(f"failed to rebalance service {service.spec.name}: {problem}")
+        raise FailedPreconditionError(f"failed to rebalance service {service.spec.name}: {problem}")
     targets = rebalance.plan(snapshot, service, backend.now())
     timeout_s = max(TIMEOUT_S_MIN, drain_timeout_s(service.spec.labels))
     plan = Rebalance(targets, backend.now() + timeout_s) if targets else None

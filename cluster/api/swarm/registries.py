@@ -11,25 +11,30 @@ from aiohttp import web
 from cluster.api.backend.interfaces import Backend
 from cluster.api.docker_json.container_spec import read_image
 from cluster.api.docker_json.fields import Fields
-from cluster.api.http.errors import Unauthorized
+from cluster.api.http.errors import UnauthorizedError
 from cluster.api.http.request import Route, answer, read_body_untrusted
-from cluster.images.image import AccessDenied, ImageFailure, ImageNotFound, LoginRequired
+from cluster.images.image import (
+    AccessDeniedError,
+    ImageError,
+    ImageNotFoundError,
+    LoginRequiredError,
+)
 from cluster.images.reference import parse_reference, registry_domain
 from cluster.images.registry import Credentials, read_auth_untrusted
 from cluster.model.container import is_container_image
 from cluster.model.errors import (
     ClusterError,
-    Forbidden,
-    Invalid,
-    NotFound,
-    Unavailable,
-    Unimplemented,
+    ForbiddenError,
+    InvalidArgumentError,
+    NotFoundError,
+    UnavailableError,
+    UnimplementedError,
 )
 
 _AUTH_HEADER = "X-Registry-Auth"
 
 
-class Registries:
+class RegistryRoutes:
     """Asks registries on behalf of clients."""
 
     def __init__(self, backend: Backend) -> None:
@@ -47,11 +52,11 @@ class Registries:
         """Answer with the digest and the platforms that a registry has for a name now."""
         name = request.match_info["name"]
         if not is_container_image(read_image(name)):  # the client warns, and goes on
-            raise NotFound(f"{name} is no image in a registry: its tasks run as processes")
+            raise NotFoundError(f"{name} is no image in a registry: its tasks run as processes")
         reference = parse_reference(name)
         try:
             offer = await self._backend.images.registry.offer(reference, registry_auth(request))
-        except ImageFailure as failure:
+        except ImageError as failure:
             raise refusal_of(failure) from failure
         return answer(
             {
@@ -72,19 +77,23 @@ class Registries:
         body = Fields(await read_body_untrusted(request))
         credentials = Credentials(body.text("username"), body.text("password"))
         if not credentials.username:
-            raise Unimplemented("logins need a user name and a password: tokens cannot be checked")
+            raise UnimplementedError(
+                "logins need a user name and a password: tokens cannot be checked"
+            )
         domain = _domain(body.text("serveraddress"))
         try:
             await self._backend.images.registry.login(domain, credentials)
-        except LoginRequired as failure:
-            raise Unauthorized(str(failure)) from failure
-        except ImageFailure as failure:
-            raise Unavailable(str(failure)) from failure
+        except LoginRequiredError as failure:
+            raise UnauthorizedError(str(failure)) from failure
+        except ImageError as failure:
+            raise UnavailableError(str(failure)) from failure
         return answer({"Status": "Login Succeeded", "IdentityToken": ""})
 
     async def search(self, _request: web.Request) -> web.Response:
         """Refuse to search."""
-        raise Unimplemented("'docker search' is not offered: see https://hub.docker.com/search")
+        raise UnimplementedError(
+            "'docker search' is not offered: see https://hub.docker.com/search"
+        )
 
 
 def registry_auth(request: web.Request) -> str:
@@ -98,22 +107,22 @@ def registry_auth(request: web.Request) -> str:
     return header if credentials.username or credentials.identitytoken else ""
 
 
-def refusal_of(failure: ImageFailure) -> ClusterError:
+def refusal_of(failure: ImageError) -> ClusterError:
     """Return the error that says why a registry gives no answer about an image."""
     match failure:
-        case LoginRequired():
-            return Unauthorized(str(failure))
-        case AccessDenied():
-            return Forbidden(str(failure))
-        case ImageNotFound():
-            return NotFound(str(failure))
+        case LoginRequiredError():
+            return UnauthorizedError(str(failure))
+        case AccessDeniedError():
+            return ForbiddenError(str(failure))
+        case ImageNotFoundError():
+            return NotFoundError(str(failure))
         case _:
-            return Unavailable(str(failure))
+            return UnavailableError(str(failure))
 
 
 def _domain(address: str) -> str:
     """Return the registry that a login is for: `https://index.docker.io/v1/` is Docker's own."""
     domain = registry_domain(address)
     if domain.startswith("-"):
-        raise Invalid(f"invalid registry {address!r}")
+        raise InvalidArgumentError(f"invalid registry {address!r}")
     return domain

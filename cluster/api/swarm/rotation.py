@@ -13,8 +13,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from cluster.api.docker_json.file_reference import with_file
-from cluster.model.errors import FailedPrecondition
-from cluster.model.secret_config import ClusterFile, FileKind
+from cluster.model.errors import FailedPreconditionError
+from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import Service
 from cluster.state.changes import Change, DeleteFile, PutFile, PutService, RelabelFile
 from cluster.state.secrets_configs import references
@@ -26,12 +26,14 @@ def next_revision(snapshot: Snapshot, kind: FileKind, name: str) -> int:
     return 1 + max((file.revision for file in _versions(snapshot, kind, name)), default=0)
 
 
-def users(snapshot: Snapshot, file: ClusterFile) -> list[Service]:
+def users(snapshot: Snapshot, file: SecretOrConfig) -> list[Service]:
     """Return the services that use a secret or config."""
     return [it for it in snapshot.services.values() if file.id in references(it.spec.task)]
 
 
-def update(snapshot: Snapshot, old: ClusterFile, new: ClusterFile, now: float) -> list[Change]:
+def update(
+    snapshot: Snapshot, old: SecretOrConfig, new: SecretOrConfig, now: float
+) -> list[Change]:
     """Return the changes that put `new` in the place of `old`; of earlier ones only `old` stays.
 
     now: Unix time, seconds.
@@ -45,8 +47,8 @@ def update(snapshot: Snapshot, old: ClusterFile, new: ClusterFile, now: float) -
 
 
 def rollback(
-    snapshot: Snapshot, current: ClusterFile, now: float
-) -> tuple[ClusterFile, list[Change]]:
+    snapshot: Snapshot, current: SecretOrConfig, now: float
+) -> tuple[SecretOrConfig, list[Change]]:
     """Return the version that `current` replaced, and the changes that bring it back.
 
     Raises:
@@ -54,13 +56,13 @@ def rollback(
     """
     kept = [it for it in _versions(snapshot, current.kind, current.name) if it.replaced]
     if not kept:
-        raise FailedPrecondition(f"{current.kind} {current.name} has no version to go back to")
+        raise FailedPreconditionError(f"{current.kind} {current.name} has no version to go back to")
     last = max(kept, key=lambda file: file.meta.version)
     restored = RelabelFile(last.id, current.name, last.labels, now, expect=last.meta.version)
     return last, [_retire(current, now), restored, *_switch(snapshot, current, last, now)]
 
 
-def _versions(snapshot: Snapshot, kind: FileKind, name: str) -> list[ClusterFile]:
+def _versions(snapshot: Snapshot, kind: FileKind, name: str) -> list[SecretOrConfig]:
     return [
         file
         for file in snapshot.files.values()
@@ -68,7 +70,7 @@ def _versions(snapshot: Snapshot, kind: FileKind, name: str) -> list[ClusterFile
     ]
 
 
-def _retire(file: ClusterFile, now: float) -> RelabelFile:
+def _retire(file: SecretOrConfig, now: float) -> RelabelFile:
     kept_as = f"{file.name}@{file.revision}"
     return RelabelFile(
         file.id, kept_as, file.labels, now, replaced=file.name, expect=file.meta.version
@@ -76,7 +78,7 @@ def _retire(file: ClusterFile, now: float) -> RelabelFile:
 
 
 def _switch(
-    snapshot: Snapshot, old: ClusterFile, new: ClusterFile, now: float
+    snapshot: Snapshot, old: SecretOrConfig, new: SecretOrConfig, now: float
 ) -> Iterator[PutService]:
     """Yield the services that use `old` as they are with `new`."""
     for service in users(snapshot, old):

@@ -34,10 +34,10 @@ from cluster.api.http.request import (
 from cluster.api.swarm import rotation
 from cluster.api.swarm.hostnames import check_new_secret
 from cluster.api.swarm.https_commit import commit_file
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import FileId, new_id
 from cluster.model.meta import Meta
-from cluster.model.secret_config import ClusterFile, FileKind, check_template
+from cluster.model.secret_config import FileKind, SecretOrConfig, check_template
 from cluster.model.service import Service
 from cluster.state.changes import DeleteFile, PutFile, RelabelFile
 from cluster.state.https import secrets_by_name
@@ -47,7 +47,7 @@ PREFIX = "/hivewire"
 _FILTERS = frozenset({"id", "label", "name", "names"})
 
 
-class Files:
+class SecretConfigRoutes:
     """Lists, creates, relabels and deletes secrets, or configs."""
 
     def __init__(self, backend: Backend, kind: FileKind) -> None:
@@ -99,7 +99,7 @@ class Files:
         file = await self._find(request)
         check_version(file.meta, version)
         if spec.name != file.name or (spec.data and spec.data != file.data):
-            raise Invalid(
+            raise InvalidArgumentError(
                 "rpc error: code = InvalidArgument desc = only updates to Labels are allowed"
             )
         if query_flag(request, DRY_RUN):
@@ -139,13 +139,13 @@ class Files:
         await self._backend.propose([DeleteFile((await self._find(request)).id)])
         return web.Response(status=204)
 
-    def _new(self, spec: FileSpec, snapshot: Snapshot) -> ClusterFile:
+    def _new(self, spec: FileSpec, snapshot: Snapshot) -> SecretOrConfig:
         """Return a new object. Raises Invalid, Unimplemented: nobody can have such data."""
         check_file_size(self._kind, spec.data)
         if spec.is_template:
             check_template(self._kind, spec.data)
         now = self._backend.now()
-        return ClusterFile(
+        return SecretOrConfig(
             id=FileId(new_id(self._backend.rng)),
             kind=self._kind,
             name=spec.name,
@@ -156,21 +156,23 @@ class Files:
             meta=Meta(created_at=now, updated_at=now),
         )
 
-    async def _find(self, request: web.Request) -> ClusterFile:
+    async def _find(self, request: web.Request) -> SecretOrConfig:
         snapshot = await fresh_snapshot(self._backend)
         return find_file(snapshot, self._kind, request.match_info["id"])
 
 
-def _check_current(file: ClusterFile) -> None:
+def _check_current(file: SecretOrConfig) -> None:
     if file.replaced:
-        raise Invalid(f"{file.name} is an earlier version: update {file.replaced} instead")
+        raise InvalidArgumentError(
+            f"{file.name} is an earlier version: update {file.replaced} instead"
+        )
 
 
-def _replaced(file: ClusterFile, services: Sequence[Service]) -> web.Response:
+def _replaced(file: SecretOrConfig, services: Sequence[Service]) -> web.Response:
     return answer({"ID": file.id, "Services": [service.id for service in services]})
 
 
-def _matches(file: ClusterFile, filters: Filters) -> bool:
+def _matches(file: SecretOrConfig, filters: Filters) -> bool:
     return (
         filters.prefix("id", file.id)
         and filters.contains("name", file.name)

@@ -8,7 +8,7 @@ from functools import partial
 from aiohttp import web
 
 from cluster.aio.fault_barrier import FaultBarrier
-from cluster.api.backend.interfaces import Backend, EngineFacts
+from cluster.api.backend.interfaces import Backend, EngineInfo
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.service_spec import (
     read_service_spec,
@@ -43,7 +43,12 @@ from cluster.api.swarm.volume_bindings import (
 from cluster.control.admission import check_ingress, check_ports
 from cluster.control.constraints import parse_constraints
 from cluster.images.reference import is_same_registry
-from cluster.model.errors import Conflict, FailedPrecondition, Invalid, Unimplemented
+from cluster.model.errors import (
+    ConflictError,
+    FailedPreconditionError,
+    InvalidArgumentError,
+    UnimplementedError,
+)
 from cluster.model.ids import ServiceId, is_same_name, new_id
 from cluster.model.meta import Meta
 from cluster.model.service import Service, ServiceSpec, UpdateState, UpdateStatus
@@ -53,7 +58,7 @@ from cluster.state.snapshot import Snapshot
 _FILTERS = frozenset({"id", "label", "mode", "name", "runtime"})
 
 
-class Services:
+class ServiceRoutes:
     """Lists, creates, changes and deletes services."""
 
     def __init__(self, backend: Backend) -> None:
@@ -124,7 +129,7 @@ class Services:
         version = query_version(request, "service")
         rollback = request.query.get("rollback", "")
         if rollback not in ("", "none", "previous"):  # Docker 29 says "none" for an update
-            raise Invalid('unrecognized rollback option "' + rollback + '"')
+            raise InvalidArgumentError('unrecognized rollback option "' + rollback + '"')
         auth, auth_from = registry_auth(request), request.query.get("registryAuthFrom", "")
         body = await read_body_untrusted(request)
         snapshot = await fresh_snapshot(self._backend)
@@ -194,7 +199,7 @@ def update_change(
     return PutService(changed, expect=service.meta.version)
 
 
-def _warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineFacts) -> list[str] | None:
+def _warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> list[str] | None:
     return [
         *warnings_of(spec),
         *update_order_warnings(spec),
@@ -208,7 +213,7 @@ def _warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineFacts) -> list
 
 def _previous(service: Service) -> ServiceSpec:
     if service.previous_spec is None:
-        raise FailedPrecondition(f"service {service.id} does not have a previous spec")
+        raise FailedPreconditionError(f"service {service.id} does not have a previous spec")
     return service.previous_spec
 
 
@@ -229,7 +234,7 @@ def _kept_auth(service: Service, source: str, image: str) -> str:
         case "previous-spec":
             kept = _previous(service).task
         case _:
-            raise Invalid(f"unsupported registryAuthFrom value {source!r}")
+            raise InvalidArgumentError(f"unsupported registryAuthFrom value {source!r}")
     return kept.registry_auth if is_same_registry(kept.image, image) else ""
 
 
@@ -242,13 +247,13 @@ def _resolve(spec: ServiceSpec, snapshot: Snapshot) -> ServiceSpec:
     networks = {str(a.target): find_network(snapshot, a.target) for a in spec.task.networks}
     for network in networks.values():
         if network.spec.ingress:
-            raise Invalid(
+            raise InvalidArgumentError(
                 "rpc error: code = InvalidArgument desc = Service cannot be explicitly attached "
                 f'to the ingress network "{network.spec.name}"'
             )
     targets = [networks[str(a.target)].id for a in spec.task.networks]
     if len(targets) != len(set(targets)):
-        raise Invalid("a network is given more than once")
+        raise InvalidArgumentError("a network is given more than once")
     return with_network_ids(spec, {name: network.id for name, network in networks.items()})
 
 
@@ -259,25 +264,25 @@ def _check(
     parse_constraints(spec.task.placement.constraints)
     for other in snapshot.services.values():
         if is_same_name(other.spec.name, spec.name) and other.id != service_id:
-            raise Conflict(
+            raise ConflictError(
                 "rpc error: code = AlreadyExists desc = name conflicts with an existing object: "
                 f"service {other.spec.name} already exists"
             )
     check_ingress(spec, snapshot)
     try:
         check_ports(spec, snapshot, service_id)
-    except FailedPrecondition as error:
-        raise Invalid(f"rpc error: code = InvalidArgument desc = {error}") from None
+    except FailedPreconditionError as error:
+        raise InvalidArgumentError(f"rpc error: code = InvalidArgument desc = {error}") from None
     check_web_names(spec, service_id, snapshot, now, is_rehearsal=is_rehearsal)
 
 
 def _check_unchangeable(old: ServiceSpec, new: ServiceSpec) -> None:
     if old.name != new.name:
-        raise Unimplemented(
+        raise UnimplementedError(
             "rpc error: code = Unimplemented desc = renaming services is not supported"
         )
     if old.mode is not new.mode:
-        raise Unimplemented(
+        raise UnimplementedError(
             "rpc error: code = Unimplemented desc = service mode change is not allowed"
         )
 

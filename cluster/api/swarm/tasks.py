@@ -17,7 +17,7 @@ from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.lookup import find_node, find_service, find_task
 from cluster.api.http.request import Route, answer, fresh_snapshot
 from cluster.control.slots import is_outdated
-from cluster.model.errors import Invalid, NotFound
+from cluster.model.errors import InvalidArgumentError, NotFoundError
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.node import Node
 from cluster.model.service import Service
@@ -34,7 +34,7 @@ _BARRIER = FaultBarrier("tasks")
 _DESIRED_STATES = frozenset({"running", "shutdown", "accepted", "ready", "complete", "remove"})
 
 
-class Tasks:
+class TaskRoutes:
     """Lists tasks."""
 
     def __init__(self, backend: Backend) -> None:
@@ -52,7 +52,7 @@ class Tasks:
         filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
         for state in filters.values("desired-state"):
             if state not in _DESIRED_STATES:
-                raise Invalid(f"invalid filter 'desired-state={state}'")
+                raise InvalidArgumentError(f"invalid filter 'desired-state={state}'")
         filters.flag("_up-to-date")
         return await list_tasks(await fresh_snapshot(self._backend), filters)
 
@@ -107,7 +107,7 @@ def _ids(
     for name in names:
         try:
             ids.add(find(snapshot, name).id)
-        except NotFound:
+        except NotFoundError:
             ids.add(name)
     return ids
 

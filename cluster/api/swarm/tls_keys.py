@@ -9,14 +9,14 @@ from aiohttp import web
 from cluster.api.backend.interfaces import Backend
 from cluster.api.http.request import Route, answer, fresh_snapshot
 from cluster.control.certificates.tls_nodes import terminates_tls
-from cluster.model.errors import FailedPrecondition
+from cluster.model.errors import FailedPreconditionError
 from cluster.model.https import Https
 from cluster.model.node import Availability, NodeState
 from cluster.state.changes import PutCertificate
 from cluster.state.snapshot import Snapshot
 
 
-class TlsKeys:
+class TlsKeyRoutes:
     """Handles `/hivewire/tls-keys`."""
 
     def __init__(self, backend: Backend) -> None:
@@ -54,7 +54,7 @@ def check_tls_node_remains(before: Snapshot, after: Snapshot) -> None:
         for node in after.nodes.values()
     )
     if _sites(after) and can_run_tasks and _has_tls_node(before) and not _has_tls_node(after):
-        raise FailedPrecondition(
+        raise FailedPreconditionError(
             "no node would be left to terminate TLS: first make another node meet the constraints "
             "of `hivewire swarm update --tls-constraint`"
         )

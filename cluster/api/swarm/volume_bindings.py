@@ -9,7 +9,7 @@ from cluster.api.docker_json.fields import Json
 from cluster.api.http.request import Route, answer, fresh_snapshot, require_same_release
 from cluster.control.replacement import down_node
 from cluster.control.slots import is_live
-from cluster.model.errors import FailedPrecondition, NotFound
+from cluster.model.errors import FailedPreconditionError, NotFoundError
 from cluster.model.ids import NodeId
 from cluster.model.labels import AT_MOST_ONE_LABEL
 from cluster.model.node import Node, node_name
@@ -29,7 +29,7 @@ from cluster.state.volumes import (
 )
 
 
-class VolumeBindings:
+class VolumeBindingRoutes:
     """Lists and releases volume bindings."""
 
     def __init__(self, backend: Backend) -> None:
@@ -65,10 +65,10 @@ class VolumeBindings:
         snapshot = await fresh_snapshot(self._backend)
         require_same_release(snapshot)
         if node in locked_nodes(snapshot, volume):
-            raise FailedPrecondition(f"failed to release volume {volume}: it is being moved")
+            raise FailedPreconditionError(f"failed to release volume {volume}: it is being moved")
         is_stale = node in snapshot.stale_copies.get(volume, {})
         if not is_stale and all(it.node != node for it in bindings_of(snapshot, volume)):
-            raise NotFound(f"volume {volume!r} is not bound to node {node!r}")
+            raise NotFoundError(f"volume {volume!r} is not bound to node {node!r}")
         await self._backend.propose(release_changes(snapshot, volume, node))
         return web.Response(status=204)
 
@@ -85,7 +85,7 @@ def release_changes(snapshot: Snapshot, volume: str, node: NodeId) -> list[Chang
     for task in filter(may_be_running, snapshot.tasks.by_node.get(node, NO_TASKS).values()):
         if is_live(task) and volume in written_volumes(task, service_labels(snapshot, task)):
             if down_node(snapshot, task) is None:
-                raise FailedPrecondition(
+                raise FailedPreconditionError(
                     f"failed to release volume {volume}: {slot_name(task)} is using it. "
                     "Scale that service to 0 or remove it first"
                 )
@@ -154,10 +154,10 @@ def check_unforced_removal(snapshot: Snapshot, node: Node) -> None:
     """
     remedy = "make sure that the machine is off, then use --force"
     if warnings := bound_volume_warnings(snapshot, node, remedy):
-        raise FailedPrecondition(warnings[0])
+        raise FailedPreconditionError(warnings[0])
     for task in snapshot.tasks.by_node.get(node.id, NO_TASKS).values():
         if task.slot and needs_confirmed_stop(snapshot, task):
-            raise FailedPrecondition(
+            raise FailedPreconditionError(
                 f"node {node_name(node)} may still be running {slot_name(task)}: {remedy}"
             )
 

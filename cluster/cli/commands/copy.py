@@ -19,8 +19,8 @@ import click
 from cluster.cli.terminal.options import client
 from cluster.cli.terminal.target import container_path
 from cluster.client.api import Client
-from cluster.client.errors import Failure, Refused
-from cluster.client.json_object import Document, decode
+from cluster.client.errors import ApiError, CliError
+from cluster.client.json_object import JsonObject, decode
 from cluster.linux.tar_stream import PIECE_BYTES, Destination, pack, top_of, unpack_untrusted
 
 _GO_MODE_DIRECTORY = 1 << 31
@@ -43,7 +43,7 @@ def copy(*, source: str, destination: str) -> None:
     try:
         (_download if from_task else _upload)(daemon, archive, source, destination)
     except OSError as error:
-        raise Failure(f"{error.filename or source}: {error.strerror or error}") from error
+        raise CliError(f"{error.filename or source}: {error.strerror or error}") from error
 
 
 def _split(argument: str) -> tuple[str, str]:
@@ -61,11 +61,11 @@ def _download(daemon: Client, archive: str, source: str, destination: str) -> No
         if path.is_dir():
             path /= top
         elif Path(destination).exists() and not path.is_file():  # root would replace /dev/null
-            raise Failure(f"{destination} is neither a directory nor a regular file")
+            raise CliError(f"{destination} is neither a directory nor a regular file")
         elif not path.parent.is_dir() or (
             destination.endswith("/") and not _is_directory(_stat_in(response))
         ):
-            raise Failure(f"{posixpath.dirname(destination)}: no such directory")
+            raise CliError(f"{posixpath.dirname(destination)}: no such directory")
         unpack_untrusted(response, Destination(path, top, boundary=path))
         while response.read(PIECE_BYTES):  # fails if the node broke off between two entries
             pass
@@ -104,24 +104,24 @@ def _put(daemon: Client, archive: str, directory: str, stream: IO[bytes]) -> Non
         pass
 
 
-def _stat(daemon: Client, archive: str, path: str) -> Document:
+def _stat(daemon: Client, archive: str, path: str) -> JsonObject:
     """Return Docker's description of a path in the task; empty: there is none."""
     try:
         with daemon.stream(archive, {"path": path}, method="HEAD") as response:
             return _stat_in(response)
-    except Refused as error:
+    except ApiError as error:
         # An answer to HEAD has no text: the upload will say why it is forbidden.
         if error.status not in (HTTPStatus.NOT_FOUND, HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN):
             raise
-        return Document(None)
+        return JsonObject(None)
 
 
-def _stat_in(response: HTTPResponse) -> Document:
+def _stat_in(response: HTTPResponse) -> JsonObject:
     try:
         return decode(b64decode(response.getheader("X-Docker-Container-Path-Stat", "")))
     except ValueError as error:
-        raise Failure("the daemon did not describe the path") from error
+        raise CliError("the daemon did not describe the path") from error
 
 
-def _is_directory(stat: Document) -> bool:
+def _is_directory(stat: JsonObject) -> bool:
     return bool(stat.number("mode") & _GO_MODE_DIRECTORY)

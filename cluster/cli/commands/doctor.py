@@ -12,7 +12,7 @@ import click
 
 from cluster.cli.terminal.options import client, format_option
 from cluster.cli.terminal.output import Table, show
-from cluster.client.errors import EXIT_ERROR, DaemonUnreachable
+from cluster.client.errors import EXIT_ERROR, DaemonUnreachableError
 from cluster.node.storage.config import default_data_root
 
 _HEADERS = {"Verdict": "VERDICT", "Node": "NODE", "Check": "CHECK", "Text": "WHAT WAS FOUND"}
@@ -30,7 +30,7 @@ def doctor(style: str) -> None:
     """
     try:
         answer = client().get("/hivewire/doctor").items()
-    except DaemonUnreachable as error:
+    except DaemonUnreachableError as error:
         click.echo(f"{error.format_message()}\nChecking whether one can run here.\n", err=True)
         rows = _check_here()
     else:

@@ -18,7 +18,7 @@ from cluster.cli.terminal.logs import read_frames
 from cluster.cli.terminal.options import client
 from cluster.cli.terminal.target import container_path
 from cluster.client.api import Client
-from cluster.client.errors import DaemonUnreachable, Failure
+from cluster.client.errors import CliError, DaemonUnreachableError
 
 _READ_BYTES_MAX = 64 * 1024
 
@@ -51,7 +51,7 @@ def execute(
     if command[0].startswith("-"):
         raise click.UsageError(f"options like {command[0]} come before the task")
     if interactive and has_tty and not os.isatty(0):
-        raise Failure("the input is no terminal: leave out -t")
+        raise CliError("the input is no terminal: leave out -t")
     variables = [f"{it}={os.environ[it]}" if it in os.environ else it for it in env]
     daemon = client()
     made = daemon.post(f"{container_path(daemon, name)}/exec", body={
@@ -73,7 +73,7 @@ def execute(
             _print_output(connection, is_raw=has_tty)
     ended = daemon.get(f"{path}/json")
     if ended.get("ExitCode") is None:
-        raise DaemonUnreachable(f"the connection to {name} broke off")
+        raise DaemonUnreachableError(f"the connection to {name} broke off")
     sys.exit(ended.number("ExitCode"))
 
 
@@ -102,7 +102,7 @@ def _size() -> tuple[int, int]:
 
 def _resize(daemon: Client, path: str) -> None:
     rows, columns = _size()
-    with suppress(Failure):  # the command has just ended
+    with suppress(CliError):  # the command has just ended
         daemon.post(f"{path}/resize", {"h": str(rows), "w": str(columns)})
 
 

@@ -9,7 +9,7 @@ import click
 from cluster.cli.terminal.options import client, format_option
 from cluster.cli.terminal.output import Table, duration, moment, show
 from cluster.client.api import segment
-from cluster.client.json_object import Document
+from cluster.client.json_object import JsonObject
 
 _API = "/hivewire/gossip"
 _MEMBERS = {
@@ -72,7 +72,7 @@ def rtt(style: str) -> None:
     show(Table(_RTT, [{**_member(item), "Path": _path(item)} for item in found]), style)
 
 
-def _member(item: Document) -> dict[str, str]:
+def _member(item: JsonObject) -> dict[str, str]:
     is_own = item.text("From") == item.text("ID")
     source = "Itself" if is_own else _name(item, "FromName", "From")
     return {
@@ -90,7 +90,7 @@ def _member(item: Document) -> dict[str, str]:
     }
 
 
-def _path(item: Document) -> str:
+def _path(item: JsonObject) -> str:
     if item.text("State") != "alive":
         return "-"
     if item.flag("RelayOnly"):
@@ -98,7 +98,7 @@ def _path(item: Document) -> str:
     return "-" if _round_trip_s(item) is None else "Direct"
 
 
-def _state(item: Document) -> str:
+def _state(item: JsonObject) -> str:
     state = item.text("State").capitalize()
     if item.text("SuspicionEnds"):
         ends = datetime.fromisoformat(item.text("SuspicionEnds"))
@@ -107,7 +107,7 @@ def _state(item: Document) -> str:
     return f"{state} (relay only)" if item.flag("RelayOnly") else state
 
 
-def _log(item: Document) -> dict[str, str]:
+def _log(item: JsonObject) -> dict[str, str]:
     return {
         "ID": item.text("Scope"),
         "Scope": item.text("ScopeName"),
@@ -125,7 +125,7 @@ def _log(item: Document) -> dict[str, str]:
     }
 
 
-def _record(item: Document) -> dict[str, str]:
+def _record(item: JsonObject) -> dict[str, str]:
     state = "Visible" if item.flag("Visible") else "Hidden"
     return {
         "ID": item.text("Key"),
@@ -139,20 +139,20 @@ def _record(item: Document) -> dict[str, str]:
     }
 
 
-def _name(item: Document, name: str, identifier: str) -> str:
+def _name(item: JsonObject, name: str, identifier: str) -> str:
     """Return a node's name; its id while no manager has told the name."""
     return item.text(name) or item.text(identifier)
 
 
-def _owner(item: Document) -> str:
+def _owner(item: JsonObject) -> str:
     return _name(item, "OwnerName", "Owner")
 
 
-def _round_trip_s(item: Document) -> float | None:
+def _round_trip_s(item: JsonObject) -> float | None:
     value = item.get("RoundTripSeconds")
     return float(value) if isinstance(value, int | float) else None
 
 
-def _round_trip(item: Document) -> str:
+def _round_trip(item: JsonObject) -> str:
     seconds = _round_trip_s(item)
     return "-" if seconds is None else f"{seconds * 1000:.2f}ms"

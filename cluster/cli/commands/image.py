@@ -11,8 +11,8 @@ from cluster.cli.terminal.options import client, format_option, list_options
 from cluster.cli.terminal.output import Table, moment, short, show, show_objects
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.api import segment
-from cluster.client.errors import Failure, for_each
-from cluster.client.json_object import Document, decode
+from cluster.client.errors import CliError, for_each
+from cluster.client.json_object import JsonObject, decode
 
 _HEADERS = {
     "Repository": "REPOSITORY", "Tag": "TAG", "ImageID": "IMAGE ID", "Created": "CREATED",
@@ -40,7 +40,7 @@ def list_images(*, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: 
     show(Table(_HEADERS, rows), style, quiet=quiet)
 
 
-def _rows(item: Document, *, is_full: bool) -> list[dict[str, str]]:
+def _rows(item: JsonObject, *, is_full: bool) -> list[dict[str, str]]:
     """Return a row for each tag, or one of an image that has none."""
     identifier = item.text("Id")
     digests = dict(name.split("@", 1) for name in item.texts("RepoDigests"))
@@ -78,7 +78,7 @@ def pull(*, name: str) -> None:
         for text in response:
             line = decode(text)
             if error := line.text("error"):
-                raise Failure(error)
+                raise CliError(error)
             if not line.fields("progressDetail") or sys.stderr.isatty():
                 prefix = f"{line.text('id')}: " if line.text("id") else ""
                 click.echo(prefix + line.text("status"))
@@ -107,7 +107,7 @@ def remove(*, names: tuple[str, ...], force: bool) -> None:
     for_each(names, delete)
 
 
-def _print_removed(removed: list[Document]) -> None:
+def _print_removed(removed: list[JsonObject]) -> None:
     for item in removed:
         for word in ("Untagged", "Deleted"):
             if name := item.text(word):

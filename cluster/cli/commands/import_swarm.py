@@ -9,7 +9,7 @@ import click
 
 from cluster.client.api import Client, segment
 from cluster.client.endpoint import choose
-from cluster.client.errors import DaemonUnreachable, Failure, Refused
+from cluster.client.errors import ApiError, CliError, DaemonUnreachableError
 from cluster.linux.atomic_file import write_private
 from cluster.migration.bundle import GUIDE, SCRIPT, Bundle, bundle_untrusted
 from cluster.model.errors import ClusterError
@@ -50,17 +50,17 @@ def import_swarm(*, host: str, side_by_side: bool, port_offset: int, directory: 
         # No version: an older Docker refuses ours, and without one it speaks its own.
         answers = _read(Client(host, certificates, timeout_s=_TIMEOUT_S, prefix=""))
         bundle = bundle_untrusted(answers, port_offset=port_offset, is_side_by_side=side_by_side)
-    except DaemonUnreachable as error:
-        raise DaemonUnreachable(
+    except DaemonUnreachableError as error:
+        raise DaemonUnreachableError(
             f"Cannot read Docker at {host} ({error.__cause__ or error}). Run this on a manager of "
             "the Swarm, as root or in the group docker, or name a manager with --from."
         ) from None
     except (ClusterError, ValueError) as error:
-        raise Failure(f"{host} does not answer as a Docker Swarm does: {error}") from None
+        raise CliError(f"{host} does not answer as a Docker Swarm does: {error}") from None
     try:
         _write(bundle, directory)
     except OSError as error:
-        raise Failure(f"cannot write to {directory}: {error.strerror}") from None
+        raise CliError(f"cannot write to {directory}: {error.strerror}") from None
     for note in sorted(bundle.notes, key=lambda note: note.is_blocking):
         click.echo(f"{'REFUSED' if note.is_blocking else 'differs'}  {note.subject}: {note.text}")
     stacks = ", ".join(sorted(path.name for path in directory.glob("*.yml"))) or "no stack file"
@@ -78,7 +78,7 @@ def _read(docker: Client) -> dict[str, object]:
     }
     # Services know `host` and `bridge` by ids that the list of networks does not have.
     for target in sorted(targets - {network.text("Id") for network in networks}):
-        with suppress(Refused):  # the review names the service
+        with suppress(ApiError):  # the review names the service
             networks.append(docker.get(f"/networks/{segment(target)}"))
     found = {kind: answer.raw() for kind, answer in answers.items()}
     return {**found, "networks": [network.raw() for network in networks]}
@@ -88,7 +88,7 @@ def _write(bundle: Bundle, directory: Path) -> None:
     """Write the files for their owner only: environments and configs hold passwords."""
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     if any(directory.iterdir()):
-        raise Failure(f"{directory} is not empty: name a new directory")
+        raise CliError(f"{directory} is not empty: name a new directory")
     for name in ("configs", "secrets"):
         (directory / name).mkdir(mode=0o700)
     for path in sorted(bundle.files):  # `a` before `a.next`, which is its temporary name

@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 
 from cluster.client.api import Client
-from cluster.client.errors import Failure
+from cluster.client.errors import CliError
 from cluster.local.control import Answer, Request, ask, ports_at
 from cluster.local.layout import Layout, LocalNode, command_for, default_directory, last_words, load
 from cluster.local.lifecycle import NOT_FORWARDED, is_forwarded, start, stop
@@ -145,7 +145,7 @@ def _trouble(layout: Layout, node: LocalNode) -> str:
     daemon = Client(f"unix://{layout.socket(node)}", timeout_s=ANSWER_S_MAX)
     try:
         return daemon.get("/info").text("Swarm.Error")
-    except Failure as failure:
+    except CliError as failure:
         return str(failure)
 
 
@@ -170,7 +170,7 @@ def start_node(node: str, directory: Path) -> None:
     while True:
         try:
             daemon.get("/version")
-        except Failure as failure:
+        except CliError as failure:
             if time.monotonic() > deadline:
                 log = layout.log(layout.node(node))
                 raise click.ClickException(f"{failure} Its log: {log}") from failure

@@ -28,8 +28,8 @@ from cluster.cli.provision.ssh import Remote, connect
 from cluster.cli.terminal.options import client
 from cluster.cli.terminal.values import duration_ns
 from cluster.client.api import Client, segment
-from cluster.client.errors import Failure, Refused
-from cluster.client.json_object import Document
+from cluster.client.errors import ApiError, CliError
+from cluster.client.json_object import JsonObject
 from cluster.model.labels import drain_timeout_s, stop_delay_s
 
 UNCHECKED = "hivewire.unchecked"
@@ -110,7 +110,7 @@ def add(
         if package:
             host.install(remote, package)
         node = node or _node_of(daemon, remote)  # an earlier installation may have left its state
-        checked: list[Document] = []
+        checked: list[JsonObject] = []
         if not node:
             checked = host.examine(remote)
             _report(remote, checked, "has not joined", force=force)
@@ -203,7 +203,7 @@ def _connect(
         if from_stdin:
             return sys.stdin.readline().rstrip("\n")
         if not sys.stdin.isatty():
-            raise Failure(f"{destination}: sudo wants a password: give --sudo-password-stdin")
+            raise CliError(f"{destination}: sudo wants a password: give --sudo-password-stdin")
         return str(click.prompt(f"[sudo] password on {destination}", hide_input=True, err=True))
 
     arguments = [word for option in options for word in ("-o", option)]
@@ -243,7 +243,7 @@ def _verify_identity(daemon: Client, remote: Remote, node: str) -> None:
         try:
             with daemon.stream(path, {"nonce": nonce}, method="POST"):
                 return ""  # the body is the node's, and is not read
-        except Refused as error:
+        except ApiError as error:
             if error.status == HTTPStatus.SERVICE_UNAVAILABLE:  # its daemon may just have started
                 return unproven(error.reason)
             raise remote.failure(unproven(f"{error.reason} (is its release older?)")) from error
@@ -254,7 +254,7 @@ def _verify_identity(daemon: Client, remote: Remote, node: str) -> None:
 
 
 def _admit(
-    daemon: Client, remote: Remote, node: str, checked: Sequence[Document], *, force: bool
+    daemon: Client, remote: Remote, node: str, checked: Sequence[JsonObject], *, force: bool
 ) -> None:
     """Check a member's links, and let a new one take tasks; checked: findings printed before."""
     _wait(remote, lambda: _unready(daemon, remote, node), WAIT_S)
@@ -281,7 +281,7 @@ def _unready(daemon: Client, remote: Remote, node: str) -> str:
     return "" if state == "ready" else f"the node is {state}: run `hivewire doctor` there"
 
 
-def _check_links(daemon: Client, remote: Remote) -> list[Document]:
+def _check_links(daemon: Client, remote: Remote) -> list[JsonObject]:
     """Return the doctor's findings, but those about nodes that are down for everybody."""
     nodes = daemon.get("/nodes").items()
     ready = {n.text("Description.Hostname") for n in nodes if n.text("Status.State") == "ready"}
@@ -289,11 +289,11 @@ def _check_links(daemon: Client, remote: Remote) -> list[Document]:
     return [finding for finding in host.examine(remote) if finding.text("Node") not in down]
 
 
-def _has_trouble(findings: Sequence[Document]) -> bool:
+def _has_trouble(findings: Sequence[JsonObject]) -> bool:
     return any(finding.text("Verdict") == "trouble" for finding in findings)
 
 
-def _report(remote: Remote, findings: Sequence[Document], outcome: str, *, force: bool) -> None:
+def _report(remote: Remote, findings: Sequence[JsonObject], outcome: str, *, force: bool) -> None:
     """Print findings; raise with `outcome` if there is trouble."""
     for finding in findings:
         verdict, check, node, text = map(finding.text, ("Verdict", "Check", "Node", "Text"))
@@ -302,7 +302,7 @@ def _report(remote: Remote, findings: Sequence[Document], outcome: str, *, force
         raise remote.failure(f"{outcome}. Fix the trouble above and run this again, or add --force")
 
 
-def _summarise(remote: Remote, node: Document) -> None:
+def _summarise(remote: Remote, node: JsonObject) -> None:
     name, availability = node.text("Description.Hostname"), node.text("Spec.Availability")
     say(remote, f"is the {node.text('Spec.Role')} {name} ({node.text('ID')}), {availability}")
     if availability != "active":
@@ -378,7 +378,7 @@ def _wait(remote: Remote, obstacle: Callable[[], str], timeout_s: float) -> None
     while True:
         try:
             found = obstacle()
-        except Refused as error:
+        except ApiError as error:
             found = error.reason
         if not found:
             return
@@ -393,14 +393,14 @@ def _update(daemon: Client, node: str, **changes: object) -> None:
         query = {"version": str(item.number("Version.Index"))}
         try:
             daemon.post(f"/nodes/{segment(node)}/update", query, item.fields("Spec") | changes)
-        except Refused as error:
+        except ApiError as error:
             if not attempts_left or "out of sequence" not in error.reason:
                 raise
         else:
             return
 
 
-def _inspect(daemon: Client, node: str) -> Document:
+def _inspect(daemon: Client, node: str) -> JsonObject:
     return daemon.get(f"/nodes/{segment(node)}")
 
 

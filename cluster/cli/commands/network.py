@@ -9,8 +9,8 @@ from cluster.cli.terminal.output import Table, short, show, show_objects
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.cli.terminal.values import key_values, only_one
 from cluster.client.api import segment
-from cluster.client.errors import Refused, for_each
-from cluster.client.json_object import Document
+from cluster.client.errors import ApiError, for_each
+from cluster.client.json_object import JsonObject
 from cluster.model.network import NetworkSpec
 
 _HEADERS = {
@@ -33,7 +33,7 @@ def list_networks(*, filters: tuple[str, ...], style: str, quiet: bool, no_trunc
     show(Table(_HEADERS, rows), style, quiet=quiet)
 
 
-def _row(item: Document, *, full: bool) -> dict[str, str]:
+def _row(item: JsonObject, *, full: bool) -> dict[str, str]:
     options = {name: str(value) for name, value in item.fields("Options").items()}
     return {
         "ID": short(item.text("Id"), full=full),
@@ -123,7 +123,7 @@ def remove(*, names: tuple[str, ...], force: bool) -> None:
                 click.confirm(f"Delete {name}? No port can be published without it.", abort=True)
             daemon.delete(path)
             click.echo(name)
-        except Refused as error:
+        except ApiError as error:
             if not (force and error.status == 404):  # noqa: PLR2004  (HTTP: not found)
                 raise
 

@@ -13,8 +13,8 @@ from cluster.cli.terminal.output import Table, show, show_objects
 from cluster.cli.terminal.values import duration_ns, key_values
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.api import Client, segment
-from cluster.client.errors import Failure, for_each
-from cluster.client.json_object import Document
+from cluster.client.errors import CliError, for_each
+from cluster.client.json_object import JsonObject
 
 _HEADERS = {
     "ID": "ID", "Hostname": "HOSTNAME", "Status": "STATUS", "Availability": "AVAILABILITY",
@@ -43,11 +43,11 @@ def list_nodes(*, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: b
     show(Table(_HEADERS | extra, rows), style, quiet=quiet)
 
 
-def _hostname(item: Document) -> str:
+def _hostname(item: JsonObject) -> str:
     return item.text("Description.Hostname")
 
 
-def _row(item: Document, own_id: str) -> dict[str, str]:
+def _row(item: JsonObject, own_id: str) -> dict[str, str]:
     manager = item.at("ManagerStatus")
     standing = "Leader" if manager.flag("Leader") else manager.text("Reachability").capitalize()
     is_self = item.text("ID") == own_id
@@ -130,7 +130,7 @@ def _set_roles(names: tuple[str, ...], role: str, done: str) -> None:
     for_each(names, set_role)
 
 
-def _put_spec(daemon: Client, item: Document, spec: Mapping[str, object]) -> None:
+def _put_spec(daemon: Client, item: JsonObject, spec: Mapping[str, object]) -> None:
     version = str(item.number("Version.Index"))
     path = f"/nodes/{segment(item.text('ID'))}/update"
     _print_warnings(daemon.post(path, {"version": version}, spec))
@@ -155,7 +155,7 @@ def remove_node(daemon: Client, name: str, *, force: bool) -> None:
     _print_warnings(daemon.delete(f"/nodes/{segment(name)}", {"force": "1"} if force else None))
 
 
-def _print_warnings(result: Document) -> None:
+def _print_warnings(result: JsonObject) -> None:
     for warning in result.texts("Warnings"):
         click.echo(f"WARNING: {warning}", err=True)
 
@@ -195,9 +195,9 @@ def tasks(
     show_tasks(daemon, query, style, quiet=quiet, full=no_trunc)
 
 
-def _find(daemon: Client, name: str) -> Document:
+def _find(daemon: Client, name: str) -> JsonObject:
     if name == "self":
         name = daemon.get("/info").text("Swarm.NodeID")
         if not name:
-            raise Failure("this node is not part of a swarm")
+            raise CliError("this node is not part of a swarm")
     return daemon.get(f"/nodes/{segment(name)}")

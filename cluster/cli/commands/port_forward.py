@@ -14,7 +14,7 @@ from cluster.cli.terminal.options import client
 from cluster.cli.terminal.target import container_path
 from cluster.cli.terminal.values import PORT_MAX
 from cluster.client.api import Client
-from cluster.client.errors import Failure, Refused
+from cluster.client.errors import ApiError, CliError
 
 CONNECTIONS_MAX = 24
 """At a time; more wait. Below what a manager holds to one node, which leaves room for `exec`."""
@@ -64,7 +64,7 @@ class _Target:
         daemon.post(self._path, {"dryRun": "1"})
 
     def connect(self, port: int) -> socket.socket:
-        with suppress(Refused):
+        with suppress(ApiError):
             return self._daemon.upgrade(self._path, {"port": str(port)})
         self._path = self._look_up()
         return self._daemon.upgrade(self._path, {"port": str(port)})
@@ -78,7 +78,7 @@ def _listen(address: str, port: int) -> socket.socket:
     try:
         return socket.create_server((address, port), family=family)
     except OSError as error:
-        raise Failure(f"{error.strerror}: choose another local port, as in 8080:80") from error
+        raise CliError(f"{error.strerror}: choose another local port, as in 8080:80") from error
 
 
 def _forward(target: _Target, port: int, local: socket.socket, places: threading.Semaphore) -> None:
@@ -89,7 +89,7 @@ def _forward(target: _Target, port: int, local: socket.socket, places: threading
             sending.start()
             _copy(remote, local)
             sending.join()
-    except Failure as error:
+    except CliError as error:
         error.show()
     finally:
         local.close()

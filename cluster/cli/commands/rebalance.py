@@ -9,8 +9,8 @@ import click
 from cluster.cli.terminal.options import client, detach_options
 from cluster.cli.terminal.progress import POLL_PERIOD_S
 from cluster.client.api import Client, segment
-from cluster.client.errors import Failure, for_each
-from cluster.client.json_object import Document
+from cluster.client.errors import CliError, for_each
+from cluster.client.json_object import JsonObject
 
 
 @click.command()
@@ -39,7 +39,7 @@ def rebalance(*, names: tuple[str, ...], dry_run: bool, detach: bool, quiet: boo
     for_each(names, rebalance_one)
 
 
-def _wait(daemon: Client, name: str, moves: list[Document], timeout_s: float) -> None:
+def _wait(daemon: Client, name: str, moves: list[JsonObject], timeout_s: float) -> None:
     deadline = time.monotonic() + timeout_s
     old, slots = {it.text("TaskID") for it in moves}, {it.number("Slot") for it in moves}
     query = {"filters": {"service": [name], "desired-state": ["ready", "running"]}}
@@ -49,7 +49,7 @@ def _wait(daemon: Client, name: str, moves: list[Document], timeout_s: float) ->
         if task.number("Slot") in slots
     ):
         if time.monotonic() > deadline:
-            raise Failure(
+            raise CliError(
                 f"failed to rebalance service {name}: some tasks did not move within "
                 f"{timeout_s:g} s. See `hivewire service ps --no-trunc {name}`"
             )

@@ -17,7 +17,7 @@ from cluster.cli.terminal.values import filters as parse_filters
 from cluster.cli.terminal.values import key_values
 from cluster.client.api import segment
 from cluster.client.errors import for_each
-from cluster.client.json_object import Document
+from cluster.client.json_object import JsonObject
 
 _HEADERS = {"ID": "ID", "Name": "NAME", "Created": "CREATED", "Updated": "UPDATED"}
 
@@ -37,7 +37,7 @@ def list_files(*, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: b
     show(Table(_HEADERS, [_row(item, full=no_trunc) for item in found]), style, quiet=quiet)
 
 
-def _row(item: Document, *, full: bool) -> dict[str, str]:
+def _row(item: JsonObject, *, full: bool) -> dict[str, str]:
     labels = item.fields("Spec.Labels")
     return {
         "ID": short(item.text("ID"), full=full),

@@ -16,8 +16,8 @@ from cluster.cli.terminal.progress import wait_until_converged
 from cluster.cli.terminal.target import find_task
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.api import Client, segment
-from cluster.client.errors import Failure, Refused, for_each
-from cluster.client.json_object import Document
+from cluster.client.errors import ApiError, CliError, for_each
+from cluster.client.json_object import JsonObject
 
 _HEADERS = {
     "ID": "ID", "Name": "NAME", "Mode": "MODE", "Replicas": "REPLICAS", "Image": "IMAGE",
@@ -43,13 +43,13 @@ def list_services(*, filters: tuple[str, ...], style: str, quiet: bool, no_trunc
     show_services(services, style, quiet=quiet, full=no_trunc)
 
 
-def show_services(services: list[Document], style: str, *, quiet: bool, full: bool) -> None:
+def show_services(services: list[JsonObject], style: str, *, quiet: bool, full: bool) -> None:
     """Print services, in the order of their names."""
     services.sort(key=lambda s: s.text("Spec.Name"))
     show(Table(_HEADERS, [_row(s, full=full) for s in services]), style, quiet=quiet)
 
 
-def mode_of(item: Document) -> str:
+def mode_of(item: JsonObject) -> str:
     """Return the mode of a service, in Docker's words."""
     names = {"Global": "global", "ReplicatedJob": "replicated job", "GlobalJob": "global job"}
     return next(
@@ -57,7 +57,7 @@ def mode_of(item: Document) -> str:
     )
 
 
-def _ports(item: Document) -> list[str]:
+def _ports(item: JsonObject) -> list[str]:
     return [
         f"*:{p.number('PublishedPort')}->{p.number('TargetPort')}/{p.text('Protocol')}"
         for p in item.items("Endpoint.Ports")
@@ -65,7 +65,7 @@ def _ports(item: Document) -> list[str]:
     ]
 
 
-def _row(item: Document, *, full: bool) -> dict[str, str]:
+def _row(item: JsonObject, *, full: bool) -> dict[str, str]:
     running = item.number("ServiceStatus.RunningTasks")
     wanted = item.number("ServiceStatus.DesiredTasks")
     per_node = item.number("Spec.TaskTemplate.Placement.MaxReplicas")
@@ -189,7 +189,7 @@ def scale(*, scales: tuple[str, ...], detach: bool, quiet: bool) -> None:
 def _scale(daemon: Client, name: str, replicas: int) -> str:
     item = daemon.get(f"/services/{segment(name)}")
     if item.get("Spec.Mode.Replicated") is None:
-        raise Failure(f"{name}: scale can only be used with replicated mode")
+        raise CliError(f"{name}: scale can only be used with replicated mode")
     spec = {**item.fields("Spec"), "Mode": {"Replicated": {"Replicas": replicas}}}
     _post_update(daemon, item, spec, {})
     click.echo(f"{name} scaled to {replicas}")
@@ -254,7 +254,7 @@ def _prepare(daemon: Client, options: dict[str, object]) -> dict[str, object]:
 
 
 def _post_update(
-    daemon: Client, item: Document, spec: dict[str, object], query: dict[str, str]
+    daemon: Client, item: JsonObject, spec: dict[str, object], query: dict[str, str]
 ) -> None:
     version = str(item.number("Version.Index"))
     path = f"/services/{segment(item.text('ID'))}/update"
@@ -325,10 +325,10 @@ def logs(
     style = Style(raw=raw, task_ids=not no_task_ids, full=no_trunc, resolve=not no_resolve)
     try:
         print_logs(daemon, f"/services/{segment(name)}/logs", query, style)
-    except Refused as error:
+    except ApiError as error:
         if error.status != _NOT_FOUND:
             raise
         task = find_task(daemon, name)
         if task is None:
-            raise Failure(f"no such task or service: {name}") from None
+            raise CliError(f"no such task or service: {name}") from None
         print_logs(daemon, f"/tasks/{task.text('ID')}/logs", query, style)

@@ -22,7 +22,7 @@ from cluster.cli.terminal.values import (
     ports,
     size_bytes,
 )
-from cluster.client.json_object import Document
+from cluster.client.json_object import JsonObject
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 Options = Mapping[str, object]
@@ -177,7 +177,7 @@ def _mode(name: str, replicas: object, concurrent: object) -> dict[str, object]:
 def changed_spec(spec: dict[str, object], options: Options) -> dict[str, object]:
     """Return the spec with what `service update` asks for. The argument is changed."""
     _put_single(spec, options)
-    document = Document(spec)
+    document = JsonObject(spec)
     if options["force"]:
         path = "TaskTemplate.ForceUpdate"
         _put(spec, path, document.number(path) + 1)
@@ -205,7 +205,7 @@ def _put_single(spec: dict[str, object], options: Options) -> None:
         if value is not None:
             _put(spec, path, value)
     if options.get("replicas") is not None and "mode" not in options:
-        if Document(spec).get("Mode.Replicated") is None:
+        if JsonObject(spec).get("Mode.Replicated") is None:
             raise click.UsageError("replicas can only be used with replicated mode")
         _put(spec, "Mode.Replicated.Replicas", options["replicas"])
 
@@ -216,18 +216,18 @@ def _change_texts(
     added, removed = texts(options, f"{name}_add"), texts(options, f"{name}_rm")
     if added or removed:
         gone = {*removed, *(key(text) for text in added)}
-        kept = [text for text in Document(spec).texts(path) if key(text) not in gone]
+        kept = [text for text in JsonObject(spec).texts(path) if key(text) not in gone]
         _put(spec, path, [*kept, *added])
 
 
 def _change_files(spec: dict[str, object], options: Options, kind: str) -> None:
-    added = Document(options[f"{kind}_add"]).items()
+    added = JsonObject(options[f"{kind}_add"]).items()
     removed = texts(options, f"{kind}_rm")
     if added or removed:
         replaced = {file.text("File.Name") for file in added}
         kept = [
             file
-            for file in Document(spec).items(_FILES[kind])
+            for file in JsonObject(spec).items(_FILES[kind])
             if file.text(f"{kind.title()}Name") not in removed
             and file.text("File.Name") not in replaced
         ]
@@ -237,13 +237,13 @@ def _change_files(spec: dict[str, object], options: Options, kind: str) -> None:
 def _change_networks(spec: dict[str, object], options: Options) -> None:
     added, removed = networks(texts(options, "network_add")), texts(options, "network_rm")
     if added or removed:
-        attached = Document(spec).items(_NETWORKS)
+        attached = JsonObject(spec).items(_NETWORKS)
         kept = [a.raw() for a in attached if a.text("Target") not in removed]
         _put(spec, _NETWORKS, [*kept, *added])
 
 
 def _change_names(spec: dict[str, object], added: list[str], removed: list[str]) -> None:
-    labels = {key: str(value) for key, value in Document(spec).fields(_LABELS).items()}
+    labels = {key: str(value) for key, value in JsonObject(spec).fields(_LABELS).items()}
     if removed:
         labels = without_names(labels, removed)
     if added or removed:
@@ -255,7 +255,7 @@ def _change_ports(
 ) -> None:
     if added or removed:
         gone = {(n.partition("/")[0], n.partition("/")[2] or "tcp") for n in removed}
-        published = Document(spec).items(_PORTS)
+        published = JsonObject(spec).items(_PORTS)
         _refuse_unpublished(gone, published)
         kept: list[object] = []
         for port in published:
@@ -272,7 +272,7 @@ def _change_ports(
         _put(spec, _PORTS, [*kept, *added])
 
 
-def _refuse_unpublished(gone: set[tuple[str, str]], published: Sequence[Document]) -> None:
+def _refuse_unpublished(gone: set[tuple[str, str]], published: Sequence[JsonObject]) -> None:
     """Raise click.UsageError where a port is to be unpublished that the service does not have."""
     targets = {(str(p.number("TargetPort")), p.text("Protocol") or "tcp") for p in published}
     for number, protocol in sorted(gone - targets):
@@ -330,7 +330,7 @@ def _env_files(paths: Sequence[str]) -> list[str]:
 def _put(spec: dict[str, object], path: str, value: object) -> None:
     *parents, last = path.split(".")
     for parent in parents:
-        inner = Document(spec).fields(parent)
+        inner = JsonObject(spec).fields(parent)
         spec[parent] = inner
         spec = inner
     spec[last] = value

@@ -16,8 +16,8 @@ from cluster.cli.terminal.options import client, detach_options, format_option, 
 from cluster.cli.terminal.output import Table, show
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.api import Client, segment
-from cluster.client.errors import Failure, Refused
-from cluster.client.json_object import Document
+from cluster.client.errors import ApiError, CliError
+from cluster.client.json_object import JsonObject
 
 if TYPE_CHECKING:
     from cluster.compose.project import Project
@@ -89,7 +89,7 @@ def deploy(
     for note in wanted.notes if not quiet else ():
         click.echo(f"note: {note}", err=True)
     if not wanted.services and not prune:
-        raise Failure("the file has no services, or only those of other profiles: nothing to do")
+        raise CliError("the file has no services, or only those of other profiles: nothing to do")
     images = Images(client(), resolve_image, has_login=with_registry_auth)
     deployment = Deployment(client(), wanted, images, is_pruned=prune)
     deployment.rehearse()
@@ -127,7 +127,7 @@ def _load(files: tuple[str, ...], profiles: tuple[str, ...]) -> Project:
 
     paths = files or next(((name,) for name in _FILES if Path(name).is_file()), ())
     if not paths:
-        raise Failure(f"no Compose file here: name one with -c, or write {_FILES[0]}")
+        raise CliError(f"no Compose file here: name one with -c, or write {_FILES[0]}")
     paths = tuple("/dev/stdin" if path == "-" else str(Path(path).absolute()) for path in paths)
     chosen = [*profiles, *filter(None, os.environ.get("COMPOSE_PROFILES", "").split(","))]
     return _checked(load, paths, dict(os.environ), _read, chosen)
@@ -141,7 +141,7 @@ def _checked(function: Callable[..., _Result], *arguments: object) -> _Result:
     try:
         return function(*arguments)
     except ComposeError as error:
-        raise Failure("\n".join(map(from_here, error.problems))) from None
+        raise CliError("\n".join(map(from_here, error.problems))) from None
 
 
 def _read(path: str) -> bytes:
@@ -154,7 +154,7 @@ def _stack_name(name: str, project: Project) -> str:
         name = re.sub(r"[^a-z0-9_-]", "", Path.cwd().name.lower()).strip("-_")
     name = name or project.name or os.environ.get("COMPOSE_PROJECT_NAME", "")
     if not _NAME.fullmatch(name):
-        raise Failure(f"{name!r} is no name for a stack: use up to 40 letters, digits, - and _")
+        raise CliError(f"{name!r} is no name for a stack: use up to 40 letters, digits, - and _")
     return name
 
 
@@ -212,10 +212,10 @@ def remove(*, names: tuple[str, ...]) -> None:
             try:
                 daemon.delete(f"/{kind}s/{segment(identifier)}")
                 click.echo(f"Removed {kind} {title}")
-            except Refused as error:
+            except ApiError as error:
                 failures.append(f"{kind} {title}: {error.reason}")
     if failures:
-        raise Failure("\n".join(failures))
+        raise CliError("\n".join(failures))
 
 
 def _members(
@@ -224,7 +224,7 @@ def _members(
     name: str,
     filters: Mapping[str, list[str]] | None = None,
     query: Mapping[str, str] | None = None,
-) -> list[Document]:
+) -> list[JsonObject]:
     """Return a stack's objects of one kind."""
     labels = [*(filters or {}).get("label", []), f"{STACK_LABEL}={name}"]
     return daemon.get(
@@ -232,7 +232,7 @@ def _members(
     ).items()
 
 
-def _known(name: str, found: list[Document]) -> list[Document]:
+def _known(name: str, found: list[JsonObject]) -> list[JsonObject]:
     if not found:
-        raise Failure(f"nothing found in stack: {name}")
+        raise CliError(f"nothing found in stack: {name}")
     return found

@@ -13,8 +13,8 @@ from cluster.cli.commands.backup import backup, backup_key, restore
 from cluster.cli.terminal.options import client
 from cluster.cli.terminal.values import duration_ns
 from cluster.client.api import Client, segment
-from cluster.client.errors import Failure, Refused
-from cluster.client.json_object import Document
+from cluster.client.errors import ApiError, CliError
+from cluster.client.json_object import JsonObject
 
 _LISTEN = "0.0.0.0:2377"
 _ROLES = click.Choice(["worker", "manager"])
@@ -42,7 +42,7 @@ def _acme_options(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def _acme(
-    before: Document,
+    before: JsonObject,
     directory: str | None,
     mail: str | None,
     authority: TextIO | None,
@@ -147,7 +147,7 @@ def init(
             "CAConfig": {"NodeCertExpiry": cert_expiry},
             "EncryptionConfig": {"AutoLockManagers": autolock},
             "ACME": _acme(
-                Document({}), acme_directory, acme_mail, acme_ca, is_agreed=acme_agree
+                JsonObject({}), acme_directory, acme_mail, acme_ca, is_agreed=acme_agree
             ),
         },
     }).text("")  # fmt: skip
@@ -202,7 +202,7 @@ def _warn(daemon: Client) -> None:
     hostname = daemon.get("/info").text("Name")
     try:
         findings = daemon.get("/hivewire/doctor").items()
-    except Refused:  # a daemon from before there was a doctor: it has joined all the same
+    except ApiError:  # a daemon from before there was a doctor: it has joined all the same
         return
     for finding in findings:
         if finding.text("Node") == hostname and finding.text("Verdict") != "ok":
@@ -301,7 +301,7 @@ def update(
     spec = cluster.fields("Spec")
     for part, key, value in changes:
         if value is not None:
-            spec[part] = {**Document(spec).fields(part), key: value}
+            spec[part] = {**JsonObject(spec).fields(part), key: value}
     if tls_constraint:
         spec["TLSConstraints"] = [text for text in tls_constraint if text]
     if has_acme:
@@ -340,7 +340,7 @@ def unlock_key(*, quiet: bool, rotate: bool) -> None:
 def _print_unlock_key(daemon: Client) -> None:
     key = daemon.get("/swarm/unlockkey").text("UnlockKey")
     if not key:
-        raise Failure("no unlock key is set: `hivewire swarm update --autolock` makes one")
+        raise CliError("no unlock key is set: `hivewire swarm update --autolock` makes one")
     click.echo(
         f"After a restart, only `hivewire swarm unlock` and this key open a manager:\n\n{key}"
     )
@@ -362,13 +362,13 @@ def ca(*, rotate: bool, ca_cert: TextIO | None, ca_key: TextIO | None, detach: b
         }
         wish = own if any(own.values()) else {"ForceRotate": 1}
         spec = cluster.fields("Spec")
-        spec["CAConfig"] = {**Document(spec).fields("CAConfig"), **wish}
+        spec["CAConfig"] = {**JsonObject(spec).fields("CAConfig"), **wish}
         daemon.post("/swarm/update", {"version": _version(cluster)}, spec)
         while not detach and daemon.get("/swarm").flag("RootRotationInProgress"):
             time.sleep(_LOOK_S)
     certificate = daemon.get("/swarm").text("TLSInfo.TrustRoot")
     if not certificate:
-        raise Failure("the daemon did not tell the cluster's certificate")
+        raise CliError("the daemon did not tell the cluster's certificate")
     click.echo(certificate, nl=not certificate.endswith("\n"))
 
 
@@ -389,7 +389,7 @@ for command in (backup, backup_key, restore):
     swarm.add_command(command)
 
 
-def _version(cluster: Document) -> str:
+def _version(cluster: JsonObject) -> str:
     return str(cluster.number("Version.Index"))
 
 

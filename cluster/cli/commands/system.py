@@ -12,8 +12,8 @@ import click
 from cluster.cli.terminal import template
 from cluster.cli.terminal.options import client, format_option
 from cluster.cli.terminal.values import filters as parse_filters
-from cluster.client.errors import DaemonUnreachable
-from cluster.client.json_object import Document, decode
+from cluster.client.errors import DaemonUnreachableError
+from cluster.client.json_object import JsonObject, decode
 
 
 @click.command()
@@ -21,9 +21,9 @@ from cluster.client.json_object import Document, decode
 def version(style: str) -> None:
     """Show the versions of client and daemon."""
     try:
-        server: Document | None = client().get("/version")
+        server: JsonObject | None = client().get("/version")
         problem = None
-    except DaemonUnreachable as error:
+    except DaemonUnreachableError as error:
         server, problem = None, error
     versions = {
         "Client": {"Version": _own_version()},
@@ -67,7 +67,7 @@ def info(style: str) -> None:
             click.echo(f"WARNING: {warning.removeprefix('WARNING: ')}", err=True)
 
 
-def _lines(engine: Document) -> list[tuple[str, str]]:
+def _lines(engine: JsonObject) -> list[tuple[str, str]]:
     swarm = engine.at("Swarm")
     lines = [
         ("Name", engine.text("Name")),
@@ -112,7 +112,7 @@ def events(since: str, until: str, filters: tuple[str, ...], style: str) -> None
                 click.echo(_event(decode(line), style))
 
 
-def _event(event: Document, style: str) -> str:
+def _event(event: JsonObject, style: str) -> str:
     if style == "json":
         return json.dumps(event.raw())
     if style:

@@ -10,7 +10,7 @@ from cluster.cli.terminal.options import client, format_option, list_options
 from cluster.cli.terminal.output import Table, ago, image_name, short, show, show_objects
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.api import Client, segment
-from cluster.client.json_object import Document
+from cluster.client.json_object import JsonObject
 
 _HEADERS = {
     "ID": "ID", "Name": "NAME", "Image": "IMAGE", "Node": "NODE", "DesiredState": "DESIRED STATE",
@@ -60,12 +60,12 @@ def show_tasks(
     show(Table(_HEADERS, rows), style, quiet=quiet)
 
 
-def _slot(item: Document) -> tuple[int, str]:
+def _slot(item: JsonObject) -> tuple[int, str]:
     slot = item.number("Slot")
     return slot, "" if slot else item.text("NodeID")
 
 
-def _row(item: Document, name: str, nodes: Mapping[str, str], *, full: bool) -> dict[str, str]:
+def _row(item: JsonObject, name: str, nodes: Mapping[str, str], *, full: bool) -> dict[str, str]:
     node_id = item.text("NodeID")
     error = item.text("Status.Err")
     if error and not full and len(error) > _ERROR_LENGTH_MAX:

@@ -22,7 +22,7 @@ import click
 from cluster.cli.terminal.options import client
 from cluster.cli.terminal.output import duration
 from cluster.client.api import Client
-from cluster.client.errors import DaemonUnreachable, Failure
+from cluster.client.errors import CliError, DaemonUnreachableError
 from cluster.model.text import printable
 
 Row = dict[str, Any]
@@ -149,7 +149,7 @@ def _cut(lines: list[Line], room: int) -> list[Line]:
 
 
 def _follow(daemon: Client) -> Iterator[tuple[Tables, float]]:
-    """Yield new tables and the daemon's time after each event; it ends with a `Failure`."""
+    """Yield new tables and the daemon's time after each event; it ends with a `CliError`."""
     tables: Tables = defaultdict(dict)
     with daemon.stream("/hivewire/ui/live") as response:
         for line in response:
@@ -158,7 +158,7 @@ def _follow(daemon: Client) -> Iterator[tuple[Tables, float]]:
                 for name, rows in event["changes"].items():
                     tables[name] = {k: row for k, row in (tables[name] | rows).items() if row}
                 yield tables.copy(), event["now"]
-    raise DaemonUnreachable("the daemon has closed the connection")
+    raise DaemonUnreachableError("the daemon has closed the connection")
 
 
 class _Feed:
@@ -181,7 +181,7 @@ class _Feed:
             try:
                 for latest in _follow(daemon):
                     self._latest, self._received_at, self._error = latest, time.monotonic(), ""
-            except (Failure, OSError) as error:
+            except (CliError, OSError) as error:
                 self._error = str(error)
             time.sleep(RETRY_S)
 

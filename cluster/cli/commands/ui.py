@@ -25,7 +25,7 @@ import click
 
 from cluster.cli.terminal.options import client
 from cluster.client.api import Client
-from cluster.client.errors import Failure, Refused
+from cluster.client.errors import ApiError, CliError
 
 PREFIX = "/hivewire/ui"
 TOKEN_HEADER = "X-Hivewire-Token"  # noqa: S105  (a header's name)
@@ -53,7 +53,7 @@ def ui(port: int) -> None:
     try:
         server = PageServer(daemon, port, lambda link: click.echo(f"One-time link: {link}"))
     except OSError as error:
-        raise Failure(f"cannot listen on 127.0.0.1:{port}: {error.strerror}") from error
+        raise CliError(f"cannot listen on 127.0.0.1:{port}: {error.strerror}") from error
     with server:
         server.serve_forever()
 
@@ -145,9 +145,9 @@ class _Handler(BaseHTTPRequestHandler):
                 self.end_headers()
                 while piece := response.read1():
                     self.wfile.write(piece)
-        except Refused as error:
+        except ApiError as error:
             self._answer(error.status, message=error.reason)
-        except Failure as error:
+        except CliError as error:
             if not has_begun:
                 self._answer(HTTPStatus.BAD_GATEWAY, message=error.message)
 
@@ -158,7 +158,7 @@ class _Handler(BaseHTTPRequestHandler):
             length = int(self.headers.get("Content-Length", ""))
             if 0 < length <= BODY_BYTES_MAX:
                 return json.loads(self.rfile.read(length))
-        raise Refused(HTTPStatus.BAD_REQUEST, f"expected JSON of at most {BODY_BYTES_MAX} bytes")
+        raise ApiError(HTTPStatus.BAD_REQUEST, f"expected JSON of at most {BODY_BYTES_MAX} bytes")
 
     def _answer(self, status: int, **fields: str) -> None:
         body = json.dumps(fields).encode()

@@ -12,7 +12,7 @@ from cluster.cli.terminal.output import Table, show
 from cluster.cli.terminal.values import duration_ns
 from cluster.client.api import segment
 from cluster.client.endpoint import CA_FILE, CERTIFICATE_FILE, KEY_FILE, TLS_PORT
-from cluster.client.errors import Failure, for_each
+from cluster.client.errors import CliError, for_each
 from cluster.linux.atomic_file import write_private
 from cluster.model.user import UserRole
 
@@ -49,14 +49,14 @@ def add(*, name: str, role: str, expiry: int, output: Path | None) -> None:
         directory.mkdir(mode=0o700)
         try:
             made = daemon.post(f"{_PATH}/create", body=wish)
-        except Failure:
+        except CliError:
             directory.rmdir()
             raise
         write_private(directory / KEY_FILE, request.key)
         write_private(directory / CERTIFICATE_FILE, made.text("Certificate").encode())
         write_private(directory / CA_FILE, made.text("CACertificate").encode())
     except OSError as error:
-        raise Failure(f"{directory}: {error.strerror}; --output names another place") from error
+        raise CliError(f"{directory}: {error.strerror}; --output names another place") from error
     host, port = engine.text("APIListen.Host"), engine.number("APIListen.Port")
     if host in ("", "0.0.0.0", "::"):  # noqa: S104
         host = engine.text("Swarm.NodeAddr")

@@ -13,8 +13,8 @@ from cluster.cli.terminal.output import Table, show, show_objects
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.cli.terminal.values import key_values
 from cluster.client.api import Client, segment
-from cluster.client.errors import Failure, for_each
-from cluster.client.json_object import Document, decode
+from cluster.client.errors import CliError, for_each
+from cluster.client.json_object import JsonObject, decode
 from cluster.model.text import printable
 
 _HEADERS = {"Driver": "DRIVER", "Name": "VOLUME NAME"}
@@ -49,7 +49,7 @@ def list_volumes(
 
 
 def _cluster_rows(
-    daemon: Client, own_id: str, own_volumes: list[Document], filters: tuple[str, ...]
+    daemon: Client, own_id: str, own_volumes: list[JsonObject], filters: tuple[str, ...]
 ) -> list[dict[str, str]]:
     """Join the volumes that the nodes report with the managers' bindings."""
     rows: dict[tuple[str, str], dict[str, str]] = {}
@@ -79,7 +79,7 @@ def _cluster_rows(
     return sorted(rows.values(), key=lambda row: (row["Name"], row["Node"]))
 
 
-def _remote_volumes(daemon: Client, node: Document, filters: tuple[str, ...]) -> list[Document]:
+def _remote_volumes(daemon: Client, node: JsonObject, filters: tuple[str, ...]) -> list[JsonObject]:
     """Return another node's volumes, or print a warning if it cannot be reached."""
     state = node.text("Status.State")
     cause = f"it is {state}"
@@ -87,7 +87,7 @@ def _remote_volumes(daemon: Client, node: Document, filters: tuple[str, ...]) ->
         path = f"/hivewire/nodes/{segment(node.text('ID'))}/volumes"
         try:
             return daemon.get(path, {"filters": parse_filters(filters)}).items("Volumes")
-        except Failure as error:
+        except CliError as error:
             cause = str(error)
     name = node.text("Description.Hostname")
     click.echo(printable(f"WARNING: failed to list all volumes of node {name}: {cause}"), err=True)
@@ -118,14 +118,14 @@ def _only_holder(daemon: Client, name: str) -> str:
     rows = _cluster_rows(daemon, own_id, volumes.items("Volumes"), ())
     holders = [row for row in rows if row["Name"] == name and row["Status"] != _STALE]
     if not holders:
-        raise Failure(f"no such volume: {name}. See `hivewire volume ls`")
+        raise CliError(f"no such volume: {name}. See `hivewire volume ls`")
     if len(holders) > 1:
         choices = ", ".join(f"{row['Node']} ({row['Owner'] or row['Status']})" for row in holders)
-        raise Failure(f"several nodes have a volume {name}: {choices}. Choose one with --from")
+        raise CliError(f"several nodes have a volume {name}: {choices}. Choose one with --from")
     return holders[0]["NodeID"]
 
 
-def show_move(events: Iterable[Document], *, is_terminal: bool) -> None:
+def show_move(events: Iterable[JsonObject], *, is_terminal: bool) -> None:
     """Print a move's progress: a bar on a terminal, otherwise a line for every 10 percent.
 
     Raises:
@@ -134,7 +134,7 @@ def show_move(events: Iterable[Document], *, is_terminal: bool) -> None:
     previous = ("", 0)
     for event in events:
         if error := event.text("Error"):
-            raise Failure(error)
+            raise CliError(error)
         status = printable(event.text("Status"))
         current, total = event.number("CurrentBytes"), event.number("TotalBytes")
         percent = 100 * current // (total or 1)
@@ -148,7 +148,7 @@ def show_move(events: Iterable[Document], *, is_terminal: bool) -> None:
         previous = (status, percent // 10)
         if event.flag("Done"):
             return
-    raise Failure("lost the connection to the manager: `hivewire volume ls` shows the result")
+    raise CliError("lost the connection to the manager: `hivewire volume ls` shows the result")
 
 
 @volume.command()
@@ -168,10 +168,14 @@ def release(*, name: str, node: str, force: bool) -> None:
         bindings = by_id or [it for it in bindings if it.text("Node") == node]
     nodes = {it.text("NodeID"): it.text("Node") for it in bindings}
     if not nodes:
-        raise Failure(f"volume {name} is not bound to {node or 'a node'}: see `hivewire volume ls`")
+        raise CliError(
+            f"volume {name} is not bound to {node or 'a node'}: see `hivewire volume ls`"
+        )
     if len(nodes) > 1:
         choices = ", ".join(f"{hostname} ({node_id})" for node_id, hostname in nodes.items())
-        raise Failure(f"volume {name} is bound to several nodes: {choices}. Choose one with --node")
+        raise CliError(
+            f"volume {name} is bound to several nodes: {choices}. Choose one with --node"
+        )
     [(node_id, hostname)] = nodes.items()
     if not force:
         owners = ", ".join(it.text("Owner") for it in bindings)
@@ -184,7 +188,7 @@ def release(*, name: str, node: str, force: bool) -> None:
     click.echo(name)
 
 
-def _row(item: Document) -> dict[str, str]:
+def _row(item: JsonObject) -> dict[str, str]:
     labels = item.fields("Labels")
     return {
         "ID": item.text("Name"),

@@ -12,7 +12,7 @@ import click
 
 from cluster.cli.provision import packages
 from cluster.cli.provision.ssh import Remote
-from cluster.client.json_object import Document, decode
+from cluster.client.json_object import JsonObject, decode
 from cluster.model.text import printable
 
 # needrestart would restart the machine's other services.
@@ -72,7 +72,7 @@ def uninstall(remote: Remote, *, with_volumes: bool) -> None:
         say(remote, "removed hivewire and /var/lib/hivewire")
 
 
-def membership(remote: Remote) -> Document:
+def membership(remote: Remote) -> JsonObject:
     """Return `Swarm` of the daemon's `/info`; start the daemon if it is stopped."""
     script = "hivewire info --format json"
     result = remote.attempt(script)
@@ -85,7 +85,7 @@ def membership(remote: Remote) -> Document:
     return swarm
 
 
-def examine(remote: Remote) -> list[Document]:
+def examine(remote: Remote) -> list[JsonObject]:
     """Return the findings of `hivewire doctor`: Verdict, Node, Check, Text."""
     result = remote.attempt("hivewire doctor --format json")
     if not result.output:
@@ -113,7 +113,7 @@ def _installed_version(remote: Remote) -> str:
     return version if status == "installed" else ""
 
 
-def _parse(remote: Remote, text: str) -> Document:
+def _parse(remote: Remote, text: str) -> JsonObject:
     try:
         return decode(text.encode())
     except ValueError as error:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-from cluster.client.errors import Failure
+from cluster.client.errors import CliError
 
 PACKAGE_BYTES_MAX = 256 * 1024 * 1024
 DOWNLOAD_TIMEOUT_S = 60.0
@@ -39,9 +39,9 @@ def check_source(source: str) -> None:
     if source.startswith(_HTTPS):
         return
     if "://" in source:
-        raise Failure(f"{source}: root installs this package; give a URL with https, or a file")
+        raise CliError(f"{source}: root installs this package; give a URL with https, or a file")
     if not Path(source).exists():
-        raise Failure(f"{source}: no such file or directory; `make package` builds the packages")
+        raise CliError(f"{source}: no such file or directory; `make package` builds the packages")
 
 
 def choose(source: str, python: str, arch: str) -> Package:
@@ -53,7 +53,7 @@ def choose(source: str, python: str, arch: str) -> Package:
         Failure: none fits.
     """
     if _numbers(python) < _PYTHON_MIN:
-        raise Failure(
+        raise CliError(
             f"the machine has Python {python}, and the packages need 3.11 or newer: "
             "use Debian 12, Ubuntu 24.04, or a later one"
         )
@@ -70,7 +70,7 @@ def choose(source: str, python: str, arch: str) -> Package:
         if not (match := _NAME.fullmatch(name)) or match.group("python", "arch") == (python, arch)
     ]
     if not fitting:
-        raise Failure(
+        raise CliError(
             f"the machine needs hivewire_VERSION+py{python}_{arch}.deb; --package has "
             f"{', '.join(sorted(names.values())) or 'no package'}. "
             f"`make package PYTHONS={python}` on an {arch} machine builds it"
@@ -88,9 +88,9 @@ def read(package: Package) -> bytes:
     try:
         data = _download(location) if location.startswith(_HTTPS) else Path(location).read_bytes()
     except (OSError, ValueError, http.client.HTTPException) as error:
-        raise Failure(f"cannot read {location}: {error}") from error
+        raise CliError(f"cannot read {location}: {error}") from error
     if not data.startswith(_DEB_START) or len(data) > PACKAGE_BYTES_MAX:
-        raise Failure(f"{location} is no deb package of hivewire")
+        raise CliError(f"{location} is no deb package of hivewire")
     return data
 
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 
-from cluster.client.errors import Failure
+from cluster.client.errors import CliError
 
 _OPTIONS = (
     "ControlMaster=auto",
@@ -83,9 +83,9 @@ class Remote:
         output = done.stdout.decode(errors="replace").split(_MARKER, 1)[-1]
         return Result(done.returncode, output.strip(), errors)
 
-    def failure(self, text: str) -> Failure:
+    def failure(self, text: str) -> CliError:
         """Return an error that names this machine."""
-        return Failure(f"{self.name}: {text}")
+        return CliError(f"{self.name}: {text}")
 
 
 @contextmanager
@@ -100,7 +100,7 @@ def connect(
         Failure: no connection, or the user cannot become root.
     """
     if shutil.which("ssh") is None:
-        raise Failure("this machine has no ssh: install the package openssh-client")
+        raise CliError("this machine has no ssh: install the package openssh-client")
     # Not in TMPDIR: a socket's path has at most 107 bytes.
     with tempfile.TemporaryDirectory(prefix="hivewire-", dir="/tmp") as directory:
         options = (f"-o{option}" for option in _OPTIONS)

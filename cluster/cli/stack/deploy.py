@@ -9,8 +9,8 @@ from typing import cast
 
 from cluster.cli.stack.images import Images
 from cluster.client.api import Client, segment
-from cluster.client.errors import Failure, Refused
-from cluster.client.json_object import Document
+from cluster.client.errors import ApiError, CliError
+from cluster.client.json_object import JsonObject
 from cluster.compose.fields import STACK_LABEL, Json
 from cluster.compose.plan import Action, Change, differences, render
 from cluster.compose.service import NODE_NETWORKS
@@ -70,7 +70,7 @@ class Deployment:
         self._steps = [*map(self._removal, removed), *self._steps]
         if self._problems:
             problems = "\n".join(dict.fromkeys(self._problems))
-            raise Failure(f"{problems}\nNothing was changed.")
+            raise CliError(f"{problems}\nNothing was changed.")
 
     def lines(self) -> list[str]:
         """Return what `perform` will do, for people."""
@@ -85,8 +85,8 @@ class Deployment:
         for step in self._steps:
             try:
                 step.perform()
-            except Refused as error:
-                raise Failure(f"{step.change.kind} {step.change.name}: {error.reason}") from None
+            except ApiError as error:
+                raise CliError(f"{step.change.kind} {step.change.name}: {error.reason}") from None
 
     def _refuse(self, kind: str, name: str, reason: str) -> None:
         """Keep a problem, with the line that it comes from."""
@@ -94,10 +94,10 @@ class Deployment:
         place = f"{from_here(node.place)}: " if node is not None and node.place.line else ""
         self._problems.append(f"{place}{kind} {name}: {reason}")
 
-    def _find(self, kind: str, name: str) -> Document | None:
+    def _find(self, kind: str, name: str) -> JsonObject | None:
         try:
             return self._daemon.get(f"/{kind}s/{segment(name)}")
-        except Refused as error:
+        except ApiError as error:
             if error.status != _NOT_FOUND:
                 raise
             return None
@@ -136,7 +136,7 @@ class Deployment:
             asked = {key: request.get(key) for key in known}
             options = found.fields("Options")
             options.pop(_VNI_OPTION, None)
-            if _ENCRYPTED_OPTION not in Document(request).fields("Options") and self._daemon.get(
+            if _ENCRYPTED_OPTION not in JsonObject(request).fields("Options") and self._daemon.get(
                 "/swarm"
             ).flag("EncryptNetworks"):
                 options.pop(_ENCRYPTED_OPTION, None)
@@ -171,7 +171,7 @@ class Deployment:
         self._ids[kind, str(request["Name"])] = answer.text("ID")
 
     def _rehearse_service(
-        self, spec: Json, existing: Document | None, removed: list[Document]
+        self, spec: Json, existing: JsonObject | None, removed: list[JsonObject]
     ) -> None:
         name = str(spec["Name"])
         stored = existing.at("Spec") if existing is not None else None
@@ -200,11 +200,11 @@ class Deployment:
 
     def _try(
         self, kind: str, name: str, path: str, query: Mapping[str, str], body: Json
-    ) -> Document | None:
+    ) -> JsonObject | None:
         """Rehearse a request; a refusal is kept, and None returned."""
         try:
             return self._daemon.post(path, query, body)
-        except Refused as error:
+        except ApiError as error:
             reason = error.reason.removeprefix(_RPC_ERROR)
             if reason == _LABELS_ONLY:
                 reason = (f"its content cannot change: give it another `name`, such as {name}-2, "
@@ -212,9 +212,9 @@ class Deployment:
             self._refuse(kind, name, reason)
             return None
 
-    def _without_planned(self, spec: Json, removed: list[Document]) -> Json:
+    def _without_planned(self, spec: Json, removed: list[JsonObject]) -> Json:
         """Return a spec that can be rehearsed now: without what comes, or goes, before it."""
-        document = Document(self._with_ids(spec))
+        document = JsonObject(self._with_ids(spec))
         task = document.fields("TaskTemplate")
         container = document.fields("TaskTemplate.ContainerSpec")
         networks = [n.raw() for n in document.items("TaskTemplate.Networks")
@@ -233,7 +233,7 @@ class Deployment:
 
     def _with_ids(self, spec: Json) -> Json:
         """Return a spec whose references have the ids of the secrets and configs that exist."""
-        document = Document(spec)
+        document = JsonObject(spec)
         container = document.fields("TaskTemplate.ContainerSpec")
         for kind in _FILE_KINDS:
             title = kind.capitalize()
@@ -251,23 +251,25 @@ class Deployment:
             "TaskTemplate": {**document.fields("TaskTemplate"), "ContainerSpec": container},
         }
 
-    def _changes(self, stored: Document, rehearsed: Document, spec: Json) -> tuple[str, ...]:
+    def _changes(self, stored: JsonObject, rehearsed: JsonObject, spec: Json) -> tuple[str, ...]:
         """Return what differs, with what was left out of the rehearsal."""
         new = rehearsed.fields("Spec")
-        wanted = Document(spec)
+        wanted = JsonObject(spec)
         task = dict(cast("Json", new["TaskTemplate"]))
         planned = [n.raw() for n in wanted.items("TaskTemplate.Networks")
                    if n.text("Target") in self._planned]  # fmt: skip
         task["Networks"] = [*cast("list[object]", task.get("Networks") or []), *planned]
         container = dict(cast("Json", task["ContainerSpec"]))
         for key in ("Secrets", "Configs"):
-            container[key] = Document(self._with_ids(spec)).get(f"TaskTemplate.ContainerSpec.{key}")
+            container[key] = JsonObject(self._with_ids(spec)).get(
+                f"TaskTemplate.ContainerSpec.{key}"
+            )
         new = {**new, "TaskTemplate": {**task, "ContainerSpec": container},
                "EndpointSpec": {**wanted.fields("EndpointSpec"),
                                 "Mode": rehearsed.text("Spec.EndpointSpec.Mode")}}  # fmt: skip
         return differences(stored.raw(), new)
 
-    def _removal(self, service: Document) -> _Step:
+    def _removal(self, service: JsonObject) -> _Step:
         path = f"/services/{segment(service.text('ID'))}"
         change = Change(Action.REMOVE, "service", service.text("Spec.Name"))
         return _Step(change, lambda: self._daemon.delete(path))
@@ -282,7 +284,7 @@ _LABELS_ONLY = "only updates to Labels are allowed"
 """What Swarm says of a secret or config with other content."""
 
 
-def _port(port: Document) -> tuple[int, str]:
+def _port(port: JsonObject) -> tuple[int, str]:
     return port.number("PublishedPort"), port.text("Protocol") or "tcp"
 
 

@@ -9,12 +9,12 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from cluster.client.api import Client
-from cluster.client.errors import Refused
-from cluster.client.json_object import Document, decode
+from cluster.client.errors import ApiError
+from cluster.client.json_object import JsonObject, decode
 from cluster.compose.fields import IMAGE_LABEL, Json
 from cluster.images.reference import parse_reference
 from cluster.model.container import is_container_image
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 
 DOCKER_HUB = "docker.io"
 _HUB_LOGIN = "https://index.docker.io/v1/"
@@ -43,13 +43,13 @@ class Images:
         self._has_login = has_login
         self._known: dict[str, _Pinned | None] = {}
 
-    def pinned(self, spec: Json, stored: Document | None = None) -> tuple[Json, dict[str, str]]:
+    def pinned(self, spec: Json, stored: JsonObject | None = None) -> tuple[Json, dict[str, str]]:
         """Return a service's spec with its image pinned, and the headers that go with it.
 
         stored: the service's spec in the cluster; its image stays if the tag was not to be resolved
         again, or could not be.
         """
-        document = Document(spec)
+        document = JsonObject(spec)
         image = document.text("TaskTemplate.ContainerSpec.Image")
         headers = self._login(image)
         before: _Pinned | None = None
@@ -74,7 +74,7 @@ class Images:
                 pinned = replace(reference, digest=answer.text("Descriptor.digest"))
                 platforms = [_platform(it) for it in answer.items("Platforms")]
                 self._known[image] = _Pinned(pinned.familiar(), platforms)
-            except (Invalid, Refused):
+            except (InvalidArgumentError, ApiError):
                 self._known[image] = None  # the nodes will say what is wrong, when they pull it
         return self._known[image]
 
@@ -82,7 +82,7 @@ class Images:
         return login_header(image) if self._has_login else {}
 
 
-def _with_image(spec: Document, pinned: _Pinned) -> Json:
+def _with_image(spec: JsonObject, pinned: _Pinned) -> Json:
     task = spec.fields("TaskTemplate")
     placement = {**spec.fields("TaskTemplate.Placement"), "Platforms": pinned.platforms}
     if not pinned.platforms:
@@ -91,7 +91,7 @@ def _with_image(spec: Document, pinned: _Pinned) -> Json:
     return {**spec.fields(), "TaskTemplate": {**task, "Placement": placement}}
 
 
-def _platform(found: Document) -> Json:
+def _platform(found: JsonObject) -> Json:
     """Return a platform as a constraint; Docker takes any machine for `arm`, whatever it is."""
     architecture = found.text("architecture")
     return {
@@ -119,7 +119,7 @@ def login_header(image: str) -> dict[str, str]:
         except (OSError, ValueError):
             continue
         for name in names:
-            encoded = Document(logins.get(name)).text("auth")
+            encoded = JsonObject(logins.get(name)).text("auth")
             if encoded:
                 user, _, password = base64.b64decode(encoded).decode().partition(":")
                 login = {"username": user, "password": password, "serveraddress": name}

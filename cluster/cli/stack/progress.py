@@ -20,8 +20,8 @@ from cluster.cli.terminal.progress import (
     status_of,
 )
 from cluster.client.api import Client
-from cluster.client.errors import EXIT_INTERRUPTED, Failure
-from cluster.client.json_object import Document
+from cluster.client.errors import EXIT_INTERRUPTED, CliError
+from cluster.client.json_object import JsonObject
 from cluster.compose.fields import STACK_LABEL
 
 FAILURES_MAX = 3
@@ -81,7 +81,7 @@ def past_failures(daemon: Client, stack: str) -> frozenset[str]:
     return frozenset([*ended, *map(_update_of, services)])
 
 
-def _update_of(service: Document) -> str:
+def _update_of(service: JsonObject) -> str:
     """Return what tells a service's latest update from its others."""
     return f"{service.text('ID')} {service.text('UpdateStatus.StartedAt')}"
 
@@ -112,7 +112,7 @@ def _wait(daemon: Client, stack: str, past: frozenset[str], *, is_quiet: bool) -
         screen.show([_line(name, watch) for name, watch in sorted(watches.items())])
         broken = {name: watch for name, watch in watches.items() if _is_broken(watch, now)}
         if broken:
-            raise Failure("\n".join(_reason(name, watch) for name, watch in broken.items()))
+            raise CliError("\n".join(_reason(name, watch) for name, watch in broken.items()))
         if not all(watch.status.is_converged for watch in watches.values()):
             up_since = None
         elif up_since is None:
@@ -156,7 +156,7 @@ def _observe(
                 watch.error = _why_rolled_back(daemon, service, past)
 
 
-def _why_rolled_back(daemon: Client, service: Document, past: frozenset[str]) -> str:
+def _why_rolled_back(daemon: Client, service: JsonObject, past: frozenset[str]) -> str:
     """Return what the failed tasks say of an update whose own message is gone."""
     tasks = daemon.get("/tasks", {"filters": {"service": [service.text("ID")]}}).items()
     new = (task for task in tasks if task.text("ID") not in past)
@@ -164,11 +164,11 @@ def _why_rolled_back(daemon: Client, service: Document, past: frozenset[str]) ->
     return ": ".join(["the update was rolled back", *errors[-1:]])
 
 
-def _own(service: Document, tasks: list[Document]) -> list[Document]:
+def _own(service: JsonObject, tasks: list[JsonObject]) -> list[JsonObject]:
     return [task for task in tasks if task.text("ServiceID") == service.text("ID")]
 
 
-def _note_failures(service: Document, watch: _Watch, tasks: list[Document]) -> None:
+def _note_failures(service: JsonObject, watch: _Watch, tasks: list[JsonObject]) -> None:
     unwanted = FAILED if is_complete_enough(service) else _ENDED
     failed = [task for task in tasks if task.text("Status.State") in unwanted]
     for task in sorted(failed, key=lambda t: t.text("Status.Timestamp")):

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import click
 
 from cluster.cli.terminal.values import key_values
-from cluster.client.json_object import Document
+from cluster.client.json_object import JsonObject
 
 _LABEL = "hivewire.https"
 """As in `cluster.model.https`, which takes long to import."""
@@ -80,7 +80,7 @@ def without_names(labels: Mapping[str, str], texts: Iterable[str]) -> dict[str, 
     return {key: it for key, it in labels.items() if not f"{key}.".startswith(f"{_LABEL}.")}
 
 
-def shown_names(item: Document, *, full: bool) -> list[str]:
+def shown_names(item: JsonObject, *, full: bool) -> list[str]:
     """Return a service's names as `service ls` shows them, with trouble of their certificate."""
     labels = item.fields("Spec.Labels")
     names = list(filter(None, str(labels.get(_LABEL, "")).split(",")))

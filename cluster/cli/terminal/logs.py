@@ -9,7 +9,7 @@ from typing import Protocol
 import click
 
 from cluster.client.api import Client, segment
-from cluster.client.errors import Failure, Refused
+from cluster.client.errors import ApiError, CliError
 
 _HEADER_BYTES = 8
 _STDERR, _ERROR = 2, 3
@@ -42,12 +42,12 @@ def read_frames(stream: _Readable) -> Generator[tuple[bool, bytes]]:
     while header := stream.read(_HEADER_BYTES):
         size = int.from_bytes(header[4:])
         if len(header) < _HEADER_BYTES or size > FRAME_BYTES_MAX:
-            raise Failure("the daemon sent no log stream")
+            raise CliError("the daemon sent no log stream")
         data = stream.read(size)
         if len(data) < size:
-            raise Failure("the daemon broke off in the middle of a line")
+            raise CliError("the daemon broke off in the middle of a line")
         if header[0] == _ERROR:
-            raise Failure(data.decode(errors="replace").strip())
+            raise CliError(data.decode(errors="replace").strip())
         yield header[0] == _STDERR, data
 
 
@@ -118,7 +118,7 @@ class _Names:
             task = self._daemon.get(f"/tasks/{segment(task_id)}")
             service = self._daemon.get(f"/services/{segment(task.text('ServiceID'))}")
             node = self._daemon.get(f"/nodes/{segment(node_id)}")
-        except Refused:
+        except ApiError:
             return f"{shown}@{node_id}"
         name = f"{service.text('Spec.Name')}.{task.number('Slot') or node_id}"
         suffix = f".{shown}" if self._style.task_ids else ""

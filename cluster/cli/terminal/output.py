@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 import click
 
 from cluster.cli.terminal import template
-from cluster.client.json_object import Document
+from cluster.client.json_object import JsonObject
 from cluster.model.text import printable
 
 ID_LENGTH_SHORT = 12
@@ -56,7 +56,7 @@ def show(table: Table, style: str, *, quiet: bool = False) -> None:
             click.echo(template.render(style, dict(row)))
 
 
-def show_objects(objects: Sequence[Document], style: str) -> None:
+def show_objects(objects: Sequence[JsonObject], style: str) -> None:
     """Print whole objects, as `inspect` does."""
     template.check(style)
     if style in ("", "json"):

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 import click
 
 from cluster.client.api import Client, segment
-from cluster.client.errors import EXIT_INTERRUPTED, Failure
-from cluster.client.json_object import Document
+from cluster.client.errors import EXIT_INTERRUPTED, CliError
+from cluster.client.json_object import JsonObject
 
 POLL_PERIOD_S = 0.2
 """Docker's own pace."""
@@ -51,17 +51,17 @@ class Status:
 
 
 def status_of(
-    service: Document,
-    tasks: list[Document],
+    service: JsonObject,
+    tasks: list[JsonObject],
     nodes: Mapping[str, str],
-    outdated: Iterable[Document] = (),
+    outdated: Iterable[JsonObject] = (),
 ) -> Status:
     """Return how far a service is (pure).
 
     `nodes`: id -> state. A task on a node that is down does not count.
     `outdated`: tasks of an earlier spec. While they go on, a global service's update does, too.
     """
-    newest: dict[str, Document] = {}
+    newest: dict[str, JsonObject] = {}
     failures: Counter[str] = Counter()
     for task in sorted(tasks, key=lambda t: t.text("CreatedAt")):
         state = task.text("Status.State")
@@ -90,12 +90,12 @@ def status_of(
     return Status(running, wanted, slots, is_job(service), failure)
 
 
-def is_job(service: Document) -> bool:
+def is_job(service: JsonObject) -> bool:
     """Return whether a service's tasks are meant to complete."""
     return bool({"ReplicatedJob", "GlobalJob"} & service.fields("Spec.Mode").keys())
 
 
-def is_complete_enough(service: Document) -> bool:
+def is_complete_enough(service: JsonObject) -> bool:
     """Return whether a task that has ended well is no reason to wait for another one.
 
     So it is when none follows, and when the next is due much later: such a service runs now and
@@ -106,7 +106,7 @@ def is_complete_enough(service: Document) -> bool:
     return is_job(service) or is_last or policy.number("Delay") >= PERIOD_S_MIN * 1e9
 
 
-def _failures_max(service: Document) -> int:
+def _failures_max(service: JsonObject) -> int:
     """Return after how many failures in a slot no other task follows; 0: one always may."""
     policy = service.at("Spec.TaskTemplate.RestartPolicy")
     if policy.text("Condition") == "none":
@@ -115,7 +115,7 @@ def _failures_max(service: Document) -> int:
     return attempts + 1 if attempts and not policy.number("Window") else 0
 
 
-def _wanted(service: Document, used: set[str]) -> int:
+def _wanted(service: JsonObject, used: set[str]) -> int:
     """Return how many tasks there should be; `used`: the slots that have some."""
     mode = service.at("Spec.Mode")
     if {"Global", "GlobalJob"} & mode.fields().keys():
@@ -125,13 +125,13 @@ def _wanted(service: Document, used: set[str]) -> int:
     )
 
 
-def _slot(task: Document) -> str:
+def _slot(task: JsonObject) -> str:
     return str(task.number("Slot") or task.text("NodeID"))
 
 
 def outdated_tasks(
-    daemon: Client, services: Iterable[Document], filters: Mapping[str, list[str]]
-) -> list[Document]:
+    daemon: Client, services: Iterable[JsonObject], filters: Mapping[str, list[str]]
+) -> list[JsonObject]:
     """Return the tasks of an earlier spec, if a global service is among those asked about."""
     if not any("Global" in service.fields("Spec.Mode") for service in services):
         return []
@@ -176,9 +176,9 @@ def _wait(daemon: Client, service_id: str, stopped: tuple[str, ...], *, quiet: b
         elif converged_at is None:
             converged_at = now
         if service.text("UpdateStatus.State") in stopped:
-            raise Failure(f"service {service.text('UpdateStatus.Message')}")
+            raise CliError(f"service {service.text('UpdateStatus.Message')}")
         if status.failure:
-            raise Failure(f"a task failed, and no other follows: {status.failure}")
+            raise CliError(f"a task failed, and no other follows: {status.failure}")
         monitor_s = (
             0.0 if status.is_job else service.number("Spec.UpdateConfig.Monitor") / 1e9 or MONITOR_S
         )

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 
 import click
 
-from cluster.client.json_object import Document
+from cluster.client.json_object import JsonObject
 
 _TOKEN = re.compile(r"\{\{(.*?)\}\}", re.DOTALL)
 _EXPRESSION = re.compile(r"(?:(?P<function>[a-z]+)\s+)?\.(?P<path>[A-Za-z0-9_.]*)")
@@ -71,7 +71,7 @@ def _parse(token: str) -> re.Match[str]:
 def _fill(token: str, value: object) -> str:
     match = _parse(token)
     path = match["path"]
-    found = Document(value).get(path)
+    found = JsonObject(value).get(path)
     if found is None and not path.count("."):
         raise click.UsageError(f"--format: there is no field {path!r}")
     return _FUNCTIONS[match["function"]](found) if match["function"] else _plain(found)
@@ -82,7 +82,7 @@ def _plain(value: object) -> str:
         return "<no value>"
     if isinstance(value, bool):
         return str(value).lower()
-    document = Document(value)
+    document = JsonObject(value)
     if isinstance(value, dict):
         pairs = sorted(document.fields().items())
         return f"map[{' '.join(f'{key}:{_plain(item)}' for key, item in pairs)}]"
@@ -92,5 +92,5 @@ def _plain(value: object) -> str:
 
 
 def _length(value: object) -> int:
-    document = Document(value)
+    document = JsonObject(value)
     return len(document.text("")) or len(document.items()) or len(document.fields())

@@ -39,7 +39,7 @@ session that a partition killed would wait out the kernel's retransmissions afte
 _KEEPALIVE_IDLE_S, _KEEPALIVE_INTERVAL_S, _KEEPALIVE_COUNT = 2, 1, 3
 
 
-class OutgoingLink(asyncio.Protocol):
+class OutgoingConnection(asyncio.Protocol):
     """The end that dialled. `greeted` and `closed` tell how far it is."""
 
     def __init__(
@@ -121,19 +121,19 @@ class OutgoingLink(asyncio.Protocol):
 class IncomingOwner(Protocol):
     """Who decides about incoming links."""
 
-    def greet(self, link: IncomingLink, hello: Hello) -> Welcome | Refused:
+    def greet(self, link: IncomingConnection, hello: Hello) -> Welcome | Refused:
         """Decide on a link whose certificate and hello are in order."""
         ...
 
-    def may_connect(self, link: IncomingLink, identity: CertificateIdentity | None) -> bool:
+    def may_connect(self, link: IncomingConnection, identity: CertificateIdentity | None) -> bool:
         """Decide, by its certificate, whether a connection may say hello."""
         ...
 
-    def receive(self, link: IncomingLink, message: PeerMessage) -> None:
+    def receive(self, link: IncomingConnection, message: PeerMessage) -> None:
         """Take a message."""
         ...
 
-    def lost(self, link: IncomingLink) -> None:
+    def lost(self, link: IncomingConnection) -> None:
         """Forget a link."""
         ...
 
@@ -142,7 +142,7 @@ class IncomingOwner(Protocol):
         ...
 
 
-class IncomingLink(asyncio.Protocol):
+class IncomingConnection(asyncio.Protocol):
     """The end that was dialled."""
 
     def __init__(self, owner: IncomingOwner) -> None:

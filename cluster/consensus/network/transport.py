@@ -30,7 +30,7 @@ from cluster.consensus.messages import (
     Welcome,
     encode,
 )
-from cluster.consensus.network.connections import IncomingLink, OutgoingLink
+from cluster.consensus.network.connections import IncomingConnection, OutgoingConnection
 from cluster.consensus.network.identity import CertificateIdentity, is_manager_of
 from cluster.consensus.storage.wal import Identity
 
@@ -105,12 +105,12 @@ class Mesh:
         self._peers: dict[str, Member] = {}
         self._candidates: dict[str, Member] = {}
         self._seen_at: dict[str, Address] = {}
-        self._out: dict[str, OutgoingLink] = {}
+        self._out: dict[str, OutgoingConnection] = {}
         self._disks: dict[str, str] = {}
-        self._in: dict[str, IncomingLink] = {}
+        self._in: dict[str, IncomingConnection] = {}
         self._is_paused = False
-        self._greeting: set[IncomingLink] = set()
-        self._unflushed: set[OutgoingLink] = set()
+        self._greeting: set[IncomingConnection] = set()
+        self._unflushed: set[OutgoingConnection] = set()
         self._dialers: dict[str, asyncio.Task[None]] = {}
         self._wakes: dict[str, asyncio.Event] = {}
         self._group: TaskGroup | None = None
@@ -133,9 +133,9 @@ class Mesh:
             for incoming in [*self._in.values(), *self._greeting]:
                 incoming.abort()
 
-    def accept(self) -> IncomingLink:
+    def accept(self) -> IncomingConnection:
         """Return the protocol for a connection that negotiated `ALPN`."""
-        return IncomingLink(self)
+        return IncomingConnection(self)
 
     def stats(self) -> MeshStats:
         """Return sessions and counters."""
@@ -211,7 +211,7 @@ class Mesh:
 
     # IncomingOwner: what links ask.
 
-    def may_connect(self, link: IncomingLink, identity: CertificateIdentity | None) -> bool:
+    def may_connect(self, link: IncomingConnection, identity: CertificateIdentity | None) -> bool:
         """See `links.IncomingOwner`."""
         if len(self._greeting) >= _GREETINGS_MAX or not is_manager_of(
             identity, self._identity.cluster_id
@@ -221,7 +221,7 @@ class Mesh:
         self._greeting.add(link)
         return True
 
-    def greet(self, link: IncomingLink, hello: Hello) -> Welcome | Refused:
+    def greet(self, link: IncomingConnection, hello: Hello) -> Welcome | Refused:
         """See `links.IncomingOwner`."""
         self._greeting.discard(link)
         reason = self._reason_to_refuse(hello)
@@ -242,12 +242,12 @@ class Mesh:
             wake.set()  # it is up: dial it now
         return Welcome(self._identity.disk_id)
 
-    def receive(self, link: IncomingLink, message: PeerMessage) -> None:
+    def receive(self, link: IncomingConnection, message: PeerMessage) -> None:
         """See `links.IncomingOwner`."""
         if self._in.get(link.node_id) is link:
             self._events.message_came(link.node_id, message)
 
-    def lost(self, link: IncomingLink) -> None:
+    def lost(self, link: IncomingConnection) -> None:
         """See `links.IncomingOwner`."""
         self._greeting.discard(link)
         if self._in.get(link.node_id) is link:
@@ -321,7 +321,7 @@ class Mesh:
             *self._address,
             (self._identity.boots, self._dials),
         )
-        link = OutgoingLink(hello=hello, is_expected=lambda i: self._is_peer(i, node_id))
+        link = OutgoingConnection(hello=hello, is_expected=lambda i: self._is_peer(i, node_id))
         try:
             async with asyncio.timeout(_DIAL_S):
                 await asyncio.get_running_loop().create_connection(

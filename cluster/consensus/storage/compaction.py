@@ -7,7 +7,7 @@ from cluster.consensus.interfaces import Background
 from cluster.consensus.sessions import Sessions
 from cluster.consensus.storage.snapshots import Snapshot, SnapshotStore, StoredSnapshot
 from cluster.consensus.storage.wal import Wal
-from cluster.consensus.voters import Roster
+from cluster.consensus.voters import Voters
 
 
 class Compaction:
@@ -20,7 +20,7 @@ class Compaction:
         wal: Wal,
         snapshots: SnapshotStore,
         sessions: Sessions,
-        roster: Roster,
+        roster: Voters,
         background: Background,
     ) -> None:
         self._config = config

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from cluster.consensus.errors import StorageFailure
-from cluster.consensus.storage.encryption import FileSeal, fresh_salt
+from cluster.consensus.errors import StorageError
+from cluster.consensus.storage.encryption import FileCipher, fresh_salt
 from cluster.consensus.storage.headers import HEADER_BYTES, FileKind, encode_header, read_header
 
 _TAG_BYTES = 16
@@ -32,10 +32,10 @@ def open_padded_file(kind: FileKind, key: bytes, name: str, data: bytes) -> byte
     end = len(data.rstrip(b"\0"))
     # The authentication tag comes last, and may itself end in zeros.
     for length in range(end, min(len(data), end + _TAG_BYTES)):
-        with suppress(StorageFailure):
+        with suppress(StorageError):
             return open_file(kind, key, name, data[:length])
     return open_file(kind, key, name, data)
 
 
-def _seal(kind: FileKind, key: bytes, salt: bytes) -> FileSeal:
-    return FileSeal(key, salt=salt, purpose=kind.name.lower().encode())
+def _seal(kind: FileKind, key: bytes, salt: bytes) -> FileCipher:
+    return FileCipher(key, salt=salt, purpose=kind.name.lower().encode())

@@ -14,14 +14,14 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from cluster.consensus.errors import StorageFailure
+from cluster.consensus.errors import StorageError
 
 SALT_BYTES = 16
 DATA_KEY_BYTES = 32
 _NONCE_BYTES = 12
 
 
-class FileSeal:
+class FileCipher:
     """Seals the pieces of one file."""
 
     def __init__(self, data_key: bytes, *, salt: bytes, purpose: bytes) -> None:
@@ -44,7 +44,7 @@ class FileSeal:
         try:
             return self._cipher.decrypt(number.to_bytes(_NONCE_BYTES, "big"), sealed, self._purpose)
         except InvalidTag:
-            raise StorageFailure(
+            raise StorageError(
                 f"the {self._purpose.decode()} cannot be decrypted: wrong key, or damaged"
             ) from None
 

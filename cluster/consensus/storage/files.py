@@ -10,7 +10,7 @@ import os
 from pathlib import Path
 from typing import Protocol
 
-from cluster.consensus.errors import StorageFailure
+from cluster.consensus.errors import StorageError
 from cluster.linux.atomic_file import sync_directory
 
 
@@ -159,5 +159,5 @@ class DiskDirectory:
         path.unlink(missing_ok=True)
 
 
-def _failure(verb: str, path: Path, error: OSError) -> StorageFailure:
-    return StorageFailure(f"cannot {verb} {path}: {error.strerror or error}")
+def _failure(verb: str, path: Path, error: OSError) -> StorageError:
+    return StorageError(f"cannot {verb} {path}: {error.strerror or error}")

@@ -17,7 +17,7 @@ import struct
 import zlib
 from collections.abc import Iterator
 
-from cluster.consensus.errors import StorageFailure
+from cluster.consensus.errors import StorageError
 
 _HEADER = struct.Struct("<III")
 _CRC = struct.Struct("<I")
@@ -91,7 +91,7 @@ def _require_torn(data: bytes, offset: int, number: int) -> None:
         end = _end_of(offset, length)
         torn = end > len(data) or _has_unwritten_sector(data, header_end, end)
     if not torn or _has_later_frame(data, offset + 1, number):
-        raise StorageFailure(
+        raise StorageError(
             f"the log is damaged at byte {offset} of {len(data)}: refusing to start, because"
             " acknowledged writes may be lost; remove this manager and let it join again"
         )

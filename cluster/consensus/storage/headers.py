@@ -9,7 +9,7 @@ from __future__ import annotations
 import struct
 from enum import Enum
 
-from cluster.consensus.errors import StorageFailure
+from cluster.consensus.errors import StorageError
 from cluster.consensus.storage.encryption import SALT_BYTES
 
 FORMAT = 1
@@ -41,10 +41,10 @@ def read_header(kind: FileKind, name: str, data: bytes) -> bytes:
         StorageFailure: it is not of this kind, or of another version.
     """
     if len(data) < HEADER_BYTES or not data.startswith(kind.value):
-        raise StorageFailure(f"{name} is damaged: it does not begin like a {kind.name.lower()}")
+        raise StorageError(f"{name} is damaged: it does not begin like a {kind.name.lower()}")
     _, version = _START.unpack_from(data)
     if version != FORMAT:
-        raise StorageFailure(
+        raise StorageError(
             f"{name} has format {version}, this program reads format {FORMAT}: run a version that"
             " knows it, or remove this manager and let it join again"
         )

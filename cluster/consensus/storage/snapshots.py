@@ -19,7 +19,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from cluster.consensus.errors import StorageFailure
+from cluster.consensus.errors import StorageError
 from cluster.consensus.members import Entry, Member
 from cluster.consensus.messages import SnapshotChunk
 from cluster.consensus.storage.encrypted_files import open_padded_file, seal_file
@@ -188,7 +188,7 @@ class SnapshotStore:
         image = open_padded_file(FileKind.SNAPSHOT, self._data_key, name, data)
         snapshot = decode_image_untrusted(image)
         if snapshot is None or _name(snapshot.index) != name:
-            raise StorageFailure(
+            raise StorageError(
                 f"{name} is damaged: refusing to start; remove this manager and let it join again"
             )
         self.opened = snapshot

@@ -21,9 +21,9 @@ from functools import partial
 
 import msgspec
 
-from cluster.consensus.errors import SafetyViolation, StorageFailure
+from cluster.consensus.errors import SafetyViolationError, StorageError
 from cluster.consensus.members import NO_OP, Entry, Member
-from cluster.consensus.storage.encryption import FileSeal, fresh_salt
+from cluster.consensus.storage.encryption import FileCipher, fresh_salt
 from cluster.consensus.storage.files import AppendFile, Directory
 from cluster.consensus.storage.frames import encode_frame, read_frames
 from cluster.consensus.storage.headers import HEADER_BYTES, FileKind, encode_header, read_header
@@ -99,10 +99,10 @@ class _Replay:
                 elif index == entries[-1][1] + 1:
                     entries.append((content, index, term))
                 else:
-                    raise StorageFailure(f"the log jumps from {entries[-1][1]} to {index}")
+                    raise StorageError(f"the log jumps from {entries[-1][1]} to {index}")
             case _Truncate(index=index):
                 if not entries or not entries[0][1] < index <= entries[-1][1]:
-                    raise StorageFailure(f"the log is truncated at {index}, outside its entries")
+                    raise StorageError(f"the log is truncated at {index}, outside its entries")
                 del entries[index - entries[0][1] :]
             case _Vote(term=term, voted_for=voted_for):
                 self.term, self.voted_for = term, voted_for
@@ -121,9 +121,9 @@ class Wal:
         """
         replay = _load(directory, data_key)
         if replay.identity is None or not replay.entries:
-            raise StorageFailure("the log has no beginning")
+            raise StorageError("the log has no beginning")
         if replay.commit_index > replay.entries[-1][1]:
-            raise StorageFailure(
+            raise StorageError(
                 f"the log ends at {replay.entries[-1][1]}, before its commit index"
                 f" {replay.commit_index}"
             )
@@ -178,7 +178,7 @@ class Wal:
     def append(self, content: bytes, index: int, term: int) -> None:
         """Add the next entry."""
         if index != self.entries[-1][1] + 1:
-            raise SafetyViolation(f"entry {index} appended after {self.entries[-1][1]}")
+            raise SafetyViolationError(f"entry {index} appended after {self.entries[-1][1]}")
         self.entries.append((content, index, term))
         self.entry_bytes += len(content)
         self._records.append(_Append(index, term, content))
@@ -186,7 +186,7 @@ class Wal:
     def truncate_from(self, index: int) -> None:
         """Forget the entries from `index` on."""
         if index <= self.commit_index or index <= self.first_index:
-            raise SafetyViolation(f"truncation at committed index {index}")
+            raise SafetyViolationError(f"truncation at committed index {index}")
         position = index - self.entries[0][1]
         if position >= len(self.entries):
             return
@@ -260,7 +260,7 @@ class Wal:
         try:
             self._file.append(frame)
             self._file.sync()
-        except StorageFailure:
+        except StorageError:
             self._has_failed = True
             raise
         self.sync_seconds += time.perf_counter() - started
@@ -289,7 +289,7 @@ class Wal:
 
     def _refuse_after_failure(self) -> None:
         if self._has_failed:
-            raise StorageFailure("the log failed before, or is closed")
+            raise StorageError("the log failed before, or is closed")
 
 
 def exists(directory: Directory) -> bool:
@@ -314,15 +314,15 @@ def found(
 
 def _load(directory: Directory, data_key: bytes) -> _Replay:
     if not exists(directory):
-        raise StorageFailure("this manager has no log")
+        raise StorageError("this manager has no log")
     data = directory.read(FILE_NAME)
-    seal = FileSeal(data_key, salt=read_header(FileKind.LOG, "the log", data), purpose=_PURPOSE)
+    seal = FileCipher(data_key, salt=read_header(FileKind.LOG, "the log", data), purpose=_PURPOSE)
     replay = _Replay()
     for number, payload in read_frames(data, HEADER_BYTES):
         try:
             records = _decoder.decode(seal.open(number, payload))
         except msgspec.MsgspecError as error:
-            raise StorageFailure(f"frame {number} of the log holds no records") from error
+            raise StorageError(f"frame {number} of the log holds no records") from error
         for record in records:
             replay.take(record)
     return replay
@@ -330,10 +330,10 @@ def _load(directory: Directory, data_key: bytes) -> _Replay:
 
 def _write_new(
     directory: Directory, data_key: bytes, records: list[_Record]
-) -> tuple[AppendFile, FileSeal, int]:
+) -> tuple[AppendFile, FileCipher, int]:
     """Write `records` to a new file in place of the old; return what appending to it needs."""
     salt = fresh_salt()
-    seal = FileSeal(data_key, salt=salt, purpose=_PURPOSE)
+    seal = FileCipher(data_key, salt=salt, purpose=_PURPOSE)
     file = directory.create(_NEW_NAME, room_bytes=_ROOM_BYTES)
     frames = [encode_header(FileKind.LOG, salt)]
     for number, batch in enumerate(_batches(records)):

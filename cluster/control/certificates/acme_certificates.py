@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from cluster.model.acme_certificate import WebCertificate, certificate_key
+from cluster.model.acme_certificate import AcmeCertificate, certificate_key
 from cluster.state.changes import DeleteCertificate
 from cluster.state.snapshot import Snapshot
 
@@ -30,14 +30,14 @@ ERROR_CHARS_MAX = 500
 _DOUBLINGS_MAX = 12
 
 
-def due(snapshot: Snapshot, now: float) -> list[WebCertificate]:
+def due(snapshot: Snapshot, now: float) -> list[AcmeCertificate]:
     """Return the certificates whose next step may be taken now."""
     settings = snapshot.cluster.spec.acme if snapshot.cluster else None
     if settings is None or not settings.is_usable:
         return []
-    found: list[WebCertificate] = []
+    found: list[AcmeCertificate] = []
     for key, changed_at in sorted(_wanted(snapshot).items()):
-        current = snapshot.certificates.get(key, WebCertificate(tuple(key.split(","))))
+        current = snapshot.certificates.get(key, AcmeCertificate(tuple(key.split(","))))
         if current.directory != settings.directory:
             current = _anew(current, settings.directory)
         is_due = current.order is not None or current.renew_at <= now
@@ -73,14 +73,14 @@ def next_wakeup(snapshot: Snapshot, now: float) -> float | None:
 
 
 def failed(
-    certificate: WebCertificate,
+    certificate: AcmeCertificate,
     error: str,
     now: float,
     *,
     is_refused: bool,
     retry_s: float = 0.0,
     is_invalid: bool = False,
-) -> WebCertificate:
+) -> AcmeCertificate:
     """Return the certificate after a step that failed.
 
     is_refused: by the authority, so that the order is over; else the same step is tried again.
@@ -118,7 +118,7 @@ def _wanted(snapshot: Snapshot) -> dict[str, int]:
     }
 
 
-def _anew(certificate: WebCertificate, directory: str) -> WebCertificate:
+def _anew(certificate: AcmeCertificate, directory: str) -> AcmeCertificate:
     """Return what begins at another authority; what the last one issued is served meanwhile."""
     return replace(
         certificate,

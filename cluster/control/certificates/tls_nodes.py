@@ -7,7 +7,7 @@ hostname, address, platform and engine labels, and could obtain the keys by chan
 from __future__ import annotations
 
 from cluster.control.constraints import meets, parse_constraints
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.node import Availability, Node
 from cluster.state.snapshot import Snapshot
 
@@ -27,14 +27,16 @@ def validate_tls_constraints(texts: tuple[str, ...]) -> None:
         Invalid: If there are too many, one is malformed, or managers do not control its attribute.
     """
     if len(texts) > CONSTRAINTS_MAX:
-        raise Invalid(f"invalid TLS constraints: expected at most {CONSTRAINTS_MAX}")
+        raise InvalidArgumentError(f"invalid TLS constraints: expected at most {CONSTRAINTS_MAX}")
     for constraint in parse_constraints(texts):
         key = constraint.key.lower()
         is_label = key.startswith("node.labels.") and key != "node.labels."
         if not is_label and key not in ("node.id", "node.role"):
-            raise Invalid(
+            raise InvalidArgumentError(
                 f"invalid TLS constraint key '{constraint.key}': expected node.id, node.role or "
                 "node.labels.NAME, which a worker cannot change"
             )
         if key == "node.role" and constraint.value.lower() not in ("manager", "worker"):
-            raise Invalid(f"invalid node.role '{constraint.value}': expected manager or worker")
+            raise InvalidArgumentError(
+                f"invalid node.role '{constraint.value}': expected manager or worker"
+            )

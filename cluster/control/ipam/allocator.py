@@ -52,7 +52,7 @@ DYNAMIC_PORTS = range(30000, 32768)
 
 
 @dataclass(frozen=True, slots=True)
-class Shortage:
+class AllocationFailure:
     """Why something cannot be allocated now, for the user."""
 
     error: str
@@ -83,13 +83,15 @@ def decide(
     new_tasks = snapshot.tasks.by_node.get(None, NO_TASKS).derive(_new)
     if services is not None:
         services = dict.fromkeys([*services, *(task.service for task in new_tasks)])
-    shortages: dict[ServiceId, Shortage] = {}
+    shortages: dict[ServiceId, AllocationFailure] = {}
     for service in _those(snapshot, services):
-        allocated: Endpoint | Shortage = Shortage("internal error: see the leader's log")
+        allocated: Endpoint | AllocationFailure = AllocationFailure(
+            "internal error: see the leader's log"
+        )
         with barrier(service.id):
             allocated = endpoints.allocate(service)
         match allocated:
-            case Shortage() as shortage:
+            case AllocationFailure() as shortage:
                 shortages[service.id] = shortage
             case endpoint if endpoint != service.endpoint:
                 changes.append(AllocateService(service.id, endpoint, service.meta.version))
@@ -112,7 +114,7 @@ def short_of(
     waiting: list[ServiceId] = []
     for service in _those(snapshot, services):
         with barrier(service.id):
-            if isinstance(endpoints.allocate(service), Shortage):
+            if isinstance(endpoints.allocate(service), AllocationFailure):
                 waiting.append(service.id)
     return waiting
 
@@ -142,11 +144,11 @@ def wanted_networks(spec: ServiceSpec, networks: dict[NetworkId, Network]) -> li
 
 
 def _allocate_task(
-    task: Task, shortage: Shortage | None, addresses: _Addresses, now: float
+    task: Task, shortage: AllocationFailure | None, addresses: _Addresses, now: float
 ) -> list[Change]:
     """Return the task's addresses, or, once, why there are none."""
     got = shortage or _attachments(task, addresses)
-    if not isinstance(got, Shortage):
+    if not isinstance(got, AllocationFailure):
         return [AllocateTask(task.id, got, now)]
     if task.status.error == got.error:
         return []
@@ -154,22 +156,22 @@ def _allocate_task(
     return [ReportStatus(task.id, task.node, status)]
 
 
-def _attachments(task: Task, addresses: _Addresses) -> tuple[Attachment, ...] | Shortage:
+def _attachments(task: Task, addresses: _Addresses) -> tuple[Attachment, ...] | AllocationFailure:
     """Return a task's addresses.
 
     A standby that would have to wait for its predecessor's address gets none. It only pulls the
     image, and is replaced by an ordinary task once the address is free.
     """
     made: list[Attachment] = []
-    shortage: Shortage | None = None
+    shortage: AllocationFailure | None = None
     is_complete = True
     for wish in task.spec.networks:
         if addresses.is_routed(wish.target):
             continue
         match addresses.take(wish.target):
-            case Shortage() if addresses.is_held_by(wish.target, task.standby_for):
+            case AllocationFailure() if addresses.is_held_by(wish.target, task.standby_for):
                 is_complete = False
-            case Shortage() as found:
+            case AllocationFailure() as found:
                 shortage = found
                 break
             case address:
@@ -255,18 +257,20 @@ class _Endpoints:
         self._addresses = addresses
         self._ports: set[tuple[str, int]] | None = None
 
-    def allocate(self, service: Service) -> Endpoint | Shortage:
+    def allocate(self, service: Service) -> Endpoint | AllocationFailure:
         """Return the endpoint of `service` as its spec asks for it."""
         ports = self._published(service)
-        if isinstance(ports, Shortage):
+        if isinstance(ports, AllocationFailure):
             return ports
         virtual = self._virtual_addresses(service)
-        if isinstance(virtual, Shortage):
+        if isinstance(virtual, AllocationFailure):
             return virtual
         held = service.endpoint or Endpoint()
         return Endpoint(ports, virtual, held.allocation)
 
-    def _virtual_addresses(self, service: Service) -> tuple[VirtualAddress, ...] | Shortage:
+    def _virtual_addresses(
+        self, service: Service
+    ) -> tuple[VirtualAddress, ...] | AllocationFailure:
         if service.spec.endpoint_mode is not EndpointMode.VIP:
             return ()
         held = service.endpoint.virtual_addresses if service.endpoint else ()
@@ -277,7 +281,7 @@ class _Endpoints:
                 found.append(had[network])
                 continue
             match self._addresses.take(network):
-                case Shortage() as shortage:
+                case AllocationFailure() as shortage:
                     for fresh in (v for v in found if v.network not in had):
                         self._addresses.give_back(fresh.network, fresh.address)
                     return shortage
@@ -285,7 +289,7 @@ class _Endpoints:
                     found.append(VirtualAddress(network, address))
         return tuple(found)
 
-    def _published(self, service: Service) -> tuple[PortSpec, ...] | Shortage:
+    def _published(self, service: Service) -> tuple[PortSpec, ...] | AllocationFailure:
         chosen = {(p.protocol, p.published_port) for p in service.spec.ports}
         held = service.endpoint.ports if service.endpoint else ()
         spare = [p for p in held if (p.protocol, p.published_port) not in chosen]
@@ -293,7 +297,7 @@ class _Endpoints:
         for port in service.spec.ports:
             published = port.published_port or _kept(port, spare) or self._free_port(port)
             if not published:
-                return Shortage(f"no published port is free for {port.protocol}")
+                return AllocationFailure(f"no published port is free for {port.protocol}")
             found.append(replace(port, published_port=published))
         return tuple(found)
 
@@ -346,16 +350,16 @@ class _Addresses:
         task = self._snapshot.tasks.get(task_id) if task_id else None
         return task is not None and any(it.network == network_id for it in task.attachments)
 
-    def take(self, network_id: NetworkId) -> str | Shortage:
+    def take(self, network_id: NetworkId) -> str | AllocationFailure:
         """Return an address of the network that is held from now on."""
         network = self._networks.get(network_id)
         if network is None:
-            return Shortage(f"network {network_id} not found")
+            return AllocationFailure(f"network {network_id} not found")
         if not network.vni:
-            return Shortage(_why_unallocated(network))
+            return AllocationFailure(_why_unallocated(network))
         address = self._pool(network).take()
         if address is None:
-            return Shortage(
+            return AllocationFailure(
                 f"no available IPv4 addresses on network {network.spec.name} ({network.subnet})"
             )
         return address

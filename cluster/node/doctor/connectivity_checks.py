@@ -19,16 +19,16 @@ from cluster.dispatch.client import ClientStats
 from cluster.dispatch.messages import ManagerAddress
 from cluster.model.assignment import NodeInfo
 from cluster.model.errors import ClusterError
-from cluster.model.finding import Finding, Verdict
+from cluster.model.finding import Finding, Severity
 from cluster.model.ids import NodeId
 from cluster.node.member.agent import Agent
-from cluster.node.member.cluster_member import Member
+from cluster.node.member.cluster_member import ClusterMember
 from dataplane.driver import Paths
 from dataplane.kernel import tailscale
 from dataplane.kernel.netns import run_in_namespace
 from gossip.peer import MemberView, State
 
-Judgement = tuple[str, Verdict, str]
+Judgement = tuple[str, Severity, str]
 """What was checked, and the result, as in a `Finding`."""
 
 CLOCKS_DIFFER_S, CLOCKS_DIFFER_S_MAX = 2.0, 10.0
@@ -41,7 +41,11 @@ SESSION_S, SESSION_POLL_S = 2.0, 0.05
 
 
 async def check_cluster(
-    member: Member, hostname: str, device: str, now: Callable[[], float], namespace: Path | None
+    member: ClusterMember,
+    hostname: str,
+    device: str,
+    now: Callable[[], float],
+    namespace: Path | None,
 ) -> list[Finding]:
     """Return how a member of a cluster, this node, gets on with all others.
 
@@ -49,7 +53,7 @@ async def check_cluster(
     namespace: see `NodeConfig.node_namespace`.
     """
     found = [
-        Finding(hostname, "cluster", Verdict.TROUBLE, error)
+        Finding(hostname, "cluster", Severity.TROUBLE, error)
         for error in (member.error, member.manager_error, member.trouble)
         if error
     ]
@@ -61,17 +65,17 @@ async def check_cluster(
             f"none of this machine's interfaces has {member.record.address}. That is right behind "
             "address translation, where this node does not reach others that are behind one as well"
         )
-        found.append(Finding(hostname, "address", Verdict.WARNING, text))
+        found.append(Finding(hostname, "address", Severity.WARNING, text))
     found.append(Finding(hostname, *judge_session(await _wait_for_session(agent))))
     if member.manager is not None and member.manager.raft_view().leader is None:
         text = "they have no leader: start so many managers that more than half of them run"
-        found.append(Finding(hostname, "managers", Verdict.TROUBLE, text))
+        found.append(Finding(hostname, "managers", Severity.TROUBLE, text))
     others = [node for node in agent.info.nodes if node.id != member.record.node]
     views = {} if agent.peer is None else {view.node_id: view for view in agent.peer.members()}
     alive = {n.id: n for n in others if n.id in views and views[n.id].state is State.ALIVE}
     pool = IPv4Network(agent.info.gateway_pool)
     blocked = await asyncio.to_thread(run_in_namespace, namespace, lambda: tailscale.dropping(pool))
-    found += [Finding(hostname, "firewall", Verdict.TROUBLE, text) for text in blocked]
+    found += [Finding(hostname, "firewall", Severity.TROUBLE, text) for text in blocked]
     await agent.driver.greet_tunnels()
     async with TaskGroup() as group:
         clocks = group.create_task(_ask_managers(agent, others, now))
@@ -93,26 +97,26 @@ async def check_cluster(
 def summarise(hostname: str, judged: Iterable[Judgement]) -> list[Finding]:
     """Return one finding for all that is well with a node, and one for each thing that is not."""
     judged = list(judged)
-    found = [Finding(hostname, *each) for each in judged if each[1] is not Verdict.OK]
-    well = "; ".join(text for _, verdict, text in judged if verdict is Verdict.OK)
-    return [Finding(hostname, "link", Verdict.OK, well), *found] if well else found
+    found = [Finding(hostname, *each) for each in judged if each[1] is not Severity.OK]
+    well = "; ".join(text for _, verdict, text in judged if verdict is Severity.OK)
+    return [Finding(hostname, "link", Severity.OK, well), *found] if well else found
 
 
 def judge_session(session: ClientStats) -> Judgement:
     """Return whether this node has a manager."""
     if session.manager is not None:
-        return "managers", Verdict.OK, "this node has a session with one"
+        return "managers", Severity.OK, "this node has a session with one"
     if not session.last_error:
-        return "managers", Verdict.OK, "this node begins a session with one"
+        return "managers", Severity.OK, "this node begins a session with one"
     text = f"this node has a session with none, and goes on alone: {session.last_error}"
-    return "managers", Verdict.TROUBLE, text
+    return "managers", Severity.TROUBLE, text
 
 
 def judge_clock(ahead_s: float) -> Judgement:
     """Return whether a manager's clock and this node's agree; ahead_s: the manager's."""
     if abs(ahead_s) < CLOCKS_DIFFER_S:
-        return "clock", Verdict.OK, "its clock agrees"
-    verdict = Verdict.WARNING if abs(ahead_s) < CLOCKS_DIFFER_S_MAX else Verdict.TROUBLE
+        return "clock", Severity.OK, "its clock agrees"
+    verdict = Severity.WARNING if abs(ahead_s) < CLOCKS_DIFFER_S_MAX else Severity.TROUBLE
     direction = "ahead of" if ahead_s > 0 else "behind"
     text = (
         f"its clock is {abs(ahead_s):.0f} s {direction} this node's. Where it is wrong, as root: "
@@ -126,15 +130,15 @@ def judge_member(node: NodeInfo, view: MemberView | None) -> Judgement:
     way = _let_through("udp", node.gossip_port)
     if view is None or view.state in (State.DEAD, State.LEFT):
         text = f"does not answer. There: start the machine, or `hivewire daemon`; {way}"
-        return "gossip", Verdict.TROUBLE, text
+        return "gossip", Severity.TROUBLE, text
     if view.state is State.SUSPECT:
-        return "gossip", Verdict.WARNING, "has not answered for some seconds"
+        return "gossip", Severity.WARNING, "has not answered for some seconds"
     if view.is_relay_only:
         text = f"answers other nodes, and not this one. Here and there: {way}"
-        return "gossip", Verdict.TROUBLE, text
+        return "gossip", Severity.TROUBLE, text
     if view.round_trip_s is None:
-        return "gossip", Verdict.OK, "lives"
-    return "gossip", Verdict.OK, f"answers in {view.round_trip_s * 1000:.1f} ms"
+        return "gossip", Severity.OK, "lives"
+    return "gossip", Severity.OK, f"answers in {view.round_trip_s * 1000:.1f} ms"
 
 
 def judge_stream(node: NodeInfo, *, is_open: bool) -> list[Judgement]:
@@ -142,7 +146,7 @@ def judge_stream(node: NodeInfo, *, is_open: bool) -> list[Judgement]:
     if is_open:
         return []
     text = f"takes no connections for gossip. There: {_let_through('tcp', node.gossip_port)}"
-    return [("gossip", Verdict.TROUBLE, text)]
+    return [("gossip", Severity.TROUBLE, text)]
 
 
 def judge_path(node: NodeInfo, paths: Paths | None, port: int, device: str) -> list[Judgement]:
@@ -151,7 +155,7 @@ def judge_path(node: NodeInfo, paths: Paths | None, port: int, device: str) -> l
         return []
     longest = paths.longest[node.index]
     if longest >= paths.wanted:
-        return [("data", Verdict.OK, f"{longest} bytes pass")]
+        return [("data", Severity.OK, f"{longest} bytes pass")]
     if longest:
         mend = f"ip link set {device or 'DEVICE'} mtu {longest}"
         text = (
@@ -164,7 +168,7 @@ def judge_path(node: NodeInfo, paths: Paths | None, port: int, device: str) -> l
             f"Here and there: {_let_through('udp', port)}; and let pings through. "
             "`hivewire doctor` there may name the rule that drops them"
         )
-    return [("data", Verdict.TROUBLE, text)]
+    return [("data", Severity.TROUBLE, text)]
 
 
 def judge_tunnel(node: NodeInfo, tunnels: LocalTunnels | None, port: int) -> list[Judgement]:
@@ -173,13 +177,13 @@ def judge_tunnel(node: NodeInfo, tunnels: LocalTunnels | None, port: int) -> lis
         return []
     state = tunnels.state(node.id)
     if state is TunnelState.OPEN:
-        return [("encryption", Verdict.OK, "the encrypted tunnel is open")]
+        return [("encryption", Severity.OK, "the encrypted tunnel is open")]
     since = "ever" if state is TunnelState.SILENT else "any more"
     text = (
         f"no handshake with node {node.hostname} {since}: encrypted networks do not reach it. "
         f"Here and there: {_let_through('udp', port)}"
     )
-    return [("encryption", Verdict.TROUBLE, text)]
+    return [("encryption", Severity.TROUBLE, text)]
 
 
 def _let_through(protocol: str, port: int) -> str:
@@ -210,7 +214,7 @@ async def _ask_managers(
         except ClusterError as error:
             port = int(node.manager_address.rpartition(":")[2])
             text = f"{error}. There: start `hivewire daemon`; {_let_through('tcp', port)}"
-            return [("managers", Verdict.TROUBLE, text)]
+            return [("managers", Severity.TROUBLE, text)]
         return [judge_clock(theirs - now())]
 
     async with TaskGroup() as group:

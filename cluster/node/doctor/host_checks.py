@@ -12,7 +12,7 @@ from pathlib import Path
 
 from cluster.linux import syscalls
 from cluster.model.cluster import ENCRYPTED_PATH_PORT
-from cluster.model.finding import Finding, Verdict
+from cluster.model.finding import Finding, Severity
 from cluster.model.node import GOSSIP_PORT
 from cluster.node.member import conditions
 from cluster.node.storage import state_file
@@ -54,7 +54,7 @@ def check_without_daemon(data_root: Path) -> list[Finding]:
     is_member = (data_root / state_file.FILE_NAME).exists()
     if is_member:
         text = "this machine is in a cluster, and its daemon does not run: start `hivewire daemon`"
-        found.append(Finding(hostname, "cluster", Verdict.TROUBLE, text))
+        found.append(Finding(hostname, "cluster", Severity.TROUBLE, text))
     # In a member, what the tasks need runs on, and has the ports of the tunnels.
     return [*found, *_check_ports(hostname, _TUNNELS if is_member else ())]
 
@@ -71,12 +71,12 @@ def _check_ports(hostname: str, ignored: Container[tuple[str, int]]) -> list[Fin
         ports = listening_programs()
     except OSError as error:
         text = f"cannot find out who has the ports that a node needs: {error}"
-        return [Finding(hostname, "ports", Verdict.WARNING, text)]
+        return [Finding(hostname, "ports", Severity.WARNING, text)]
     ports = {port: program for port, program in ports.items() if port not in ignored}
     return [Finding(hostname, "ports", *each) for each in judge_ports(ports)]
 
 
-def judge_ports(ports: Ports) -> list[tuple[Verdict, str]]:
+def judge_ports(ports: Ports) -> list[tuple[Severity, str]]:
     """Return which of a node's ports other programs have."""
     taken = [
         f"{program} has port {number}/{protocol}: stop it, or {_ELSEWHERE[protocol, number]}"
@@ -85,51 +85,51 @@ def judge_ports(ports: Ports) -> list[tuple[Verdict, str]]:
         if program and (protocol, number) in _ELSEWHERE
     ]
     if taken:
-        return [(Verdict.TROUBLE, text) for text in taken]
+        return [(Severity.TROUBLE, text) for text in taken]
     names = ", ".join(f"{number}/{protocol}" for protocol, number in _ELSEWHERE)
-    return [(Verdict.OK, f"no other program has {names}")]
+    return [(Severity.OK, f"no other program has {names}")]
 
 
-def _check_all(*, is_rootless: bool) -> Iterator[tuple[str, Verdict, str]]:
+def _check_all(*, is_rootless: bool) -> Iterator[tuple[str, Severity, str]]:
     if missing := [*preflight.missing(), *seccomp.missing()]:
-        yield from (("kernel", Verdict.TROUBLE, text) for text in missing)
+        yield from (("kernel", Severity.TROUBLE, text) for text in missing)
     else:
-        yield "kernel", Verdict.OK, "has all that a node needs"
-    yield from (("kernel", Verdict.WARNING, text) for text in preflight.degraded())
+        yield "kernel", Severity.OK, "has all that a node needs"
+    yield from (("kernel", Severity.WARNING, text) for text in preflight.degraded())
     if dropping := firewalls.dropping():
-        yield from (("firewall", Verdict.TROUBLE, text) for text in dropping)
+        yield from (("firewall", Severity.TROUBLE, text) for text in dropping)
     else:
-        yield "firewall", Verdict.OK, "drops nothing that a node forwards"
+        yield "firewall", Severity.OK, "drops nothing that a node forwards"
     if programs := missing_programs():
-        yield from (("images", Verdict.WARNING, text) for text in programs)
+        yield from (("images", Severity.WARNING, text) for text in programs)
     else:
-        yield "images", Verdict.OK, "this machine can run container images"
+        yield "images", Severity.OK, "this machine can run container images"
     if not is_rootless:  # it is in encrypted networks only, and has no choice
         yield "encryption", *_check_encryption()
     if Cgroups.detect().version:
-        yield "limits", Verdict.OK, "tasks can have limits for memory and processors"
+        yield "limits", Severity.OK, "tasks can have limits for memory and processors"
     else:
         text = "tasks have no limits for memory and processors: the daemon may make no cgroups"
-        yield "limits", Verdict.WARNING, text
+        yield "limits", Severity.WARNING, text
     if syscalls.is_clock_synchronised():
-        yield "clock", Verdict.OK, "is kept right"
+        yield "clock", Severity.OK, "is kept right"
     else:
         text = (
             "nobody keeps it right; certificates are refused where it is wrong. As root: "
             "`timedatectl set-ntp true`, or install chrony"
         )
-        yield "clock", Verdict.WARNING, text
+        yield "clock", Severity.WARNING, text
 
 
-def _check_encryption() -> tuple[Verdict, str]:
+def _check_encryption() -> tuple[Severity, str]:
     if encryption.has_wireguard():
-        return Verdict.OK, "the kernel encrypts networks that ask for it"
+        return Severity.OK, "the kernel encrypts networks that ask for it"
     if encryption.can_seal():
-        return Verdict.WARNING, (
+        return Severity.WARNING, (
             "a process encrypts networks that ask for it, at half a gigabit a second: start this "
             "machine with a kernel that has WireGuard (those of Debian, Ubuntu and Fedora do)"
         )
-    return Verdict.WARNING, (
+    return Severity.WARNING, (
         "this machine can be in no encrypted network: it has neither WireGuard nor /dev/net/tun. "
         "As root: `modprobe tun`, then restart the daemon"
     )

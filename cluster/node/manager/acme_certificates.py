@@ -17,12 +17,12 @@ import aiohttp
 from cluster.acme.client import REQUEST_S_MAX, AcmeClient
 from cluster.acme.crypto import new_key
 from cluster.acme.probe import answers_challenge
-from cluster.acme.steps import INVALID, Authority, Refused, answer, collect, place
+from cluster.acme.steps import INVALID, AcmeAccount, AcmeError, answer, collect, place
 from cluster.aio.reconcile import reconcile
 from cluster.control.certificates import acme_certificates as control
-from cluster.model.acme_certificate import Challenge, ChallengeType, WebCertificate
+from cluster.model.acme_certificate import AcmeCertificate, Challenge, ChallengeType
 from cluster.model.cluster import Cluster
-from cluster.model.errors import Unavailable
+from cluster.model.errors import UnavailableError
 from cluster.model.https import REDIRECT_PORT, balancers_of
 from cluster.model.node import Node, NodeState, without_zone
 from cluster.state.changes import DeleteCertificate, PutCertificate, PutCluster
@@ -42,7 +42,7 @@ _TROUBLE = (aiohttp.ClientError, OSError, TimeoutError, ValueError, LookupError)
 Probe = Callable[[str, Challenge], Awaitable[bool]]
 
 
-class WebCertificates:
+class AcmeCertificates:
     """The leader's loop for certificates; cancelled when it does not lead any more."""
 
     def __init__(
@@ -76,12 +76,12 @@ class WebCertificates:
                     rest_s=lambda: control.POLL_S,
                 )
 
-    def _decide(self, snapshot: Snapshot) -> Sequence[WebCertificate | DeleteCertificate]:
+    def _decide(self, snapshot: Snapshot) -> Sequence[AcmeCertificate | DeleteCertificate]:
         now = self._clock()
         return [*control.obsolete(snapshot, now), *control.due(snapshot, now)]
 
     async def _perform(
-        self, http: aiohttp.ClientSession, actions: Sequence[WebCertificate | DeleteCertificate]
+        self, http: aiohttp.ClientSession, actions: Sequence[AcmeCertificate | DeleteCertificate]
     ) -> None:
         for action in actions:
             if isinstance(action, DeleteCertificate):
@@ -98,15 +98,15 @@ class WebCertificates:
         """Return the cluster, with a private key for its accounts."""
         cluster = self._replica.snapshot().cluster
         if cluster is None:
-            raise Unavailable("the cluster is not made yet")
+            raise UnavailableError("the cluster is not made yet")
         if not cluster.acme_key:
             cluster = replace(cluster, acme_key=new_key())
             await self._proposer.propose([PutCluster(cluster, expect=cluster.meta.version)])
         return cluster
 
     async def _step(
-        self, http: aiohttp.ClientSession, cluster: Cluster, certificate: WebCertificate
-    ) -> WebCertificate:
+        self, http: aiohttp.ClientSession, cluster: Cluster, certificate: AcmeCertificate
+    ) -> AcmeCertificate:
         """Return the certificate after its next step, or after trouble with it."""
         now = self._clock()
         client, self._client = self._client, None  # after trouble, the account is looked for again
@@ -114,7 +114,7 @@ class WebCertificates:
             if client is None or client.settings != cluster.spec.acme:
                 client = AcmeClient(http, cluster.spec.acme, cluster.acme_key)
             changed = await self.advance(client, certificate, now)
-        except Refused as error:
+        except AcmeError as error:
             return control.failed(
                 certificate,
                 str(error),
@@ -130,15 +130,15 @@ class WebCertificates:
         return changed
 
     async def advance(
-        self, authority: Authority, certificate: WebCertificate, now: float
-    ) -> WebCertificate:
+        self, authority: AcmeAccount, certificate: AcmeCertificate, now: float
+    ) -> AcmeCertificate:
         """Return the certificate after its next step."""
         order = certificate.order
         if order is None:
             types = usable_challenges(self._replica.snapshot())
             return await place(authority, certificate, now, types)
         if now > order.begun_at + ORDER_S_MAX:
-            raise Refused("timeout", f"the order did not complete in {ORDER_S_MAX:.0f} seconds")
+            raise AcmeError("timeout", f"the order did not complete in {ORDER_S_MAX:.0f} seconds")
         if order.is_answered:
             return await collect(authority, certificate, order, now)
         missing = await self._missing(order.challenges)
@@ -176,7 +176,7 @@ def usable_challenges(snapshot: Snapshot) -> tuple[ChallengeType, ...]:
     return (ChallengeType.TLS_ALPN, ChallengeType.HTTP)
 
 
-def _log(after: WebCertificate, now: float) -> None:
+def _log(after: AcmeCertificate, now: float) -> None:
     names = ",".join(after.names)
     if after.error:
         logger.warning(

@@ -15,9 +15,9 @@ from cluster.allocation.tokens import SECRET_BYTES
 from cluster.ca.authority import new_join_tokens
 from cluster.control.certificates import allocation_key, ca_rotation
 from cluster.control.incremental import IncrementalBatch
-from cluster.control.liveness import Evidence, LivenessMonitor
+from cluster.control.liveness import LivenessInputs, LivenessMonitor
 from cluster.control.volume_moves import Leases
-from cluster.model.errors import Unavailable
+from cluster.model.errors import UnavailableError
 from cluster.state.changes import Change
 from cluster.state.snapshot import Snapshot
 from cluster.store.proposer import Proposer
@@ -39,7 +39,7 @@ class Leader:
         *,
         replica: Replica,
         proposer: Proposer,
-        evidence: Callable[[float], Evidence],
+        evidence: Callable[[float], LivenessInputs],
         clock: Callable[[], float],
         rng: Random,
     ) -> None:
@@ -131,10 +131,10 @@ class Leader:
         """
         try:
             await self._proposer.propose(changes)
-        except Unavailable as error:
+        except UnavailableError as error:
             logger.warning("task changes not confirmed, waiting for consensus: error=%s", error)
             while True:
-                with suppress(Unavailable):
+                with suppress(UnavailableError):
                     await self._proposer.propose([])
                     return
                 await asyncio.sleep(RETRY_AFTER_S)

@@ -25,7 +25,7 @@ MISSES_MAX = 2
 came meanwhile is not read yet."""
 
 
-class FollowerContact:
+class LeaderHealthCheck:
     """What one manager does about being a leader that is not reported to.
 
     Each time it hands over, it is twice as patient the next time, until it has been heard: where

@@ -13,7 +13,7 @@ from random import Random
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.interfaces import Backend, RaftView, Reachability
 from cluster.api.docker_json.run_spec import validate_container
-from cluster.api.engine.events import Events
+from cluster.api.engine.events import EventRoutes
 from cluster.api.server import make_reading_app
 from cluster.ca.certificates import PeerIdentity
 from cluster.ca.tls import TlsContexts
@@ -21,33 +21,33 @@ from cluster.consensus.bootstrap import Bootstrap, InitialState, Join
 from cluster.consensus.config import RaftConfig
 from cluster.consensus.node import NodeStats, RaftNode
 from cluster.consensus.storage.reserve import ReservedDirectory
-from cluster.control.liveness import Evidence
+from cluster.control.liveness import LivenessInputs
 from cluster.dispatch import messages
 from cluster.dispatch.admission import INDEX_MAX, Admission, host_port
-from cluster.dispatch.handlers import Endpoints
+from cluster.dispatch.handlers import Handlers
 from cluster.dispatch.listener import ControlPort, PortStats
 from cluster.dispatch.logs import LogPages
-from cluster.dispatch.manager_client import Peers
+from cluster.dispatch.manager_client import ManagerClient
 from cluster.dispatch.messages import LogRecord, ManagerAddress
-from cluster.dispatch.requests import LogQuery, SightingReport
+from cluster.dispatch.requests import LivenessReport, LogQuery
 from cluster.dispatch.reverse_tunnel import DialBacks, NodeConnector
 from cluster.dispatch.server import ServerStats, SessionServer
-from cluster.model.errors import ClusterError, Unavailable
+from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.logs import LogOptions
-from cluster.node.manager.acme_certificates import WebCertificates
+from cluster.node.manager.acme_certificates import AcmeCertificates
 from cluster.node.manager.leader import Leader
-from cluster.node.manager.leader_health import FollowerContact
+from cluster.node.manager.leader_health import LeaderHealthCheck
 from cluster.node.manager.voter_cleanup import take_votes_back
 from cluster.node.process import open_files
-from cluster.node.process.fd_limits import Budget
+from cluster.node.process.fd_limits import FdBudget
 from cluster.node.storage.bootstrap import (
     RAFT_DIRECTORY,
     data_key,
     forget_bootstrap,
     load_bootstrap,
 )
-from cluster.node.storage.keystore import Vault
+from cluster.node.storage.keystore import KeyStore
 from cluster.node.storage.state_file import MembershipRecord
 from cluster.state.snapshot import Snapshot
 from cluster.store.proposer import Proposer
@@ -84,11 +84,11 @@ class Manager:
     def __init__(
         self,
         *,
-        vault: Vault,
+        vault: KeyStore,
         record: MembershipRecord,
-        descriptors: Budget,
+        descriptors: FdBudget,
         contexts: TlsContexts,
-        peers: Peers,
+        peers: ManagerClient,
         dead: Callable[[], Collection[NodeId]],
         unseen: Callable[[], Collection[NodeId]],
         locate: Callable[[str], str],
@@ -98,7 +98,7 @@ class Manager:
     ) -> None:
         """Restore the replicated state from disk.
 
-        dead, unseen: see `Evidence`. locate: host where a node may be that is not
+        dead, unseen: see `LivenessInputs`. locate: host where a node may be that is not
         where it was. clock: unix time, seconds. backend: answers what workers may ask of the API.
 
         Raises:
@@ -150,15 +150,15 @@ class Manager:
             rng=rng,
             sessions_max=descriptors.sessions,
         )
-        self._hearing = FollowerContact(
+        self._hearing = LeaderHealthCheck(
             others=lambda: self.raft.members().keys() - {record.node},
             reporting=self.sessions.reporting,
             hand_over=self.raft.transfer_leadership,
         )
-        self._events = Events(backend)
+        self._events = EventRoutes(backend)
         dial_backs = DialBacks(self.sessions.ask_to_dial_back)
         self.nodes = NodeConnector(dial_backs, self._reachable_managers, peers.connect_through)
-        endpoints = Endpoints(
+        endpoints = Handlers(
             cluster=record.cluster,
             replica=self.replica,
             admission=admission,
@@ -235,7 +235,7 @@ class Manager:
             return False
         try:
             await self.raft.read_barrier()
-        except Unavailable:
+        except UnavailableError:
             return False
         return True
 
@@ -256,7 +256,7 @@ class Manager:
             async with contextlib.aclosing(self._peers.logs(manager, query)) as pages:
                 async for page in pages:
                     yield page
-        except (ClusterError, messages.MalformedMessage) as error:
+        except (ClusterError, messages.MalformedMessageError) as error:
             logger.info("no logs from manager: node=%s error=%s", manager.node, error)
 
     def _other_managers(self) -> list[ManagerAddress]:
@@ -329,7 +329,7 @@ class Manager:
                 refusals.append(str(error))
             else:
                 return
-        raise Unavailable("; ".join(refusals) or "no manager is known")
+        raise UnavailableError("; ".join(refusals) or "no manager is known")
 
     async def _let_into_raft(
         self, identity: PeerIdentity, address: str
@@ -340,15 +340,15 @@ class Manager:
             for node, where in self.raft.members().items()
         )
 
-    async def _report_to_leader(self, report: SightingReport) -> None:
+    async def _report_to_leader(self, report: LivenessReport) -> None:
         leader, now = self.raft.leader_id, asyncio.get_running_loop().time()
         if now - self._had_leader_at >= QUORUM_LOSS_S:
             self._recovering_until = now + QUORUM_RECOVERY_S
         if leader is None:
-            raise Unavailable("there is no leader to report to")
+            raise UnavailableError("there is no leader to report to")
         self._had_leader_at = now
         if self.raft.disk_wait_s > DISK_WAIT_S_MAX:
-            raise Unavailable("the disk of this manager does not answer")
+            raise UnavailableError("the disk of this manager does not answer")
         address = self.raft.members().get(leader)
         if leader != self._record.node and address is not None:
             manager = ManagerAddress(NodeId(leader), host_port(*address))
@@ -378,7 +378,7 @@ class Manager:
             try:
                 await self.raft.read_barrier()
                 break
-            except Unavailable:
+            except UnavailableError:
                 logger.info("leader without a majority yet: term=%d", self.raft.term)
         leader = Leader(
             replica=self.replica,
@@ -389,14 +389,14 @@ class Manager:
         )
         async with TaskGroup() as group:
             group.create_task(leader.run())
-            group.create_task(WebCertificates(self.replica, self.proposer, self._clock).run())
+            group.create_task(AcmeCertificates(self.replica, self.proposer, self._clock).run())
             group.create_task(take_votes_back(self.replica, self.raft))
 
-    def _evidence(self, started_at: float) -> Evidence:
+    def _evidence(self, started_at: float) -> LivenessInputs:
         # No leader saw the nodes fall silent during a loss of quorum, so it counts as a cold start.
         is_recovering = asyncio.get_running_loop().time() < self._recovering_until
         unseen = self.replica.snapshot().nodes if is_recovering else self._unseen()
-        return Evidence(started_at, self.sessions.sightings(), self._dead(), unseen)
+        return LivenessInputs(started_at, self.sessions.sightings(), self._dead(), unseen)
 
 
 def _split(address: str) -> tuple[str, int]:

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from cluster.aio.task_group import TaskGroup, causes
-from cluster.consensus.errors import StorageFailure, VoteTakenBack
+from cluster.consensus.errors import StorageError, VoterRemovedError
 from cluster.node.storage.bootstrap import forget_managing
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ disturb the others."""
 _ROOM_FILE = "room"
 
 
-class Managing:
+class ManagerSupervisor:
     """This node's part as a manager. `run` it."""
 
     def __init__(self, new_manager: Callable[[], Manager], data_root: Path) -> None:
@@ -63,11 +63,11 @@ class Managing:
                 self.manager = self._new_manager()
                 self.begun.set()
                 await self._run(self.manager)
-            except* VoteTakenBack as said:
+            except* VoterRemovedError as said:
                 logger.info("%s; beginning anew", causes(said)[0])
                 forget_managing(self._data_root)
                 can_begin = True
-            except* (StorageFailure, OSError) as failures:
+            except* (StorageError, OSError) as failures:
                 self._take(causes(failures))
             finally:
                 self.manager = None

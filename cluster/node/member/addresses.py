@@ -16,7 +16,7 @@ from dataclasses import replace
 from itertools import chain
 
 from cluster.api.backend.interfaces import InitRequest
-from cluster.model.errors import Conflict, Invalid
+from cluster.model.errors import ConflictError, InvalidArgumentError
 from cluster.node.storage.config import CONTROL_PORT
 from cluster.node.storage.state_file import MembershipRecord
 from dataplane.addressing import GATEWAY_POOL_PREFIX_LENGTH, GATEWAY_POOLS, clash
@@ -42,17 +42,17 @@ def split_address(
     if not colon:
         host, digits = text, str(CONTROL_PORT)
     if not digits.isdigit() or not 0 < int(digits) <= _PORT_MAX:
-        raise Invalid(f"invalid {what} {text!r}: {digits!r} is not a port")
+        raise InvalidArgumentError(f"invalid {what} {text!r}: {digits!r} is not a port")
     host = interfaces.get(host, (host,))[0]
     try:
         address = ipaddress.IPv4Address(host)
     except ValueError as error:
-        raise Invalid(
+        raise InvalidArgumentError(
             f"invalid {what} {text!r}: must be an IPv4 address or network interface"
         ) from error
     is_own = str(address) in chain(*interfaces.values())
     if not (is_own or address.is_unspecified or address.is_loopback or may_be_translated):
-        raise Invalid(f"{what} {address} is not on any interface of this machine")
+        raise InvalidArgumentError(f"{what} {address} is not on any interface of this machine")
     return str(address), int(digits)
 
 
@@ -70,7 +70,7 @@ def choose_advertised(
             asked, interfaces, what="advertise address", may_be_translated=True
         )
         if ipaddress.IPv4Address(address).is_unspecified:
-            raise Invalid("advertise address must be a non-zero IP address")
+            raise InvalidArgumentError("advertise address must be a non-zero IP address")
         return address, port if ":" in asked else listen[1]
     if not ipaddress.IPv4Address(listen[0]).is_unspecified:
         return listen
@@ -80,10 +80,12 @@ def choose_advertised(
         if not ipaddress.IPv4Address(held[0]).is_loopback
     )
     if not found:
-        raise Invalid("could not find the system's IP address - specify one with --advertise-addr")
+        raise InvalidArgumentError(
+            "could not find the system's IP address - specify one with --advertise-addr"
+        )
     if len(found) > 1:
         (first_name, first), (second_name, second) = found[:2]
-        raise Invalid(
+        raise InvalidArgumentError(
             "could not choose an IP address to advertise since this system has multiple "
             f"addresses on different interfaces ({first} on {first_name} and {second} on "
             f"{second_name}) - specify one with --advertise-addr"
@@ -100,10 +102,12 @@ def choose_data_path(asked: str, advertised: str, interfaces: Interfaces) -> str
     if not asked:
         return advertised
     if ":" in asked:
-        raise Invalid(f"invalid data path address {asked!r}: it has no port of its own")
+        raise InvalidArgumentError(
+            f"invalid data path address {asked!r}: it has no port of its own"
+        )
     address, _ = split_address(asked, interfaces, what="data path address")
     if ipaddress.IPv4Address(address).is_unspecified:
-        raise Invalid("data path address must be a non-zero IP address")
+        raise InvalidArgumentError("data path address must be a non-zero IP address")
     return address
 
 
@@ -121,11 +125,13 @@ def choose_gateway_pool(
     taken = [*in_use, *(p for p in small if p.prefixlen >= GATEWAY_POOL_PREFIX_LENGTH)]
     if asked:
         if other := clash(ipaddress.IPv4Network(asked), taken):
-            raise Invalid(f"gateway address pool {asked} overlaps {other}, which is in use already")
+            raise InvalidArgumentError(
+                f"gateway address pool {asked} overlaps {other}, which is in use already"
+            )
         return asked
     free = [pool for pool in GATEWAY_POOLS if clash(pool, taken) is None]
     if not free:
-        raise Invalid(
+        raise InvalidArgumentError(
             "this machine uses a part of every range that the nodes' gateway subnets could come "
             "from: name a free one with `hivewire swarm init --gateway-addr-pool`, a "
             f"/{GATEWAY_POOL_PREFIX_LENGTH}"
@@ -179,7 +185,7 @@ def _follow(address: str, device: str, interfaces: Interfaces) -> tuple[str, str
         return address, device
     if held := interfaces.get(device):
         return held[0], device
-    raise Invalid(
+    raise InvalidArgumentError(
         f"no interface of this machine has the address {address} any more, by which the cluster "
         f"reaches this node, and {device or 'its interface'} has no other: give the address back, "
         "or leave the swarm and join with another --advertise-addr"
@@ -233,7 +239,7 @@ def refuse_taken(host: str, port: int, *, protocol: str, option: str = "") -> No
         try:
             probe.bind((host, port))
         except OSError as error:
-            raise Conflict(
+            raise ConflictError(
                 f"port {port}/{protocol} of {host} is taken ({error.strerror}): end what listens "
                 f"there, or name another one{option and f' by {option}'}"
             ) from error

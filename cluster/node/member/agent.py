@@ -25,24 +25,24 @@ from cluster.dispatch.assignments import managers_in
 from cluster.dispatch.channel import Channel
 from cluster.dispatch.client import ClientStats, SessionClient
 from cluster.dispatch.http_client import Reply
-from cluster.dispatch.manager_client import Peers
+from cluster.dispatch.manager_client import ManagerClient
 from cluster.dispatch.messages import LogRecord, ManagerAddress, Registration
 from cluster.images.store import ImageStore
 from cluster.model.assignment import Assignment, ClusterInfo
-from cluster.model.errors import ClusterError, NotFound, Unavailable
+from cluster.model.errors import ClusterError, NotFoundError, UnavailableError
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.logs import LogOptions
 from cluster.model.node import NodeDescription
 from cluster.model.task import TaskStatus
 from cluster.node.member.addresses import is_translated
 from cluster.node.member.conditions import ConditionMonitor, ConditionStats
-from cluster.node.member.https_proxy import EdgeStats, WebEdge
+from cluster.node.member.https_proxy import HttpsProxy, ProxyStats
 from cluster.node.process.boot import boot_id
 from cluster.node.storage import gossip_keys
 from cluster.node.storage.config import NodeConfig, Profile
-from cluster.node.storage.keystore import Vault
+from cluster.node.storage.keystore import KeyStore
 from cluster.node.storage.state_file import MembershipRecord
-from cluster.runtime.base import RuntimeFailure
+from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.supervised import SupervisedRuntime
 from cluster.volumes.mounts import TaskMounts
@@ -52,7 +52,7 @@ from dataplane.dns.server import (
     Sockets,
     open_listening_sockets,
 )
-from dataplane.dns.sidecar.controller import Keeper
+from dataplane.dns.sidecar.controller import DnsController
 from dataplane.driver import DriverStats
 from dataplane.ingress.client import edge_ports
 from dataplane.kernel.counters import KernelMeter
@@ -93,7 +93,7 @@ class AgentStats:
     session: ClientStats
     driver: DriverStats
     dns: DnsStats
-    edge: EdgeStats
+    edge: ProxyStats
     conditions: ConditionStats
     gossip: PeerStats | None
     """None, here and below: a manager has not told the cluster's facts yet."""
@@ -107,14 +107,14 @@ class Agent:
         self,
         *,
         config: NodeConfig,
-        vault: Vault,
+        vault: KeyStore,
         record: MembershipRecord,
         describe: Callable[[], NodeDescription],
         cgroups: Cgroups,
         images: ImageStore,
         volumes: VolumeStore,
         contexts: TlsContexts,
-        peers: Peers,
+        peers: ManagerClient,
         on_facts: Callable[[ClusterInfo], None],
         clock: Callable[[], float],
         rng: Random,
@@ -151,8 +151,8 @@ class Agent:
             on_new_key=self._has_news.set,
         )
         self._gossip_keys = gossip_keys.load(vault)
-        self._companion = Keeper(config.run_root, self._open_resolver)
-        self._edge = WebEdge(config.run_root, config.node_namespace)
+        self._companion = DnsController(config.run_root, self._open_resolver)
+        self._edge = HttpsProxy(config.run_root, config.node_namespace)
         self._info: asyncio.Future[ClusterInfo] = asyncio.get_running_loop().create_future()
         remembered = StateFile(self._worker_directory).load()
         if remembered.info is not None:
@@ -350,7 +350,7 @@ class Agent:
         return self._peers.reading(managers, path)
 
     async def ask_time(self, manager: ManagerAddress) -> float:
-        """See `Peers`."""
+        """See `ManagerClient`."""
         return await self._peers.ask_time(manager)
 
     async def change_container(self, request: ContainerRequest) -> None:
@@ -394,8 +394,8 @@ class Agent:
                 async for line in lines:
                     if options.has(line.stream):
                         yield LogRecord(task, line.stream, line.written_at_ns, line.data)
-        except RuntimeFailure as error:
-            raise NotFound(f"no output of task {task}: {error}") from error
+        except TaskRuntimeError as error:
+            raise NotFoundError(f"no output of task {task}: {error}") from error
 
     async def dial_back(self, ticket: str) -> None:
         """Connect the session's manager to this node's API."""
@@ -414,13 +414,13 @@ class Agent:
     async def _open_session(self, manager: ManagerAddress) -> Channel:
         self._disconnected_at = self._disconnected_at or self._clock()
         if self._trouble:
-            raise Unavailable(self._trouble)
+            raise UnavailableError(self._trouble)
         known, _, port = manager.address.rpartition(":")
         first = self._heard_at(manager.node) or known
         second = self.look_for(manager.node) or known
         try:
             return await self._open_session_at(manager.node, first, port)
-        except Unavailable:
+        except UnavailableError:
             if second == first:
                 raise
         return await self._open_session_at(manager.node, second, port)

@@ -17,24 +17,24 @@ from cluster.ca.certificates import PeerIdentity
 from cluster.ca.tls import TlsContexts, tls_contexts
 from cluster.dispatch.assignments import managers_in
 from cluster.dispatch.http_client import http_session
-from cluster.dispatch.manager_client import Peers
+from cluster.dispatch.manager_client import ManagerClient
 from cluster.dispatch.messages import ManagerAddress
 from cluster.images.store import ImageStore
 from cluster.model.assignment import ClusterInfo
-from cluster.model.errors import ClusterError, Unavailable
+from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.node import NodeDescription, Role
 from cluster.node.manager.backup_schedule import keep_backups
-from cluster.node.manager.supervisor import Managing
+from cluster.node.manager.supervisor import ManagerSupervisor
 from cluster.node.member.agent import Agent
 from cluster.node.member.shutdown import Shutdown
 from cluster.node.member.trust import Trust
 from cluster.node.process import memory_tuning
-from cluster.node.process.fd_limits import Budget
+from cluster.node.process.fd_limits import FdBudget
 from cluster.node.storage import state_file
 from cluster.node.storage.backup import Backup, seal
 from cluster.node.storage.bootstrap import forget_managing
 from cluster.node.storage.config import NodeConfig
-from cluster.node.storage.keystore import GOSSIP_SECRET, Vault
+from cluster.node.storage.keystore import GOSSIP_SECRET, KeyStore
 from cluster.node.storage.state_file import MembershipRecord
 from cluster.runtime.cgroups import Cgroups
 from cluster.volumes.store import VolumeStore
@@ -56,16 +56,16 @@ SAVE_RETRY_S = 5.0
 """Before the membership is written again where the disk has refused it."""
 
 
-class Member:
+class ClusterMember:
     """This node in its cluster. `run` it; `manager` and `agent` are there while it runs."""
 
     def __init__(
         self,
         *,
         config: NodeConfig,
-        descriptors: Budget,
+        descriptors: FdBudget,
         record: MembershipRecord,
-        vault: Vault,
+        vault: KeyStore,
         describe: Callable[[], NodeDescription],
         cgroups: Cgroups,
         images: ImageStore,
@@ -83,7 +83,7 @@ class Member:
         self.record = record
         self.agent: Agent | None = None
         self.shutdown: Shutdown | None = None
-        self._managing: Managing | None = None
+        self._managing: ManagerSupervisor | None = None
         self._manages: asyncio.Task[None] | None = None
         self._config = config
         self._descriptors = descriptors
@@ -116,7 +116,7 @@ class Member:
         credentials, identity = self._certificates.load_at_any_time()
         contexts = tls_contexts(self._certificates, self.record.cluster)
         async with http_session() as session, TaskGroup() as group:
-            peers = Peers(session, contexts)
+            peers = ManagerClient(session, contexts)
             trust = Trust(
                 certificates=self._certificates,
                 credentials=credentials,
@@ -146,7 +146,7 @@ class Member:
             self.shutdown = shutdown
             group.create_task(shutdown.run())
             if identity.role is Role.MANAGER:
-                self._managing = Managing(
+                self._managing = ManagerSupervisor(
                     partial(self._new_manager, self.agent, contexts, peers),
                     self._config.data_root,
                 )
@@ -211,11 +211,11 @@ class Member:
         """
         manager = self.manager
         if manager is None:
-            raise Unavailable("this node is not a swarm manager")
+            raise UnavailableError("this node is not a swarm manager")
         await manager.raft.read_barrier()
         cluster = manager.replica.snapshot().cluster
         if cluster is None:
-            raise Unavailable("this manager has not caught up with the others yet, try again")
+            raise UnavailableError("this manager has not caught up with the others yet, try again")
         remains, encode = manager.raft.remains(), manager.replica.dump()
         credentials, _ = self._certificates.load_at_any_time()
         secret = self._vault.read(GOSSIP_SECRET)
@@ -282,7 +282,7 @@ class Member:
             await asyncio.wait([self._manages])
             forget_managing(self._config.data_root)
 
-    def _new_manager(self, agent: Agent, contexts: TlsContexts, peers: Peers) -> Manager:
+    def _new_manager(self, agent: Agent, contexts: TlsContexts, peers: ManagerClient) -> Manager:
         from cluster.node.manager.runner import Manager  # noqa: PLC0415  (workers do without)
 
         return Manager(
@@ -304,7 +304,9 @@ class Member:
         await asyncio.sleep(SETTLE_S)
         memory_tuning.settle()
 
-    async def _renew(self, peers: Peers, identity: PeerIdentity, csr: bytes, role: Role) -> bytes:
+    async def _renew(
+        self, peers: ManagerClient, identity: PeerIdentity, csr: bytes, role: Role
+    ) -> bytes:
         """Return a certificate for the request, from whoever may issue one with the wished role."""
         manager = self.manager
         # A manager is its own authority: a cluster that was off until all certificates had expired

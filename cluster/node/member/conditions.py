@@ -21,7 +21,7 @@ from cluster.model.conditions import (
     Sample,
     describe_conditions,
 )
-from cluster.model.finding import Finding, Verdict
+from cluster.model.finding import Finding, Severity
 from cluster.model.node import Node, current_conditions, node_name
 from cluster.runtime.eviction import sample_disk
 from dataplane.kernel import tables
@@ -111,12 +111,12 @@ def judge_samples(
         if not (usage := _usage(own, condition)):
             continue
         if any(sample.is_low for sample in own):
-            verdict = Verdict.TROUBLE if condition is Condition.DISK_PRESSURE else Verdict.WARNING
+            verdict = Severity.TROUBLE if condition is Condition.DISK_PRESSURE else Severity.WARNING
             text = f"{condition}: {usage}. {_remedy(condition, own[0].limit)}"
         elif condition in reported:
-            verdict, text = Verdict.WARNING, f"{condition} lasts until more is free: {usage}"
+            verdict, text = Severity.WARNING, f"{condition} lasts until more is free: {usage}"
         else:
-            verdict, text = Verdict.OK, usage
+            verdict, text = Severity.OK, usage
         yield Finding(hostname, check, verdict, text)
 
 
@@ -125,7 +125,7 @@ def judge_nodes(nodes: Iterable[Node]) -> Iterator[Finding]:
     for node in nodes:
         if conditions := current_conditions(node):
             text = f"{describe_conditions(conditions)}. There: `hivewire doctor`"
-            yield Finding(node_name(node), "conditions", Verdict.WARNING, text)
+            yield Finding(node_name(node), "conditions", Severity.WARNING, text)
 
 
 def _usage(samples: Iterable[Sample], condition: Condition) -> str:

@@ -7,7 +7,7 @@ import platform
 from itertools import chain
 from pathlib import Path
 
-from cluster.api.backend.interfaces import EngineFacts
+from cluster.api.backend.interfaces import EngineInfo
 from cluster.dispatch.messages import MACHINE_FACTS_MAX
 from cluster.model.node import Feature, ListeningPort, NodeDescription
 from cluster.model.version import VERSION
@@ -21,12 +21,12 @@ _EPHEMERAL_PORT_MIN = 32768
 """Linux's default (ip_local_port_range)."""
 
 
-def describe(config: NodeConfig, *, features: frozenset[Feature]) -> EngineFacts:
+def describe(config: NodeConfig, *, features: frozenset[Feature]) -> EngineInfo:
     """Return the facts of this machine; they do not change while the daemon runs.
 
     features: what the runtime can do here.
     """
-    return EngineFacts(
+    return EngineInfo(
         engine_id=config.hostname,
         hostname=config.hostname,
         version=VERSION,
@@ -44,7 +44,7 @@ def describe(config: NodeConfig, *, features: frozenset[Feature]) -> EngineFacts
     )
 
 
-def describe_node(facts: EngineFacts, run_root: Path, address: str = "") -> NodeDescription:
+def describe_node(facts: EngineInfo, run_root: Path, address: str = "") -> NodeDescription:
     """Return the same facts as a node registers them, with the networks that it uses now.
 
     run_root: this node's. address: that it names to others; empty: as they see it.

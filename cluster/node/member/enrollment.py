@@ -11,13 +11,13 @@ from collections.abc import Callable
 from dataclasses import replace
 from random import Random
 
-from cluster.api.backend.interfaces import EngineFacts, InitRequest, JoinRequest, RestoreRequest
+from cluster.api.backend.interfaces import EngineInfo, InitRequest, JoinRequest, RestoreRequest
 from cluster.ca.certificates import CertificateRequest, issue, new_request, new_root_ca
 from cluster.ca.files import Credentials
-from cluster.consensus.errors import StorageFailure
+from cluster.consensus.errors import StorageError
 from cluster.dispatch.join import join, with_port
 from cluster.dispatch.messages import Registration
-from cluster.model.errors import FailedPrecondition, Forbidden, Invalid
+from cluster.model.errors import FailedPreconditionError, ForbiddenError, InvalidArgumentError
 from cluster.model.ids import NodeId
 from cluster.model.node import ENCRYPTION_NEEDS, Feature, NodeDescription, Role
 from cluster.node.member import addresses
@@ -25,19 +25,19 @@ from cluster.node.member import description as facts
 from cluster.node.storage import bootstrap, gossip_keys, recovery, state_file
 from cluster.node.storage.backup import open_untrusted
 from cluster.node.storage.config import NodeConfig
-from cluster.node.storage.keystore import GOSSIP_SECRET, Vault
+from cluster.node.storage.keystore import GOSSIP_SECRET, KeyStore
 from cluster.node.storage.state_file import MembershipRecord
 from dataplane.kernel.uplink import own_addresses, own_networks
 
 
-class Enrolment:
+class Enrollment:
     """Writes this node's membership."""
 
     def __init__(
         self,
         config: NodeConfig,
-        vault: Vault,
-        engine: EngineFacts,
+        vault: KeyStore,
+        engine: EngineInfo,
         clock: Callable[[], float],
         rng: Random,
     ) -> None:
@@ -67,7 +67,7 @@ class Enrolment:
         if Feature.CLEAR_NETWORKS not in description.features:
             request = replace(request, encrypts_networks=True)
         if request.encrypts_networks and Feature.ENCRYPTION not in description.features:
-            raise FailedPrecondition(f"this node cannot encrypt networks: {ENCRYPTION_NEEDS}")
+            raise FailedPreconditionError(f"this node cannot encrypt networks: {ENCRYPTION_NEEDS}")
         pool = addresses.choose_gateway_pool(
             request.gateway_pool, request.address_pool, own_networks()
         )
@@ -140,14 +140,14 @@ class Enrolment:
                 availability=request.availability,
                 clock=self._clock,
             )
-        except Forbidden:  # that attempt's node was removed meanwhile: the next is another
+        except ForbiddenError:  # that attempt's node was removed meanwhile: the next is another
             self._pending_request = None
             raise
         response = joined.response
         if not response.is_ingress_encrypted and addresses.is_translated(
             response.address, interfaces
         ):
-            raise Invalid(
+            raise InvalidArgumentError(
                 f"managers see this machine at {response.address}, which is on none of its "
                 "interfaces: behind address translation a node can be in encrypted networks only, "
                 "so make the cluster with `hivewire swarm init --encrypt`"
@@ -194,8 +194,8 @@ class Enrolment:
         data_root = self._config.data_root
         try:
             recovery.restore(self._vault, record, backup, self._clock())
-        except StorageFailure as failure:
-            raise FailedPrecondition(f"the backup was not restored: {failure}") from failure
+        except StorageError as failure:
+            raise FailedPreconditionError(f"the backup was not restored: {failure}") from failure
         self._vault.write(GOSSIP_SECRET, backup.gossip_secret)
         self._certificates.save(backup.credentials)
         state_file.save(data_root, record)

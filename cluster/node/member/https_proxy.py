@@ -12,14 +12,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from cluster.acme.crypto import validity
-from cluster.agent.https_routes import Edges, credentials, secrets_named
+from cluster.agent.https_routes import HttpsRoutes, credentials, secrets_named
 from cluster.agent.tasks.files import Contents
 from cluster.aio.task_group import TaskGroup
 from cluster.model.https import LABEL
-from dataplane.ingress.client import Edge
-from dataplane.ingress.controller import Keeper
+from dataplane.ingress.client import ProxyClient
+from dataplane.ingress.controller import ProxyController
 from dataplane.ingress.messages import Failure, RouteStats
-from dataplane.ingress.routes import Credential, EdgePort, Speech
+from dataplane.ingress.routes import Credential, ProtocolMode, ProxyPort
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.kernel.node import prepare_for_edge
 
@@ -41,7 +41,7 @@ _WARNINGS = {
 
 
 @dataclass(frozen=True, slots=True)
-class EdgeStats:
+class ProxyStats:
     """What the edge counts, at most `LOOK_S` ago."""
 
     routes: tuple[RouteStats, ...] = ()
@@ -49,20 +49,20 @@ class EdgeStats:
     """Until when the certificate of each name is valid, Unix time."""
 
 
-class WebEdge:
+class HttpsProxy:
     """The daemon's part of the edge. `run` it."""
 
     def __init__(self, run_root: Path, node_namespace: Path | None = None) -> None:
         """Use the run directory; nothing happens before `apply`. See `NodeConfig`."""
         self._node = node_namespace
-        self._keeper = Keeper(run_root, self._start)
+        self._keeper = ProxyController(run_root, self._start)
         self._routes: tuple[RouteStats, ...] = ()
         self._expiries: dict[str, float] = {}
-        self._ports: tuple[EdgePort, ...] = ()
+        self._ports: tuple[ProxyPort, ...] = ()
         self._warned: dict[tuple[str, Failure], float] = {}
         """When, by name and reason."""
 
-    async def apply(self, edges: Edges, contents: Contents) -> None:
+    async def apply(self, edges: HttpsRoutes, contents: Contents) -> None:
         """Let the edge do this; contents: secrets that are here.
 
         Raises:
@@ -99,19 +99,19 @@ class WebEdge:
         self._warned = {k: at for k, at in self._warned.items() if at > now - WARN_AGAIN_S}
         new = [key for key in found if key not in self._warned]
         routes = (route for port in self._ports for route in port.routes)
-        forwarded = {route.name for route in routes if route.speech is Speech.FORWARD}
+        forwarded = {route.name for route in routes if route.speech is ProtocolMode.FORWARD}
         for name, reason in new[:WARNINGS_MAX]:
             self._warned[name, reason] = now
             clients = found[name, reason]
             message = _NO_TLS_NODE if name in forwarded else _WARNINGS[reason]
             logger.warning("%s: name=%s clients=%d", message, name, clients)
 
-    def _start(self, directory: Path) -> Edge:
-        return run_in_namespace(self._node, lambda: Edge.start(directory))
+    def _start(self, directory: Path) -> ProxyClient:
+        return run_in_namespace(self._node, lambda: ProxyClient.start(directory))
 
-    def stats(self) -> EdgeStats:
+    def stats(self) -> ProxyStats:
         """Return what is counted."""
-        return EdgeStats(self._routes, self._expiries)
+        return ProxyStats(self._routes, self._expiries)
 
 
 def unserved(
@@ -133,7 +133,7 @@ def unserved(
     return {key: number for key, number in found.items() if number > 0}
 
 
-def expiries(ports: tuple[EdgePort, ...], found: Mapping[str, Credential]) -> dict[str, float]:
+def expiries(ports: tuple[ProxyPort, ...], found: Mapping[str, Credential]) -> dict[str, float]:
     """Return until when the certificate of each name is valid, Unix time.
 
     found: credentials by what the routes call them. Names without a readable one are left out.

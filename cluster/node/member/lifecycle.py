@@ -1,4 +1,4 @@
-"""Holds this node's membership: one `Member` after another, as long as the disk has one.
+"""Holds this node's membership: one `ClusterMember` after another, as long as the disk has one.
 
 A life ends, and the next begins, whenever the node is to have another role, address, trust or vote;
 its tasks go on meanwhile. `init` and `join` make a membership (`enrolment`), `leave` ends it.
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.interfaces import (
-    EngineFacts,
+    EngineInfo,
     InitRequest,
     JoinRequest,
     LocalState,
@@ -28,7 +28,12 @@ from cluster.api.backend.interfaces import (
     RestoreRequest,
 )
 from cluster.api.http.errors import LOCKED
-from cluster.model.errors import ClusterError, FailedPrecondition, Invalid, Unavailable
+from cluster.model.errors import (
+    ClusterError,
+    FailedPreconditionError,
+    InvalidArgumentError,
+    UnavailableError,
+)
 from cluster.model.ids import NodeId
 from cluster.node.member import addresses
 from cluster.node.storage import state_file
@@ -37,9 +42,9 @@ from cluster.node.storage.state_file import MembershipRecord
 from dataplane.kernel.uplink import address_changes, own_addresses, own_networks
 
 if TYPE_CHECKING:
-    from cluster.node.member.cluster_member import Member
-    from cluster.node.member.enrollment import Enrolment
-    from cluster.node.storage.keystore import Vault
+    from cluster.node.member.cluster_member import ClusterMember
+    from cluster.node.member.enrollment import Enrollment
+    from cluster.node.storage.keystore import KeyStore
 
 logger = logging.getLogger(__name__)
 
@@ -55,23 +60,23 @@ ALREADY_IN = (
     "and join another one."
 )
 
-NewMember = Callable[[MembershipRecord, "Vault", Callable[[], None]], "Member"]
+NewMember = Callable[[MembershipRecord, "KeyStore", Callable[[], None]], "ClusterMember"]
 """(membership, the node's secrets, what to call when another life must begin) -> its member."""
 
 
-class Lives:
+class MembershipLifecycle:
     """This node as a member. `run` it."""
 
     def __init__(
         self,
         config: NodeConfig,
-        engine: EngineFacts,
+        engine: EngineInfo,
         new_member: NewMember,
         clock: Callable[[], float],
         rng: Random,
     ) -> None:
         """clock: unix time, seconds."""
-        self.member: Member | None = None
+        self.member: ClusterMember | None = None
         self.present = asyncio.Event()
         """Set while there is a member."""
         self._config = config
@@ -137,7 +142,7 @@ class Lives:
 
     async def settled(self) -> None:
         """See `Backend`."""
-        with contextlib.suppress(Unavailable):
+        with contextlib.suppress(UnavailableError):
             await self._wait_until_ready(SETTLE_S)
 
     async def init(self, request: InitRequest) -> NodeId:
@@ -201,9 +206,9 @@ class Lives:
         except (ClusterError, OSError) as error:
             done.set_exception(error)
 
-    async def _live(self, member: Member) -> None:
+    async def _live(self, member: ClusterMember) -> None:
         """Hold a member until its life is over."""
-        with contextlib.suppress(Invalid):  # `_follow_addresses` says it
+        with contextlib.suppress(InvalidArgumentError):  # `_follow_addresses` says it
             member.remember(addresses.follow(member.record, own_addresses()))
         self.member, self._between = member, None
         self._absent.clear()
@@ -221,27 +226,27 @@ class Lives:
             await member.close()
 
     @cached_property
-    def _vault(self) -> Vault:
-        from cluster.node.storage.keystore import Vault
+    def _vault(self) -> KeyStore:
+        from cluster.node.storage.keystore import KeyStore
 
-        return Vault(self._config.data_root)
+        return KeyStore(self._config.data_root)
 
     @cached_property
-    def _enrolment(self) -> Enrolment:
-        from cluster.node.member.enrollment import Enrolment
+    def _enrolment(self) -> Enrollment:
+        from cluster.node.member.enrollment import Enrollment
 
-        return Enrolment(self._config, self._vault, self._engine, self._clock, self._rng)
+        return Enrollment(self._config, self._vault, self._engine, self._clock, self._rng)
 
     async def _begin_anew(self, request: InitRequest) -> NodeId:
         member = self.member
         if self._locked is not None:
-            raise Unavailable(LOCKED)
+            raise UnavailableError(LOCKED)
         if member is None or not member.is_manager:
-            raise FailedPrecondition(
+            raise FailedPreconditionError(
                 "--force-new-cluster is for a manager that has lost the others: this node is none"
             )
         if member.manager is not None and await member.manager.has_others():
-            raise FailedPrecondition(
+            raise FailedPreconditionError(
                 "a majority of the managers answers, so nothing is lost: `docker node demote` makes"
                 " a worker of a manager, `docker node rm --force` removes a dead one"
             )
@@ -259,14 +264,14 @@ class Lives:
         self._changed.set()
         await done
 
-    async def _follow_addresses(self, member: Member) -> None:
+    async def _follow_addresses(self, member: ClusterMember) -> None:
         """Begin anew with the machine's new addresses whenever it gets others."""
         await member.started.wait()
         async for _ in address_changes():
             await asyncio.sleep(ADDRESSES_SETTLE_S)
             try:
                 record = addresses.follow(member.record, own_addresses())
-            except Invalid as error:
+            except InvalidArgumentError as error:
                 await member.set_trouble(str(error), is_cut_off=True)
                 continue
             await member.set_trouble(self._clash(member), is_cut_off=False)
@@ -281,13 +286,13 @@ class Lives:
     @contextlib.asynccontextmanager
     async def _one_at_a_time(self) -> AsyncGenerator[None]:
         if self.member is not None or self._joining.locked():
-            raise FailedPrecondition(ALREADY_IN)
+            raise FailedPreconditionError(ALREADY_IN)
         async with self._joining:
             # Takes seconds where processors are slow: not out of the time that a member has.
             importlib.import_module("cluster.node.member.cluster_member")
             yield
 
-    def _clash(self, member: Member) -> str:
+    def _clash(self, member: ClusterMember) -> str:
         """Return why this machine should not be in its cluster, by the networks that it uses."""
         from cluster.dispatch.admission import check_networks
 
@@ -295,7 +300,7 @@ class Lives:
         try:
             if pool:
                 check_networks(pool, map(str, own_networks()))
-        except FailedPrecondition as error:
+        except FailedPreconditionError as error:
             return str(error)
         return ""
 
@@ -306,7 +311,7 @@ class Lives:
                 if self.member is not None:
                     await self.member.wait_until_ready()
         except TimeoutError:
-            raise Unavailable(
+            raise UnavailableError(
                 "Timeout was reached before node joined. The attempt to join the swarm will "
                 'continue in the background. Use the "docker info" command to see the current '
                 "swarm status of your node."

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from cluster.model.errors import ClusterError, Unavailable
+from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.ids import NodeId
 from cluster.model.node import NodeDescription, NodeState
 from cluster.model.task import TaskState
@@ -150,4 +150,4 @@ class Shutdown:
             if (is_met := condition()) or clock() >= deadline:
                 return is_met
             await asyncio.sleep(POLL_S)
-        raise Unavailable("failed to prepare for shutdown: it was canceled")
+        raise UnavailableError("failed to prepare for shutdown: it was canceled")

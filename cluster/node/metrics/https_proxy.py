@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 
 from cluster.api.backend.exposition import Kind, Metric
-from cluster.node.member.https_proxy import EdgeStats
+from cluster.node.member.https_proxy import ProxyStats
 from dataplane.ingress.messages import RouteStats
 
 NAMES_MAX = 1000
@@ -24,7 +24,7 @@ def _shown(names: Iterable[str]) -> Mapping[str, str]:
     return {name: name if at < NAMES_MAX else OTHERS for at, name in enumerate(ordered)}
 
 
-def _by_name(stats: EdgeStats, read: Callable[[RouteStats], int]) -> dict[str, float]:
+def _by_name(stats: ProxyStats, read: Callable[[RouteStats], int]) -> dict[str, float]:
     labels, found = _shown(route.name for route in stats.routes), Counter[str]()
     for route in stats.routes:
         if route.name in labels:
@@ -32,7 +32,7 @@ def _by_name(stats: EdgeStats, read: Callable[[RouteStats], int]) -> dict[str, f
     return dict(found)
 
 
-def _failures(stats: EdgeStats) -> dict[tuple[str, str], float]:
+def _failures(stats: ProxyStats) -> dict[tuple[str, str], float]:
     labels, found = _shown(route.name for route in stats.routes), Counter[tuple[str, str]]()
     for route in stats.routes:
         for reason, number in route.failures.items() if route.name in labels else ():
@@ -40,7 +40,7 @@ def _failures(stats: EdgeStats) -> dict[tuple[str, str], float]:
     return dict(found)
 
 
-def _expiries(stats: EdgeStats) -> dict[str, float]:
+def _expiries(stats: ProxyStats) -> dict[str, float]:
     labels = _shown(stats.expiries)
     ends: dict[str, float] = {}
     for name, label in labels.items():
@@ -48,7 +48,7 @@ def _expiries(stats: EdgeStats) -> dict[str, float]:
     return ends
 
 
-EDGE: tuple[Metric[EdgeStats], ...] = (
+EDGE: tuple[Metric[ProxyStats], ...] = (
     Metric(
         Kind.COUNTER,
         "hivewire_edge_connections_total",

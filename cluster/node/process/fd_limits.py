@@ -22,7 +22,7 @@ from gossip.transport import HANDSHAKES_MAX, STREAMS_MAX
 
 
 @dataclass(frozen=True, slots=True)
-class Budget:
+class FdBudget:
     """What is not the same on every machine."""
 
     own: int
@@ -38,11 +38,11 @@ class Budget:
         return self.own + gossip + CONNECTIONS_MAX + METRICS_CONNECTIONS_MAX + self.port.total
 
 
-def share_out(limit: int) -> Budget:
+def share_out(limit: int) -> FdBudget:
     """Return the budget of a process that may have `limit` descriptors, at least 1024."""
     most = PortLimits()
     own = limit // 4
-    rest = limit - Budget(own, PortLimits(0, 0, 0, 0, 0), 0).total
+    rest = limit - FdBudget(own, PortLimits(0, 0, 0, 0, 0), 0).total
     port = PortLimits(
         handshakes=min(most.handshakes, rest // 12),
         strangers=min(most.strangers, rest // 12),
@@ -51,4 +51,4 @@ def share_out(limit: int) -> Budget:
         raft=min(most.raft, rest // 12),
     )
     workers = min(most.workers, rest - port.total)
-    return Budget(own, replace(port, workers=workers), sessions=workers * 3 // 4)
+    return FdBudget(own, replace(port, workers=workers), sessions=workers * 3 // 4)

@@ -29,7 +29,7 @@ ABOUT_CALLERS = (
 )
 
 
-class CallersLines(logging.Filter):
+class RateLimitedLog(logging.Filter):
     """Passes on only so many lines that are no warnings, and says how many it has left out."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -72,6 +72,6 @@ def _make_line(record: logging.LogRecord, what: str, why: str) -> None:
 def shorten() -> None:
     """Let the servers of this process log so from now on."""
     logging.getLogger("aiohttp.server").addFilter(_CallersFaults())
-    lines = CallersLines(time.monotonic)
+    lines = RateLimitedLog(time.monotonic)
     for name in ABOUT_CALLERS:
         logging.getLogger(name).addFilter(lines)

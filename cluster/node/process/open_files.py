@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import resource
 
-from cluster.model.errors import FailedPrecondition
+from cluster.model.errors import FailedPreconditionError
 
 LIMIT_MIN = 1024
 """The lowest that any Linux sets by itself."""
@@ -24,7 +24,7 @@ def raise_limit() -> int:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     limit = LIMIT_MAX if hard == resource.RLIM_INFINITY else min(hard, LIMIT_MAX)
     if limit < LIMIT_MIN:
-        raise FailedPrecondition(
+        raise FailedPreconditionError(
             f"this process may open {limit} files, a daemon needs {LIMIT_MIN}: {MEND}"
         )
     if soft < limit:

@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import NoReturn, TextIO
 
 from cluster.linux.user_namespace import user_namespace
-from cluster.model.errors import FailedPrecondition
+from cluster.model.errors import FailedPreconditionError
 from dataplane.kernel.netns import delete_namespace
 from dataplane.kernel.preflight import user_namespace_trouble
 
@@ -64,7 +64,7 @@ def enter(run_root: Path, command: Sequence[str]) -> NoReturn:
         OSError: the run directory cannot be had, or a program is missing.
     """
     if shutil.which("pasta") is None:
-        raise FailedPrecondition("tasks reach the network by pasta: install the package passt")
+        raise FailedPreconditionError("tasks reach the network by pasta: install the package passt")
     run_root.mkdir(mode=0o700, parents=True, exist_ok=True)
     node = run_root.resolve() / NODE_FILE
     with (run_root / HOLDER_FILE).open("a+") as file:
@@ -82,7 +82,7 @@ async def keep(run_root: Path) -> None:
         await asyncio.sleep(LOOK_S)
         try:
             await asyncio.to_thread(_hold_again, run_root)
-        except (OSError, FailedPrecondition) as error:
+        except (OSError, FailedPreconditionError) as error:
             logger.warning("nobody holds this node's namespaces, will retry: error=%s", error)
 
 
@@ -126,7 +126,7 @@ def _start_holder(file: TextIO, node: Path) -> int:
     node: where the network namespace is mounted.
     """
     if trouble := user_namespace_trouble():
-        raise FailedPrecondition(trouble)
+        raise FailedPreconditionError(trouble)
     forget_earlier(node.parent)
     node.touch(mode=0o600)
     namespaces = ["unshare", *user_namespace(), "--mount", "--net", "--propagation", "slave"]
@@ -162,7 +162,7 @@ def _hold(file: TextIO, command: Sequence[str]) -> int:
     while Path(f"/proc/{holder.pid}/comm").read_text().strip() != "sleep":
         if holder.poll() is not None or time.monotonic() > deadline:
             holder.kill()
-            raise FailedPrecondition("the namespaces of this user's node cannot be made")
+            raise FailedPreconditionError("the namespaces of this user's node cannot be made")
         time.sleep(_POLL_S)
     file.truncate(0)
     file.write(str(holder.pid))

@@ -14,11 +14,11 @@ import msgspec
 from cluster.ca.certificates import is_key_of
 from cluster.ca.errors import CertificateError
 from cluster.ca.files import Credentials
-from cluster.consensus.errors import StorageFailure
-from cluster.consensus.recovery import Remains
+from cluster.consensus.errors import StorageError
+from cluster.consensus.recovery import RecoveredState
 from cluster.consensus.storage.encrypted_files import open_file, seal_file
 from cluster.consensus.storage.headers import FileKind
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import base36
 from cluster.node.storage.state_file import MembershipRecord
 from cluster.state.codec import CorruptStateError, decode_snapshot
@@ -37,7 +37,7 @@ class Backup:
     record: MembershipRecord
     credentials: Credentials
     gossip_secret: bytes = field(repr=False)
-    remains: Remains
+    remains: RecoveredState
     state: bytes = field(repr=False)
     """The replicated state (`cluster.state.codec`)."""
 
@@ -62,14 +62,16 @@ def open_untrusted(data: bytes, key: str) -> Backup:
     try:
         secret = int(digits, 36).to_bytes(32)
     except (ValueError, OverflowError):
-        raise Invalid(f"the key of a backup begins with {_KEY_START}: that is none") from None
+        raise InvalidArgumentError(
+            f"the key of a backup begins with {_KEY_START}: that is none"
+        ) from None
     try:
         content = open_file(FileKind.BACKUP, secret, "the file", data)
         backup = msgspec.msgpack.decode(content, type=Backup)
         decode_snapshot(backup.state)
         is_whole = is_key_of(backup.credentials.key, backup.credentials.certificate)
-    except (StorageFailure, msgspec.MsgspecError, CorruptStateError, CertificateError) as error:
-        raise Invalid(f"this backup cannot be used: {error}") from error
+    except (StorageError, msgspec.MsgspecError, CorruptStateError, CertificateError) as error:
+        raise InvalidArgumentError(f"this backup cannot be used: {error}") from error
     if not is_whole:
-        raise Invalid("this backup cannot be used: its key is not its certificate's")
+        raise InvalidArgumentError("this backup cannot be used: its key is not its certificate's")
     return backup

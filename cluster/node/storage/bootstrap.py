@@ -20,7 +20,7 @@ from cluster.model.ids import ClusterId, NetworkId, new_id
 from cluster.model.meta import Meta
 from cluster.model.network import ENCRYPTED_OPTION, INGRESS_NETWORK_NAME, Network, NetworkSpec
 from cluster.model.node import Node, NodeDescription, NodeSpec, NodeState, Role
-from cluster.node.storage.keystore import DATA_KEY, Vault
+from cluster.node.storage.keystore import DATA_KEY, KeyStore
 from cluster.state.changes import ABSENT, Change, PutCluster, PutNetwork, PutNode
 from cluster.state.codec import decode_changes, encode_changes
 
@@ -126,7 +126,7 @@ def forget_managing(data_root: Path) -> None:
     shutil.rmtree(data_root / RAFT_DIRECTORY, ignore_errors=True)
 
 
-def data_key(vault: Vault) -> bytes:
+def data_key(vault: KeyStore) -> bytes:
     """Return the key that this manager's log is encrypted with, made when there is none."""
     key = vault.read(DATA_KEY)
     if not key:

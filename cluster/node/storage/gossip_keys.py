@@ -11,16 +11,16 @@ import logging
 import secrets
 
 from cluster.model.assignment import ClusterInfo
-from cluster.node.storage.keystore import GOSSIP_SECRET, Vault
+from cluster.node.storage.keystore import GOSSIP_SECRET, KeyStore
 from gossip.keys import SecretKeys
-from gossip.members import Listed
+from gossip.members import MemberEntry
 
 logger = logging.getLogger(__name__)
 
 _SECRET_BYTES = 32
 
 
-def load(vault: Vault) -> SecretKeys:
+def load(vault: KeyStore) -> SecretKeys:
     """Return this node's keys; makes their secret if there is none that can be read."""
     try:
         secret = vault.read(GOSSIP_SECRET)
@@ -35,10 +35,10 @@ def load(vault: Vault) -> SecretKeys:
     return SecretKeys(secret)
 
 
-def listed(info: ClusterInfo) -> list[Listed]:
+def listed(info: ClusterInfo) -> list[MemberEntry]:
     """Return the nodes that gossip; one of an older version has no key for it."""
     return [
-        Listed(node.id, node.address, node.gossip_port, node.data_address, node.gossip_key)
+        MemberEntry(node.id, node.address, node.gossip_port, node.data_address, node.gossip_key)
         for node in info.nodes
         if node.address and node.gossip_key
     ]

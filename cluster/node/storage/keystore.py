@@ -15,11 +15,11 @@ from pathlib import Path
 
 from cluster.ca.files import CertificateDirectory
 from cluster.ca.unlock_keys import KEY_BYTES, parse_unlock_key
-from cluster.consensus.errors import StorageFailure
+from cluster.consensus.errors import StorageError
 from cluster.consensus.storage.encrypted_files import open_file, seal_file
 from cluster.consensus.storage.headers import FileKind
 from cluster.linux.atomic_file import sync_directory, write_private
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 
 LOCK_FILE = "lock"
 CERTIFICATES_DIRECTORY = "certificates"
@@ -28,7 +28,7 @@ DATA_KEY = "raft.key"
 """Key of a manager's log and snapshots."""
 
 
-class Vault:
+class KeyStore:
     """The secrets in one data root."""
 
     def __init__(self, data_root: Path) -> None:
@@ -58,8 +58,10 @@ class Vault:
         try:
             wanted = parse_unlock_key(unlock_key)
             key = _open((self.root / LOCK_FILE).read_bytes(), wanted)
-        except (Invalid, StorageFailure) as error:
-            raise Invalid("swarm could not be unlocked: invalid key provided") from error
+        except (InvalidArgumentError, StorageError) as error:
+            raise InvalidArgumentError(
+                "swarm could not be unlocked: invalid key provided"
+            ) from error
         self._take_key(key)
         self._reseal(key)
         self._unlock_key = wanted

@@ -12,11 +12,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from cluster.consensus.bootstrap import Bootstrap, found, new_disk_id
-from cluster.consensus.errors import StorageFailure
-from cluster.consensus.recovery import Remains, revive, salvage
+from cluster.consensus.errors import StorageError
+from cluster.consensus.recovery import RecoveredState, revive, salvage
 from cluster.consensus.sessions import Sessions
 from cluster.consensus.storage.files import DiskDirectory
-from cluster.model.errors import FailedPrecondition
+from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import NodeId
 from cluster.model.labels import VOLUMES_MISSING_LABEL
 from cluster.model.node import Availability
@@ -25,7 +25,7 @@ from cluster.model.volume import volume_name
 from cluster.node.storage import state_file
 from cluster.node.storage.backup import Backup
 from cluster.node.storage.bootstrap import RAFT_DIRECTORY, data_key
-from cluster.node.storage.keystore import Vault
+from cluster.node.storage.keystore import KeyStore
 from cluster.node.storage.state_file import MembershipRecord
 from cluster.state.changes import Change, PutCluster, PutNode, SetDesiredState
 from cluster.state.codec import encode_changes
@@ -38,7 +38,7 @@ from cluster.volumes.catalog import data_directory
 logger = logging.getLogger(__name__)
 
 
-def begin_anew(vault: Vault, record: MembershipRecord, now: float) -> None:
+def begin_anew(vault: KeyStore, record: MembershipRecord, now: float) -> None:
     """Rewrite what this manager has on its disk, so that it leads a cluster of one manager.
 
     record: where it is reached from now on. now: unix time, seconds.
@@ -57,14 +57,14 @@ def begin_anew(vault: Vault, record: MembershipRecord, now: float) -> None:
         )
         _revive(vault, record, remains, replica, now)
         state_file.save(vault.root, record)
-    except StorageFailure as failure:
-        raise FailedPrecondition(
+    except StorageError as failure:
+        raise FailedPreconditionError(
             f"this manager cannot begin anew: {failure}; do it on another one"
         ) from failure
     logger.warning("this manager is the only one now: index=%d", remains.index)
 
 
-def restore(vault: Vault, record: MembershipRecord, backup: Backup, now: float) -> None:
+def restore(vault: KeyStore, record: MembershipRecord, backup: Backup, now: float) -> None:
     """Write the consensus of a manager that begins with what is in a backup.
 
     Raises:
@@ -116,9 +116,9 @@ def pause_if_volumes_are_missing(
 
 
 def _revive(
-    vault: Vault,
+    vault: KeyStore,
     record: MembershipRecord,
-    remains: Remains,
+    remains: RecoveredState,
     replica: Replica,
     now: float,
     *,

@@ -22,7 +22,7 @@ from collections.abc import Callable
 from cluster.linux import syscalls
 from cluster.linux.syscalls import CLONE_NEWCGROUP, CLONE_NEWNS, MNT_DETACH, MS_REC, MS_SLAVE
 from cluster.runtime.shim import binds, secret_mounts, terminal
-from cluster.runtime.shim.config import Launch
+from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.environment import (
     CGROUP_ROOT,
     MTAB,
@@ -31,12 +31,12 @@ from cluster.runtime.shim.environment import (
     stage_cgroups,
 )
 from cluster.runtime.shim.layers import QUIET, mount_image
-from cluster.runtime.shim.rootfs import KERNEL_DIRECTORIES, Unrunnable, resolve_mount_target
+from cluster.runtime.shim.rootfs import KERNEL_DIRECTORIES, StartError, resolve_mount_target
 
 BUNDLE = "bundle"
 """In a task's directory: what crun is given, and keeps."""
 MOUNTS = "mounts"
-"""In there: what the task mounts, numbered as in `Launch.mounts`."""
+"""In there: what the task mounts, numbered as in `ShimConfig.mounts`."""
 FILES = "files"
 """In there: the task's secrets and configs, as `files` keeps them."""
 _TERMINALS = "terminals"
@@ -46,7 +46,7 @@ CGROUPS = "cgroups"
 _REASON_BYTES_MAX = 4096
 
 
-def start(launch: Launch, source: int, output: int, errors: int) -> tuple[int, bytes]:
+def start(launch: ShimConfig, source: int, output: int, errors: int) -> tuple[int, bytes]:
     """Return the container's pid and why it did not start, one of which is empty.
 
     source, output, errors: become the command's standard streams. With a terminal, its other end is
@@ -58,7 +58,7 @@ def start(launch: Launch, source: int, output: int, errors: int) -> tuple[int, b
         _mount(launch, bundle)
     except OSError as error:
         return 0, f"{error.filename}: {error.strerror}".encode()
-    except Unrunnable as error:
+    except StartError as error:
         return 0, str(error).encode()
     log = f"{bundle}/log"
     terminals = _listen(bundle) if launch.console == terminal.TERMINAL else None
@@ -178,7 +178,7 @@ def in_runcs_words(reason: bytes) -> bytes:
     return reason
 
 
-def _mount(launch: Launch, bundle: str) -> None:
+def _mount(launch: ShimConfig, bundle: str) -> None:
     syscalls.unshare(CLONE_NEWNS | CLONE_NEWCGROUP)
     syscalls.mount("none", "/", "", MS_REC | MS_SLAVE)  # what the machine unmounts goes here, too
     syscalls.mount("proc", "/proc", "proc", QUIET)  # crun looks pids up

@@ -1,7 +1,7 @@
 """A task's launch parameters for its supervisor, and their encoding on the launcher's socket.
 
 Lean: the launcher and the supervisors import this module, and each of their imports is paid for
-in every task's memory. That is why `Launch` is a plain class (dataclasses pull in inspect) and the
+in every task's memory. That is why `ShimConfig` is a plain class (dataclasses pull in inspect) and the
 encoding is `marshal` (json pulls in re). It travels between two processes of
 the same node and version, so it carries no version of its own.
 
@@ -25,10 +25,10 @@ HEADER = struct.Struct("<I")
 LAUNCH_BYTES_MAX = 64 * 1024 * 1024
 """More than all secrets and arguments of any task: a bug, not a task."""
 MACHINE = "/"
-"""As `Launch.root`: the machine's own files."""
+"""As `ShimConfig.root`: the machine's own files."""
 
 
-class Launch:
+class ShimConfig:
     """One task as its supervisor sees it: every path is resolved, every default filled in."""
 
     __slots__ = (
@@ -159,12 +159,12 @@ class Launch:
         self.read_only_paths = read_only_paths
 
 
-def encode(launch: Launch) -> bytes:
+def encode(launch: ShimConfig) -> bytes:
     """Return `launch` with its length in front."""
-    body = marshal.dumps({name: getattr(launch, name) for name in Launch.__slots__})
+    body = marshal.dumps({name: getattr(launch, name) for name in ShimConfig.__slots__})
     return HEADER.pack(len(body)) + body
 
 
-def decode(body: bytes) -> Launch:
+def decode(body: bytes) -> ShimConfig:
     """Return the launch whose encoding is `body` (without the length in front)."""
-    return Launch(**marshal.loads(body))  # noqa: S302  (only the daemon has this socket)
+    return ShimConfig(**marshal.loads(body))  # noqa: S302  (only the daemon has this socket)

@@ -1,6 +1,6 @@
 """A further command in a running task: enters its namespaces, and waits for the command's end.
 
-`zygote` forks one of these for each command; `commands` is the daemon's side. It reads a `Launch`
+`zygote` forks one of these for each command; `commands` is the daemon's side. It reads a `ShimConfig`
 from the daemon's socket and answers with the command's pid, or why there is none, and in the end
 with the exit code, a line each. Lean: see `launch`.
 
@@ -26,9 +26,9 @@ from cluster.linux.syscalls import (
     CLONE_NEWUTS,
 )
 from cluster.runtime.shim import isolation
-from cluster.runtime.shim.config import Launch
+from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.main import ALIVE, exit_code
-from cluster.runtime.shim.rootfs import Unrunnable
+from cluster.runtime.shim.rootfs import StartError
 
 DESCRIPTORS = 5
 """What comes with a request: the daemon's socket, a pidfd of the task's supervisor, and the three
@@ -38,7 +38,7 @@ _NAMESPACES = (
 )
 
 
-def run(launch: Launch, daemon: socket.socket, supervisor: int, streams: Sequence[int]) -> int:
+def run(launch: ShimConfig, daemon: socket.socket, supervisor: int, streams: Sequence[int]) -> int:
     """Run the command of `launch` to its end and return this process's exit code."""
     syscalls.set_undumpable()  # the task will see a process that still has our memory
     try:
@@ -103,4 +103,4 @@ def _prepare_command(groups: Sequence[int], streams: Sequence[int]) -> None:
         for group in groups:
             os.write(group, b"0")
     except OSError as error:
-        raise Unrunnable(f"failed to join the task's cgroups: {error.strerror}") from error
+        raise StartError(f"failed to join the task's cgroups: {error.strerror}") from error

@@ -18,7 +18,7 @@ import os
 from cluster.linux import syscalls
 from cluster.linux.syscalls import MS_BIND, MS_NODEV, MS_NOSUID, MS_REC
 from cluster.runtime.shim import layers
-from cluster.runtime.shim.config import Launch
+from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.rootfs import resolve
 
 SCRATCH = ("/tmp", "/var/tmp")  # noqa: S108
@@ -47,7 +47,7 @@ _UNSEEN = tuple(f"{path}/" for path in ("/dev", "/proc", "/sys", *SCRATCH, *OWN,
 _MOUNTS = "/proc/self/mountinfo"
 
 
-def mount_machine(launch: Launch, root: str) -> None:
+def mount_machine(launch: ShimConfig, root: str) -> None:
     """Mount the machine on directory `root` as the task may see it."""
     if not launch.layer:
         syscalls.mount("/", root, "", MS_BIND | MS_REC)
@@ -66,13 +66,13 @@ def mount_machine(launch: Launch, root: str) -> None:
     hide(launch, root)
 
 
-def hide(launch: Launch, root: str) -> None:
+def hide(launch: ShimConfig, root: str) -> None:
     """Hide what lets people into the machine, and what the node keeps for itself."""
     for path in (*launch.hidden, *(_SECRETS if launch.layer else ())):
         layers.hide(resolve(root, path))
 
 
-def _mount_disks(launch: Launch, root: str) -> None:
+def _mount_disks(launch: ShimConfig, root: str) -> None:
     with open(_MOUNTS, encoding="utf-8", errors="surrogateescape") as file:
         with_programs, others = other_disks(file.read(), launch.hidden)
     if not layers.mount_layered("/", root, launch.layer):

@@ -26,8 +26,8 @@ from cluster.linux.syscalls import (
     CLONE_NEWUTS,
 )
 from cluster.runtime.shim import mounts, terminal
-from cluster.runtime.shim.config import MACHINE, Launch
-from cluster.runtime.shim.rootfs import Unrunnable, find_command
+from cluster.runtime.shim.config import MACHINE, ShimConfig
+from cluster.runtime.shim.rootfs import StartError, find_command
 from cluster.runtime.shim.users import User, find_user
 
 _CAPABILITY_NUMBERS_MAX = 64
@@ -38,12 +38,12 @@ _UNSEEN = (
 _CLOSED = "it is there, but modes keep the task's user out (`--user` chooses another one)"
 
 
-def run(launch: Launch, failure: int) -> None:
+def run(launch: ShimConfig, failure: int) -> None:
     """Become the task's command; why that failed goes to descriptor `failure` as text."""
     enter(launch, failure, _isolate)
 
 
-def enter(launch: Launch, failure: int, prepare: Callable[[Launch], None]) -> None:
+def enter(launch: ShimConfig, failure: int, prepare: Callable[[ShimConfig], None]) -> None:
     """Call `prepare`, drop privileges and execute the command. Never returns.
 
     Args:
@@ -58,7 +58,7 @@ def enter(launch: Launch, failure: int, prepare: Callable[[Launch], None]) -> No
         if launch.console == terminal.TERMINAL:
             terminal.take(0)
         _become(launch)
-    except Unrunnable as error:
+    except StartError as error:
         text = str(error)
     except OSError as error:
         text = f"{error.filename or launch.arguments[0]}: {(error.strerror or '').lower()}"
@@ -68,7 +68,7 @@ def enter(launch: Launch, failure: int, prepare: Callable[[Launch], None]) -> No
     os._exit(127)
 
 
-def adjust_oom_score(launch: Launch) -> None:
+def adjust_oom_score(launch: ShimConfig) -> None:
     """Set the OOM score of this process and its future children.
 
     Call it before entering the task's root, whose /proc cannot be trusted (CVE-2025-52881).
@@ -78,7 +78,7 @@ def adjust_oom_score(launch: Launch) -> None:
         file.write(b"%d" % launch.oom_score_adjustment)
 
 
-def _isolate(launch: Launch) -> None:
+def _isolate(launch: ShimConfig) -> None:
     for members in launch.cgroups:
         with open(members, "w", encoding="ascii") as file:
             file.write("0")
@@ -97,7 +97,7 @@ def _isolate(launch: Launch) -> None:
         os.dup2(os.open("/dev/null", os.O_RDONLY), 0)
 
 
-def _become(launch: Launch) -> None:
+def _become(launch: ShimConfig) -> None:
     os.umask(0o022)
     user = find_user(["/"], launch.user, launch.groups)
     environment = {"HOME": user.home} | dict(launch.environment)
@@ -108,10 +108,10 @@ def _become(launch: Launch) -> None:
     os.execve(program, launch.arguments, environment)  # noqa: S606  (that is the point)
 
 
-def _set_sysctls(launch: Launch) -> None:
+def _set_sysctls(launch: ShimConfig) -> None:
     for name, value in launch.sysctls:
         if name.startswith("net.") and not launch.sandbox:
-            raise Unrunnable(f"invalid sysctl {name!r}: the task uses the host's network")
+            raise StartError(f"invalid sysctl {name!r}: the task uses the host's network")
         # /proc/sys can be read-only. The API allows these tasks only the defaults, which relax.
         with (
             contextlib.suppress(OSError),
@@ -120,14 +120,14 @@ def _set_sysctls(launch: Launch) -> None:
             file.write(value.encode())
 
 
-def _find_program(launch: Launch, search_path: str) -> str:
+def _find_program(launch: ShimConfig, search_path: str) -> str:
     directory = launch.working_directory
     try:
         _enter_directory(directory)
         return find_command(
             "", launch.arguments[0], search_path=search_path, working_directory=directory
         )
-    except Unrunnable as error:
+    except StartError as error:
         if not launch.root:
             raise
         # The daemon found the program: it is not shown, or this user cannot reach it.
@@ -135,10 +135,10 @@ def _find_program(launch: Launch, search_path: str) -> str:
         is_shown = any(path.startswith(f"{folder}/") for folder in launch.shared)
         is_private = launch.root == MACHINE and launch.layer
         hint = _UNSEEN if is_private and not is_shown else _CLOSED
-        raise Unrunnable(f"{error}; {hint}") from error
+        raise StartError(f"{error}; {hint}") from error
 
 
-def _reduce_privileges(launch: Launch, user: User) -> None:
+def _reduce_privileges(launch: ShimConfig, user: User) -> None:
     kept = launch.capabilities
     for capability in range(_CAPABILITY_NUMBERS_MAX):
         if not kept >> capability & 1 and not syscalls.drop_bounding_capability(capability):
@@ -152,7 +152,7 @@ def _reduce_privileges(launch: Launch, user: User) -> None:
         syscalls.set_no_new_privileges()
 
 
-def _change_user(launch: Launch, user: User) -> None:
+def _change_user(launch: ShimConfig, user: User) -> None:
     try:
         with contextlib.suppress(PermissionError):  # a user namespace with one ID denies it
             os.setgroups(user.groups)
@@ -163,11 +163,11 @@ def _change_user(launch: Launch, user: User) -> None:
             os.setresuid(user.uid, user.uid, user.uid)
     except OSError as error:
         text = f"cannot run as user {launch.user}: {(error.strerror or '').lower()}"
-        raise Unrunnable(f"{text}; a daemon without root has only its own user") from error
+        raise StartError(f"{text}; a daemon without root has only its own user") from error
 
 
 def _enter_directory(path: str) -> None:
     try:
         os.chdir(path)
     except OSError as error:
-        raise Unrunnable(f'working directory "{path}": {(error.strerror or "").lower()}') from error
+        raise StartError(f'working directory "{path}": {(error.strerror or "").lower()}') from error

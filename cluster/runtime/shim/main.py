@@ -31,7 +31,7 @@ import time
 
 from cluster.linux import syscalls
 from cluster.runtime.shim import bundle, isolation, log_format, terminal
-from cluster.runtime.shim.config import Launch
+from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.console import AWAITED, Console
 from cluster.runtime.shim.log_format import LogWriter
 
@@ -50,7 +50,7 @@ _OWN_FAULTS = {signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL}
 _UNCATCHABLE = {signal.SIGKILL, signal.SIGSTOP}
 
 
-def supervise(launch: Launch, daemon: socket.socket) -> int:
+def supervise(launch: ShimConfig, daemon: socket.socket) -> int:
     """Run the task of `launch` to its end and return this process's exit code.
 
     `daemon` gets one answer, when the command runs or could not be started.
@@ -122,7 +122,7 @@ class _Streams:
         self.has_terminal = has_terminal
 
 
-def _start(launch: Launch) -> tuple[int, _Streams, bytes]:
+def _start(launch: ShimConfig) -> tuple[int, _Streams, bytes]:
     """Return the command's pid, its streams, and why it failed to start."""
     start = bundle.start if launch.container else _start_process
     stdout, stdout_in = os.pipe2(os.O_CLOEXEC)
@@ -160,7 +160,7 @@ def _start(launch: Launch) -> tuple[int, _Streams, bytes]:
     return command, streams, reason
 
 
-def _start_process(launch: Launch, source: int, output: int, errors: int) -> tuple[int, bytes]:
+def _start_process(launch: ShimConfig, source: int, output: int, errors: int) -> tuple[int, bytes]:
     failure, failed = os.pipe2(os.O_CLOEXEC)
     command = os.fork()
     if command == 0:
@@ -179,7 +179,7 @@ def _start_process(launch: Launch, source: int, output: int, errors: int) -> tup
 class _Supervision:
     """A running command, its pipes and its log."""
 
-    def __init__(self, command: int, streams: _Streams, wake: int, launch: Launch) -> None:
+    def __init__(self, command: int, streams: _Streams, wake: int, launch: ShimConfig) -> None:
         directory = launch.directory
         self._command = command
         self._outputs = streams.outputs

@@ -17,10 +17,10 @@ from collections.abc import Generator
 
 from cluster.linux import syscalls
 from cluster.linux.syscalls import MS_BIND, MS_REC
-from cluster.runtime.shim.config import MACHINE, Launch
+from cluster.runtime.shim.config import MACHINE, ShimConfig
 from cluster.runtime.shim.host_rootfs import hide
 from cluster.runtime.shim.layers import QUIET, mount_layered
-from cluster.runtime.shim.rootfs import Unrunnable, resolve_mount_target
+from cluster.runtime.shim.rootfs import StartError, resolve_mount_target
 
 
 @contextlib.contextmanager
@@ -52,7 +52,7 @@ def create_file(path: str) -> None:
 class MountPoints:
     """The mount points in one task's root."""
 
-    def __init__(self, launch: Launch, root: str) -> None:
+    def __init__(self, launch: ShimConfig, root: str) -> None:
         """root: where the root is put together."""
         self._launch = launch
         self._root = root
@@ -93,7 +93,7 @@ class MountPoints:
         """
         found = resolve_mount_target(self._root, path)
         if os.path.isdir(found):
-            raise Unrunnable(f"{path} is a directory, so no file can be mounted there")
+            raise StartError(f"{path} is a directory, so no file can be mounted there")
         if not os.path.exists(found):
             self._make_directory(os.path.dirname(found), path)
             create_file(found)
@@ -116,7 +116,7 @@ class MountPoints:
         opened = [syscalls.open_without_links(path) for path in below]
         if not mount_layered(directory, directory, f"{cover}/{len(self._own)}"):
             text = "lacks a file that the task needs, and no layer fits on it"
-            raise Unrunnable(f"{directory.removeprefix(self._root) or '/'} {text}")
+            raise StartError(f"{directory.removeprefix(self._root) or '/'} {text}")
         self.add_own(directory)
         if self._launch.root == MACHINE:
             hide(self._launch, self._root)  # a layer shows what is below other mounts
@@ -130,6 +130,6 @@ class MountPoints:
             above = os.path.dirname(above)
         if not os.path.isdir(above):
             text = f"{above.removeprefix(self._root)} is no directory"
-            raise Unrunnable(f"{path} cannot be mounted: {text}")
+            raise StartError(f"{path} cannot be mounted: {text}")
         self.make_writable(above)
         create_directories(found)

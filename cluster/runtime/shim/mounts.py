@@ -28,7 +28,7 @@ from cluster.linux.syscalls import (
     MS_SLAVE,
 )
 from cluster.runtime.shim import binds, secret_mounts
-from cluster.runtime.shim.config import MACHINE, Launch
+from cluster.runtime.shim.config import MACHINE, ShimConfig
 from cluster.runtime.shim.host_rootfs import mount_machine
 from cluster.runtime.shim.layers import (
     QUIET,
@@ -39,7 +39,7 @@ from cluster.runtime.shim.layers import (
     try_mount,
 )
 from cluster.runtime.shim.mount_points import MountPoints, create_directories, create_file, pinned
-from cluster.runtime.shim.rootfs import Unrunnable, resolve
+from cluster.runtime.shim.rootfs import StartError, resolve
 from cluster.runtime.shim.secret_mounts import SECRETS
 
 ETC_FILES = ("resolv.conf", "hosts", "hostname")
@@ -55,7 +55,7 @@ _DEVICE_LINKS = (
 )
 
 
-def build(launch: Launch) -> None:
+def build(launch: ShimConfig) -> None:
     """Turn the fresh mount namespace of this process into the one of the task."""
     syscalls.mount("none", "/", "", MS_REC | MS_SLAVE)
     staged = binds.stage(launch.mounts, f"{launch.directory}/mounts")
@@ -132,7 +132,7 @@ def _mount_sys(root: str) -> None:
         syscalls.make_read_only(target)
 
 
-def _bind_etc(launch: Launch, root: str, mount_points: MountPoints) -> None:
+def _bind_etc(launch: ShimConfig, root: str, mount_points: MountPoints) -> None:
     taken = [target for target, *_ in launch.mounts]
     for name in ETC_FILES:
         if f"/etc/{name}" in taken:
@@ -154,7 +154,7 @@ def _make_etc_file(mount_points: MountPoints, name: str) -> None:
     create_file(f"{etc}/{name}")
 
 
-def _bind_files(launch: Launch, root: str, mount_points: MountPoints) -> None:
+def _bind_files(launch: ShimConfig, root: str, mount_points: MountPoints) -> None:
     secrets = ""
     if any(path.startswith(f"{SECRETS}/") for path, *_ in launch.files):
         secrets = _mount_secrets(root, mount_points)
@@ -189,6 +189,6 @@ def _directory(root: str, path: str) -> str:
     """Return the machine's path of directory `path` of the root, made if it was missing."""
     found = root + path
     if os.path.islink(found):  # masks and devices would be mounted in the wrong place
-        raise Unrunnable(f"invalid image: {path} is a symbolic link, expected a directory")
+        raise StartError(f"invalid image: {path} is a symbolic link, expected a directory")
     os.makedirs(found, exist_ok=True)
     return found

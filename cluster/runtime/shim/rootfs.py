@@ -20,7 +20,7 @@ _LINKS_MAX = 40
 """As the kernel (MAXSYMLINKS)."""
 
 
-class Unrunnable(Exception):
+class StartError(Exception):
     """The command, directory or user does not exist in this root; the text is for people."""
 
 
@@ -40,7 +40,7 @@ def resolve_mount_target(root: str, path: str) -> str:
     inside = found.removeprefix(root) or "/"
     is_protected = inside in ("/", *KERNEL_DIRECTORIES) or inside.startswith("/proc/")
     if is_protected and not is_kernel_path(path):
-        raise Unrunnable(f"invalid mount target {path!r}: it resolves to {inside}")
+        raise StartError(f"invalid mount target {path!r}: it resolves to {inside}")
     return found
 
 
@@ -68,7 +68,7 @@ def resolve(root: str, path: str) -> str:
             continue
         links += 1
         if links > _LINKS_MAX:
-            raise Unrunnable(f"{path}: too many symbolic links")
+            raise StartError(f"{path}: too many symbolic links")
         if link.startswith("/"):
             done.clear()
         pending += link.split("/")[::-1]
@@ -88,7 +88,7 @@ def find_command(root: str, command: str, *, search_path: str, working_directory
         found = resolve(root, candidate)
         if os.path.isfile(found) and os.access(found, os.X_OK):
             return candidate
-    raise Unrunnable(f'exec: "{command}": executable file not found in $PATH')
+    raise StartError(f'exec: "{command}": executable file not found in $PATH')
 
 
 def check_directory(root: str, path: str) -> None:
@@ -98,7 +98,7 @@ def check_directory(root: str, path: str) -> None:
         Unrunnable: it is no directory.
     """
     if not os.path.isdir(resolve(root, path)):
-        raise Unrunnable(f'working directory "{path}": no such directory')
+        raise StartError(f'working directory "{path}": no such directory')
 
 
 def _check_program(root: str, path: str, command: str) -> str:
@@ -106,9 +106,9 @@ def _check_program(root: str, path: str, command: str) -> str:
     if not os.path.exists(found):
         text = f'exec: "{command}": stat {path}: no such file or directory'
         relative = "" if command.startswith("/") else "; `--workdir` says where a task starts"
-        raise Unrunnable(text + relative)
+        raise StartError(text + relative)
     if os.path.isdir(found):
-        raise Unrunnable(f'exec: "{command}": is a directory')
+        raise StartError(f'exec: "{command}": is a directory')
     if not os.access(found, os.X_OK):
-        raise Unrunnable(f'exec: "{command}": permission denied')
+        raise StartError(f'exec: "{command}": permission denied')
     return path

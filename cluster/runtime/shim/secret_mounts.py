@@ -17,7 +17,7 @@ from cluster.linux import syscalls
 from cluster.linux.syscalls import MS_RDONLY, MS_REMOUNT
 from cluster.runtime.shim.config import TaskFiles
 from cluster.runtime.shim.layers import QUIET, try_mount
-from cluster.runtime.shim.rootfs import Unrunnable
+from cluster.runtime.shim.rootfs import StartError
 
 SECRETS = "/run/secrets"
 SECRETS_PLACE = "secrets"
@@ -54,7 +54,7 @@ def keep(files: TaskFiles, directory: str) -> list[str]:
                 os.fchown(file.fileno(), uid, gid)
             except OSError:
                 text = f"{path} cannot belong to {uid}:{gid}: this node has no such user or group"
-                raise Unrunnable(text) from None
+                raise StartError(text) from None
             os.fchmod(file.fileno(), mode)
     os.umask(mask)
     syscalls.mount("tmpfs", directory, "", MS_REMOUNT | MS_RDONLY | QUIET, _OPTIONS)

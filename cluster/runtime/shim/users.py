@@ -16,7 +16,7 @@ import stat
 from collections.abc import Iterator, Sequence
 
 from cluster.linux import syscalls
-from cluster.runtime.shim.rootfs import Unrunnable
+from cluster.runtime.shim.rootfs import StartError
 
 ID_MAX = 2**31 - 1
 """Docker's limit. Larger IDs wrap around to root, or mean "unchanged" to setresuid(2)."""
@@ -78,7 +78,7 @@ def _find_account(passwd_file: str, name: str) -> tuple[str, User]:
         ):
             return login, User(int(uid), int(gid), [], home or "/")
     if wanted is None:
-        raise Unrunnable(f"unable to find user {name}: no matching entries in passwd file")
+        raise StartError(f"unable to find user {name}: no matching entries in passwd file")
     return "", User(wanted, 0, [], "/")
 
 
@@ -86,7 +86,7 @@ def _find_group(gids: dict[str, int], group: str) -> int:
     if (gid := _parse_id(group)) is not None:
         return gid
     if group not in gids:
-        raise Unrunnable(f"unable to find group {group}: no matching entries in group file")
+        raise StartError(f"unable to find group {group}: no matching entries in group file")
     return gids[group]
 
 
@@ -95,7 +95,7 @@ def _parse_id(text: str) -> int | None:
     if _is_id(text):
         return int(text)
     if text.strip().lstrip("+-").isdecimal():
-        raise Unrunnable(f"invalid user or group ID {text!r}: expected 0 to {ID_MAX}")
+        raise StartError(f"invalid user or group ID {text!r}: expected 0 to {ID_MAX}")
     return None
 
 
@@ -114,7 +114,7 @@ def _entries(text: str, count: int) -> Iterator[list[str]]:
 
 def _read(layers: Sequence[str], path: str, links: int = 0) -> str:
     if links > _LAYER_LINKS_MAX:
-        raise Unrunnable(f"failed to read {path}: too many levels of symbolic links")
+        raise StartError(f"failed to read {path}: too many levels of symbolic links")
     for layer in layers:
         try:
             return _read_regular_file(layer, path).decode(errors="replace")
@@ -124,7 +124,7 @@ def _read(layers: Sequence[str], path: str, links: int = 0) -> str:
         except NotADirectoryError:  # a whiteout of /etc
             break
         except OSError as error:
-            raise Unrunnable(f"failed to read {path}: {error.strerror}") from error
+            raise StartError(f"failed to read {path}: {error.strerror}") from error
     return ""
 
 
@@ -155,7 +155,7 @@ def _read_regular_file(root: str, path: str) -> bytes:
     try:
         status = os.fstat(descriptor)  # a running task may have replaced the file meanwhile
         if status.st_size > FILE_BYTES_MAX:
-            raise Unrunnable(f"invalid {path}: expected at most {FILE_BYTES_MAX} bytes")
+            raise StartError(f"invalid {path}: expected at most {FILE_BYTES_MAX} bytes")
         return os.read(descriptor, status.st_size) if stat.S_ISREG(status.st_mode) else b""
     finally:
         os.close(descriptor)

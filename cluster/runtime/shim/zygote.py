@@ -4,7 +4,7 @@ Further commands in a task (`entry`) are forked here as well.
 
 Forking one warm interpreter costs a task a few milliseconds and shares most of its memory;
 starting an interpreter for each task cost 40 ms and 10 MB. `cluster.runtime.launcher` starts the
-zygote and sends it one end of a socket pair per task; the supervisor reads its `Launch` from that
+zygote and sends it one end of a socket pair per task; the supervisor reads its `ShimConfig` from that
 socket and answers on it. The zygote itself never reads one, so that no task inherits the secrets
 of another. It ends with the daemon; the supervisors do not.
 
@@ -23,7 +23,7 @@ from cluster.linux import syscalls
 from cluster.linux.confinement import disable_code_loading
 from cluster.runtime.shim import exec_process
 from cluster.runtime.shim import main as supervisor
-from cluster.runtime.shim.config import HEADER, LAUNCH_BYTES_MAX, Launch, decode
+from cluster.runtime.shim.config import HEADER, LAUNCH_BYTES_MAX, ShimConfig, decode
 
 FILES_OPEN = 65_536
 """Default soft RLIMIT_NOFILE of tasks, capped by the daemon's hard limit. Databases ask for about
@@ -109,7 +109,7 @@ def _enter_task(descriptor: int, supervisor: int, *streams: int) -> None:
         os._exit(code)
 
 
-def _run_in_pid_namespace(launch: Launch, daemon: socket.socket) -> int:
+def _run_in_pid_namespace(launch: ShimConfig, daemon: socket.socket) -> int:
     try:
         syscalls.unshare(syscalls.CLONE_NEWPID)
     except OSError as error:
@@ -121,7 +121,7 @@ def _run_in_pid_namespace(launch: Launch, daemon: socket.socket) -> int:
     return supervisor.supervise(launch, daemon)
 
 
-def _receive(daemon: socket.socket) -> Launch:
+def _receive(daemon: socket.socket) -> ShimConfig:
     (length,) = HEADER.unpack(_receive_exactly(daemon, HEADER.size))
     if length > LAUNCH_BYTES_MAX:
         raise ValueError(f"a launch of {length} bytes is a bug")

@@ -12,7 +12,7 @@ from typing import BinaryIO
 from dataplane.dns.resolv_conf import ResolvConf
 from dataplane.dns.sidecar.channel import receive, send
 from dataplane.dns.sidecar.messages import (
-    Do,
+    Command,
     Request,
     Status,
     decode_status,
@@ -43,26 +43,26 @@ class Client:
 
     async def status(self) -> Status:
         """Return how it is."""
-        return (await self._ask(Request(Do.STATUS)))[0]
+        return (await self._ask(Request(Command.STATUS)))[0]
 
     async def name(self, names: Names) -> Status:
         """Let it answer from `names`, and end what they have no view for."""
         with _file_with(encode_names(names, self._networks)) as file:
-            status, _ = await self._ask(Request(Do.NAMES), [file.fileno()])
+            status, _ = await self._ask(Request(Command.NAMES), [file.fileno()])
         self._networks = names.networks
         return status
 
     async def serve(self, sandbox_id: str, sockets: Sequence[int]) -> None:
         """Let it answer in a sandbox on a UDP and a TCP socket; these stay the caller's."""
-        await self._ask(Request(Do.SERVE, sandbox_id), sockets)
+        await self._ask(Request(Command.SERVE, sandbox_id), sockets)
 
     async def sockets(self, sandbox_id: str) -> list[int]:
         """Return copies of the two sockets of a sandbox, the caller's now; none: not served."""
-        return (await self._ask(Request(Do.SOCKETS, sandbox_id)))[1]
+        return (await self._ask(Request(Command.SOCKETS, sandbox_id)))[1]
 
     async def stop(self) -> None:
         """Let it answer what is under way, and end."""
-        await self._ask(Request(Do.STOP))
+        await self._ask(Request(Command.STOP))
         self._path.unlink(missing_ok=True)  # the process has no access to the directory
 
     def watch(self, gone: Callable[[], object]) -> None:
@@ -95,7 +95,7 @@ class Client:
             if not packet:
                 raise ConnectionResetError("it has ended") from None
             raise ConnectionError(f"cannot read its answer: {error}") from error
-        if request.do is Do.SOCKETS:
+        if request.do is Command.SOCKETS:
             return status, received
         close_all(received)
         return status, []

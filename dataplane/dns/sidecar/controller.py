@@ -39,7 +39,7 @@ _PROGRAM = Path(__file__).with_name("__main__.py")
 _CODE = (_PROGRAM.parent, _PROGRAM.parents[1])
 
 
-class Keeper:
+class DnsController:
     """The companion of this node, as its daemon sees it."""
 
     def __init__(

@@ -20,7 +20,7 @@ from dataplane.dns.zone import Names, NetworkNames, View
 from dataplane.sidecar import replies
 
 
-class Do(StrEnum):
+class Command(StrEnum):
     """What is asked for."""
 
     STATUS = "status"
@@ -38,7 +38,7 @@ class Do(StrEnum):
 class Request:
     """One request."""
 
-    do: Do
+    do: Command
     sandbox: str = ""
     upstreams: tuple[tuple[str, int], ...] = ()
     """Address and port of the host's resolvers. Every request carries them, because the confined
@@ -65,7 +65,7 @@ def decode_request(packet: bytes) -> Request:
     """Return the request in a packet. Raises ValueError: it is none of this version."""
     try:
         read = json.loads(packet)
-        do, sandbox = Do(read["do"]), read["sandbox"]
+        do, sandbox = Command(read["do"]), read["sandbox"]
         return Request(do, sandbox, tuple((host, port) for host, port in read.get("upstreams", ())))
     except (LookupError, TypeError) as error:
         raise ValueError(f"no request: {error!r}") from error

@@ -20,7 +20,7 @@ from random import SystemRandom
 from dataplane.dns.server import DnsServer
 from dataplane.dns.sidecar.channel import accept, receive, send
 from dataplane.dns.sidecar.messages import (
-    Do,
+    Command,
     Request,
     Status,
     decode_names,
@@ -50,13 +50,13 @@ def run(listening: socket.socket) -> None:
     listening.listen(_BACKLOG)  # again: clients see the pid of who did it last (SO_PEERCRED)
     gc.collect()
     gc.freeze()
-    companion = Companion(listening)
+    companion = DnsSidecar(listening)
     with asyncio.Runner() as runner:  # creates the event loop, which needs a Unix socket pair
         drop_privileges(DNS)
         runner.run(companion.run())
 
 
-class Companion:
+class DnsSidecar:
     """Everything that it holds for the tasks of this node."""
 
     def __init__(self, listening: socket.socket) -> None:
@@ -119,19 +119,19 @@ class Companion:
         """Do as asked and return the descriptors to answer with."""
         self._upstreams = request.upstreams
         match request.do:
-            case Do.NAMES:
+            case Command.NAMES:
                 with os.fdopen(descriptors[0], "rb") as file:
                     file.seek(0)
                     self._dns.set_names(decode_names(file.read(), self._dns.names.networks))
-            case Do.SERVE:
+            case Command.SERVE:
                 udp, tcp = (socket.socket(fileno=number) for number in descriptors)
                 await self._dns.serve(request.sandbox, udp, tcp)
-            case Do.SOCKETS:
+            case Command.SOCKETS:
                 if request.sandbox in self._dns.sandboxes:
                     return self._dns.sockets(request.sandbox)
-            case Do.STOP:
+            case Command.STOP:
                 self._stop()
-            case Do.STATUS:
+            case Command.STATUS:
                 pass
         return ()
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from ipaddress import IPv4Address
 
 from dataplane.addressing import Address
-from dataplane.diff import Flow, ForgetUnbalanced
+from dataplane.diff import Flow, FlushUnbalanced
 from dataplane.kernel.names import REFUSER
 from dataplane.kernel.netlink.codec import (
     Message,
@@ -100,7 +100,7 @@ def list_all() -> Message:
     return Message(_LIST, 0, _HEADER)
 
 
-def is_unbalanced(entry: Received, operation: ForgetUnbalanced) -> bool:
+def is_unbalanced(entry: Received, operation: FlushUnbalanced) -> bool:
     """Return whether a UDP flow to one of these addresses or ports leads to no backend."""
     flow = read_connection(entry)
     is_meant = flow.destination in operation.vips or flow.destination_port in operation.ports

@@ -24,7 +24,7 @@ from dataplane.kernel.netlink.codec import (
     unpack_attributes,
     unpack_list,
 )
-from dataplane.plan import SealedNode
+from dataplane.plan import EncryptedPeer
 
 _GENL_ID_CTRL, _CTRL_CMD_GETFAMILY = 0x10, 3
 _CTRL_ATTR_FAMILY_ID, _CTRL_ATTR_FAMILY_NAME = 1, 2
@@ -77,7 +77,7 @@ def remove_all_peers(family: int, name: str) -> Message:
 
 
 def set_peers(
-    family: int, name: str, peers: Iterable[SealedNode], port: int, keepalive_s: int = 0
+    family: int, name: str, peers: Iterable[EncryptedPeer], port: int, keepalive_s: int = 0
 ) -> Message:
     """Add peers, or change those that are there, whose sessions go on.
 
@@ -131,7 +131,7 @@ def _named(name: str) -> bytes:
     return attribute_text(_DEVICE_IFNAME, name)
 
 
-def _peer(peer: SealedNode, port: int, keepalive_s: int) -> bytes:
+def _peer(peer: EncryptedPeer, port: int, keepalive_s: int) -> bytes:
     endpoint = struct.pack("=H", _AF_INET) + struct.pack("!H4s8x", port, peer.address.packed)
     return nested(
         0,

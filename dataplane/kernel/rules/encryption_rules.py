@@ -8,27 +8,27 @@ from __future__ import annotations
 
 from dataplane.kernel.names import TABLE
 from dataplane.kernel.rules import nft
-from dataplane.state import SealState
+from dataplane.state import EncryptionState
 
 TABLE_NAME = f"ip {TABLE}"
 _MEMBER = "ip saddr . @th,96,24"
 """Source, and the VNI behind 8 bytes of UDP and 4 of VXLAN flags (RFC 7348)."""
 
 
-def digest(seal: SealState) -> str:
+def digest(seal: EncryptionState) -> str:
     """Return a short name for a seal, its peers included."""
     peers = sorted(f"{p.index} {p.address} {p.key.hex()}" for p in seal.peers)
     own = f"{seal.address} {seal.port} {seal.mtu}"
     return nft.digest("\n".join(_body(seal)), (own, *peers))
 
 
-def full(seal: SealState) -> str:
+def full(seal: EncryptionState) -> str:
     """Return the commands that make the table so, whatever it was."""
     generation = nft.chain_block(nft.generation_chain(digest(seal)), [])
     return nft.replace_table(TABLE_NAME, [*generation, *_body(seal)])
 
 
-def _body(seal: SealState) -> list[str]:
+def _body(seal: EncryptionState) -> list[str]:
     members = sorted(f"{address} . {vni}" for address, vni in seal.members)
     rule = f"udp dport {seal.vxlan_port} {_MEMBER} @members accept"
     hook = "type filter hook input priority 0; policy drop"

@@ -87,7 +87,7 @@ _SYN_SENT_S = 2
 
 
 def _timeout_block(others: Sequence[tuple[str, int]] = ()) -> list[str]:
-    """Return the lines of the time-outs; others: see `Abilities.timeouts_s`."""
+    """Return the lines of the time-outs; others: see `KernelFeatures.timeouts_s`."""
     policy = {**dict(others), "syn_sent": _SYN_SENT_S}
     values = ", ".join(f"{state} : {seconds}" for state, seconds in policy.items())
     head = [f" ct timeout {_TIMEOUT} {{", "  protocol tcp", "  l3proto ip"]
@@ -108,7 +108,7 @@ def timeouts_probe(others: Sequence[tuple[str, int]] = ()) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Abilities:
+class KernelFeatures:
     """What a kernel may lack; `preflight` says what must be there."""
 
     has_egress_hook: bool = True
@@ -120,7 +120,7 @@ class Abilities:
     nft gives those that are not named values of its own. Sorted."""
 
 
-LEAST_ABILITIES = Abilities(has_egress_hook=False, has_timeouts=False)
+LEAST_ABILITIES = KernelFeatures(has_egress_hook=False, has_timeouts=False)
 """What every kernel has that will do."""
 
 
@@ -129,12 +129,12 @@ class Rendered:
     """What the node's tables hold for some rules."""
 
     rules: IngressRules
-    kernel: Abilities
+    kernel: KernelFeatures
     targets: tuple[nft.Target, ...]
     digest: str
 
 
-def render(rules: IngressRules, kernel: Abilities) -> Rendered:
+def render(rules: IngressRules, kernel: KernelFeatures) -> Rendered:
     """Return what the node's tables hold for these rules."""
     limits = {Protocol.TCP: f"ct timeout set {_TIMEOUT} "} if kernel.has_timeouts else {}
     targets = tuple(
@@ -174,7 +174,7 @@ def build(rendered: Rendered, rotation: int, *, is_new: bool) -> tuple[str, ...]
 
 def _tables(
     rules: IngressRules,
-    kernel: Abilities,
+    kernel: KernelFeatures,
     targets: Sequence[nft.Target],
     first: Sequence[str],
     rotation: int,
@@ -220,7 +220,7 @@ def remove() -> str:
     return nft.delete_table(TABLE_NAME) + nft.delete_table(EGRESS_TABLE_NAME)
 
 
-def _timeouts(kernel: Abilities) -> list[str]:
+def _timeouts(kernel: KernelFeatures) -> list[str]:
     return _timeout_block(kernel.timeouts_s) if kernel.has_timeouts else []
 
 

@@ -18,7 +18,7 @@ from dataplane.kernel.netlink import dumps
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.netns import run_in_each
 from dataplane.kernel.rules import ingress_rules, vip_rules
-from dataplane.kernel.rules.ingress_rules import Abilities
+from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.rules.nftables import Nft, NftError, release_memory
 from dataplane.plan import VirtualService
 from dataplane.state import IngressRules
@@ -43,7 +43,7 @@ class _Writing:
 class RuleWriter:
     """Writes the tables, and remembers what it wrote to write differences."""
 
-    def __init__(self, directory: Path, nft: Nft, kernel: Abilities) -> None:
+    def __init__(self, directory: Path, nft: Nft, kernel: KernelFeatures) -> None:
         self._directory = directory
         self._nft = nft
         self._kernel = kernel

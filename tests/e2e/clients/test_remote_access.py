@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from cluster.client.api import Client
-from cluster.client.errors import Refused
+from cluster.client.errors import ApiError
 from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.local.layout import Layout
 from tests.e2e import lab
@@ -152,7 +152,7 @@ def test_a_reader_stays_one_on_other_nodes(laptop: Laptop) -> None:
 def test_a_request_is_passed_on_once(laptop: Laptop) -> None:
     manager = Client(f"unix://{laptop.layout.socket(laptop.layout.node('m1'))}")
     assert manager.get("/hivewire/%6eodes/m2/info").text("Name") == "m2"
-    with pytest.raises(Refused, match="not along several"):
+    with pytest.raises(ApiError, match="not along several"):
         manager.get("/hivewire/nodes/m2/hivewire/nodes/m1/info")
 
 
@@ -181,7 +181,7 @@ def test_port_forward_to_a_process_that_has_left_its_namespaces(laptop: Laptop) 
     manager = Client(lab.api_of(laptop.layout, "m1").address)
 
     def refusal() -> str:
-        with pytest.raises(Refused) as refused:
+        with pytest.raises(ApiError) as refused:
             manager.upgrade("/containers/ending.1/port-forward", {"port": "1"})
         return refused.value.reason
 

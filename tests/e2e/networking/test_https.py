@@ -16,7 +16,7 @@ from cluster.local.client import Api
 from cluster.local.control import Request, ask_with_socket
 from cluster.local.layout import UNDERLAY_CLIENTS, Layout, LocalNode
 from cluster.model.errors import ClusterError
-from dataplane.ingress.client import Edge
+from dataplane.ingress.client import ProxyClient
 from dataplane.sidecar.spawn import connect, kill
 from tests.e2e import lab
 from tests.prerequisites import LOCAL_CLUSTER, requires
@@ -139,7 +139,7 @@ def test_a_wrong_port_is_named(layout: Layout) -> None:
 
 def test_daemon_starts_when_the_proxy_does_not_respond(layout: Layout) -> None:
     node = layout.nodes[1]
-    path = layout.data_root(node) / "run" / Edge.socket_name
+    path = layout.data_root(node) / "run" / ProxyClient.socket_name
     control.ask(layout.control_socket, Request(do="kill", node=node.name))
     kill(path)
     path.unlink(missing_ok=True)

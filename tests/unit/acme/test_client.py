@@ -14,7 +14,7 @@ from aiohttp.test_utils import TestServer
 
 from cluster.acme.client import AcmeClient
 from cluster.acme.crypto import new_key
-from cluster.acme.steps import Refused
+from cluster.acme.steps import AcmeError
 from cluster.model.cluster import Acme
 
 
@@ -85,6 +85,6 @@ async def test_an_account_is_found_by_its_key_and_signs_requests(server: Server)
         assert "jwk" in server.headers[0]
         assert server.headers[1]["kid"] == "/account 1"
 
-        with pytest.raises(Refused, match="rateLimited: not now") as refusal:
+        with pytest.raises(AcmeError, match="rateLimited: not now") as refusal:
             await client.post(str(server.http.make_url("/limited")), None)
         assert (refusal.value.retry_s, refusal.value.is_transient) == (60.0, False)

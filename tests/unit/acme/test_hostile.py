@@ -20,19 +20,19 @@ from hypothesis import strategies as st
 from cluster.acme import probe
 from cluster.acme.client import AcmeClient
 from cluster.acme.crypto import base64url, new_key, self_signed, signing_request
-from cluster.acme.steps import Answer, Refused, collect, place
+from cluster.acme.steps import AcmeError, ChallengeResponse, collect, place
 from cluster.control.certificates import acme_certificates as control
-from cluster.model.acme_certificate import Challenge, ChallengeType, WebCertificate
+from cluster.model.acme_certificate import AcmeCertificate, Challenge, ChallengeType
 from cluster.model.cluster import Acme, Cluster, ClusterSpec, JoinTokens
 from cluster.model.https import Https
 from cluster.model.ids import ClusterId, FileId, ServiceId
 from cluster.model.service import Service, ServiceSpec, TaskSpec
-from cluster.node.manager.acme_certificates import WebCertificates
+from cluster.node.manager.acme_certificates import AcmeCertificates
 from cluster.state.changes import PutCertificate, PutCluster, PutService
 from cluster.state.codec import decode_changes, encode_changes
 from cluster.store.proposer import Proposer
 from cluster.store.replica import Replica
-from dataplane.ingress.routes import Credential, Speech
+from dataplane.ingress.routes import Credential, ProtocolMode
 from dataplane.ingress.tls_contexts import server_context
 from tests.fakes.consensus import LocalConsensus
 from tests.unit.acme.directory import EXPIRES_AT, ISSUED_AT, Directory, issue
@@ -63,7 +63,7 @@ class Server:
         return str(self.http.make_url(path))
 
     @property
-    def stored(self) -> WebCertificate:
+    def stored(self) -> AcmeCertificate:
         return self.replica.snapshot().certificates["a.org"]
 
     async def _handle(self, request: web.Request) -> web.Response:
@@ -92,7 +92,7 @@ class Server:
         headers = {"Replay-Nonce": "n", "Location": self.url("order")}
         return web.json_response(document, headers=headers)
 
-    async def renew(self) -> WebCertificate:
+    async def renew(self) -> AcmeCertificate:
         """Return the certificate once its renewal has succeeded or failed."""
         proposer = Proposer(LocalConsensus(self.replica))
         spec = ClusterSpec(acme=Acme(self.url("directory"), is_agreed=True))
@@ -100,9 +100,9 @@ class Server:
         await proposer.propose([
             PutCluster(Cluster(ClusterId("c"), spec, b"", b"", JoinTokens("", ""))),
             PutService(Service(ServiceId("s"), service)),
-            PutCertificate(WebCertificate(NAMES, credential=b"old")),
+            PutCertificate(AcmeCertificate(NAMES, credential=b"old")),
         ])  # fmt: skip
-        loop = WebCertificates(self.replica, proposer, lambda: self.now)
+        loop = AcmeCertificates(self.replica, proposer, lambda: self.now)
         with self.replica.watch() as changed:
             async with asyncio.TaskGroup() as group, asyncio.timeout(20):
                 running = group.create_task(loop.run())
@@ -214,7 +214,7 @@ async def test_backdated_certificate_is_not_renewed_in_a_loop(server: Server) ->
 async def test_directory_with_untrusted_certificate_is_rejected() -> None:
     pair = self_signed("localhost")
     impostor = TestServer(web.Application())
-    await impostor.start_server(ssl=server_context(Credential(pair, pair), Speech.HTTP))
+    await impostor.start_server(ssl=server_context(Credential(pair, pair), ProtocolMode.HTTP))
     async with impostor, aiohttp.ClientSession() as http:
         client = AcmeClient(http, Acme(str(impostor.make_url("/"))), new_key())
         with pytest.raises(aiohttp.ClientConnectorCertificateError):
@@ -232,7 +232,7 @@ async def test_probe_of_hostile_node_returns_false(
         writer.transport.abort()
 
     pair = self_signed("a.org")
-    tls = server_context(Credential(pair, pair), Speech.ACME) if has_tls else None
+    tls = server_context(Credential(pair, pair), ProtocolMode.ACME) if has_tls else None
     async with await asyncio.start_server(handle, "127.0.0.1", 0, ssl=tls) as node:
         for name in ("PORT", "REDIRECT_PORT"):
             monkeypatch.setattr(probe, name, node.sockets[0].getsockname()[1])
@@ -244,7 +244,7 @@ async def test_probe_survives_close_in_the_last_handshake_segment(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     pair = self_signed("a.org")
-    context = server_context(Credential(pair, pair), Speech.ACME)
+    context = server_context(Credential(pair, pair), ProtocolMode.ACME)
     context.maximum_version = ssl.TLSVersion.TLSv1_2  # the server speaks last
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -289,27 +289,27 @@ _VALUES = st.recursive(
 
 @given(st.dictionaries(_FIELDS, _VALUES, max_size=2))
 def test_any_document_is_rejected_or_storable(fields: dict[str, Any]) -> None:
-    response = Answer({
+    response = ChallengeResponse({
         "status": "pending", "authorizations": ["a"], "finalize": "f",
         "identifier": {"value": "a.org"},
         "challenges": [{"type": "http-01", "url": "u", "token": "t"}], **fields,
     }, location="order")  # fmt: skip
 
     class Fuzzed(Directory):
-        async def new_order(self, names: tuple[str, ...]) -> Answer:
+        async def new_order(self, names: tuple[str, ...]) -> ChallengeResponse:
             self.names = names
             return response
 
-        async def post(self, url: str, body: dict[str, object] | None) -> Answer:
+        async def post(self, url: str, body: dict[str, object] | None) -> ChallengeResponse:
             del url, body
             return response
 
     try:
-        placed = asyncio.run(place(Fuzzed(), WebCertificate(NAMES), 0.0, tuple(ChallengeType)))
-    except (Refused, ValueError):
+        placed = asyncio.run(place(Fuzzed(), AcmeCertificate(NAMES), 0.0, tuple(ChallengeType)))
+    except (AcmeError, ValueError):
         return
     changes = [PutCertificate(placed)]
     assert list(decode_changes(encode_changes(changes))) == changes
     assert placed.order is not None
-    with contextlib.suppress(Refused, ValueError):
+    with contextlib.suppress(AcmeError, ValueError):
         asyncio.run(collect(Fuzzed(), placed, placed.order, 0.0))

@@ -8,11 +8,11 @@ import pytest
 from cryptography import x509
 
 from cluster.acme.crypto import key_authorization, new_key, public_jwk
-from cluster.acme.steps import Refused, answer, collect, place
-from cluster.model.acme_certificate import ChallengeType, Order, WebCertificate
+from cluster.acme.steps import AcmeError, answer, collect, place
+from cluster.model.acme_certificate import AcmeCertificate, ChallengeType, Order
 from cluster.state.changes import PutCertificate
 from cluster.state.codec import decode_changes, encode_changes
-from dataplane.ingress.routes import Credential, Speech
+from dataplane.ingress.routes import Credential, ProtocolMode
 from dataplane.ingress.tls_contexts import server_context
 from tests.unit.acme.directory import EXPIRES_AT, ISSUED_AT, Directory
 
@@ -21,7 +21,7 @@ NOW = ISSUED_AT.timestamp()
 BOTH = (ChallengeType.TLS_ALPN, ChallengeType.HTTP)
 
 
-def stored(certificate: WebCertificate) -> tuple[WebCertificate, Order]:
+def stored(certificate: AcmeCertificate) -> tuple[AcmeCertificate, Order]:
     """Return what a new leader finds."""
     (change,) = decode_changes(encode_changes([PutCertificate(certificate)]))
     assert isinstance(change, PutCertificate)
@@ -31,7 +31,7 @@ def stored(certificate: WebCertificate) -> tuple[WebCertificate, Order]:
 
 async def test_an_order_from_the_first_step_to_the_last() -> None:
     directory = Directory()
-    placed, order = stored(await place(directory, WebCertificate(NAMES, failures=2), 7.0, BOTH))
+    placed, order = stored(await place(directory, AcmeCertificate(NAMES, failures=2), 7.0, BOTH))
     assert [challenge.name for challenge in order.challenges] == [*NAMES]
     assert (order.begun_at, order.is_answered) == (7.0, False)
 
@@ -46,12 +46,12 @@ async def test_an_order_from_the_first_step_to_the_last() -> None:
     assert issued.expires_at == EXPIRES_AT.timestamp()
     third = (EXPIRES_AT - ISSUED_AT).total_seconds() / 3
     assert issued.renew_at == pytest.approx(issued.expires_at - third)
-    server_context(Credential(issued.credential, issued.credential), Speech.HTTP)
+    server_context(Credential(issued.credential, issued.credential), ProtocolMode.HTTP)
 
 
 async def test_names_that_the_authority_remembers_need_no_challenge() -> None:
     placed, order = stored(
-        await place(Directory(validated={"a.org"}), WebCertificate(NAMES), 0, BOTH)
+        await place(Directory(validated={"a.org"}), AcmeCertificate(NAMES), 0, BOTH)
     )
     assert [challenge.name for challenge in order.challenges] == ["b.org"]
     assert b"PRIVATE" not in repr(placed).encode()
@@ -59,27 +59,27 @@ async def test_names_that_the_authority_remembers_need_no_challenge() -> None:
 
 async def test_why_a_name_could_not_be_validated() -> None:
     directory = Directory()
-    placed, order = stored(await place(directory, WebCertificate(NAMES), 0, BOTH))
+    placed, order = stored(await place(directory, AcmeCertificate(NAMES), 0, BOTH))
     directory.status = "invalid"
-    with pytest.raises(Refused, match=r"a\.org: nobody answers"):
+    with pytest.raises(AcmeError, match=r"a\.org: nobody answers"):
         await collect(directory, placed, order, NOW)
 
 
 async def test_what_answers_a_challenge_is_as_rfc_8737_says() -> None:
     directory = Directory()
-    _, order = stored(await place(directory, WebCertificate(NAMES), 0, BOTH))
+    _, order = stored(await place(directory, AcmeCertificate(NAMES), 0, BOTH))
     credential = order.challenges[0].credential
     certificate = x509.load_pem_x509_certificate(credential)
     proof = certificate.extensions.get_extension_for_oid(
         x509.ObjectIdentifier("1.3.6.1.5.5.7.1.31")
     )
     assert proof.critical
-    context = server_context(Credential(credential, credential), Speech.ACME)
+    context = server_context(Credential(credential, credential), ProtocolMode.ACME)
     assert isinstance(context, ssl.SSLContext)
 
 
 async def test_the_other_challenge_follows_one_that_failed() -> None:
-    failed = WebCertificate(NAMES, failed_challenge=ChallengeType.TLS_ALPN)
+    failed = AcmeCertificate(NAMES, failed_challenge=ChallengeType.TLS_ALPN)
     directory = Directory()
     placed, order = stored(await place(directory, failed, 0, BOTH))
     assert {challenge.type for challenge in order.challenges} == {ChallengeType.HTTP}

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from cluster.agent.https_routes import Edges
+from cluster.agent.https_routes import HttpsRoutes
 from cluster.agent.tasks.files import Contents
 from cluster.agent.worker import Worker
 from cluster.model.ids import NodeId, TaskId
@@ -53,7 +53,7 @@ class Bench:
         self.runtime = MemoryRuntime(clock_ns=lambda: 0)
         self.driver = FlakyDriver()
         self.named: list[NodePlan] = []
-        self.edges = Edges()
+        self.edges = HttpsRoutes()
         self.managers_respond = asyncio.Event()
         self.boot_id = "first"
         self.started_at = 1000.0
@@ -90,7 +90,7 @@ class Bench:
         async def apply_names(plan: NodePlan, *, is_early: bool) -> None:  # noqa: ARG001
             self.named.append(plan)
 
-        async def apply_edges(edges: Edges, _: Contents) -> None:
+        async def apply_edges(edges: HttpsRoutes, _: Contents) -> None:
             self.edges = edges
 
         worker = Worker(

@@ -16,14 +16,14 @@ from cluster.agent.drain_acks import (
     encode_applied,
     task_hash,
 )
-from cluster.allocation.records import RECORD_BYTES_MAX, MalformedRecord
+from cluster.allocation.records import RECORD_BYTES_MAX, MalformedRecordError
 from cluster.model.ids import ID_LENGTH
 from tests.unit.agent.objects import B, record, signed
 
 
 @given(st.binary(max_size=RECORD_BYTES_MAX + 10))
 def test_any_bytes(data: bytes) -> None:
-    with contextlib.suppress(MalformedRecord):
+    with contextlib.suppress(MalformedRecordError):
         decode_applied_untrusted(data)
 
 
@@ -45,7 +45,7 @@ def test_it_is_bounded() -> None:
     "bad", [signed(B, record(1)), msgspec.msgpack.encode([2, b"1234567"]), b"\x91" * 1025]
 )
 def test_other_kinds_are_refused(bad: bytes) -> None:
-    with pytest.raises(MalformedRecord):
+    with pytest.raises(MalformedRecordError):
         decode_applied_untrusted(bad)
 
 

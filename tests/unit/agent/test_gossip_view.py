@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 from cluster.agent.drain import unacknowledged
 from cluster.agent.drain_acks import APPLIED_KEY, encode_applied, task_hash
 from cluster.agent.gossip_view import (
+    DecodedRecords,
     Endpoint,
     GossipView,
     RawRecord,
     Reader,
-    Reading,
     Restarts,
     recall,
     with_lost,
@@ -46,7 +46,7 @@ REMEMBERED = GossipView(live={B: "192.0.2.2", C: ""}, records={NET: (TWO, THREE)
 
 def read(
     gossip_view: GossipView, scopes: Collection[str] = (NET,), reader: Reader | None = None
-) -> Reading:
+) -> DecodedRecords:
     reader = reader or Reader(A, VERIFIER)
     for heard in reader.unread(gossip_view, scopes):
         reader.examine(heard)
@@ -219,9 +219,9 @@ def test_who_speaks_after_a_restart_may_take_it_back() -> None:
     assert restarts.complete(said()) == said()
 
 
-def reading(**applied: list[str]) -> Reading:
+def reading(**applied: list[str]) -> DecodedRecords:
     rows = {NodeId(node): frozenset(map(task_hash, tasks)) for node, tasks in applied.items()}
-    return Reading(live={B: "", C: ""}, applied={NET: rows})
+    return DecodedRecords(live={B: "", C: ""}, applied={NET: rows})
 
 
 def test_drain_is_acknowledged_by_all_who_are_attached() -> None:
@@ -242,5 +242,5 @@ def test_applied_rows_are_read() -> None:
 
 
 def test_reading_forgets_networks_that_the_node_has_left() -> None:
-    before = Reading(endpoints={"removed": (endpoint(B, 2),)})
-    assert with_lost(Reading(), {}, before).stranded_endpoints == {}
+    before = DecodedRecords(endpoints={"removed": (endpoint(B, 2),)})
+    assert with_lost(DecodedRecords(), {}, before).stranded_endpoints == {}

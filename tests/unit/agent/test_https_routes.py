@@ -12,7 +12,7 @@ from cluster.allocation.records import BY_NAME, Phase, RecordPort
 from cluster.model.assignment import ClusterInfo, FileContent, HttpsInfo, NodeInfo
 from cluster.model.ids import ClusterId, FileId, NodeId, ServiceId
 from cluster.model.node import NodeState, Role
-from dataplane.ingress.routes import EdgeBackend, EdgePort, EdgeRoute, Speech
+from dataplane.ingress.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
 from dataplane.plan import Protocol
 from tests.unit.agent.objects import WEB, A, B, ingress_record
 
@@ -28,16 +28,16 @@ def named(owner: NodeId, number: int, phase: Phase = Phase.SERVING) -> Endpoint:
 def test_every_name_leads_to_the_replicas_that_serve() -> None:
     endpoints = (named(A, 1), named(B, 2), named(B, 3, Phase.DRAINING))
     addresses = sorted(e.record.gateway_address for e in endpoints[:2] if e.record.gateway_address)
-    backends = tuple(EdgeBackend(IPv4Address(str(a)), 8000) for a in addresses)
+    backends = tuple(ProxyBackend(IPv4Address(str(a)), 8000) for a in addresses)
     secure, clear = edge_ports((SITE,), endpoints, taken=())
-    assert secure == EdgePort(
+    assert secure == ProxyPort(
         443,
         (
-            EdgeRoute("*.b.org", backends, Speech.HTTP, "pair ca"),
-            EdgeRoute("b.org", backends, Speech.HTTP, "pair ca"),
+            ProxyRoute("*.b.org", backends, ProtocolMode.HTTP, "pair ca"),
+            ProxyRoute("b.org", backends, ProtocolMode.HTTP, "pair ca"),
         ),
     )
-    assert clear == EdgePort(80, (EdgeRoute("", (), Speech.REDIRECT),))
+    assert clear == ProxyPort(80, (ProxyRoute("", (), ProtocolMode.REDIRECT),))
 
 
 def test_port_80_is_left_to_who_publishes_it() -> None:
@@ -53,7 +53,7 @@ def test_authorities_may_ask_before_there_is_a_certificate() -> None:
 def test_a_name_belongs_to_the_first_that_has_it() -> None:
     later = HttpsInfo(ServiceId("late"), ("b.org",), "bytes", None)
     routes = edge_ports((SITE, later), (), taken=())[0].routes
-    assert {route.speech for route in routes} == {Speech.HTTP}
+    assert {route.speech for route in routes} == {ProtocolMode.HTTP}
 
 
 def test_a_secret_has_key_and_certificate_in_one() -> None:
@@ -86,9 +86,9 @@ def test_node_without_keys_forwards_sites_and_serves_challenges_and_passthrough(
     info = ClusterInfo(ClusterId("c"), nodes, https=https)
     ports = edges(info, KEYLESS, (), ()).ports
     routes = {route.name: route for route in ports[0].routes}
-    tunnel = EdgeBackend(IPv4Address("100.64.3.254"), 443)
-    assert routes["b.org"] == EdgeRoute("b.org", (tunnel,), Speech.FORWARD)
-    assert routes["c.org"].speech is Speech.BYTES
+    tunnel = ProxyBackend(IPv4Address("100.64.3.254"), 443)
+    assert routes["b.org"] == ProxyRoute("b.org", (tunnel,), ProtocolMode.FORWARD)
+    assert routes["c.org"].speech is ProtocolMode.BYTES
     assert secrets_named(ports) == secrets_of(info.https_served_by(KEYLESS.id)) == {"proof"}
 
 
@@ -96,7 +96,7 @@ def test_rootless_tls_node_is_reached_at_its_advertised_address() -> None:
     info = ClusterInfo(ClusterId("c"), (KEYLESS, ROOTLESS), https=(SITE,))
     for balancers, version in (((), 0), (("192.0.2.0/24",), 2)):
         route = edges(replace(info, web_balancers=balancers), KEYLESS, (), ()).ports[0].routes[0]
-        assert route.backends == (EdgeBackend(IPv4Address(ROOTLESS.address), 443),)
+        assert route.backends == (ProxyBackend(IPv4Address(ROOTLESS.address), 443),)
         assert route.proxy_protocol == version
 
 
@@ -104,7 +104,7 @@ def test_forwarding_avoids_a_tls_node_that_shuts_down() -> None:
     nodes = (KEYLESS, replace(node(2), is_shutting_down=True), node(3))
     info = ClusterInfo(ClusterId("c"), nodes, https=(SITE,))
     route = edges(info, KEYLESS, (), ()).ports[0].routes[0]
-    assert route.backends == (EdgeBackend(IPv4Address("100.64.3.254"), 443),)
+    assert route.backends == (ProxyBackend(IPv4Address("100.64.3.254"), 443),)
 
 
 def test_forwarding_avoids_a_suspected_tls_node_unless_it_is_the_last() -> None:
@@ -113,4 +113,4 @@ def test_forwarding_avoids_a_suspected_tls_node_unless_it_is_the_last() -> None:
     for other, expected in ((TrafficStatus.ACTIVE, 8), (TrafficStatus.DEAD, 7)):
         statuses = {tls[0].id: TrafficStatus.AVOIDED, tls[1].id: other}
         route = edges(info, KEYLESS, (), (), statuses=statuses).ports[0].routes[0]
-        assert route.backends == (EdgeBackend(IPv4Address(f"100.64.{expected}.254"), 443),)
+        assert route.backends == (ProxyBackend(IPv4Address(f"100.64.{expected}.254"), 443),)

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.agent.gossip_view import Endpoint, Reading
+from cluster.agent.gossip_view import DecodedRecords, Endpoint
 from cluster.agent.plan_cache import Memo
 from cluster.agent.planner import View, plan
 from cluster.allocation.records import INGRESS_SCOPE, Phase
@@ -21,6 +21,7 @@ from cluster.model.service import EndpointMode, PublishMode
 from cluster.model.task import short_id
 from dataplane.addressing import sealed_address
 from dataplane.plan import (
+    EncryptedPeer,
     IngressBackend,
     Interface,
     Name,
@@ -32,10 +33,9 @@ from dataplane.plan import (
     PublishedPort,
     RemoteEndpoint,
     Sandbox,
-    Seal,
-    SealedNode,
     Underlay,
     VirtualService,
+    WireGuardConfig,
 )
 from tests.unit.agent.objects import (
     NET,
@@ -71,7 +71,7 @@ def view(*endpoints: Endpoint, live: dict[NodeId, str] | None = None) -> View:
         info=info(),
         sandboxes=frozenset({ONE.id}),
         phases={ONE.id: Phase.SERVING},
-        reading=Reading(
+        reading=DecodedRecords(
             live=LIVE if live is None else live,
             endpoints={
                 NET: endpoints,
@@ -190,7 +190,7 @@ def test_a_port_that_a_program_of_the_machine_listens_on_is_left_to_it() -> None
 @pytest.mark.parametrize("phase", [None, Phase.STARTING, Phase.DRAINING])
 def test_port_without_backends_refuses(phase: Phase | None) -> None:
     seen = replace(
-        view(), phases={} if phase is None else {ONE.id: phase}, reading=Reading(live=LIVE)
+        view(), phases={} if phase is None else {ONE.id: phase}, reading=DecodedRecords(live=LIVE)
     )
     assert planned(seen).ports == (PublishedPort(Protocol.TCP, 8080, ()),)
 
@@ -284,7 +284,7 @@ def test_an_encrypted_network_knows_other_nodes_inside_of_their_tunnels() -> Non
         sealed_address(2),
         sealed_address(3),
     ]
-    assert made.seal == Seal(7947, (SealedNode(2, ip("192.0.2.2"), b"b"),))
+    assert made.seal == WireGuardConfig(7947, (EncryptedPeer(2, ip("192.0.2.2"), b"b"),))
 
 
 def test_no_tunnels_without_an_encrypted_network() -> None:

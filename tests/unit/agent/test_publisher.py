@@ -15,7 +15,7 @@ from cluster.allocation.records import (
     RECORD_BYTES_MAX,
     EndpointRecord,
     Phase,
-    Place,
+    RecordKey,
     decode_body_untrusted,
     decode_untrusted,
 )
@@ -39,7 +39,7 @@ ONE = task(1)
 PUBLISHED = service(EndpointMode.VIP, published())
 
 
-def said(told: Assignment, phase: Phase) -> dict[Place, EndpointRecord]:
+def said(told: Assignment, phase: Phase) -> dict[RecordKey, EndpointRecord]:
     """Return what others read of the records of the one task in `told`."""
     phases = dict.fromkeys(told.tasks, phase)
     values = endpoint_values(told, phases)
@@ -54,8 +54,8 @@ def said(told: Assignment, phase: Phase) -> dict[Place, EndpointRecord]:
 
 def test_serving_task_has_a_record_in_each_scope() -> None:
     assert said(assignment(ONE, services=(PUBLISHED,)), Phase.SERVING) == {
-        Place(NET, ONE.id): replace(record(1), hostname=short_id(ONE.id)),
-        Place(INGRESS_SCOPE, ONE.id): ingress_record(A, 1),
+        RecordKey(NET, ONE.id): replace(record(1), hostname=short_id(ONE.id)),
+        RecordKey(INGRESS_SCOPE, ONE.id): ingress_record(A, 1),
     }
 
 
@@ -86,7 +86,7 @@ def test_many_ports_take_several_records() -> None:
 
 def test_aliases_that_do_not_fit_are_left_out() -> None:
     wordy = task(1, aliases=tuple(f"{n:060}" for n in range(40)))
-    kept = said(assignment(wordy), Phase.SERVING)[Place(NET, wordy.id)]
+    kept = said(assignment(wordy), Phase.SERVING)[RecordKey(NET, wordy.id)]
     assert len(kept.aliases) >= 10
 
 
@@ -96,7 +96,7 @@ publications = st.sets(scopes).flatmap(
         Publication,
         scopes=st.just(frozenset(attached)),
         records=st.dictionaries(
-            st.builds(Place, st.sampled_from(sorted(attached)), st.sampled_from("xyz")),
+            st.builds(RecordKey, st.sampled_from(sorted(attached)), st.sampled_from("xyz")),
             st.binary(max_size=1),
         )
         if attached
@@ -114,7 +114,7 @@ def test_gossip_says_what_is_wanted(wanted: list[Publication]) -> None:
     for publication in wanted:
         publisher.say(publication)
         said = {
-            Place(scope, key): value
+            RecordKey(scope, key): value
             for scope in peer.scopes
             for key, value in ether.said_by(A, scope).items()
         }
@@ -132,7 +132,7 @@ def test_refusal_hinders_nothing_else() -> None:
 
     ether = Ether(A)
     publisher = Publisher(Choosy(ether, A))
-    places = {Place("s1", "k"): b"1", Place("s2", "k"): b"2"}
+    places = {RecordKey("s1", "k"): b"1", RecordKey("s2", "k"): b"2"}
     publisher.say(Publication(frozenset({"s1", "s2"}), places))
     assert ether.said_by(A, "s2") == {"k": b"2"}
     assert publisher.refused == 1

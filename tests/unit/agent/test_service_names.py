@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from cluster.agent.gossip_view import Endpoint, Reading
+from cluster.agent.gossip_view import DecodedRecords, Endpoint
 from cluster.agent.planner import View, plan
 from cluster.agent.tasks.stack_start import DELAY_S_MAX, QUIET_S, STACK_LABEL, StackStart
 from cluster.allocation.records import EndpointRecord, Phase
@@ -44,7 +44,7 @@ def planned(
         info=info(),
         sandboxes={CLIENT.id},
         phases={} if phase is None else {CLIENT.id: phase},
-        reading=Reading(live={B: ""}, endpoints={"net1": endpoints, "net2": endpoints}),
+        reading=DecodedRecords(live={B: ""}, endpoints={"net1": endpoints, "net2": endpoints}),
     )
     result = plan(view)
     assert result

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from cluster.agent.gossip_view import Reading
+from cluster.agent.gossip_view import DecodedRecords
 from cluster.agent.planner import View, plan
 from cluster.agent.traffic import TrafficStatus, traffic_status
 from cluster.allocation.records import Phase
@@ -30,16 +30,19 @@ def backends(seen: View) -> list[str]:
 @pytest.mark.parametrize(
     ("reading", "status"),
     [
-        (Reading(live={B: ""}), TrafficStatus.ACTIVE),
-        (Reading(live={B: ""}, unresponsive=ONLY_B), TrafficStatus.AVOIDED),
-        (Reading(lost={B: ""}), TrafficStatus.AVOIDED),
-        (Reading(), TrafficStatus.DEAD),
-        (Reading(live={B: ""}, unresponsive=ONLY_B, restarting=ONLY_B), TrafficStatus.ACTIVE),
-        (Reading(lost={B: ""}, restarting=ONLY_B), TrafficStatus.ACTIVE),
-        (Reading(restarting=ONLY_B), TrafficStatus.DEAD),
+        (DecodedRecords(live={B: ""}), TrafficStatus.ACTIVE),
+        (DecodedRecords(live={B: ""}, unresponsive=ONLY_B), TrafficStatus.AVOIDED),
+        (DecodedRecords(lost={B: ""}), TrafficStatus.AVOIDED),
+        (DecodedRecords(), TrafficStatus.DEAD),
+        (
+            DecodedRecords(live={B: ""}, unresponsive=ONLY_B, restarting=ONLY_B),
+            TrafficStatus.ACTIVE,
+        ),
+        (DecodedRecords(lost={B: ""}, restarting=ONLY_B), TrafficStatus.ACTIVE),
+        (DecodedRecords(restarting=ONLY_B), TrafficStatus.DEAD),
     ],
 )
-def test_traffic_status(reading: Reading, status: TrafficStatus) -> None:
+def test_traffic_status(reading: DecodedRecords, status: TrafficStatus) -> None:
     assert traffic_status(B, reading) is status
 
 

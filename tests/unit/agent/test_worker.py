@@ -25,7 +25,7 @@ from cluster.model.ids import FileId
 from cluster.model.labels import AT_MOST_ONE_LABEL
 from cluster.model.service import EndpointMode, PublishMode
 from cluster.model.task import TaskState, TaskStatus
-from cluster.runtime.base import Execution, ignore
+from cluster.runtime.base import RunSpec, ignore
 from dataplane.addressing import Address
 from dataplane.plan import NodePlan, Protocol
 from gossip.messages import State
@@ -878,7 +878,7 @@ async def test_a_task_that_is_stopped_before_it_listens_never_serves(tmp_path: P
 class _Interrupted(MemoryRuntime):
     """Its daemon is killed before it learns that a task has started."""
 
-    async def start(self, execution: Execution, sandbox: Path | None) -> int:
+    async def start(self, execution: RunSpec, sandbox: Path | None) -> int:
         await super().start(execution, sandbox)
         await asyncio.sleep(1000)
         raise AssertionError("nobody waits for so long")
@@ -982,7 +982,7 @@ async def test_a_task_waits_no_longer_for_others_that_are_not_there(tmp_path: Pa
 class PullingRuntime(MemoryRuntime):
     """Says every 0.1 s how a pull of 5 s gets on."""
 
-    async def prepare(self, execution: Execution, tell: Callable[[str], None] = ignore) -> None:
+    async def prepare(self, execution: RunSpec, tell: Callable[[str], None] = ignore) -> None:
         for number in range(50):
             tell(f"{number} MB")
             await asyncio.sleep(0.1)

@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from cluster.control.liveness import Evidence
+from cluster.control.liveness import LivenessInputs
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.node import Role
 from cluster.model.service import Service, ServiceSpec, TaskSpec
@@ -56,8 +56,8 @@ async def test_leader_schedules_other_services_when_one_fails(
 ) -> None:
     world = World(tmp_path, lambda: START)
 
-    def evidence(_: float) -> Evidence:
-        return Evidence(START, {}, ())
+    def evidence(_: float) -> LivenessInputs:
+        return LivenessInputs(START, {}, ())
 
     leader = Leader(
         replica=world.replica, proposer=world.proposer, evidence=evidence, clock=world.clock,

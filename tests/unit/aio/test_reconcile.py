@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import pytest
 
 from cluster.aio.reconcile import reconcile
-from cluster.model.errors import Unavailable
+from cluster.model.errors import UnavailableError
 from tests.unit.virtual_time import virtual
 
 REST_S = 0.5
@@ -72,7 +72,7 @@ async def test_a_refusal_is_one_line_in_the_log_and_what_is_asked_for_comes_late
     class Refused(_Shop):
         async def _work(self, actions: Sequence[int]) -> None:
             if asyncio.get_running_loop().time() < 1.0:
-                raise Unavailable("there is no leader")
+                raise UnavailableError("there is no leader")
             await super()._work(actions)
 
     shop = Refused([0.95])

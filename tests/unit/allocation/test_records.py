@@ -16,10 +16,10 @@ from cluster.allocation.records import (
     PORTS_MAX,
     RECORD_BYTES_MAX,
     EndpointRecord,
-    MalformedRecord,
+    MalformedRecordError,
     Phase,
     RecordPort,
-    Sealed,
+    SignedRecord,
     decode_body,
     decode_body_untrusted,
     decode_untrusted,
@@ -84,14 +84,14 @@ def test_round_trip(made: EndpointRecord) -> None:
 def test_bodies_of_the_largest_size_fit(phase: Phase, body: bytes, token: bytes) -> None:
     data = encode(phase, body, token)
     assert len(data) <= RECORD_BYTES_MAX
-    assert decode_untrusted(data) == Sealed(phase, body, token)
+    assert decode_untrusted(data) == SignedRecord(phase, body, token)
 
 
 @given(st.binary(max_size=RECORD_BYTES_MAX + 10))
 def test_any_bytes(data: bytes) -> None:
-    with contextlib.suppress(MalformedRecord):
+    with contextlib.suppress(MalformedRecordError):
         decode_untrusted(data)
-    with contextlib.suppress(MalformedRecord):
+    with contextlib.suppress(MalformedRecordError):
         decode_body_untrusted(data, Phase.SERVING)
 
 
@@ -100,14 +100,14 @@ def test_mutated_bytes(made: EndpointRecord, data: st.DataObject) -> None:
     wire = bytearray(encode_body(made))
     for _ in range(data.draw(st.integers(1, 4))):
         wire[data.draw(st.integers(0, len(wire) - 1))] = data.draw(st.integers(0, 255))
-    with contextlib.suppress(MalformedRecord):
+    with contextlib.suppress(MalformedRecordError):
         assert isinstance(decode_body_untrusted(bytes(wire), Phase.SERVING), EndpointRecord)
 
 
 def test_deep_nesting_is_refused() -> None:
-    with pytest.raises(MalformedRecord):
+    with pytest.raises(MalformedRecordError):
         decode_untrusted(b"\x91" * RECORD_BYTES_MAX)
-    with pytest.raises(MalformedRecord):
+    with pytest.raises(MalformedRecordError):
         decode_body_untrusted(b"\x91" * RECORD_BYTES_MAX, Phase.SERVING)
 
 
@@ -135,7 +135,7 @@ def test_fields_of_a_later_version_are_ignored() -> None:
     ],
 )
 def test_nonsense_is_refused(bad: EndpointRecord) -> None:
-    with pytest.raises(MalformedRecord):
+    with pytest.raises(MalformedRecordError):
         decode_body_untrusted(encode_body(bad), Phase.SERVING)
 
 
@@ -150,5 +150,5 @@ def test_nonsense_is_refused(bad: EndpointRecord) -> None:
     ],
 )
 def test_other_things_are_no_records(bad: bytes) -> None:
-    with pytest.raises(MalformedRecord):
+    with pytest.raises(MalformedRecordError):
         decode_untrusted(bad)

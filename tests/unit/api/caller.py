@@ -13,7 +13,7 @@ import msgspec
 from aiohttp.test_utils import TestClient, TestServer
 
 from cluster.api.admin.metrics import Requests
-from cluster.api.engine.events import Events
+from cluster.api.engine.events import EventRoutes
 from cluster.api.server import make_app
 from tests.fakes.backend import MemoryBackend
 from tests.registry.server import PASSWORD, USER
@@ -24,7 +24,7 @@ HOST_IMAGE = "host"
 class Caller:
     """Calls, and checks the status of what comes back."""
 
-    def __init__(self, client: TestClient[Any, Any], events: Events) -> None:
+    def __init__(self, client: TestClient[Any, Any], events: EventRoutes) -> None:
         self.client = client
         self.events = events
 
@@ -70,7 +70,7 @@ class Caller:
 @asynccontextmanager
 async def serving(backend: MemoryBackend) -> AsyncGenerator[Caller]:
     """Serve a node's API on the loopback interface."""
-    events = Events(backend)
+    events = EventRoutes(backend)
     async with TestClient(TestServer(make_app(backend, events, Requests()))) as client:
         yield Caller(client, events)
 

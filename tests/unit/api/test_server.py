@@ -12,9 +12,9 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from cluster.api.http.errors import NotAllowed, status_of
+from cluster.api.http.errors import NodeRoleError, status_of
 from cluster.api.server import serve
-from cluster.dispatch.http_client import NotThatManager
+from cluster.dispatch.http_client import PeerIdentityError
 from cluster.model.errors import ClusterError
 from tests.fakes.backend import MemoryBackend
 
@@ -36,8 +36,8 @@ async def test_socket_is_for_owner_and_group_and_goes_away(tmp_path: Path) -> No
 
 
 def test_a_kind_of_error_has_its_status() -> None:
-    assert status_of(NotThatManager("10.0.0.1 is not who was called")) == 503
-    assert status_of(NotAllowed("")) == 503
+    assert status_of(PeerIdentityError("10.0.0.1 is not who was called")) == 503
+    assert status_of(NodeRoleError("")) == 503
     assert status_of(ClusterError("")) == 500
 
 

@@ -27,7 +27,7 @@ from cluster.api.docker_json.service_view import spec_view
 from cluster.api.http.filters import read_filters_untrusted
 from cluster.api.http.request import BODY_BYTES_MAX
 from cluster.api.server import serve
-from cluster.model.errors import ClusterError, Invalid
+from cluster.model.errors import ClusterError, InvalidArgumentError
 from cluster.model.node import NodeSpec, Role
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller
@@ -113,19 +113,19 @@ def test_canonical_is_a_fixed_point(body: dict[str, Any]) -> None:
 
 @given(st.binary(max_size=60))
 def test_any_body_is_decoded_or_refused(body: bytes) -> None:
-    with contextlib.suppress(Invalid):
+    with contextlib.suppress(InvalidArgumentError):
         assert isinstance(decode_object_untrusted(body), dict)
 
 
 @given(st.text(max_size=40))
 def test_any_filter_is_read_or_refused(text: str) -> None:
-    with contextlib.suppress(Invalid):
+    with contextlib.suppress(InvalidArgumentError):
         read_filters_untrusted(text, frozenset({"name"}))
 
 
 def test_numbers_without_end_are_refused() -> None:
     sent = decode_object_untrusted(b'{"Ratio": 1' + b"0" * 400 + b"}")
-    with pytest.raises(Invalid, match="Ratio is too large"):
+    with pytest.raises(InvalidArgumentError, match="Ratio is too large"):
         Fields(sent).number("Ratio")
     assert whole_number("0" * 5000 + "7", 9) == 7
     for text in ("10", "9" * 5000, "", "-1", "²", "٣"):
@@ -133,7 +133,7 @@ def test_numbers_without_end_are_refused() -> None:
 
 
 def test_a_long_name_is_refused_at_once() -> None:
-    with pytest.raises(Invalid):
+    with pytest.raises(InvalidArgumentError):
         check_service_name("a" * 62 + "!")
 
 
@@ -203,5 +203,5 @@ async def test_compressed_bodies_are_refused(api: Caller) -> None:
 
 def test_dns_name_check_finishes_on_many_underscores() -> None:
     """A pattern that can match an underscore in two ways needs 2**61 steps here."""
-    with pytest.raises(Invalid):
+    with pytest.raises(InvalidArgumentError):
         check_dns_name("--name", "_" * 62 + "!")

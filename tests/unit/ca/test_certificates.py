@@ -26,7 +26,7 @@ from cluster.ca.certificates import (
     request_digest_untrusted,
     verify_untrusted,
 )
-from cluster.ca.errors import CertificateError, CertificateExpired
+from cluster.ca.errors import CertificateError, CertificateExpiredError
 from cluster.model.cluster import RootCa
 from cluster.model.ids import ClusterId, NodeId, new_id
 from cluster.model.node import Role
@@ -74,9 +74,9 @@ def test_validity_is_at_least_an_hour_and_never_beyond_the_root() -> None:
 
 def test_time_is_checked_both_ways() -> None:
     pem = certificate()
-    with pytest.raises(CertificateExpired, match=r"expired on 2027-04-15"):
+    with pytest.raises(CertificateExpiredError, match=r"expired on 2027-04-15"):
         verify_untrusted(pem, ROOT.certificate, NOW + 91 * DAY_S)
-    with pytest.raises(CertificateExpired, match="one of the clocks is wrong"):
+    with pytest.raises(CertificateExpiredError, match="one of the clocks is wrong"):
         verify_untrusted(pem, ROOT.certificate, NOW - 2 * BACKDATE_S)
     check_time(read_identity_untrusted(pem), NOW - BACKDATE_S / 2)
 

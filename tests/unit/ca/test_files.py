@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from cluster.ca.certificates import issue, new_request, new_root_ca
-from cluster.ca.errors import CertificateError, CertificateExpired
+from cluster.ca.errors import CertificateError, CertificateExpiredError
 from cluster.ca.files import CertificateDirectory, Credentials
 from cluster.model.cluster import RootCa
 from cluster.model.ids import ClusterId, NodeId
@@ -90,7 +90,7 @@ def test_a_foreign_key_is_never_saved(directory: CertificateDirectory) -> None:
 
 
 def test_errors_name_the_file_and_the_reason(directory: CertificateDirectory) -> None:
-    with pytest.raises(CertificateExpired, match=r"expired on"):
+    with pytest.raises(CertificateExpiredError, match=r"expired on"):
         directory.load(NOW + 7200)
     assert directory.load_at_any_time()[1].node == NODE
     directory.key_path.write_bytes(NEW.key)

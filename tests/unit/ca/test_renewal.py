@@ -12,7 +12,7 @@ import pytest
 from cluster.ca.certificates import BACKDATE_S, PeerIdentity, issue, new_request, new_root_ca
 from cluster.ca.files import CertificateDirectory, Credentials
 from cluster.ca.renewal import RETRY_S_MAX, keep_renewed, renew_after_s, retry_after_s
-from cluster.model.errors import Unavailable
+from cluster.model.errors import UnavailableError
 from cluster.model.ids import ClusterId, NodeId
 from cluster.model.node import Role
 from tests.unit.virtual_time import virtual
@@ -64,7 +64,7 @@ async def test_the_loop_renews_for_a_new_role_and_survives_failures(tmp_path: Pa
         nonlocal attempts
         attempts += 1
         if attempts == 1:
-            raise Unavailable("no manager")
+            raise UnavailableError("no manager")
         directory.save(replace(directory.load(NOW)[0], ca=roots))  # the managers say so meanwhile
         return certificate(csr, Role.MANAGER)
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.ca.authority import Authority, new_join_tokens, node_id_of_request_untrusted
+from cluster.ca.authority import CertificateAuthority, new_join_tokens, node_id_of_request_untrusted
 from cluster.ca.certificates import (
     certificate_digest_untrusted,
     new_request,
@@ -23,14 +23,14 @@ from cluster.ca.tokens import (
     new_token,
     parse_token_untrusted,
 )
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import ClusterId, NodeId, is_id
 from cluster.model.node import Role
 
 NOW = 1_800_000_000.0
 ROOT = new_root_ca(NOW)
 TOKEN = new_token(ROOT.certificate)
-AUTHORITY = Authority(
+AUTHORITY = CertificateAuthority(
     cluster=ClusterId("c" * 25), root=ROOT, tokens=new_join_tokens(ROOT.certificate)
 )
 
@@ -67,7 +67,7 @@ def test_round_trip(digest: bytes, secret: bytes) -> None:
     ids=range(11),  # not the token: it is another one in every process
 )
 def test_what_is_wrong_is_said(text: str, reason: str) -> None:
-    with pytest.raises(Invalid, match=reason) as caught:
+    with pytest.raises(InvalidArgumentError, match=reason) as caught:
         parse_token_untrusted(text)
     assert str(caught.value).startswith("invalid join token: ")
     assert TOKEN[-25:-2] not in str(caught.value)
@@ -75,11 +75,11 @@ def test_what_is_wrong_is_said(text: str, reason: str) -> None:
 
 @given(st.text(max_size=100))
 def test_any_text_raises_only_invalid(text: str) -> None:
-    with contextlib.suppress(Invalid):
+    with contextlib.suppress(InvalidArgumentError):
         parse_token_untrusted(text)
-    with contextlib.suppress(Invalid):
+    with contextlib.suppress(InvalidArgumentError):
         AUTHORITY.role_of_token_untrusted(text)
-    with contextlib.suppress(Invalid):
+    with contextlib.suppress(InvalidArgumentError):
         parse_token_untrusted("SWMTKN-1-" + text)
     assert not is_same_token(text, TOKEN)
 
@@ -89,7 +89,7 @@ def test_the_token_decides_the_role() -> None:
     assert AUTHORITY.role_of_token_untrusted(tokens.worker) is Role.WORKER
     assert AUTHORITY.role_of_token_untrusted(tokens.manager) is Role.MANAGER
     for wrong in (TOKEN, "SWMTKN-1-" + "0" * 50 + "-" + "1" * 25):
-        with pytest.raises(Invalid, match=r"^A valid join token is necessary"):
+        with pytest.raises(InvalidArgumentError, match=r"^A valid join token is necessary"):
             AUTHORITY.role_of_token_untrusted(wrong)
     assert tokens.worker not in repr(AUTHORITY)
 
@@ -105,7 +105,7 @@ def test_the_same_key_is_the_same_node() -> None:
 
 
 def test_a_malformed_request_is_invalid() -> None:
-    with pytest.raises(Invalid, match="certificate request cannot be read"):
+    with pytest.raises(InvalidArgumentError, match="certificate request cannot be read"):
         AUTHORITY.issue_untrusted(b"x", node=NodeId("n" * 25), role=Role.WORKER, now=NOW)
-    with pytest.raises(Invalid, match="certificate request cannot be read"):
+    with pytest.raises(InvalidArgumentError, match="certificate request cannot be read"):
         node_id_of_request_untrusted(b"x")

@@ -14,7 +14,7 @@ from cluster.cli.main import main
 from cluster.client.errors import EXIT_UNREACHABLE
 from cluster.model.cluster import Acme
 from cluster.model.container import Mount, MountKind
-from cluster.model.finding import Finding, Verdict
+from cluster.model.finding import Finding, Severity
 from cluster.model.ids import NodeId
 from cluster.model.node import Role
 from cluster.model.service import PublishMode, ServiceMode
@@ -266,9 +266,9 @@ async def test_networks(shell: Shell) -> None:
 
 async def test_doctor(outside: Shell) -> None:
     outside.backend.findings = [
-        Finding("n1", "firewall", Verdict.TROUBLE, "ufw drops everything"),
-        Finding("n1", "kernel", Verdict.OK, "fine"),
-        Finding("n2", "gossip", Verdict.WARNING, "slow"),
+        Finding("n1", "firewall", Severity.TROUBLE, "ufw drops everything"),
+        Finding("n1", "kernel", Severity.OK, "fine"),
+        Finding("n2", "gossip", Severity.WARNING, "slow"),
     ]
     text = await outside.run("doctor", code=1)
     assert [line.split()[0] for line in text.splitlines()] == [

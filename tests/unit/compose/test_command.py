@@ -10,7 +10,7 @@ import pytest
 
 from cluster.cli.stack import progress
 from cluster.client.api import Client
-from cluster.client.errors import Failure
+from cluster.client.errors import CliError
 from cluster.model.service import UpdateState, UpdateStatus
 from cluster.state.changes import PutService
 from tests.unit.cli.conftest import Shell
@@ -143,7 +143,7 @@ async def test_a_release_that_was_rolled_back_is_no_success(shell: Shell, here: 
     await shell.backend.commit([PutService(replace(service, update_status=rolled_back))])
 
     daemon = Client(f"unix://{shell.socket}")
-    with pytest.raises(Failure, match=r"x_a does not come up.*the update was rolled back"):
+    with pytest.raises(CliError, match=r"x_a does not come up.*the update was rolled back"):
         await asyncio.to_thread(progress.wait_until_up, daemon, "x", frozenset[str](), quiet=True)
     assert "running" in await shell.run("stack", "deploy", "x")  # that was an earlier deployment
 

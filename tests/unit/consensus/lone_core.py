@@ -11,7 +11,7 @@ import pytest
 
 from cluster.consensus.config import RaftConfig
 from cluster.consensus.core import RaftCore
-from cluster.consensus.interfaces import Fate
+from cluster.consensus.interfaces import SubmitResult
 from cluster.consensus.members import NO_OP, Entry, Member
 from cluster.consensus.messages import (
     AppendEntries,
@@ -170,11 +170,11 @@ class LoneCore:
         """Deliver entries from `n1`, the leader of `term`; previous: (index, term)."""
         self.deliver("n1", AppendEntries(term, commit, *previous, entries))
 
-    def submit(self, content: bytes) -> list[tuple[Fate, int, Outcome]]:
+    def submit(self, content: bytes) -> list[tuple[SubmitResult, int, Outcome]]:
         """Submit an entry and tick; the list fills when its fate is known."""
-        fates: list[tuple[Fate, int, Outcome]] = []
+        fates: list[tuple[SubmitResult, int, Outcome]] = []
 
-        def done(fate: Fate, index: int, outcome: Outcome) -> None:
+        def done(fate: SubmitResult, index: int, outcome: Outcome) -> None:
             fates.append((fate, index, outcome))
 
         self.core.submit(content, done)

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from cluster.consensus.bootstrap import Bootstrap, InitialState, Join
 from cluster.consensus.config import RaftConfig
-from cluster.consensus.errors import VoteTakenBack
+from cluster.consensus.errors import VoterRemovedError
 from cluster.consensus.members import Address
 from cluster.consensus.node import RaftNode
 from cluster.consensus.storage.files import Directory
@@ -160,5 +160,5 @@ async def until(condition: Callable[[], bool], *, timeout_s: float = 5.0) -> Non
 
 
 async def _run_until_removed(node: RaftNode) -> None:
-    with suppress(VoteTakenBack):
+    with suppress(VoterRemovedError):
         await node.run()

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from cluster.consensus.config import RaftConfig
-from cluster.consensus.errors import SafetyViolation
-from cluster.consensus.interfaces import Fate
+from cluster.consensus.errors import SafetyViolationError
+from cluster.consensus.interfaces import SubmitResult
 from cluster.consensus.members import NO_OP, OPEN_SESSION, Member, MemberChange, encode_change
 from cluster.consensus.messages import (
     AppendEntries,
@@ -60,9 +60,9 @@ def test_second_membership_change_waits_until_the_first_is_committed(lone: LoneC
     assert not lone.core.may_change_members(MemberChange("rem", MEMBERS[2]))
     assert set(lone.core.roster.members) == {"n0", "n1", "n2", "n3"}
     lone.acknowledge("n1", "n2", "n3")
-    assert [fate for fate, _, _ in first] == [Fate.APPLIED]
+    assert [fate for fate, _, _ in first] == [SubmitResult.APPLIED]
     lone.acknowledge("n1", "n3")
-    assert [fate for fate, _, _ in second] == [Fate.APPLIED]
+    assert [fate for fate, _, _ in second] == [SubmitResult.APPLIED]
     assert set(lone.core.roster.applied) == {"n0", "n1", "n3"}
 
 
@@ -74,7 +74,7 @@ def test_membership_change_waits_for_the_terms_first_commit(lone: LoneCore) -> N
     assert "n3" not in lone.core.roster.members
     lone.acknowledge("n1", "n2")
     lone.acknowledge("n1", "n2", "n3")
-    assert [fate for fate, _, _ in fates] == [Fate.APPLIED]
+    assert [fate for fate, _, _ in fates] == [SubmitResult.APPLIED]
 
 
 def test_leader_does_not_remove_itself(lone: LoneCore) -> None:
@@ -83,7 +83,7 @@ def test_leader_does_not_remove_itself(lone: LoneCore) -> None:
 
     fates = lone.submit(encode_change(MemberChange("rem", MEMBERS[0])))
 
-    assert [fate for fate, _, _ in fates] == [Fate.DENIED]
+    assert [fate for fate, _, _ in fates] == [SubmitResult.DENIED]
 
 
 def test_acknowledgement_of_an_older_term_is_ignored(lone: LoneCore) -> None:
@@ -100,7 +100,7 @@ def test_acknowledgement_of_an_older_term_is_ignored(lone: LoneCore) -> None:
 def test_acknowledgement_beyond_the_log_is_a_violation(lone: LoneCore) -> None:
     term = lone.lead()
 
-    with pytest.raises(SafetyViolation):
+    with pytest.raises(SafetyViolationError):
         lone.deliver("n1", AppendReply(term, 99, reset=False, success=True))
 
 
@@ -174,14 +174,14 @@ def test_mismatch_returns_the_first_index_of_the_term(lone: LoneCore) -> None:
 def test_leader_that_contradicts_a_committed_entry_is_a_violation(lone: LoneCore) -> None:
     lone.append(5, (2, 0), *no_ops(3, 4, 5), commit=6)
 
-    with pytest.raises(SafetyViolation):
+    with pytest.raises(SafetyViolationError):
         lone.append(7, (3, 5), (NO_OP, 4, 7))
 
 
 def test_two_leaders_in_a_term_are_a_violation(lone: LoneCore) -> None:
     term = lone.lead()
 
-    with pytest.raises(SafetyViolation):
+    with pytest.raises(SafetyViolationError):
         lone.append(term, (2, 0))
 
 
@@ -309,7 +309,7 @@ def test_leader_counts_itself_only_for_durable_entries(lone: LoneCore) -> None:
     lone.acknowledge("n1", "n2")
     counted: list[bool] = []
 
-    def done(fate: Fate, index: int, outcome: Outcome) -> None:  # noqa: ARG001
+    def done(fate: SubmitResult, index: int, outcome: Outcome) -> None:  # noqa: ARG001
         counted.append(lone.wal.has_unsynced)
 
     lone.core.submit(NO_OP, done)
@@ -392,7 +392,7 @@ def test_only_news_are_worth_a_tick(lone: LoneCore) -> None:
 
 def test_entries_beyond_a_batch_wait_for_the_next_round(monkeypatch: pytest.MonkeyPatch) -> None:
     lone = led(LoneCore(monkeypatch, config=RaftConfig(batch_bytes=3)))
-    fates: list[Fate] = []
+    fates: list[SubmitResult] = []
     for _ in range(5):
         lone.core.submit(NO_OP, lambda fate, _, __: fates.append(fate))
     lone.tick()
@@ -402,7 +402,7 @@ def test_entries_beyond_a_batch_wait_for_the_next_round(monkeypatch: pytest.Monk
     assert len(lone.take(AppendEntries, "n1")[0].entries) == 2
     lone.acknowledge("n1", "n2")
 
-    assert fates == [Fate.APPLIED] * 5
+    assert fates == [SubmitResult.APPLIED] * 5
 
 
 @pytest.mark.parametrize(
@@ -544,7 +544,9 @@ def test_leader_hands_over_only_to_who_has_everything(lone: LoneCore) -> None:
     lone.now += 0.9
     lone.acknowledge("n1", "n2")
     lone.acknowledge("n1", "n2")
-    assert [fate for fate, _, _ in late] == [Fate.APPLIED], "the successor did not take over"
+    assert [fate for fate, _, _ in late] == [SubmitResult.APPLIED], (
+        "the successor did not take over"
+    )
 
 
 def test_candidate_asked_to_take_over_does_not_ask_first(lone: LoneCore) -> None:

@@ -9,7 +9,7 @@ from typing import cast
 
 from cluster.consensus.core import RaftCore
 from cluster.consensus.driver import WAITING_MAX, Driver
-from cluster.consensus.errors import StorageFailure
+from cluster.consensus.errors import StorageError
 from tests.unit.consensus.managers import until
 
 
@@ -95,7 +95,7 @@ async def test_a_disk_that_fails_ends_it_and_nothing_enters_any_more() -> None:
     bench = Bench()
 
     def fail() -> None:
-        raise StorageFailure("no space left on device")
+        raise StorageError("no space left on device")
 
     bench.core.jobs = [fail]
     bench.driver.start(cast("RaftCore", bench.core))

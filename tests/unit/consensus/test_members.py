@@ -21,7 +21,7 @@ from cluster.consensus.members import (
     is_forwardable,
     is_membership,
 )
-from cluster.consensus.voters import Roster
+from cluster.consensus.voters import Voters
 
 A, B, C = (Member(name, f"host-{name}", 2377, f"disk-{name}") for name in "abc")
 NUMBERS = st.integers(0, 2**64 - 1)
@@ -71,7 +71,7 @@ def test_effective_members_follow_the_log() -> None:
 
 
 def test_roster_hears_contacts_until_it_votes() -> None:
-    roster = Roster(C, contacts=[A])
+    roster = Voters(C, contacts=[A])
     assert roster.heard == {"a": A}
     roster.restore([B], (), [])
     assert roster.heard == {"a": A, "b": B}
@@ -83,7 +83,7 @@ def test_roster_hears_contacts_until_it_votes() -> None:
 
 
 def test_undone_removal_keeps_the_address() -> None:
-    roster = Roster(A, contacts=[])
+    roster = Voters(A, contacts=[])
     roster.restore([A, B], (), [])
     roster.enter(MemberChange("rem", B), is_undone=False)
     assert (roster.others, roster.heard) == ({}, {"b": B})
@@ -94,7 +94,7 @@ def test_undone_removal_keeps_the_address() -> None:
 
 
 def test_committed_removal_ends_hearing() -> None:
-    roster = Roster(A, contacts=[])
+    roster = Voters(A, contacts=[])
     roster.restore([A, B], (), [])
     roster.enter(MemberChange("rem", B), is_undone=False)
 
@@ -105,7 +105,7 @@ def test_committed_removal_ends_hearing() -> None:
 
 
 def test_introduced_leader_is_heard_until_the_log_knows_better() -> None:
-    roster = Roster(A, contacts=[])
+    roster = Voters(A, contacts=[])
     roster.restore([A, B], (), [])
     renewed = Member("b", "host-b", 2377, "another disk")
     assert not roster.introduce(B)

@@ -11,10 +11,10 @@ import pytest
 
 from cluster.consensus.bootstrap import Bootstrap, Join
 from cluster.consensus.config import COMMAND_BYTES_MAX, RaftConfig
-from cluster.consensus.errors import StorageFailure
+from cluster.consensus.errors import StorageError
 from cluster.consensus.messages import RefusalReason
 from cluster.consensus.storage.files import AppendFile, DiskDirectory
-from cluster.model.errors import FailedPrecondition, Invalid, Unavailable
+from cluster.model.errors import FailedPreconditionError, InvalidArgumentError, UnavailableError
 from tests.unit.consensus.managers import Cluster, Manager, running, until
 
 
@@ -39,7 +39,7 @@ class _FaultyFile:
 
     def append(self, data: bytes) -> None:
         if self._directory.is_full:
-            raise StorageFailure("cannot write: no space left on device")
+            raise StorageError("cannot write: no space left on device")
         self._file.append(data)
 
     def sync(self) -> None:
@@ -52,7 +52,7 @@ def names(cluster: Cluster, *, leader: bool) -> list[str]:
 
 
 async def _unavailable(work: Awaitable[object]) -> None:
-    with pytest.raises(Unavailable):
+    with pytest.raises(UnavailableError):
         await work
 
 
@@ -126,7 +126,7 @@ async def test_full_disk_stops_the_leader_and_another_takes_over(tmp_path: Path)
     failure = asyncio.get_running_loop().create_future()
 
     async def outlive(manager: Manager) -> None:
-        with pytest.raises(StorageFailure) as raised:
+        with pytest.raises(StorageError) as raised:
             await manager.node.run()
         failure.set_result(raised.value)
 
@@ -143,7 +143,7 @@ async def test_full_disk_stops_the_leader_and_another_takes_over(tmp_path: Path)
 
         assert "no space left" in str(await failure)
         assert first.machine.applied == []
-        with pytest.raises(Unavailable):
+        with pytest.raises(UnavailableError):
             await first.node.propose(b"x")
         for name in list(cluster.running):
             await cluster.stop(name)
@@ -223,9 +223,9 @@ async def test_no_majority_is_unavailable(tmp_path: Path) -> None:
         for name in names(cluster, leader=False):
             await cluster.stop(name)
 
-        with pytest.raises(Unavailable, match="the outcome is unknown"):
+        with pytest.raises(UnavailableError, match="the outcome is unknown"):
             await leader.node.propose(b"x", timeout_s=0.1)
-        with pytest.raises(Unavailable, match="nothing was read"):
+        with pytest.raises(UnavailableError, match="nothing was read"):
             await leader.node.read_barrier(timeout_s=0.5)
 
         assert not leader.node.is_leader, "it has stepped down"
@@ -236,7 +236,7 @@ async def test_poison_command_is_an_error_and_the_cluster_goes_on(tmp_path: Path
     async with running(tmp_path, 3) as (cluster, _):
         node = cluster.running["n1"].node
 
-        with pytest.raises(Invalid, match="poison"):
+        with pytest.raises(InvalidArgumentError, match="poison"):
             await node.propose(b"boom")
 
         assert await node.propose(b"fine") == b"1"
@@ -246,7 +246,7 @@ async def test_too_large_a_command_is_invalid(tmp_path: Path) -> None:
     async with running(tmp_path, 3) as (cluster, _):
         node = cluster.running["n0"].node
 
-        with pytest.raises(Invalid):
+        with pytest.raises(InvalidArgumentError):
             await node.propose(bytes(COMMAND_BYTES_MAX + 1))
         assert await node.propose(bytes(COMMAND_BYTES_MAX)) == b"1"
 
@@ -303,7 +303,7 @@ async def test_removed_manager_waits_for_nobody(tmp_path: Path) -> None:
 
         node.was_refused("n0", RefusalReason.REMOVED)
 
-        with pytest.raises(Unavailable, match="has stopped"):
+        with pytest.raises(UnavailableError, match="has stopped"):
             await node.propose(b"x")
 
 
@@ -315,7 +315,7 @@ async def test_removal_that_would_cost_the_majority_is_refused(tmp_path: Path) -
         await until(lambda: first not in leader.node.stats().mesh.sessions_out)
         await asyncio.sleep(cluster.config.election_timeout_s_max)
 
-        with pytest.raises(FailedPrecondition, match="majority"):
+        with pytest.raises(FailedPreconditionError, match="majority"):
             await leader.node.remove_member(second)
         await leader.node.remove_member(first)
 
@@ -327,7 +327,7 @@ async def test_joiner_that_does_not_answer_is_refused(
     async with running(tmp_path, 1) as (cluster, _):
         node = cluster.running["n0"].node
 
-        with pytest.raises(FailedPrecondition, match="does not answer"):
+        with pytest.raises(FailedPreconditionError, match="does not answer"):
             await node.add_member("n9", ("127.0.0.1", 9))
 
         assert node.members().keys() == {"n0"}
@@ -338,7 +338,7 @@ async def test_adding_a_member_again(tmp_path: Path) -> None:
         node = cluster.running["n1"].node
 
         await node.add_member("n1", cluster.addresses["n1"])
-        with pytest.raises(Invalid):
+        with pytest.raises(InvalidArgumentError):
             await node.add_member("n1", ("127.0.0.1", 9))
 
 
@@ -383,7 +383,7 @@ async def test_leadership_is_handed_over(tmp_path: Path) -> None:
 
             await changed.wait()
         await until(lambda: leader.node.leader_id == target)
-        with pytest.raises(Invalid):
+        with pytest.raises(InvalidArgumentError):
             await leader.node.transfer_leadership("stranger")
 
 
@@ -453,9 +453,9 @@ async def test_bootstrap_and_join_want_an_empty_directory(tmp_path: Path) -> Non
     async with running(tmp_path, 1) as (cluster, group):
         await cluster.stop("n0")
         for initial in (Bootstrap(), Join({})):
-            with pytest.raises(Invalid):
+            with pytest.raises(InvalidArgumentError):
                 await cluster.start(group, "n0", initial)
-        with pytest.raises(StorageFailure):
+        with pytest.raises(StorageError):
             await cluster.start(group, "n1", None)
-        with pytest.raises(StorageFailure, match="not of n1"):
+        with pytest.raises(StorageError, match="not of n1"):
             await cluster.start(group, "n1", None, directory=tmp_path / "n0")

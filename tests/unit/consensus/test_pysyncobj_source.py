@@ -16,7 +16,7 @@ import pysyncobj.syncobj
 import pysyncobj.version
 import pytest
 
-from cluster.consensus.errors import SafetyViolation
+from cluster.consensus.errors import SafetyViolationError
 from cluster.consensus.raft import Engine
 
 DIGESTS = {
@@ -88,5 +88,5 @@ def test_every_override_is_covered() -> None:
 
 
 def test_pickle_is_out_of_reach() -> None:
-    with pytest.raises(SafetyViolation):
+    with pytest.raises(SafetyViolationError):
         pysyncobj.syncobj.pickle.loads(b"")

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.consensus.errors import StorageFailure
+from cluster.consensus.errors import StorageError
 from cluster.consensus.recovery import STRIDE, revive, salvage
 from cluster.consensus.storage.files import DiskDirectory
 from tests.unit.consensus.certificates import CLUSTER
@@ -47,7 +47,7 @@ async def test_a_survivor_has_all_and_the_others_know_that_it_is_over(tmp_path: 
 
 
 async def test_who_never_had_the_state_cannot_begin_anew(tmp_path: Path) -> None:
-    with pytest.raises(StorageFailure, match="no log"):
+    with pytest.raises(StorageError, match="no log"):
         salvage(
             DiskDirectory(tmp_path / "x"),
             node_id="x",

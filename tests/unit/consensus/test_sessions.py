@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.consensus.errors import StorageFailure
+from cluster.consensus.errors import StorageError
 from cluster.consensus.members import CommandEntry
 from cluster.consensus.sessions import Outcome, Sessions, Verdict
 from tests.unit.consensus.managers import Register
@@ -114,5 +114,5 @@ def test_dump_is_of_the_moment_that_it_was_asked_for() -> None:
 def test_unreadable_state_is_a_storage_failure() -> None:
     sessions, _ = table()
 
-    with pytest.raises(StorageFailure):
+    with pytest.raises(StorageError):
         sessions.restore(b"\xc1")

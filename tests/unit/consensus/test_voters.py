@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from cluster.consensus.members import Member
-from cluster.consensus.voters import Roster
+from cluster.consensus.voters import Voters
 
 ME = Member("n4", "10.0.0.4", 2377, "disk4")
 LEADER = Member("n0", "10.0.0.1", 2377, "disk0")
 CONTACT = Member("n0", "10.0.0.1", 2377, "")
 
 
-def _roster(*members: Member) -> Roster:
-    roster = Roster(ME, contacts=())
+def _roster(*members: Member) -> Voters:
+    roster = Voters(ME, contacts=())
     roster.restore([ME, *members], (), ())
     return roster
 

@@ -6,7 +6,7 @@ import pytest
 
 from cluster.control.admission import check_ingress, check_ports, validate_network
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
-from cluster.model.errors import Conflict, FailedPrecondition, Invalid
+from cluster.model.errors import ConflictError, FailedPreconditionError, InvalidArgumentError
 from cluster.model.ids import ClusterId, NetworkId, NodeId, ServiceId
 from cluster.model.network import Network, NetworkSpec, SubnetSpec
 from cluster.model.node import Node, NodeDescription, NodeSpec, Role
@@ -69,7 +69,7 @@ def test_a_network_that_makes_sense(wish: NetworkSpec) -> None:
     ],
 )
 def test_a_network_that_makes_none(wish: NetworkSpec, complaint: str) -> None:
-    with pytest.raises(Invalid) as error:
+    with pytest.raises(InvalidArgumentError) as error:
         validate_network(wish, TAKEN)
     assert complaint in str(error.value)
 
@@ -85,13 +85,15 @@ def test_a_network_over_the_gateway_pool() -> None:
         gateway_pool="10.240.0.0/12",
     )
     snapshot = apply(TAKEN, [PutCluster(cluster)], 2)
-    with pytest.raises(Invalid, match=r"overlaps 10\.240\.0\.0/12, which hivewire reserves"):
+    with pytest.raises(
+        InvalidArgumentError, match=r"overlaps 10\.240\.0\.0/12, which hivewire reserves"
+    ):
         validate_network(spec("10.241.8.0/24"), snapshot)
 
 
 @pytest.mark.parametrize("subnet", ["10.1.5.0/24", "10.0.0.0/8", "10.2.0.128/25"])
 def test_a_network_over_another(subnet: str) -> None:
-    with pytest.raises(Conflict, match="overlaps network"):
+    with pytest.raises(ConflictError, match="overlaps network"):
         validate_network(spec(subnet), TAKEN)
 
 
@@ -105,7 +107,7 @@ def test_a_network_over_the_nodes_own_addresses(subnet: str) -> None:
         data_address="172.20.0.3",
     )
     nodes = apply(TAKEN, [PutNode(node)], 2)
-    with pytest.raises(Conflict, match="contains the address of node w1"):
+    with pytest.raises(ConflictError, match="contains the address of node w1"):
         validate_network(spec(subnet), nodes)
 
 
@@ -137,16 +139,16 @@ def test_ports_that_are_free() -> None:
 
 def test_ports_that_are_taken() -> None:
     taken = r"port '80' is already in use by service 'web' \(w\) as an ingress port"
-    with pytest.raises(FailedPrecondition, match=taken):
+    with pytest.raises(FailedPreconditionError, match=taken):
         check_ports(service(port(80)), HOLDER, OTHER)
-    with pytest.raises(FailedPrecondition, match=taken):
+    with pytest.raises(FailedPreconditionError, match=taken):
         check_ports(service(port(80, mode=PublishMode.HOST)), HOLDER, OTHER)
-    with pytest.raises(FailedPrecondition, match="as a host-published port"):
+    with pytest.raises(FailedPreconditionError, match="as a host-published port"):
         check_ports(service(port(81)), HOLDER, OTHER)
 
 
 def test_a_port_given_twice() -> None:
-    with pytest.raises(Invalid, match="published port 90/tcp is given twice"):
+    with pytest.raises(InvalidArgumentError, match="published port 90/tcp is given twice"):
         check_ports(service(port(90), port(90, mode=PublishMode.HOST)), HOLDER, OTHER)
 
 
@@ -167,7 +169,7 @@ def test_a_port_that_the_nodes_need(number: int, protocol: str, mode: PublishMod
     worker = Node(NodeId("w"), NodeSpec(Role.WORKER), NodeDescription("w1"), index=2)
     nodes = apply(HOLDER, [PutNode(manager), PutNode(worker)], 2)
     taken = rf"port '{number}' \({protocol}\) is already in use by the nodes of the cluster"
-    with pytest.raises(FailedPrecondition, match=taken):
+    with pytest.raises(FailedPreconditionError, match=taken):
         check_ports(service(port(number, protocol, mode)), nodes, OTHER)
     other = "tcp" if protocol == "udp" else "udp"
     if number not in (7946, 7947):
@@ -180,13 +182,13 @@ def test_the_tunnels_port_is_the_clusters() -> None:
     )
     snapshot = apply(HOLDER, [PutCluster(cluster)], 2)
     check_ports(service(port(4789, "udp")), snapshot, OTHER)
-    with pytest.raises(FailedPrecondition, match="by the nodes of the cluster"):
+    with pytest.raises(FailedPreconditionError, match="by the nodes of the cluster"):
         check_ports(service(port(5000, "udp")), snapshot, OTHER)
 
 
 def test_a_port_through_an_ingress_network_that_is_not_there() -> None:
     check_ingress(service(port(80, mode=PublishMode.HOST)), TAKEN)
-    with pytest.raises(FailedPrecondition, match="no ingress network is present"):
+    with pytest.raises(FailedPreconditionError, match="no ingress network is present"):
         check_ingress(service(port(80)), TAKEN)
     ingress = Network(NetworkId("i"), NetworkSpec("ingress", ingress=True))
     check_ingress(service(port(80)), apply(TAKEN, [PutNetwork(ingress)], 2))

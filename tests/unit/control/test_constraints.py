@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cluster.control.constraints import label_of, matches, parse_constraints
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import NodeId
 from cluster.model.node import Node, NodeDescription, NodeSpec, Role
 
@@ -75,7 +75,7 @@ def test_not_met(text: str) -> None:
     ],
 )
 def test_no_constraint(text: str, complaint: str) -> None:
-    with pytest.raises(Invalid, match="constraint") as error:
+    with pytest.raises(InvalidArgumentError, match="constraint") as error:
         parse_constraints([text])
     assert complaint in str(error.value)
 

@@ -10,9 +10,9 @@ import pytest
 from cluster.control.liveness import (
     NEVER_CONNECTED,
     UNCONNECTED_S,
-    Evidence,
+    LivenessInputs,
     LivenessMonitor,
-    Sighting,
+    LivenessSample,
 )
 from cluster.model.ids import NodeId
 from cluster.model.meta import Meta
@@ -27,7 +27,7 @@ NOW = 2000.0
 """Long after the leader began; a heartbeat period is 5 s."""
 
 
-def decide(state: Snapshot, seen: Evidence, now: float) -> list[Change]:
+def decide(state: Snapshot, seen: LivenessInputs, now: float) -> list[Change]:
     return LivenessMonitor().decide(state, seen, now)
 
 
@@ -42,14 +42,14 @@ def evidence(
     session: bool = False,
     dead: bool = False,
     started_at: float = LED_SINCE,
-) -> Evidence:
-    sightings: Mapping[NodeId, Sighting] = (
-        {} if heard_at is None else {A: Sighting(A, heard_at, session)}
+) -> LivenessInputs:
+    sightings: Mapping[NodeId, LivenessSample] = (
+        {} if heard_at is None else {A: LivenessSample(A, heard_at, session)}
     )
-    return Evidence(started_at, sightings, frozenset({A}) if dead else frozenset())
+    return LivenessInputs(started_at, sightings, frozenset({A}) if dead else frozenset())
 
 
-def becomes(state: NodeState, seen: Evidence, now: float = NOW) -> NodeState:
+def becomes(state: NodeState, seen: LivenessInputs, now: float = NOW) -> NodeState:
     """Return what the node's state is after a look; a second look must agree."""
     before = snapshot(state)
     changes: list[Change] = decide(before, seen, now)

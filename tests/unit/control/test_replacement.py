@@ -10,9 +10,9 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from cluster.api.docker_json.service_view import service_statuses
-from cluster.control.liveness import Evidence, LivenessMonitor, Sighting
+from cluster.control.liveness import LivenessInputs, LivenessMonitor, LivenessSample
 from cluster.control.slots import is_live
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import NodeId
 from cluster.model.labels import REPLACEMENT_DELAY_LABEL, replacement_delay_s
 from cluster.model.node import NodeState
@@ -48,10 +48,10 @@ class Cluster(World):
                     self._heard[node] = (self._term_s, node in restarting)
             origin = self.now - self._term_s
             sightings = {
-                node: Sighting(node, origin + at, node not in dead, is_restarting)
+                node: LivenessSample(node, origin + at, node not in dead, is_restarting)
                 for node, (at, is_restarting) in self._heard.items()
             }
-            evidence = Evidence(origin, sightings, [NodeId(it) for it in dead], self._unseen)
+            evidence = LivenessInputs(origin, sightings, [NodeId(it) for it in dead], self._unseen)
             if changes := self._monitor.decide(self.snapshot, evidence, self.now):
                 self.apply(changes)
                 self.handle("decide")
@@ -284,7 +284,7 @@ def test_wall_clock_jump_does_not_change_the_delay(jump_s: int) -> None:
 @given(st.text() | st.text("0123456789.smh-"))
 @example("9" * 5000 + "h")
 def test_delay_label_is_rejected_or_at_most_a_day(text: str) -> None:
-    with suppress(Invalid):
+    with suppress(InvalidArgumentError):
         assert 0 <= replacement_delay_s({REPLACEMENT_DELAY_LABEL: text}) <= 86400
 
 

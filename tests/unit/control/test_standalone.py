@@ -11,7 +11,13 @@ from cluster.control import standalone
 from cluster.control.batch import decide_all
 from cluster.control.standalone import MakeContainer, RemoveContainer, StartContainer, decide
 from cluster.model.container import FileReference
-from cluster.model.errors import ClusterError, Conflict, FailedPrecondition, Forbidden, NotFound
+from cluster.model.errors import (
+    ClusterError,
+    ConflictError,
+    FailedPreconditionError,
+    ForbiddenError,
+    NotFoundError,
+)
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.service import NetworkAttachmentSpec, TaskSpec
 from cluster.model.task import TaskState, TaskStatus
@@ -79,12 +85,12 @@ def test_what_is_not_kept(snapshot: Snapshot) -> None:
 @pytest.mark.parametrize(
     ("request_", "error", "text"),
     [
-        (make(2, "BOX"), Conflict, "already in use"),
-        (make(2, "b", "inner"), Forbidden, "network inner not manually attachable"),
-        (make(2, "b", "nowhere"), NotFound, "network nowhere not found"),
+        (make(2, "BOX"), ConflictError, "already in use"),
+        (make(2, "b", "inner"), ForbiddenError, "network inner not manually attachable"),
+        (make(2, "b", "nowhere"), NotFoundError, "network nowhere not found"),
         (make(1, "b"), ClusterError, "is no new id"),
         (make(2, "b", secrets=(FileReference(FileId("s"), "s", "s"),)), ClusterError, "no secrets"),
-        (StartContainer(TaskId("x")), NotFound, "No such container"),
+        (StartContainer(TaskId("x")), NotFoundError, "No such container"),
     ],
 )
 def test_refusals(
@@ -101,11 +107,11 @@ def test_refusals(
 def test_a_node_has_no_say_in_others_tasks(snapshot: Snapshot) -> None:
     request = make()
     made = after(snapshot, *decide(snapshot, ME, request, 9.0))
-    with pytest.raises(NotFound):
+    with pytest.raises(NotFoundError):
         decide(made, OTHER, RemoveContainer(request.id), 9.0)
     service = replace(made.tasks[request.id], service=ServiceId("web"))
     of_service = replace(made, tasks=tasks_of([service]))
-    with pytest.raises(NotFound):
+    with pytest.raises(NotFoundError):
         decide(of_service, ME, RemoveContainer(request.id), 9.0)
 
 
@@ -113,6 +119,6 @@ def test_a_node_has_a_limited_number(snapshot: Snapshot) -> None:
     for number in range(standalone.CONTAINERS_MAX):
         changes = decide(snapshot, ME, make(number, f"box{number}"), 9.0)
         snapshot = apply(snapshot, changes, snapshot.index + 1)
-    with pytest.raises(FailedPrecondition, match="remove some"):
+    with pytest.raises(FailedPreconditionError, match="remove some"):
         decide(snapshot, ME, make(999, "more"), 9.0)
     assert decide(snapshot, OTHER, make(999, "more"), 9.0)

@@ -10,7 +10,7 @@ import pytest
 from cluster.control.batch import decide_all
 from cluster.control.volume_moves import LEASE_S, Leases, check_move, volume_group
 from cluster.control.volume_removal import VolumeRemoval, decide_removal
-from cluster.model.errors import Conflict
+from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId
 from cluster.model.volume import VolumeMove
 from cluster.state.changes import AdvanceMove, BeginMove, MoveStep, ReleaseVolume
@@ -77,7 +77,7 @@ def test_update_resumes_after_a_move(world: World) -> None:
 def test_move_needs_a_confirmed_stop(world: World) -> None:
     run(world, DB, "node a state=down")
     begin(world)
-    with pytest.raises(Conflict, match="still using"):
+    with pytest.raises(ConflictError, match="still using"):
         advance(world, MoveStep.COMPLETE)
 
 
@@ -89,7 +89,7 @@ def test_abandoned_move_expires_and_cannot_complete(world: World) -> None:
     advance(world, MoveStep.RENEW)
     assert leases.expire(world.snapshot, LEASE_S) == []
     world.apply(leases.expire(world.snapshot, 2 * LEASE_S))
-    with pytest.raises(Conflict, match="expired"):
+    with pytest.raises(ConflictError, match="expired"):
         advance(world, MoveStep.COMPLETE)
     assert run(world, "run") == {"db.1": "a"}
 
@@ -141,7 +141,7 @@ def test_move_is_refused_if_a_user_cannot_follow(world: World, commands: str, re
     run(world, DB)
     check_move(world.snapshot, MOVE, world.now)
     run(world, commands)
-    with pytest.raises(Conflict, match=reason):
+    with pytest.raises(ConflictError, match=reason):
         check_move(world.snapshot, MOVE, world.now)
 
 
@@ -149,7 +149,7 @@ def test_move_is_refused_if_a_user_cannot_follow(world: World, commands: str, re
 def test_bound_volume_is_removable_only_without_its_owner(world: World, is_released: bool) -> None:
     run(world, DB, f"{DB} replicas=0")
     decide_removal(world.snapshot, B, VolumeRemoval("data"))
-    with pytest.raises(Conflict, match="service db"):
+    with pytest.raises(ConflictError, match="service db"):
         decide_removal(world.snapshot, A, VolumeRemoval("data"))
     if is_released:
         world.apply([ReleaseVolume("data", A)])
@@ -188,7 +188,7 @@ def test_task_runs_only_with_current_data_under_random_steps(world: World, seed:
         decided = decide_all(world.snapshot, world.now, world.rng)  # commits after the next step
         step = rng.choice([MoveStep.INSTALL, MoveStep.COMPLETE, MoveStep.ABORT, None])
         move = VolumeMove(str(number), ("data",), current, other, other)
-        with suppress(Conflict):
+        with suppress(ConflictError):
             active = next(iter(world.snapshot.moves), "")
             world.apply([AdvanceMove(active, step) if step else BeginMove(move)])
             if step is MoveStep.COMPLETE:

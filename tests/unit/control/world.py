@@ -37,7 +37,7 @@ from cluster.control.ipam import allocator
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
 from cluster.model.conditions import Condition
 from cluster.model.container import Mount, MountKind
-from cluster.model.errors import ClusterError, NotFound
+from cluster.model.errors import ClusterError, NotFoundError
 from cluster.model.ids import ClusterId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network, NetworkSpec, SubnetSpec
 from cluster.model.node import (
@@ -276,7 +276,7 @@ class World:
         name, state = names
         ids = {self._names[task_id]: task_id for task_id in self.snapshot.tasks}
         if name not in ids:
-            raise NotFound(f"task {name}")
+            raise NotFoundError(f"task {name}")
         task = self.snapshot.tasks[ids[name]]
         at = START + float(options["at"]) if "at" in options else self.now
         status = TaskStatus(

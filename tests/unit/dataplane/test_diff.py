@@ -14,10 +14,10 @@ from dataplane.addressing import is_sealed
 from dataplane.plan import NodePlan, Peer, Protocol, RemoteEndpoint, VirtualService
 from dataplane.state import (
     Base,
+    EncryptionState,
     IngressRules,
     NodeState,
     Port,
-    SealState,
     Segment,
     Uplink,
     wanted_state,
@@ -67,31 +67,31 @@ class Held:
         default_factory=dict[str, tuple[VirtualService, ...] | None]
     )
     rules: IngressRules | None = None
-    seal: SealState | None = None
+    seal: EncryptionState | None = None
 
     def perform(self, operation: diff.Operation) -> None:
         match operation:
-            case diff.MakeBase() | diff.RemoveBase() | diff.AddPeers() | diff.DropPeers():
+            case diff.CreateBase() | diff.RemoveBase() | diff.AddPeers() | diff.DropPeers():
                 self._on_node(operation)
             case diff.SetRules():
                 assert self.base == operation.after.base
                 assert {peer.index for peer in operation.after.peers} <= self.peers.keys()
                 assert operation.before in (None, self.rules)
                 self.rules = operation.after
-            case diff.SetSeal():
+            case diff.SetEncryption():
                 assert operation.before in (None, self.seal)
                 self.seal = operation.after
-            case diff.RemoveSeal():
+            case diff.RemoveEncryption():
                 assert not any(map(is_encrypted, self.segments.values()))
                 assert self.base is None or not self.base.is_encrypted
                 self.seal = None
-            case diff.ForgetUnbalanced():
+            case diff.FlushUnbalanced():
                 assert operation.vips or operation.ports
                 assert operation.sandbox is None or operation.sandbox in self.sandboxes
-            case diff.ForgetFlows() | diff.ForgetGone():
+            case diff.FlushFlows() | diff.FlushRemovedBackends():
                 assert operation.flows
                 assert operation.sandbox is None or operation.sandbox in self.sandboxes
-            case diff.MakeNetwork() | diff.SetSegment() | diff.RemoveNetwork():
+            case diff.CreateNetwork() | diff.SetSegment() | diff.RemoveNetwork():
                 self._on_network(operation)
             case diff.AddRemotes() | diff.DropRemotes():
                 self._on_remotes(operation)
@@ -99,10 +99,10 @@ class Held:
                 self._on_sandbox(operation)
 
     def _on_node(
-        self, operation: diff.MakeBase | diff.RemoveBase | diff.AddPeers | diff.DropPeers
+        self, operation: diff.CreateBase | diff.RemoveBase | diff.AddPeers | diff.DropPeers
     ) -> None:
         match operation:
-            case diff.MakeBase():
+            case diff.CreateBase():
                 assert self.seal is not None or not operation.base.is_encrypted
                 self.base, self.peers = operation.base, {}
             case diff.RemoveBase():
@@ -117,11 +117,11 @@ class Held:
                 assert_never(operation)
 
     def _on_network(
-        self, operation: diff.MakeNetwork | diff.SetSegment | diff.RemoveNetwork
+        self, operation: diff.CreateNetwork | diff.SetSegment | diff.RemoveNetwork
     ) -> None:
         name = operation.network
         match operation:
-            case diff.MakeNetwork():
+            case diff.CreateNetwork():
                 assert name not in self.segments
                 self.segments[name], self.remotes[name] = None, set()
             case diff.SetSegment():
@@ -150,23 +150,23 @@ class Held:
 
     def _on_sandbox(
         self,
-        operation: diff.MakeSandbox
-        | diff.Plug
-        | diff.Unplug
+        operation: diff.CreateSandbox
+        | diff.Attach
+        | diff.Detach
         | diff.RemoveSandboxes
         | diff.SetServices,
     ) -> None:
         match operation:
-            case diff.MakeSandbox():
+            case diff.CreateSandbox():
                 self.sandboxes[operation.sandbox], self.services[operation.sandbox] = {}, None
-            case diff.Plug():
+            case diff.Attach():
                 interface = operation.interface
                 if isinstance(interface, Port):
                     assert interface.network in self.segments
                 else:
                     assert self.base is not None
                 self.sandboxes[operation.sandbox][operation.number] = interface
-            case diff.Unplug():
+            case diff.Detach():
                 del self.sandboxes[operation.sandbox][operation.number]
             case diff.RemoveSandboxes():
                 for name in operation.sandboxes:
@@ -230,7 +230,7 @@ def test_network_that_takes_over_a_vni_waits_until_it_is_free() -> None:
 
 
 def flows(
-    kind: type[diff.ForgetFlows | diff.ForgetGone], before: World, after: World
+    kind: type[diff.FlushFlows | diff.FlushRemovedBackends], before: World, after: World
 ) -> set[tuple[str | None, diff.Flow]]:
     todo = diff.operations(wanted_state(before.plan(1)), wanted_state(after.plan(1)))
     return {
@@ -250,8 +250,8 @@ def test_draining_backend_loses_its_datagram_flows_only() -> None:
     drained = WEB[1]
 
     drains = replace(FULL, backends=WEB[:1])
-    assert not flows(diff.ForgetGone, FULL, drains)
-    assert flows(diff.ForgetFlows, FULL, drains) == {
+    assert not flows(diff.FlushRemovedBackends, FULL, drains)
+    assert flows(diff.FlushFlows, FULL, drains) == {
         (None, diff.Flow(drained.gateway_address, None, Protocol.UDP, 9001)),
         (WEB[0].name, diff.Flow(drained.address, VIP, Protocol.UDP)),
         (CLIENT.name, diff.Flow(drained.address, VIP, Protocol.UDP)),
@@ -262,8 +262,8 @@ def test_endpoint_that_is_gone_loses_all_its_flows() -> None:
     drained = replace(FULL, backends=WEB[:1])
 
     gone = replace(drained, replicas=(WEB[0], CLIENT))
-    assert not flows(diff.ForgetFlows, drained, gone)
-    assert flows(diff.ForgetGone, drained, gone) == {
+    assert not flows(diff.FlushFlows, drained, gone)
+    assert flows(diff.FlushRemovedBackends, drained, gone) == {
         (WEB[0].name, diff.Flow(WEB[1].address)),
         (CLIENT.name, diff.Flow(WEB[1].address)),
     }
@@ -281,10 +281,10 @@ def test_backend_on_a_node_that_is_gone_loses_all_its_flows() -> None:
 def test_datagrams_are_balanced_anew_where_they_could_not_be_before() -> None:
     def early(before: World) -> set[diff.Operation]:
         todo = diff.operations(wanted_state(before.plan(1)), wanted_state(FULL.plan(1)))
-        return {operation for operation in todo if isinstance(operation, diff.ForgetUnbalanced)}
+        return {operation for operation in todo if isinstance(operation, diff.FlushUnbalanced)}
 
-    in_sandboxes = {diff.ForgetUnbalanced(r.name, vips=frozenset({VIP})) for r in (WEB[0], CLIENT)}
-    on_the_node = diff.ForgetUnbalanced(None, ports=frozenset({PUBLISHED}))
+    in_sandboxes = {diff.FlushUnbalanced(r.name, vips=frozenset({VIP})) for r in (WEB[0], CLIENT)}
+    on_the_node = diff.FlushUnbalanced(None, ports=frozenset({PUBLISHED}))
     assert early(replace(FULL, backends=())) == {*in_sandboxes, on_the_node}
     assert early(replace(FULL, ports=())) == {on_the_node}
     assert early(replace(FULL, backends=WEB[:1])) == set()

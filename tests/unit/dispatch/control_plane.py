@@ -19,18 +19,18 @@ from cluster.ca.files import CertificateDirectory, Credentials
 from cluster.ca.tls import TlsContexts, tls_contexts
 from cluster.dispatch.admission import Admission
 from cluster.dispatch.connections import PortLimits
-from cluster.dispatch.handlers import Endpoints
+from cluster.dispatch.handlers import Handlers
 from cluster.dispatch.http_client import http_session
 from cluster.dispatch.join import Joined, join
 from cluster.dispatch.listener import ControlPort
-from cluster.dispatch.manager_client import Peers
+from cluster.dispatch.manager_client import ManagerClient
 from cluster.dispatch.messages import LogRecord, ManagerAddress, Registration
-from cluster.dispatch.requests import SightingReport
+from cluster.dispatch.requests import LivenessReport
 from cluster.dispatch.reverse_tunnel import DialBacks
 from cluster.dispatch.server import SessionServer
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.cluster import Cluster, ClusterSpec, RootCa
-from cluster.model.errors import NotFound
+from cluster.model.errors import NotFoundError
 from cluster.model.ids import ClusterId, NodeId, TaskId, new_id
 from cluster.model.logs import LogOptions
 from cluster.model.node import Node, NodeDescription, NodeSpec, Role
@@ -143,9 +143,9 @@ class Certified:
         return tls_contexts(self.directory, self.world.cluster.id)
 
     @asynccontextmanager
-    async def peers(self) -> AsyncGenerator[Peers]:
+    async def peers(self) -> AsyncGenerator[ManagerClient]:
         async with http_session() as session:
-            yield Peers(session, self.contexts())
+            yield ManagerClient(session, self.contexts())
 
     @asynccontextmanager
     async def http(self) -> AsyncGenerator[aiohttp.ClientSession]:
@@ -167,7 +167,7 @@ class Manager:
         self.world = world
         self.certified = world.certify(Role.MANAGER)
         self.contexts = self.certified.contexts()
-        self.forwarded: list[SightingReport] = []
+        self.forwarded: list[LivenessReport] = []
         self.raft_joins: list[tuple[NodeId, str]] = []
         self.address = ""
         self.has_caught_up = True
@@ -198,7 +198,7 @@ class Manager:
             rng=world.rng,
         )
         self.dial_backs = DialBacks(self.sessions.ask_to_dial_back)
-        endpoints = Endpoints(
+        endpoints = Handlers(
             cluster=world.cluster.id,
             replica=world.replica,
             admission=Admission(
@@ -242,7 +242,7 @@ class Manager:
         application.router.add_get("/{path:.+}", say)
         return application
 
-    async def _forward(self, report: SightingReport) -> None:
+    async def _forward(self, report: LivenessReport) -> None:
         self.forwarded.append(report)
 
     async def _read_barrier(self) -> None:
@@ -325,7 +325,7 @@ class RecordingAgent:
 
     async def read_log(self, task: TaskId, options: LogOptions) -> AsyncGenerator[LogRecord]:
         if task not in self.logs:
-            raise NotFound(f"task {task} is not here")
+            raise NotFoundError(f"task {task} is not here")
         self.open_logs += 1
         try:
             for record in self.logs[task]:

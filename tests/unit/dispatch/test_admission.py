@@ -22,7 +22,13 @@ from cluster.dispatch.admission import (
 from cluster.dispatch.join import with_port
 from cluster.dispatch.messages import Registration
 from cluster.dispatch.requests import JoinRequest
-from cluster.model.errors import Conflict, FailedPrecondition, Forbidden, Invalid, Unavailable
+from cluster.model.errors import (
+    ConflictError,
+    FailedPreconditionError,
+    ForbiddenError,
+    InvalidArgumentError,
+    UnavailableError,
+)
 from cluster.model.ids import ClusterId, NetworkId, NodeId
 from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import Feature, Node, NodeDescription, NodeSpec, Role
@@ -60,7 +66,7 @@ def admit(snapshot: Snapshot, request: JoinRequest = JOIN, role: Role = Role.WOR
 def test_the_lowest_free_index_is_given() -> None:
     assert admit(Snapshot()).index == 1
     assert admit(snapshot_with([1, 2, 4])).index == 3
-    with pytest.raises(FailedPrecondition, match="the cluster is full: it has 4094 nodes"):
+    with pytest.raises(FailedPreconditionError, match="the cluster is full: it has 4094 nodes"):
         admit(snapshot_with(range(1, INDEX_MAX + 1)))
 
 
@@ -88,7 +94,9 @@ def test_what_a_node_says_again_is_no_change() -> None:
 def test_a_machine_cannot_use_a_part_of_the_gateway_pool_itself() -> None:
     check_networks("100.64.0.0/12", ["10.0.0.0/8", "172.17.0.0/16"])
     for taken in ("100.64.1.0/24", "100.101.7.7/32"):  # the second: Tailscale drops what is not its
-        with pytest.raises(FailedPrecondition, match=f"uses {taken} itself.*--gateway-addr-pool"):
+        with pytest.raises(
+            FailedPreconditionError, match=f"uses {taken} itself.*--gateway-addr-pool"
+        ):
             check_networks("100.64.0.0/12", ["10.0.0.0/8", taken])
 
 
@@ -100,7 +108,7 @@ def test_who_can_be_in_encrypted_networks_only_needs_an_encrypted_ingress() -> N
     clear, encrypted = with_ingress({}), with_ingress({"encrypted": ""})
     check_ingress(clear, {Feature.CLEAR_NETWORKS})
     check_ingress(encrypted, set())
-    with pytest.raises(FailedPrecondition, match="swarm init --encrypt"):
+    with pytest.raises(FailedPreconditionError, match="swarm init --encrypt"):
         check_ingress(clear, set())
 
 
@@ -144,7 +152,7 @@ async def test_a_taken_index_is_not_the_end(tmp_path: Path) -> None:
 
 
 async def test_it_gives_up_in_the_end(tmp_path: Path) -> None:
-    with pytest.raises(Unavailable, match="many nodes are joining"):
+    with pytest.raises(UnavailableError, match="many nodes are joining"):
         await Rivalry(tmp_path, defeats=100).join()
 
 
@@ -152,7 +160,7 @@ async def test_one_address_does_not_fill_the_cluster(tmp_path: Path) -> None:
     rivalry = Rivalry(tmp_path, defeats=0)
     for _ in range(JOINS_PER_ADDRESS):
         await rivalry.join()
-    with pytest.raises(Unavailable, match=r"too many nodes have joined from 192\.0\.2\.9"):
+    with pytest.raises(UnavailableError, match=r"too many nodes have joined from 192\.0\.2\.9"):
         await rivalry.join()
     assert (await rivalry.join("192.0.2.10")).address == "192.0.2.10"
 
@@ -166,7 +174,7 @@ async def test_release_without_volume_bindings_joins_only_as_a_worker(tmp_path: 
     request = JoinRequest(
         tokens.manager, new_request().csr, replace(REGISTRATION, description=description)
     )
-    with pytest.raises(FailedPrecondition, match="Upgrade it first"):
+    with pytest.raises(FailedPreconditionError, match="Upgrade it first"):
         await rivalry.admission.join(request, "192.0.2.10")
     await rivalry.admission.join(replace(request, token=tokens.worker), "192.0.2.10")
 
@@ -177,7 +185,7 @@ async def test_only_members_renew(tmp_path: Path) -> None:
     identity = PeerIdentity(node.id, Role.WORKER, ClusterId("c"), 0, 0)
     renewed = await rivalry.admission.renew(identity, new_request().csr)
     assert read_identity_untrusted(renewed).node == node.id
-    with pytest.raises(Forbidden, match="is not a member"):
+    with pytest.raises(ForbiddenError, match="is not a member"):
         await rivalry.admission.renew(replace(identity, node=NodeId("x")), new_request().csr)
 
 
@@ -190,7 +198,7 @@ async def test_a_manager_without_state_cannot_decide(tmp_path: Path) -> None:
         clock=world.clock,
         rng=world.rng,
     )
-    with pytest.raises(Unavailable, match="has not caught up"):
+    with pytest.raises(UnavailableError, match="has not caught up"):
         await admission.join(JOIN, "")
 
 
@@ -199,7 +207,7 @@ async def test_joining_again_keeps_the_role(tmp_path: Path) -> None:
     await rivalry.world.propose(PutCluster(rivalry.world.cluster))
     tokens, csr = rivalry.world.cluster.join_tokens, new_request().csr
     await rivalry.admission.join(JoinRequest(tokens.worker, csr, REGISTRATION), "192.0.2.9")
-    with pytest.raises(Conflict, match="as worker"):
+    with pytest.raises(ConflictError, match="as worker"):
         await rivalry.admission.join(JoinRequest(tokens.manager, csr, REGISTRATION), "192.0.2.9")
 
 
@@ -212,9 +220,9 @@ async def test_the_key_of_a_removed_node_is_not_let_in_again(tmp_path: Path) -> 
     await rivalry.world.propose(DeleteNode(joined.node, timestamp=NOW))
 
     words = f"node {joined.node} was removed .*`swarm leave --force` .* then join again"
-    with pytest.raises(Forbidden, match=words):
+    with pytest.raises(ForbiddenError, match=words):
         await rivalry.admission.join(request, "192.0.2.9")
-    with pytest.raises(Forbidden, match=words):
+    with pytest.raises(ForbiddenError, match=words):
         await rivalry.admission.renew(read_identity_untrusted(joined.certificate), csr)
     other = await rivalry.admission.join(replace(request, csr=new_request().csr), "192.0.2.9")
     assert other.node != joined.node
@@ -238,7 +246,7 @@ def test_a_port_is_added_where_there_is_none(typed: str, meant: str) -> None:
     "typed", ["", ":2377", "h:0", "h:99999", "h:abc", "h:", "h:²", "h:-1", "[::1]:x"]
 )
 def test_what_is_no_address_is_refused_before_anything_is_asked(typed: str) -> None:
-    with pytest.raises(Invalid, match="invalid manager address"):
+    with pytest.raises(InvalidArgumentError, match="invalid manager address"):
         with_port(typed)
 
 

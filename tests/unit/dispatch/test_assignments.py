@@ -26,7 +26,7 @@ from cluster.dispatch.assignments import (
     sources_of,
     view_of,
 )
-from cluster.dispatch.inbox import AssignmentInbox, OutOfStep
+from cluster.dispatch.inbox import AssignmentInbox, SequenceError
 from cluster.dispatch.messages import (
     AssignmentDiff,
     FullAssignment,
@@ -34,7 +34,7 @@ from cluster.dispatch.messages import (
     Removed,
     encode,
 )
-from cluster.model.acme_certificate import Challenge, ChallengeType, Order, WebCertificate
+from cluster.model.acme_certificate import AcmeCertificate, Challenge, ChallengeType, Order
 from cluster.model.assignment import (
     Allocation,
     Assignment,
@@ -49,7 +49,7 @@ from cluster.model.ids import ClusterId, FileId, NetworkId, NodeId, ServiceId, T
 from cluster.model.meta import Meta
 from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import Node, NodeDescription, NodeSpec, NodeState, Role
-from cluster.model.secret_config import ClusterFile, FileKind
+from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import (
     Endpoint,
     EndpointMode,
@@ -126,7 +126,7 @@ def test_tasks_outlive_the_service_and_network_that_they_name() -> None:
 
 def test_a_node_gets_the_secrets_and_configs_of_its_tasks() -> None:
     files = {
-        FileId(name): ClusterFile(FileId(name), FileKind.SECRET, name, name.encode() * 9)
+        FileId(name): SecretOrConfig(FileId(name), FileKind.SECRET, name, name.encode() * 9)
         for name in ("s1", "s2", "s3", "s4")
     }
 
@@ -178,7 +178,7 @@ def test_nodes_answer_an_authority_and_serve_a_name_once_it_has_a_certificate() 
     assert before.info.https == ()
 
     challenge = Challenge("a.org", "url", FileId("proof"), b"proof")
-    ordered = WebCertificate(
+    ordered = AcmeCertificate(
         ("a.org", "b.org"), order=Order("url", "finalize", b"key", (challenge,))
     )
     validated = HttpsInfo(ServiceId(""), ("acme-tls/1 a.org",), "acme-tls/1", FileId("proof"))
@@ -205,7 +205,7 @@ def test_a_service_that_gets_one_more_name_is_served_by_the_others_meanwhile() -
     https = Https(("a.org", "b.org", "new.org"), 80, is_automatic=True)
     web = Service(ServiceId("s1"), ServiceSpec("web", SPEC, https=https))
     ab, a = (
-        WebCertificate(names, file=FileId(f"pair{life}"), credential=b"pair", expires_at=life)
+        AcmeCertificate(names, file=FileId(f"pair{life}"), credential=b"pair", expires_at=life)
         for names, life in ((("a.org", "b.org"), 2.0), (("a.org",), 1.0))
     )
     certificates = {it.key: it for it in (a, ab)}
@@ -395,15 +395,15 @@ def test_nothing_at_all_is_one_page() -> None:
 
 def test_what_does_not_fit_is_not_taken() -> None:
     inbox = AssignmentInbox()
-    with pytest.raises(OutOfStep):
+    with pytest.raises(SequenceError):
         inbox.receive(AssignmentDiff(1, 2, Assignment(), Removed(), is_last=True))
     inbox.receive(FullAssignment(5, Assignment(), is_last=True))
-    with pytest.raises(OutOfStep):
+    with pytest.raises(SequenceError):
         inbox.receive(AssignmentDiff(4, 6, Assignment(), Removed(), is_last=True))
     inbox.begin_session()
-    with pytest.raises(OutOfStep):
+    with pytest.raises(SequenceError):
         inbox.receive(AssignmentDiff(5, 6, Assignment(), Removed(), is_last=True))
-    with pytest.raises(OutOfStep, match="assignment 4 came after 5"):
+    with pytest.raises(SequenceError, match="assignment 4 came after 5"):
         inbox.receive(FullAssignment(4, Assignment(), is_last=True))
     inbox.forget_sequence()
     assert inbox.receive(FullAssignment(4, Assignment(), is_last=True)) == Assignment()

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from random import Random
 
-from cluster.dispatch.channel import ChannelClosed, CloseCode
+from cluster.dispatch.channel import ChannelClosedError, CloseCode
 from cluster.dispatch.client import ClientTiming, SessionClient
 from cluster.dispatch.client_session import SessionTiming
 from cluster.dispatch.messages import (
@@ -30,7 +30,7 @@ from cluster.dispatch.messages import (
     encode,
 )
 from cluster.model.assignment import Assignment, ClusterInfo, NodeInfo
-from cluster.model.errors import Unavailable
+from cluster.model.errors import UnavailableError
 from cluster.model.ids import ClusterId, NodeId, TaskId
 from cluster.model.node import NodeState, Role
 from cluster.model.task import TaskState, TaskStatus
@@ -117,7 +117,7 @@ class Network:
         self.attempts.append(manager.node)
         behaviour = self.behaviours.get(manager.node)
         if behaviour is None:
-            raise Unavailable(f"{manager.address} is not there")
+            raise UnavailableError(f"{manager.address} is not there")
         ours, theirs = channel_pair()
         scripted = ScriptedManager(theirs)
         self.sessions.append((manager.node, scripted))
@@ -127,7 +127,7 @@ class Network:
 
 
 async def _quietly(work: Awaitable[object]) -> None:
-    with suppress(ChannelClosed):
+    with suppress(ChannelClosedError):
         await work
 
 

@@ -8,7 +8,7 @@ import ssl
 import pytest
 
 from cluster.dispatch.http_client import call, http_session
-from cluster.model.errors import Unavailable
+from cluster.model.errors import UnavailableError
 
 
 async def test_a_manager_that_is_not_there() -> None:
@@ -16,6 +16,6 @@ async def test_a_manager_that_is_not_there() -> None:
         closed.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{closed.getsockname()[1]}"
         async with http_session() as session:
-            with pytest.raises(Unavailable) as failure:
+            with pytest.raises(UnavailableError) as failure:
                 await call(session, address, "/", context=ssl.create_default_context())
     assert str(failure.value) == f"the manager at {address} cannot be reached: Connection refused"

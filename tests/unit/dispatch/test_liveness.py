@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from cluster.dispatch.liveness import GONE_KEPT_S, REPORTS_KEPT_S, Seen, Sightings
-from cluster.dispatch.requests import ReportedSighting
+from cluster.dispatch.liveness import GONE_KEPT_S, REPORTS_KEPT_S, LastSeen, LivenessTable
+from cluster.dispatch.requests import LivenessEntry
 from cluster.model.ids import NodeId
 
 A, B = NodeId("a"), NodeId("b")
@@ -11,44 +11,44 @@ M1, M2 = NodeId("m1"), NodeId("m2")
 
 
 def test_a_lost_session_is_reported_with_the_last_word_heard() -> None:
-    sightings = Sightings()
+    sightings = LivenessTable()
     sightings.saw(A, 10.0)
-    assert sightings.report(11.0) == (ReportedSighting(A, 1.0, is_connected=True),)
+    assert sightings.report(11.0) == (LivenessEntry(A, 1.0, is_connected=True),)
     sightings.lost(A, 12.0)
-    assert sightings.report(13.0) == (ReportedSighting(A, 3.0, is_connected=False),)
-    assert sightings.joined(13.0, [A]) == {A: Seen(10.0, is_connected=False)}
+    assert sightings.report(13.0) == (LivenessEntry(A, 3.0, is_connected=False),)
+    assert sightings.joined(13.0, [A]) == {A: LastSeen(10.0, is_connected=False)}
     assert sightings.report(10.0 + GONE_KEPT_S) == ()
 
 
 def test_the_leader_joins_what_managers_report() -> None:
-    leader = Sightings()
+    leader = LivenessTable()
     leader.saw(A, 100.0)
     leader.lost(A, 101.0)
-    leader.receive(M1, [ReportedSighting(A, 0.5, is_connected=True)], 102.0)
-    leader.receive(M2, [ReportedSighting(B, 3.0, is_connected=False)], 102.0)
+    leader.receive(M1, [LivenessEntry(A, 0.5, is_connected=True)], 102.0)
+    leader.receive(M2, [LivenessEntry(B, 3.0, is_connected=False)], 102.0)
     assert leader.joined(102.0, [A, B]) == {
-        A: Seen(101.5, is_connected=True),
-        B: Seen(99.0, is_connected=False),
+        A: LastSeen(101.5, is_connected=True),
+        B: LastSeen(99.0, is_connected=False),
     }
-    assert leader.joined(102.0, [B]) == {B: Seen(99.0, is_connected=False)}
+    assert leader.joined(102.0, [B]) == {B: LastSeen(99.0, is_connected=False)}
 
 
 def test_a_report_replaces_the_managers_last_one() -> None:
-    leader = Sightings()
-    leader.receive(M1, [ReportedSighting(A, 0.0, is_connected=True)], 1.0)
+    leader = LivenessTable()
+    leader.receive(M1, [LivenessEntry(A, 0.0, is_connected=True)], 1.0)
     leader.receive(M1, [], 2.0)
     assert leader.joined(2.0, [A]) == {}
 
 
 def test_a_silent_managers_report_ages_and_is_dropped() -> None:
-    leader = Sightings()
-    leader.receive(M1, [ReportedSighting(A, 0.0, is_connected=True)], 1.0)
-    assert leader.joined(31.0, [A]) == {A: Seen(1.0, is_connected=True)}
+    leader = LivenessTable()
+    leader.receive(M1, [LivenessEntry(A, 0.0, is_connected=True)], 1.0)
+    assert leader.joined(31.0, [A]) == {A: LastSeen(1.0, is_connected=True)}
     assert leader.joined(1.0 + REPORTS_KEPT_S, [A]) == {}
 
 
 def test_a_report_never_makes_a_node_look_older() -> None:
-    leader = Sightings()
+    leader = LivenessTable()
     leader.saw(A, 50.0)
-    leader.receive(M1, [ReportedSighting(A, 30.0, is_connected=False)], 51.0)
-    assert leader.joined(51.0, [A]) == {A: Seen(50.0, is_connected=True)}
+    leader.receive(M1, [LivenessEntry(A, 30.0, is_connected=False)], 51.0)
+    assert leader.joined(51.0, [A]) == {A: LastSeen(50.0, is_connected=True)}

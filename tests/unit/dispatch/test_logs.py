@@ -9,7 +9,7 @@ from contextlib import aclosing, asynccontextmanager
 import pytest
 
 from cluster.aio.task_group import TaskGroup
-from cluster.dispatch.channel import ChannelClosed
+from cluster.dispatch.channel import ChannelClosedError
 from cluster.dispatch.log_sender import LINE_BYTES_MAX, LogSender
 from cluster.dispatch.logs import LogBroker, LogPages, NodeLogs
 from cluster.dispatch.messages import (
@@ -21,11 +21,11 @@ from cluster.dispatch.messages import (
     LogRecord,
     LogRequest,
     LogStop,
-    MalformedMessage,
+    MalformedMessageError,
     ManagerMessage,
     NodeMessage,
 )
-from cluster.model.errors import Unavailable
+from cluster.model.errors import UnavailableError
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.logs import LogOptions, LogStream
 from tests.unit.dispatch.control_plane import RecordingAgent, wait_until
@@ -53,7 +53,7 @@ class Node:
 
     async def _to_node(self, message: ManagerMessage) -> None:
         if self.is_gone:
-            raise ChannelClosed(None, "gone")
+            raise ChannelClosedError(None, "gone")
         assert isinstance(message, LogRequest | LogCredit | LogStop)
         await self.sender.receive(message)
 
@@ -95,7 +95,7 @@ async def test_a_node_cannot_write_into_another_tasks_log() -> None:
         pages = broker.read([(T1, N1)], FOLLOW)
         node.agent.logs[T1] = lines(T1, 1)
         await anext(pages)
-        with pytest.raises(MalformedMessage, match="of another task"):
+        with pytest.raises(MalformedMessageError, match="of another task"):
             node.logs.receive_untrusted(LogData(1, tuple(lines(T2, 1))))
         await pages.aclose()
 
@@ -165,7 +165,7 @@ async def test_more_than_was_asked_for_is_malformed() -> None:
         await wait_until(lambda: node.agent.open_logs == 1)
         for _ in range(LOG_CREDIT):
             node.logs.receive_untrusted(LogData(1, ()))
-        with pytest.raises(MalformedMessage):
+        with pytest.raises(MalformedMessageError):
             node.logs.receive_untrusted(LogData(1, ()))
         await reading
         await node.sender.receive(LogStop(1))
@@ -194,7 +194,7 @@ async def test_other_managers_contribute_and_may_fail() -> None:
         node.agent.logs[T1] = lines(T1, 3)
         others = [
             other_manager([lines(T2, 2)] * 30),
-            other_manager([lines(T2, 1)], Unavailable("gone")),
+            other_manager([lines(T2, 1)], UnavailableError("gone")),
             other_manager([]),
         ]
         records = await read_all(broker.read([(T1, N1)], LogOptions(), others))

@@ -29,7 +29,7 @@ from cluster.dispatch.messages import (
     LogRecord,
     LogRequest,
     LogStop,
-    MalformedMessage,
+    MalformedMessageError,
     ManagerMessage,
     NodeMessage,
     Registration,
@@ -47,10 +47,10 @@ from cluster.dispatch.requests import (
     ErrorBody,
     JoinRequest,
     JoinResponse,
+    LivenessEntry,
+    LivenessReport,
     LogQuery,
     RenewRequest,
-    ReportedSighting,
-    SightingReport,
     decode_untrusted,
     encode_body,
 )
@@ -140,7 +140,7 @@ def test_round_trip_from_manager(message: ManagerMessage) -> None:
 def test_a_node_cannot_speak_as_a_manager() -> None:
     """Whatever a manager might say is, from a node, a node's message or none."""
     for message in FROM_MANAGER:
-        with contextlib.suppress(MalformedMessage):
+        with contextlib.suppress(MalformedMessageError):
             assert isinstance(decode_from_node_untrusted(encode(message)), NODE_MESSAGES)
 
 
@@ -172,7 +172,7 @@ REFUSED: list[NodeMessage] = [
 
 @pytest.mark.parametrize("message", REFUSED)
 def test_what_no_node_may_say(message: NodeMessage) -> None:
-    with pytest.raises(MalformedMessage):
+    with pytest.raises(MalformedMessageError):
         decode_from_node_untrusted(encode(message))
 
 
@@ -185,12 +185,12 @@ def test_too_long_texts_are_cut_before_they_are_sent() -> None:
 
 
 def test_size_and_depth_are_bounded() -> None:
-    with pytest.raises(MalformedMessage, match="too long"):
+    with pytest.raises(MalformedMessageError, match="too long"):
         decode_from_node_untrusted(bytes(NODE_MESSAGE_BYTES_MAX + 1))
     for deep in (b"\x91" * 100_000, b"\x92\x00" + b"\x81\xa1x" * 100_000):
-        with pytest.raises(MalformedMessage):
+        with pytest.raises(MalformedMessageError):
             decode_from_node_untrusted(deep)
-        with pytest.raises(MalformedMessage):
+        with pytest.raises(MalformedMessageError):
             decode_untrusted(deep, JoinRequest)
 
 
@@ -198,12 +198,12 @@ def test_size_and_depth_are_bounded() -> None:
 @given(st.binary(max_size=200))
 def test_junk_raises_only_malformed(data: bytes) -> None:
     for decode in (decode_from_node_untrusted, decode_from_manager_untrusted):
-        with contextlib.suppress(MalformedMessage):
+        with contextlib.suppress(MalformedMessageError):
             decode(data)
     for kind in (
-        JoinRequest, SightingReport, RenewRequest, LogQuery, ErrorBody, JoinResponse, ContainerCall,
+        JoinRequest, LivenessReport, RenewRequest, LogQuery, ErrorBody, JoinResponse, ContainerCall,
     ):  # fmt: skip
-        with contextlib.suppress(MalformedMessage):
+        with contextlib.suppress(MalformedMessageError):
             decode_untrusted(data, kind)
 
 
@@ -219,7 +219,7 @@ def test_mutated_messages_raise_only_malformed(
     for at, value in mutations:
         data[at % len(data)] = value
     for decode in (decode_from_node_untrusted, decode_from_manager_untrusted):
-        with contextlib.suppress(MalformedMessage):
+        with contextlib.suppress(MalformedMessageError):
             decode(bytes(data))
 
 
@@ -231,22 +231,22 @@ JOIN = JoinRequest("SWMTKN-1-secret", b"csr", REGISTRATION)
 def test_mutated_joins_raise_only_malformed(at: int, value: int) -> None:
     data = bytearray(encode_body(JOIN))
     data[at % len(data)] = value
-    with contextlib.suppress(MalformedMessage):
+    with contextlib.suppress(MalformedMessageError):
         decode_untrusted(bytes(data), JoinRequest)
 
 
 def test_bodies_round_trip_and_hide_secrets() -> None:
-    report = SightingReport((ReportedSighting(NodeId("n"), 0.5, is_connected=True),))
+    report = LivenessReport((LivenessEntry(NodeId("n"), 0.5, is_connected=True),))
     assert decode_untrusted(encode_body(JOIN), JoinRequest) == JOIN
-    assert decode_untrusted(encode_body(report), SightingReport) == report
+    assert decode_untrusted(encode_body(report), LivenessReport) == report
     assert "secret" not in repr(JOIN)
 
 
 @pytest.mark.parametrize("age", [float("nan"), float("inf"), -1.0])
 def test_sightings_have_a_sensible_age(age: float) -> None:
-    data = encode_body(SightingReport((ReportedSighting(NodeId("n"), age, is_connected=True),)))
-    with pytest.raises(MalformedMessage):
-        decode_untrusted(data, SightingReport)
+    data = encode_body(LivenessReport((LivenessEntry(NodeId("n"), age, is_connected=True),)))
+    with pytest.raises(MalformedMessageError):
+        decode_untrusted(data, LivenessReport)
 
 
 def test_unknown_fields_of_a_newer_peer_are_ignored() -> None:

@@ -25,7 +25,12 @@ from cluster.dispatch.connections import WORKER_CONNECTIONS_MAX, PortLimits
 from cluster.dispatch.messages import LogRecord, ManagerAddress
 from cluster.dispatch.requests import LogQuery
 from cluster.model.container import ENGINE_SOCKETS, Mount, MountKind
-from cluster.model.errors import Forbidden, Invalid, NotFound, Unavailable
+from cluster.model.errors import (
+    ForbiddenError,
+    InvalidArgumentError,
+    NotFoundError,
+    UnavailableError,
+)
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.logs import LogOptions, LogStream
 from cluster.model.node import Role
@@ -155,7 +160,7 @@ async def test_a_manager_that_is_behind_does_not_renew_for_a_removed_node(world:
         node = await world.add_node(worker, Role.WORKER)
         manager.committed_elsewhere = (DeleteNode(node.id, timestamp=world.clock()),)
         async with worker.peers() as peers:
-            with pytest.raises(Forbidden, match="was removed from this cluster"):
+            with pytest.raises(ForbiddenError, match="was removed from this cluster"):
                 await peers.renew([manager.at], new_request().csr)
 
 
@@ -292,12 +297,12 @@ async def test_workers_read_the_api_for_tasks_that_have_the_engines_socket(world
             async with peers.reading([manager.at], "/v1.51/services?filters=%7B%7D") as reply:
                 return reply.status, b"".join([piece async for piece in reply.pieces])
 
-        with pytest.raises(Forbidden, match="mounts the engine's socket"):
+        with pytest.raises(ForbiddenError, match="mounts the engine's socket"):
             await ask()
         await world.propose(PutTask(task))
         assert await ask() == (404, b'{"message": "/v1/api/v1.51/services?filters=%7B%7D"}')
         await world.propose(DeleteTask(task.id))
-        with pytest.raises(Forbidden):
+        with pytest.raises(ForbiddenError):
             await ask()
 
 
@@ -307,7 +312,7 @@ async def test_a_manager_tells_its_time(world: World) -> None:
         now = datetime.now(UTC).timestamp()
         assert now - 1 <= await peers.ask_time(manager.at) <= now + 5
     async with worker.peers() as peers:
-        with pytest.raises(Unavailable, match="cannot be reached"):
+        with pytest.raises(UnavailableError, match="cannot be reached"):
             await peers.ask_time(manager.at)
 
 
@@ -320,10 +325,10 @@ async def test_workers_ask_for_containers_of_their_own(world: World) -> None:
         await peers.change_container([manager.at], request)
         task = world.replica.snapshot().tasks[request.id]
         assert (task.node, task.desired_state) == (worker.node, TaskState.READY)
-        with pytest.raises(Forbidden, match="engine's socket"):  # it gave that to itself
+        with pytest.raises(ForbiddenError, match="engine's socket"):  # it gave that to itself
             async with peers.reading([manager.at], "/services"):
                 pass
-        with pytest.raises(NotFound, match="No such container"):
+        with pytest.raises(NotFoundError, match="No such container"):
             await peers.change_container([manager.at], StartContainer(TaskId("2" * 25)))
         await peers.change_container([manager.at], RemoveContainer(request.id))
         assert world.replica.snapshot().tasks[request.id].desired_state is TaskState.REMOVE
@@ -383,7 +388,7 @@ async def test_invalid_container_is_rejected_before_raft(
     async with running(manager), worker.peers() as peers:
         await world.add_node(worker, Role.WORKER)
         before = world.snapshot()
-        with pytest.raises(Invalid):
+        with pytest.raises(InvalidArgumentError):
             await peers.change_container([manager.at], MakeContainer(TaskId("1" * 25), name, spec))
         assert world.snapshot() is before
 
@@ -394,7 +399,7 @@ async def test_container_is_rejected_when_its_node_was_removed(world: World) -> 
     async with running(manager), worker.peers() as peers:
         await world.add_node(worker, Role.WORKER)
         await world.propose(DeleteNode(worker.node, timestamp=world.clock()))
-        with pytest.raises(Forbidden, match="was removed"):
+        with pytest.raises(ForbiddenError, match="was removed"):
             await peers.change_container([manager.at], request)
 
 

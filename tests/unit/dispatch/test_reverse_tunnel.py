@@ -17,7 +17,7 @@ from cluster.dispatch.connections import NODE_DIAL_BACKS_MAX
 from cluster.dispatch.messages import DialBack, Hello, encode
 from cluster.dispatch.reverse_tunnel import DialBacks
 from cluster.dispatch.splice import CREDIT, DATA, DATA_BYTES_MAX, END, WINDOW, splice
-from cluster.model.errors import FailedPrecondition, Forbidden
+from cluster.model.errors import FailedPreconditionError, ForbiddenError
 from cluster.model.ids import NodeId
 from cluster.model.node import Role
 from tests.fakes.channel import channel_pair
@@ -97,7 +97,7 @@ async def test_connections_never_take_the_place_of_a_session() -> None:
     for _ in range(2):  # places come back
         async with asyncio.TaskGroup() as group:
             held = [await dial_backs.connect(NODE) for _ in range(NODE_DIAL_BACKS_MAX)]
-            with pytest.raises(FailedPrecondition, match="at most"):
+            with pytest.raises(FailedPreconditionError, match="at most"):
                 await dial_backs.connect(NODE)
             for connection in held:
                 connection.close()
@@ -112,8 +112,8 @@ async def test_workers_reach_nobody_and_old_ones_are_not_asked(tmp_path: Path) -
         await session.send(encode(Hello(REGISTRATION)))
         for _ in ("welcome", "facts", "assignment"):
             await session.receive()
-        with pytest.raises(Forbidden, match="not a manager"):
+        with pytest.raises(ForbiddenError, match="not a manager"):
             await peers.connect_through(manager.at, worker.node)
-        with pytest.raises(FailedPrecondition, match="upgrade it"):
+        with pytest.raises(FailedPreconditionError, match="upgrade it"):
             await manager.dial_backs.connect(worker.node)
         await session.close(CloseCode.NORMAL, "")

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 import pytest
 
 from cluster.ca.certificates import PeerIdentity
-from cluster.dispatch.channel import ChannelClosed, CloseCode
+from cluster.dispatch.channel import ChannelClosedError, CloseCode
 from cluster.dispatch.liveness import REPORT_AFTER_S
 from cluster.dispatch.messages import (
     AssignmentDiff,
@@ -31,12 +31,12 @@ from cluster.dispatch.messages import (
     decode_from_manager_untrusted,
     encode,
 )
-from cluster.dispatch.requests import ReportedSighting, SightingReport
+from cluster.dispatch.requests import LivenessEntry, LivenessReport
 from cluster.dispatch.server import DESCRIPTIONS, OUT_OF_TOUCH_S, SessionServer
 from cluster.dispatch.write_budget import BURST_BYTES, BYTES_PER_S
 from cluster.model.assignment import ClusterInfo
 from cluster.model.conditions import Condition
-from cluster.model.errors import Unavailable
+from cluster.model.errors import UnavailableError
 from cluster.model.ids import ClusterId, NodeId, ServiceId, TaskId
 from cluster.model.node import NodeDescription, Role
 from cluster.model.service import TaskSpec
@@ -79,7 +79,7 @@ class Served:
         self.group = group
         self.clock = clock
         self.proposed: list[list[Change]] = []
-        self.reports: list[SightingReport] = []
+        self.reports: list[LivenessReport] = []
         self.has_quorum = True
         self.has_leader = True
         self.server = SessionServer(
@@ -92,13 +92,13 @@ class Served:
 
     async def propose(self, changes: Sequence[Change]) -> int:
         if not self.has_quorum:
-            raise Unavailable("no quorum")
+            raise UnavailableError("no quorum")
         self.proposed.append(list(changes))
         return await self.world.proposer.propose(changes)
 
-    async def forward(self, report: SightingReport) -> None:
+    async def forward(self, report: LivenessReport) -> None:
         if not self.has_leader:
-            raise Unavailable("no leader")
+            raise UnavailableError("no leader")
         self.reports.append(report)
 
     async def new_node(self) -> NodeId:
@@ -144,11 +144,11 @@ class NodeEnd:
             await self.send(Heartbeat(1))
             await asyncio.sleep(BEAT_S)
 
-    async def ended(self) -> ChannelClosed:
+    async def ended(self) -> ChannelClosedError:
         try:
             while True:
                 await self.receive()
-        except ChannelClosed as closed:
+        except ChannelClosedError as closed:
             return closed
 
 
@@ -372,7 +372,7 @@ async def test_a_manager_out_of_touch_with_the_leader_sends_nodes_to_others(
 
 async def test_the_leader_joins_reports(served: Served) -> None:
     node = await served.new_node()
-    report = SightingReport((ReportedSighting(node, 2.0, is_connected=True),))
+    report = LivenessReport((LivenessEntry(node, 2.0, is_connected=True),))
     served.server.receive_sightings(NodeId("m2"), report)
     sighting = served.server.sightings()[node]
     assert sighting.has_session

@@ -10,7 +10,7 @@ import pytest
 
 from cluster.dispatch.messages import STATUSES_MAX, StatusReport
 from cluster.dispatch.statuses import WAITING_MAX, Propose, StatusBatcher
-from cluster.model.errors import Invalid, Unavailable
+from cluster.model.errors import InvalidArgumentError, UnavailableError
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.task import TaskState, TaskStatus
 from cluster.state.changes import Change
@@ -55,7 +55,7 @@ async def test_what_comes_together_is_proposed_together() -> None:
 async def test_a_refused_batch_does_not_stop_the_others(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    answers = [Invalid("too long"), Unavailable("no leader"), None]
+    answers = [InvalidArgumentError("too long"), UnavailableError("no leader"), None]
 
     async def propose(_: Sequence[Change]) -> int:
         answer = answers.pop(0)

@@ -49,10 +49,10 @@ from cluster.dispatch import messages as m
 from cluster.dispatch import requests as r
 from cluster.dispatch.admission import check_networks, described, new_node
 from cluster.dispatch.assignments import assignment_of, full_pages, view_of
-from cluster.dispatch.handlers import Endpoints
+from cluster.dispatch.handlers import Handlers
 from cluster.model.assignment import Assignment
 from cluster.model.container import FileReference
-from cluster.model.errors import ClusterError, Invalid
+from cluster.model.errors import ClusterError, InvalidArgumentError
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.logs import LogStream
 from cluster.model.network import Network, NetworkSpec
@@ -128,7 +128,7 @@ SAMPLES: list[Any] = [
     ),
 ]
 FROM_MANAGERS = {
-    r.JoinResponse, r.RenewResponse, r.RaftJoinRequest, r.RaftJoinResponse, r.SightingReport,
+    r.JoinResponse, r.RenewResponse, r.RaftJoinRequest, r.RaftJoinResponse, r.LivenessReport,
     r.LogQuery, r.LogPage, r.ErrorBody, RemovalPermit,
 }  # fmt: skip
 ROUTES = {
@@ -330,7 +330,7 @@ def is_accepted(kind: type[Any], wire: object, get: Get) -> bool:
     """Send a message. If it is accepted, assert that it does no harm."""
     try:
         changes = handle(decode(kind, wire))
-    except (m.MalformedMessage, ClusterError):
+    except (m.MalformedMessageError, ClusterError):
         return False
     if not changes:
         return True
@@ -353,9 +353,9 @@ def test_every_message_and_route_is_covered() -> None:
     assert {sample.__class__ for sample in SAMPLES} == kinds - FROM_MANAGERS
     for field in fields(r.ContainerCall):
         assert any(getattr(sample, field.name, None) for sample in SAMPLES)
-    parts: dict[str, Any] = {field.name: None for field in fields(Endpoints)}
+    parts: dict[str, Any] = {field.name: None for field in fields(Handlers)}
     parts["api"] = web.Application()
-    assert {it.canonical for it in Endpoints(**parts).application().router.resources()} == ROUTES
+    assert {it.canonical for it in Handlers(**parts).application().router.resources()} == ROUTES
 
 
 each_sample = pytest.mark.parametrize("sample", SAMPLES, ids=lambda it: it.__class__.__name__)
@@ -385,20 +385,20 @@ def test_message_is_rejected_or_harmless_with_random_fields(
 
 @pytest.mark.parametrize("taken", [SERVICE, WORKER, NETWORK, TASK])
 def test_container_is_rejected_with_the_id_of_another_object(taken: str) -> None:
-    with pytest.raises(Invalid, match="no new id"):
+    with pytest.raises(InvalidArgumentError, match="no new id"):
         handle(r.ContainerCall(MakeContainer(TaskId(taken), "new", SPEC)))
 
 
 def test_container_is_rejected_with_two_addresses_in_one_network() -> None:
     spec = replace(SPEC, networks=SPEC.networks + ATTACHED.networks)
-    with pytest.raises(Invalid, match="multiple times"):
+    with pytest.raises(InvalidArgumentError, match="multiple times"):
         handle(r.ContainerCall(MakeContainer(NEW, "new", spec)))
 
 
 @pytest.mark.parametrize("field", ["secrets", "configs"])
 def test_container_is_rejected_with_files_of_the_cluster(field: str) -> None:
     files: dict[str, Any] = {field: (FileReference(FileId("f" * 25), "key", "key"),)}
-    with pytest.raises(Invalid, match=field):
+    with pytest.raises(InvalidArgumentError, match=field):
         handle(r.ContainerCall(MakeContainer(NEW, "new", replace(SPEC, **files))))
 
 

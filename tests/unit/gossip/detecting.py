@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from gossip.core import Core, GossipConfig
-from gossip.keys import Sealer, read_envelope_untrusted
+from gossip.keys import PacketCipher, read_envelope_untrusted
 from gossip.messages import Ack, Address, Message, Ping, PingRequest, State
 from gossip.outbox import Outbox
 from gossip.packets import unpack_untrusted
@@ -49,7 +49,7 @@ class Bench:
         core = self.core = make_core(names, config)
         self.timers = core.timers
         scopes = Scopes(core, lambda update: update, lambda _: None)
-        self._sealer = Sealer("me", "c", b"s" * 8)
+        self._sealer = PacketCipher("me", "c", b"s" * 8)
         self.outbox = Outbox(core, self._sealer, scopes, Queues())
         self.suspicions = Suspicions(core, lambda name, now: self.deaths.append((name, now)))
         self.reachability = Reachability(

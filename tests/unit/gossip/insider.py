@@ -5,10 +5,10 @@ from __future__ import annotations
 from random import Random
 
 from gossip.core import Core, GossipConfig
-from gossip.keys import Sealer, node_tag, read_envelope_untrusted
+from gossip.keys import PacketCipher, node_tag, read_envelope_untrusted
 from gossip.messages import NODES, Address, Hello, Message, Record, Stamp, Update
 from gossip.packets import encode, pack, unpack_untrusted
-from gossip.protocol import Machine
+from gossip.protocol import GossipProtocol
 from gossip.signatures import Signatures
 from gossip.simulation.hosts import MemoryKeys
 from gossip.timers import HybridClock
@@ -31,7 +31,7 @@ class Insider:
             clock=HybridClock(0.0),
         )
         self.signatures = Signatures(core, cluster_id)
-        self._sealer = Sealer(name, cluster_id, life.to_bytes(8, "big"))
+        self._sealer = PacketCipher(name, cluster_id, life.to_bytes(8, "big"))
 
     def hello(self, *, question: int = 0, answer: int = 0, home: Address | None = None) -> Hello:
         """Return an introduction."""
@@ -47,18 +47,22 @@ class Insider:
         return self._sealer.seal(body, cipher, node_tag(receiver))
 
     def tell(
-        self, machine: Machine, *said: Message, now: float = 1.0, source: Address | None = None
+        self,
+        machine: GossipProtocol,
+        *said: Message,
+        now: float = 1.0,
+        source: Address | None = None,
     ) -> None:
         """Hand over a packet."""
         packet = self.seal(name_of(machine), *said)
         machine.receive_datagram(packet, source or address(self.name), now=now)
 
-    def tell_frame(self, machine: Machine, *said: Message, now: float = 1.0) -> bool:
+    def tell_frame(self, machine: GossipProtocol, *said: Message, now: float = 1.0) -> bool:
         """Hand over a frame of a stream; return whether the stream may go on."""
         body = pack([encode(message) for message in said])
         return machine.receive_frame(body, peer=self.name, now=now)
 
-    def heard(self, machine: Machine) -> list[tuple[Message, Address]]:
+    def heard(self, machine: GossipProtocol) -> list[tuple[Message, Address]]:
         """Return what a machine says to this node, and where; the rest is lost."""
         cipher = self._keys.pair(MemoryKeys(name_of(machine)).public)
         return [
@@ -68,7 +72,9 @@ class Insider:
             for message in unpack_untrusted(self._sealer.open_untrusted(data, cipher))
         ]
 
-    def meet(self, machine: Machine, *, now: float = 1.0, source: Address | None = None) -> None:
+    def meet(
+        self, machine: GossipProtocol, *, now: float = 1.0, source: Address | None = None
+    ) -> None:
         """Shake hands with a machine, in whose list this node is."""
         self.tell(machine, self.hello(question=7), now=now, source=source)
         hellos = [m for m, _ in self.heard(machine) if isinstance(m, Hello)]
@@ -91,12 +97,12 @@ class Insider:
             Update(scope, self.name, stamp, Record(key, version, hlc, value))
         )
 
-    def attach(self, machine: Machine, *, now: float = 1.0) -> None:
+    def attach(self, machine: GossipProtocol, *, now: float = 1.0) -> None:
         """Let a machine attach to scope net, and be attached, too."""
         machine.attach("net", now=now)
         self.tell(machine, self.write("net", 1, b"", scope=NODES), now=now)
 
-    def join(self, machine: Machine, *, now: float = 1.0) -> None:
+    def join(self, machine: GossipProtocol, *, now: float = 1.0) -> None:
         """Meet a machine, and be attached to scope net with it."""
         self.meet(machine, now=now)
         self.attach(machine, now=now)

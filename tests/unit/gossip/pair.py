@@ -6,9 +6,9 @@ from collections.abc import Iterable
 from random import Random
 
 from gossip.core import GossipConfig
-from gossip.members import Listed
+from gossip.members import MemberEntry
 from gossip.messages import Address
-from gossip.protocol import Machine
+from gossip.protocol import GossipProtocol
 from gossip.simulation.hosts import MemoryKeys
 from gossip.views import MemberView, RecordView
 
@@ -18,9 +18,9 @@ def address(name: str) -> Address:
     return (f"10.0.0.{ord(name[0])}", 7946)
 
 
-def listed(names: Iterable[str]) -> list[Listed]:
+def listed(names: Iterable[str]) -> list[MemberEntry]:
     """Return the managers' list of some nodes."""
-    return [Listed(n, *address(n), "10.0.0.1", MemoryKeys(n).public) for n in names]
+    return [MemberEntry(n, *address(n), "10.0.0.1", MemoryKeys(n).public) for n in names]
 
 
 def make_machine(
@@ -31,9 +31,9 @@ def make_machine(
     cluster_id: str = "c",
     config: GossipConfig | None = None,
     unix_s: float = 0.0,
-) -> Machine:
+) -> GossipProtocol:
     """Return a machine that has started at time 0; `others`: who is listed with it."""
-    machine = Machine(
+    machine = GossipProtocol(
         node_id=name,
         cluster_id=cluster_id,
         config=config or GossipConfig.lan(),
@@ -46,7 +46,7 @@ def make_machine(
     return machine
 
 
-def exchange(*machines: Machine, now: float = 0.0) -> int:
+def exchange(*machines: GossipProtocol, now: float = 0.0) -> int:
     """Hand over packets until nobody has any; return how many there were."""
     count = 0
     by_address = {address(name_of(machine)): machine for machine in machines}
@@ -62,7 +62,7 @@ def exchange(*machines: Machine, now: float = 0.0) -> int:
     return count
 
 
-def meet(*machines: Machine, also: str = "", now: float = 0.0) -> None:
+def meet(*machines: GossipProtocol, also: str = "", now: float = 0.0) -> None:
     """Let all machines know each other; `also`: who else is listed."""
     names = [*map(name_of, machines), *also]
     for machine in machines:
@@ -73,7 +73,7 @@ def meet(*machines: Machine, also: str = "", now: float = 0.0) -> None:
         exchange(*machines, now=now)
 
 
-def run(*machines: Machine, start: float, end: float, is_lost: bool = False) -> None:
+def run(*machines: GossipProtocol, start: float, end: float, is_lost: bool = False) -> None:
     """Let time pass, in steps of 10 ms; `is_lost`: nothing arrives."""
     for step in range(round((end - start) * 100)):
         now = start + step / 100
@@ -85,17 +85,17 @@ def run(*machines: Machine, start: float, end: float, is_lost: bool = False) -> 
         exchange(*machines, now=now)
 
 
-def name_of(machine: Machine) -> str:
+def name_of(machine: GossipProtocol) -> str:
     """Return a machine's node id."""
     return machine.introduction[0]
 
 
-def member(machine: Machine, name: str) -> MemberView | None:
+def member(machine: GossipProtocol, name: str) -> MemberView | None:
     """Return what a machine believes of a member; None if they have not met."""
     return next((view for view in machine.members() if view.node_id == name), None)
 
 
-def records(machine: Machine, scope: str) -> dict[tuple[str, str], bytes]:
+def records(machine: GossipProtocol, scope: str) -> dict[tuple[str, str], bytes]:
     """Return the records a machine sees."""
     found: list[RecordView] = list(machine.records(scope))
     return {(view.owner, view.key): view.value for view in found}

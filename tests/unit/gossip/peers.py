@@ -18,7 +18,7 @@ from cluster.ca.files import CertificateDirectory, Credentials
 from cluster.ca.tls import TlsContexts, tls_contexts
 from cluster.model.ids import ClusterId, NodeId
 from cluster.model.node import Role
-from gossip.peer import Address, GossipConfig, Listed, Peer, SecretKeys, State
+from gossip.peer import Address, GossipConfig, MemberEntry, Peer, SecretKeys, State
 
 A, B, C, Z = (name * 25 for name in "abcz")
 CLUSTER = "c"
@@ -75,13 +75,15 @@ def make_peer(directory: Path, name: str, *, config: GossipConfig = CALM) -> Pee
     )
 
 
-def listed(name: str, address: Address) -> Listed:
+def listed(name: str, address: Address) -> MemberEntry:
     """Return a node as the managers' list has it."""
-    return Listed(name, *address, "127.0.0.1", keys_of(name).public)
+    return MemberEntry(name, *address, "127.0.0.1", keys_of(name).public)
 
 
 @asynccontextmanager
-async def running(*peers: Peer, also: Sequence[Listed] = ()) -> AsyncGenerator[list[Listed]]:
+async def running(
+    *peers: Peer, also: Sequence[MemberEntry] = ()
+) -> AsyncGenerator[list[MemberEntry]]:
     """Let peers run that are told of each other, and `also` of others; lend their list."""
     async with asyncio.timeout(20), asyncio.TaskGroup() as group:
         tasks: list[asyncio.Task[None]] = []

@@ -5,7 +5,6 @@ from __future__ import annotations
 from hypothesis import strategies as st
 
 from gossip.messages import (
-    Accusation,
     Ack,
     Delta,
     Digest,
@@ -18,6 +17,7 @@ from gossip.messages import (
     Record,
     Stage,
     Stamp,
+    Suspect,
     Update,
 )
 
@@ -57,7 +57,7 @@ messages = st.one_of(
     st.builds(Hello, u64, hosts, st.integers(0, 65535), hosts, u64, u64),
     st.builds(PingRequest, u64, node_ids, st.binary(max_size=256)),
     st.builds(Nack, u64),
-    st.builds(Accusation, node_ids, u64, node_ids),
+    st.builds(Suspect, node_ids, u64, node_ids),
     st.builds(Update, scopes, node_ids, stamps, records),
     digests,
     deltas,

@@ -9,12 +9,12 @@ import pytest
 
 from gossip.core import GossipConfig
 from gossip.keys import SecretKeys, node_tag, read_envelope_untrusted
-from gossip.members import Listed
-from gossip.protocol import Machine
+from gossip.members import MemberEntry
+from gossip.protocol import GossipProtocol
 from tests.unit.gossip.pair import address, exchange, member, name_of, records, run
 
 KEYS = {name: SecretKeys(name.encode() * 32) for name in "abz"}
-NODES = {n: Listed(n, *address(n), "10.0.0.1", keys.public) for n, keys in KEYS.items()}
+NODES = {n: MemberEntry(n, *address(n), "10.0.0.1", keys.public) for n, keys in KEYS.items()}
 ATTACKER = ("10.9.9.9", 7946)
 _P = 2**255 - 19
 LOW_ORDER = [
@@ -24,8 +24,8 @@ LOW_ORDER = [
 ]
 
 
-def start(name: str, *extra: Listed, boot: int = 1) -> Machine:
-    machine = Machine(
+def start(name: str, *extra: MemberEntry, boot: int = 1) -> GossipProtocol:
+    machine = GossipProtocol(
         node_id=name,
         cluster_id="c",
         config=GossipConfig.lan(),
@@ -38,19 +38,19 @@ def start(name: str, *extra: Listed, boot: int = 1) -> Machine:
     return machine
 
 
-def sent(machine: Machine, now: float) -> list[bytes]:
+def sent(machine: GossipProtocol, now: float) -> list[bytes]:
     machine.handle_timer(now=now)
     return [packet for packet, _ in machine.datagrams_to_send()]
 
 
-def deliver(sender: Machine, receiver: Machine, now: float) -> list[bytes]:
+def deliver(sender: GossipProtocol, receiver: GossipProtocol, now: float) -> list[bytes]:
     packets = sent(sender, now)
     for packet in packets:
         receiver.receive_datagram(packet, address(name_of(sender)), now=now)
     return packets
 
 
-def record(a: Machine, b: Machine) -> list[bytes]:
+def record(a: GossipProtocol, b: GossipProtocol) -> list[bytes]:
     """Run both for three seconds; return the packets from `b` to `a`."""
     packets: list[bytes] = []
     for step in range(300):

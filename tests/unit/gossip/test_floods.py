@@ -18,7 +18,7 @@ from gossip.messages import (
     Stamp,
     Update,
 )
-from gossip.protocol import Machine
+from gossip.protocol import GossipProtocol
 from gossip.queues import QUEUE_MAX
 from gossip.record_log import Log
 from gossip.signatures import head_of
@@ -31,7 +31,7 @@ _STAMP = Stamp(50, 0)
 
 
 @pytest.fixture
-def a() -> Machine:
+def a() -> GossipProtocol:
     """Return a node with much to tell."""
     machine = make_machine("a", "z")
     machine.attach("net", now=0.0)
@@ -42,17 +42,17 @@ def a() -> Machine:
 
 
 @pytest.fixture
-def z(a: Machine) -> Insider:
+def z(a: GossipProtocol) -> Insider:
     insider = Insider()
     insider.meet(a)
     return insider
 
 
-def _bytes_out(machine: Machine) -> int:
+def _bytes_out(machine: GossipProtocol) -> int:
     return sum(len(data) for data, _ in machine.datagrams_to_send())
 
 
-def test_many_questions_in_one_packet_are_not_all_answered(a: Machine, z: Insider) -> None:
+def test_many_questions_in_one_packet_are_not_all_answered(a: GossipProtocol, z: Insider) -> None:
     for _ in range(12):
         z.tell(a, *[_ALL] * 100)
 
@@ -60,7 +60,7 @@ def test_many_questions_in_one_packet_are_not_all_answered(a: Machine, z: Inside
     assert a.counters.answers_put_off > 500
 
 
-def test_a_flood_of_questions_leaves_answers_for_others(a: Machine, z: Insider) -> None:
+def test_a_flood_of_questions_leaves_answers_for_others(a: GossipProtocol, z: Insider) -> None:
     b = make_machine("b")
     b.attach("net", now=0.0)
     meet(a, b, also="z", now=1.0)
@@ -74,7 +74,7 @@ def test_a_flood_of_questions_leaves_answers_for_others(a: Machine, z: Insider) 
     assert "b" in [push.node_id for push in a.streams_to_send()]
 
 
-def test_whoever_asks_for_streams_gets_few(a: Machine, z: Insider) -> None:
+def test_whoever_asks_for_streams_gets_few(a: GossipProtocol, z: Insider) -> None:
     pushed = 0
     for _ in range(100):
         z.tell(a, _ALL)
@@ -85,7 +85,7 @@ def test_whoever_asks_for_streams_gets_few(a: Machine, z: Insider) -> None:
     assert 0 < pushed <= 8
 
 
-def test_hellos_are_not_all_answered(a: Machine, z: Insider) -> None:
+def test_hellos_are_not_all_answered(a: GossipProtocol, z: Insider) -> None:
     for _ in range(3000):
         z.tell(a, z.hello(question=1))
         a.datagrams_to_send()
@@ -93,7 +93,7 @@ def test_hellos_are_not_all_answered(a: Machine, z: Insider) -> None:
     assert 900 < a.counters.datagrams_out < 1100
 
 
-def test_streams_carry_nothing_that_asks(a: Machine, z: Insider) -> None:
+def test_streams_carry_nothing_that_asks(a: GossipProtocol, z: Insider) -> None:
     a.datagrams_to_send()
     assert z.tell_frame(a, *[_ALL] * 1000, Ping(1))
 
@@ -101,7 +101,7 @@ def test_streams_carry_nothing_that_asks(a: Machine, z: Insider) -> None:
 
 
 def test_a_frame_of_one_delta_again_and_again_is_refused_before_it_is_looked_at(
-    a: Machine, z: Insider
+    a: GossipProtocol, z: Insider
 ) -> None:
     delta = Delta(NODES, "z", _STAMP, 0, 9, 0, (Record("s", 5, 0, b"", b"x" * 64),))
 
@@ -115,7 +115,7 @@ def _forged(number: int) -> Delta:
     return Delta(NODES, "z", _STAMP, number - 1, number, 0, (record,))
 
 
-def test_one_frame_has_only_so_many_signatures_checked(a: Machine, z: Insider) -> None:
+def test_one_frame_has_only_so_many_signatures_checked(a: GossipProtocol, z: Insider) -> None:
     before = a.counters.checked
 
     assert z.tell_frame(a, *map(_forged, range(1, 2001)))
@@ -128,7 +128,9 @@ def test_one_frame_has_only_so_many_signatures_checked(a: Machine, z: Insider) -
     assert a.counters.checked - before == 8000 - 1000 - 1 + 1001  # but no more than this a second
 
 
-def test_heads_cost_what_it_takes_to_look_at_the_log_that_is_held(a: Machine, z: Insider) -> None:
+def test_heads_cost_what_it_takes_to_look_at_the_log_that_is_held(
+    a: GossipProtocol, z: Insider
+) -> None:
     """Each says that a log of thousands of records is another, of one."""
     records = [Record(f"s{n}", n, 0, None) for n in range(1, 4097)]
     head = z.signatures.sign_head(NODES, _STAMP, head_of(records, maximum=4096, gc=0, hlc=1))
@@ -156,7 +158,7 @@ def test_hashes_that_differ_everywhere_cost_what_comparing_everybody_takes() -> 
     assert a.counters.answers_put_off > 500
 
 
-def test_what_one_member_writes_is_bounded(a: Machine, z: Insider) -> None:
+def test_what_one_member_writes_is_bounded(a: GossipProtocol, z: Insider) -> None:
     """Its records, their bytes, the scopes it is attached to, and what is queued of it."""
     z.attach(a)
     for number in range(2, SCOPES_PER_OWNER_MAX + 100):
@@ -182,7 +184,7 @@ def test_what_is_remembered_of_a_log_that_changes_all_the_time_is_bounded() -> N
     assert len(log.ahead) <= 1024
 
 
-def test_relayed_records_push_out_no_own_ones(a: Machine, z: Insider) -> None:
+def test_relayed_records_push_out_no_own_ones(a: GossipProtocol, z: Insider) -> None:
     b = make_machine("b")
     meet(a, b, also="z", now=1.0)
     z.attach(a)
@@ -200,7 +202,7 @@ def test_relayed_records_push_out_no_own_ones(a: Machine, z: Insider) -> None:
     assert b.holds("net", "a", "own")
 
 
-def test_help_for_one_member_is_bounded(a: Machine, z: Insider) -> None:
+def test_help_for_one_member_is_bounded(a: GossipProtocol, z: Insider) -> None:
     meet(a, make_machine("b"), also="z", now=1.0)
     a.datagrams_to_send()
     for number in range(100):

@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 
 from gossip.messages import Ack, Digest, Hello, Ping, PingRequest, Stage, State
-from gossip.protocol import Machine
+from gossip.protocol import GossipProtocol
 from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import (
     address,
@@ -23,12 +23,12 @@ from tests.unit.gossip.pair import (
 ELSEWHERE = ("10.9.9.9", 7946)
 
 
-def _state(machine: Machine, name: str) -> State | None:
+def _state(machine: GossipProtocol, name: str) -> State | None:
     view = member(machine, name)
     return None if view is None else view.state
 
 
-def _deliver(sender: Machine, receiver: Machine, *, now: float) -> list[bytes]:
+def _deliver(sender: GossipProtocol, receiver: GossipProtocol, *, now: float) -> list[bytes]:
     """Hand over what a machine has for another; return it."""
     to = address(name_of(receiver))
     packets = [data for data, where in sender.datagrams_to_send() if where == to]
@@ -77,7 +77,7 @@ def test_a_restarted_node_is_met_again_without_disk_or_clock() -> None:
     assert a.counters.replayed == 0
 
 
-def _recorded(a: Machine, b: Machine) -> list[bytes]:
+def _recorded(a: GossipProtocol, b: GossipProtocol) -> list[bytes]:
     """Return all that `b` has told `a` in a life with a handshake, pings and updates."""
     found: list[bytes] = []
     for machine in (a, b):

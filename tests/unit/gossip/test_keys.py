@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from gossip.keys import (
     SEAL_OVERHEAD_BYTES,
     InvalidTag,
-    Sealer,
+    PacketCipher,
     SecretKeys,
     node_tag,
     read_envelope_untrusted,
@@ -23,11 +23,11 @@ SALT = b"saltsalt"
 
 
 def _seal(body: bytes = b"body", *, cluster: str = "c", receiver: str = "b") -> bytes:
-    return Sealer("a", cluster, SALT).seal(body, A.pair(B.public), node_tag(receiver))
+    return PacketCipher("a", cluster, SALT).seal(body, A.pair(B.public), node_tag(receiver))
 
 
 def _open(packet: bytes, *, keys: SecretKeys = B, cluster: str = "c") -> bytes:
-    return Sealer("b", cluster, b"").open_untrusted(packet, keys.pair(A.public))
+    return PacketCipher("b", cluster, b"").open_untrusted(packet, keys.pair(A.public))
 
 
 @given(st.binary(max_size=1400))
@@ -62,7 +62,7 @@ def test_no_byte_can_be_changed(at: int, change: int) -> None:
 
 
 def test_no_nonce_comes_twice() -> None:
-    sealer = Sealer("a", "c", SALT)
+    sealer = PacketCipher("a", "c", SALT)
     sealer._counter = 2**32 - 3  # pyright: ignore[reportPrivateUsage]  # after 100 years
     cipher = A.pair(B.public)
     envelopes = [read_envelope_untrusted(sealer.seal(b"", cipher, b"b" * 8)) for _ in range(5)]

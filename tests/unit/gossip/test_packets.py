@@ -10,7 +10,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossip.messages import (
-    Accusation,
     Ack,
     Delta,
     Digest,
@@ -24,6 +23,7 @@ from gossip.messages import (
     Record,
     Stage,
     Stamp,
+    Suspect,
     Update,
 )
 from gossip.packets import encode, pack, unpack_untrusted
@@ -42,7 +42,7 @@ def test_bytes_on_the_wire_do_not_change_unnoticed() -> None:
         Hello(8, "10.0.0.1", 7946, "::1", 2**64 - 1, 0),
         PingRequest(7, "b", b"p"),
         Nack(7),
-        Accusation("b", 9, "a"),
+        Suspect("b", 9, "a"),
         Update("net", "a", Stamp(8, 1), Record("k", 3, 5, b"v")),
         Digest("net", Stage.PULL, 0, b"h", (DigestEntry("a", Stamp(8, 1), 3, 2, 1),)),
         Delta("net", "a", Stamp(8, 1), 0, 3, 0, (Record("k", 3, 5, None),)),

@@ -8,14 +8,14 @@ from hypothesis import strategies as st
 
 from gossip.keys import node_tag
 from gossip.messages import NODES, InvalidError, Message, Record, Stamp, State, Update
-from gossip.protocol import Machine
+from gossip.protocol import GossipProtocol
 from gossip.views import LAG_BOUNDS_S, Lags
 from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import address, exchange, make_machine, meet, records, run
 from tests.unit.gossip.strategies import messages
 
 
-def _picture(machine: Machine) -> object:
+def _picture(machine: GossipProtocol) -> object:
     return (machine.members(), machine.records("net"), machine.next_timer())
 
 

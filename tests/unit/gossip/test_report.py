@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from gossip.messages import NODES
-from gossip.protocol import Machine
+from gossip.protocol import GossipProtocol
 from gossip.views import LogView, StoredView
 from tests.unit.gossip.pair import make_machine, meet, run
 
@@ -34,5 +34,5 @@ def test_logs_and_records_as_they_are_held() -> None:
     assert [view.is_visible for view in a.stored("net")] == [False, False]
 
 
-def log_of(machine: Machine, scope: str, owner: str) -> LogView:
+def log_of(machine: GossipProtocol, scope: str, owner: str) -> LogView:
     return next(v for v in machine.logs() if (v.scope, v.owner) == (scope, owner))

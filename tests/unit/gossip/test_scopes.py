@@ -9,7 +9,7 @@ import pytest
 
 from gossip.messages import LEFT_KEY, NODES, DigestEntry, Record, Stamp, State, Update
 from gossip.record_log import Verdict
-from gossip.replication.digests import Digests, Lead, compare
+from gossip.replication.digests import DigestOrder, Digests, compare
 from gossip.scopes import Scopes
 from tests.unit.gossip.detecting import CONFIG, make_core
 
@@ -148,16 +148,16 @@ def test_hash_kept_up_to_date_equals_one_made_anew(view: _View) -> None:
 @pytest.mark.parametrize(
     ("mine", "other", "lead"),
     [
-        ((5, 1, 9, 0), (5, 1, 9, 0), Lead.NONE),
-        ((5, 1, 9, 0), (5, 1, 8, 0), Lead.MINE),
-        ((5, 1, 9, 4), (5, 1, 9, 0), Lead.MINE),
-        ((5, 2, 0, 0), (5, 1, 9, 0), Lead.MINE),
-        ((5, 2, 9, 0), (6, 1, 0, 0), Lead.NONE),
-        ((5, 1, 8, 4), (5, 1, 9, 0), Lead.THEIRS),
+        ((5, 1, 9, 0), (5, 1, 9, 0), DigestOrder.NONE),
+        ((5, 1, 9, 0), (5, 1, 8, 0), DigestOrder.MINE),
+        ((5, 1, 9, 4), (5, 1, 9, 0), DigestOrder.MINE),
+        ((5, 2, 0, 0), (5, 1, 9, 0), DigestOrder.MINE),
+        ((5, 2, 9, 0), (6, 1, 0, 0), DigestOrder.NONE),
+        ((5, 1, 8, 4), (5, 1, 9, 0), DigestOrder.THEIRS),
     ],
 )
 def test_who_knows_more(
-    mine: tuple[int, int, int, int], other: tuple[int, int, int, int], lead: Lead
+    mine: tuple[int, int, int, int], other: tuple[int, int, int, int], lead: DigestOrder
 ) -> None:
     def entry(life: int, attachment: int, maximum: int, gc: int) -> DigestEntry:
         return DigestEntry("x", Stamp(life, attachment), maximum, gc)

@@ -10,13 +10,13 @@ import msgspec
 import pytest
 
 from cluster.aio.task_group import TaskGroup
-from cluster.images.gc import Collector
-from cluster.images.image import Image, ImageFailure
+from cluster.images.gc import GarbageCollector
+from cluster.images.image import Image, ImageError
 from cluster.images.inventory import KEEP_S
 from cluster.images.locks import locked
 from cluster.images.store import LOCK, ImageStore
 from cluster.linux.atomic_file import write_private
-from cluster.model.errors import Conflict
+from cluster.model.errors import ConflictError
 from tests.prerequisites import IMAGES, requires
 from tests.unit.trees import nest
 
@@ -46,10 +46,10 @@ def files(store: ImageStore) -> set[str]:
 
 async def test_a_removed_image_leaves_nothing_but_shared_layers(image_store: ImageStore) -> None:
     other = await image_store.ensure("redis:7")
-    Collector(image_store).collect(now())
+    GarbageCollector(image_store).collect(now())
     before = files(image_store)
     await image_store.ensure("nginx:1.27")
-    removed = Collector(image_store).remove("nginx:1.27", is_forced=False)
+    removed = GarbageCollector(image_store).remove("nginx:1.27", is_forced=False)
 
     assert removed.names[0] == "nginx:1.27"
     assert len(removed.ids) == 1
@@ -64,9 +64,9 @@ async def test_what_another_daemons_task_uses_stays(
     image = await image_store.ensure("nginx:1.27")
     record = tmp_path / "task1"
     await start_task(image_store, image, record)
-    other_daemon = Collector(ImageStore(image_store.directory))
+    other_daemon = GarbageCollector(ImageStore(image_store.directory))
 
-    with pytest.raises(Conflict, match="container task1 is using"):
+    with pytest.raises(ConflictError, match="container task1 is using"):
         other_daemon.remove("nginx:1.27", is_forced=False)
     assert not other_daemon.prune(lambda _: True).names
     assert not other_daemon.collect(now() + 2 * KEEP_S).names
@@ -85,7 +85,7 @@ async def test_images_that_nobody_uses_go_after_a_while(
     used = await image_store.ensure("nginx:1.27")
     await start_task(image_store, used, tmp_path / "task1")
     idle = await image_store.ensure("redis:7")
-    collector = Collector(image_store)
+    collector = GarbageCollector(image_store)
 
     assert not collector.collect(now()).names
     assert collector.collect(now() + KEEP_S + 60).names[0] == "redis:7"
@@ -96,8 +96,8 @@ async def test_a_task_is_told_when_its_image_went_meanwhile(
     image_store: ImageStore, tmp_path: Path
 ) -> None:
     image = await image_store.ensure("nginx:1.27")
-    Collector(image_store).remove("nginx:1.27", is_forced=False)
-    with pytest.raises(ImageFailure, match="removed while the task was prepared"):
+    GarbageCollector(image_store).remove("nginx:1.27", is_forced=False)
+    with pytest.raises(ImageError, match="removed while the task was prepared"):
         await start_task(image_store, image, tmp_path / "task1")
 
 
@@ -106,7 +106,7 @@ async def test_interrupted_pulls_are_removed_and_others_are_left_alone(
 ) -> None:
     monkeypatch.setattr("cluster.images.gc.WAIT_S", 0.0)
     await image_store.ensure("nginx:1.27")
-    collector = Collector(image_store)
+    collector = GarbageCollector(image_store)
     pulls, blobs = image_store.directory / "pulls", image_store.directory / "blobs/sha256"
     (blobs / "fetched").write_text("of a pull")
     (image_store.directory / "layers/begun.new").mkdir()
@@ -134,7 +134,7 @@ async def test_a_daemon_removes_now_and_then(
     monkeypatch.setattr("cluster.images.gc.PERIOD_S", 0.01)
     image = await image_store.ensure("nginx:1.27")
     async with asyncio.timeout(10), TaskGroup() as group:
-        running = group.create_task(Collector(image_store).run(lambda: now() + 2 * KEEP_S))
+        running = group.create_task(GarbageCollector(image_store).run(lambda: now() + 2 * KEEP_S))
         while is_whole(image):
             await asyncio.sleep(0.01)
         running.cancel()
@@ -145,7 +145,7 @@ def test_deeply_nested_layer_is_removed(image_store: ImageStore) -> None:
     layer = Path(image_store.layers.path("unused"))
     layer.mkdir(parents=True)
     nest(layer, 1100)
-    Collector(image_store).collect(now())
+    GarbageCollector(image_store).collect(now())
     assert not files(image_store)
 
 
@@ -160,7 +160,7 @@ async def test_collector_continues_after_unexpected_error(
         raise RecursionError
 
     async with TaskGroup() as group:
-        running = group.create_task(Collector(image_store).run(failing_clock))
+        running = group.create_task(GarbageCollector(image_store).run(failing_clock))
         for _ in range(2):
             await rounds.acquire()
         running.cancel()

@@ -18,8 +18,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cluster.images.gc import Collector
-from cluster.images.image import Image, ImageFailure
+from cluster.images.gc import GarbageCollector
+from cluster.images.image import Image, ImageError
 from cluster.images.store import ImageStore
 from cluster.linux import syscalls
 from tests.prerequisites import IMAGES, requires
@@ -82,7 +82,7 @@ async def test_unpacker_runs_no_code_from_the_image(pull: Pull) -> None:
         Entry(traceback.__file__, code),
         Entry("overflow", pax={"mtime": str(10**30)}),
     ]
-    with pytest.raises(ImageFailure, match="OverflowError"):
+    with pytest.raises(ImageError, match="OverflowError"):
         await pull(layer(entries))
 
 
@@ -140,7 +140,7 @@ INVALID: dict[str, Callable[[], bytes]] = {
 
 @pytest.mark.parametrize("reason", INVALID)
 async def test_invalid_layer_is_rejected(pull: Pull, image_store: ImageStore, reason: str) -> None:
-    with pytest.raises(ImageFailure, match=reason):
+    with pytest.raises(ImageError, match=reason):
         await pull(compressed(INVALID[reason]()))
     assert not list(filter(Path.is_dir, (image_store.directory / "layers").iterdir()))
 
@@ -152,7 +152,7 @@ async def test_empty_and_unterminated_archives_are_accepted(pull: Pull) -> None:
 
 async def test_layer_cannot_use_the_last_inodes(pull: Pull) -> None:
     syscalls.mount("none", "/", "", syscalls.MS_REMOUNT, "nr_inodes=4400")
-    with pytest.raises(ImageFailure, match="no inodes left"):
+    with pytest.raises(ImageError, match="no inodes left"):
         await pull(layer([Entry("d/" * 400 + "f")]))
 
 
@@ -160,7 +160,7 @@ async def test_zstd_bomb_is_stopped_before_it_is_unpacked(pull: Pull) -> None:
     syscalls.mount("none", "/", "", syscalls.MS_REMOUNT, "size=264m")
     zeros = (2**17 << 3 | 2).to_bytes(3, "little") + b"\0"  # a run-length block of 128 KiB
     bomb = ZSTD_FRAME + zeros * 256 + b"\1\0\0"
-    with pytest.raises(ImageFailure, match=r"cannot be kept here.*no space left"):
+    with pytest.raises(ImageError, match=r"cannot be kept here.*no space left"):
         await pull(Layer(bomb, Blob(bytes(2**25)).digest, f"{TAR}+zstd"))
 
 
@@ -168,10 +168,10 @@ async def test_zstd_bomb_is_stopped_before_it_is_unpacked(pull: Pull) -> None:
 async def test_false_diff_id_is_rejected(pull: Pull, kind: str) -> None:
     honest = compressed(HONEST, kind)
     forged = replace(compressed(archive([Entry("file", b"forged")]), kind), diff_id=honest.diff_id)
-    with pytest.raises(ImageFailure):
+    with pytest.raises(ImageError):
         await pull(forged)
     assert top_file(await pull(honest)).read_text() == "honest"
-    with pytest.raises(ImageFailure, match="invalid diff ID"):
+    with pytest.raises(ImageError, match="invalid diff ID"):
         await pull(forged)  # now it would get the files of the other image
 
 
@@ -185,7 +185,7 @@ async def test_blob_that_differs_from_its_digest_is_rejected(
     registry.images["swapped/blob:1"] = image = pack([compressed(HONEST, "")], {}, is_docker=False)
     registry.manifest("swapped/blob", "1")
     registry.blobs[Blob(HONEST).digest] = Blob(HONEST.replace(b"honest", b"forged"))
-    with pytest.raises(ImageFailure, match=r"(?i)digest"):
+    with pytest.raises(ImageError, match=r"(?i)digest"):
         await image_store.ensure(f"swapped/blob@{image.index.digest}")
     assert not image_store.blob(Blob(HONEST).digest).exists()
 
@@ -198,7 +198,7 @@ async def test_layers_of_earlier_releases_are_unpacked_again_offline(
     old_name = hashlib.sha256(f" {Blob(HONEST).digest}".encode()).hexdigest()[:24]
     old = top_file(image).parent.rename(image_store.layers.path(old_name))
     (old / "file").write_text("poisoned")
-    collector = Collector(image_store)
+    collector = GarbageCollector(image_store)
     collector.collect(0)
     assert [it.id for it in image_store.stored()] == [image.id]
     record, running = tmp_path / "task", replace(image, layers=(str(old),))
@@ -223,7 +223,7 @@ async def test_repeated_opaque_markers_keep_the_layers_files(pull: Pull) -> None
 
 async def test_download_is_stopped_when_disk_runs_low(pull: Pull) -> None:
     syscalls.mount("none", "/", "", syscalls.MS_REMOUNT, "size=258m")
-    with pytest.raises(ImageFailure, match=r"cannot be kept here.*no space left"):
+    with pytest.raises(ImageError, match=r"cannot be kept here.*no space left"):
         await pull(compressed(bytes(4 * 2**20), ""))
 
 
@@ -245,6 +245,6 @@ async def test_hostile_descriptor_is_rejected(
     forged = replace(top, content=msgspec.json.encode(document))
     registry.images["hostile/descriptor:1"] = replace(image, index=forged)
     registry.blobs[image.index.digest] = image.index
-    with pytest.raises(ImageFailure):
+    with pytest.raises(ImageError):
         await image_store.ensure("hostile/descriptor:1")
     assert not [it for it in registry.requests if "foreign" in it]

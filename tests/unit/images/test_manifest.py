@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.images.image import ImageFailure
+from cluster.images.image import ImageError
 from cluster.images.manifest import (
     MANIFEST_BYTES_MAX,
     read_description_untrusted,
@@ -47,7 +47,7 @@ def configuration(config: object) -> bytes:
     ],
 )
 def test_excessive_configuration_is_rejected(config: object) -> None:
-    with pytest.raises(ImageFailure):
+    with pytest.raises(ImageError):
         read_description_untrusted(configuration(config))
 
 
@@ -62,16 +62,16 @@ def test_excessive_configuration_is_rejected(config: object) -> None:
 )
 def test_invalid_manifest_is_rejected(change: dict[str, object]) -> None:
     assert read_manifest_untrusted(json.dumps(MANIFEST).encode()).layers
-    with pytest.raises(ImageFailure):
+    with pytest.raises(ImageError):
         read_manifest_untrusted(json.dumps({**MANIFEST, **change}).encode())
 
 
 @given(st.dictionaries(KEYS, VALUES, max_size=2))
 def test_parsers_raise_only_their_documented_error(fields: dict[str, object]) -> None:
-    with suppress(ImageFailure):
+    with suppress(ImageError):
         read_description_untrusted(configuration(fields))
     for parse in (read_manifest_untrusted, read_offer_untrusted):
-        with suppress(ImageFailure):
+        with suppress(ImageError):
             parse(json.dumps({**MANIFEST, **fields}).encode())
 
 

@@ -18,7 +18,7 @@ from cluster.images.inventory import (
 )
 from cluster.images.manifest import Description
 from cluster.images.removal import names_to_remove
-from cluster.model.errors import Conflict, Invalid, NotFound
+from cluster.model.errors import ConflictError, InvalidArgumentError, NotFoundError
 
 NGINX, REDIS = "sha256:" + "ab" * 32, "sha256:" + "ac" * 32
 PINNED = "docker.io/library/nginx@sha256:" + "1" * 64
@@ -55,7 +55,7 @@ def test_names_that_go(stored: StoredImage, asked: str, removed: list[str]) -> N
 def test_an_image_in_use_is_refused_in_dockers_words() -> None:
     task = "0123456789abcdef"
     with pytest.raises(
-        Conflict,
+        ConflictError,
         match=r'unable to remove repository reference "nginx:1" \(must force\) - container '
         "0123456789ab is using its referenced image abababababab",
     ):
@@ -63,12 +63,14 @@ def test_an_image_in_use_is_refused_in_dockers_words() -> None:
     assert names_to_remove(ONE_NAME, "nginx:1", [task], is_forced=True)
     assert names_to_remove(TWO_TAGS, "nginx:1", [task], is_forced=False), "it has another name"
     for is_forced in (False, True):
-        with pytest.raises(Conflict, match=r"unable to delete abababababab \(cannot be forced\)"):
+        with pytest.raises(
+            ConflictError, match=r"unable to delete abababababab \(cannot be forced\)"
+        ):
             names_to_remove(ONE_NAME, "abab", [task], is_forced=is_forced)
 
 
 def test_an_id_with_several_names_takes_force() -> None:
-    with pytest.raises(Conflict, match="referenced in multiple repositories"):
+    with pytest.raises(ConflictError, match="referenced in multiple repositories"):
         names_to_remove(TWO_NAMES, NGINX, (), is_forced=False)
     assert len(names_to_remove(TWO_NAMES, NGINX, (), is_forced=True)) == 3
 
@@ -77,9 +79,9 @@ def test_find() -> None:
     images = [TWO_TAGS, image(REDIS, "docker.io/library/redis:latest")]
     for name in ("nginx", "nginx:1", PINNED, f"nginx:9@{PINNED[-71:]}", NGINX, NGINX[7:], "aba"):
         assert find(images, name) is images[0], name
-    with pytest.raises(Invalid, match="several"):
+    with pytest.raises(InvalidArgumentError, match="several"):
         find(images, "a")
-    with pytest.raises(NotFound, match="No such image: nginx:2"):
+    with pytest.raises(NotFoundError, match="No such image: nginx:2"):
         find(images, "nginx:2")
 
 

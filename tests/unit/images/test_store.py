@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.images.image import Image, ImageFailure, ImageNotFound, Progress
+from cluster.images.image import Image, ImageError, ImageNotFoundError, Progress
 from cluster.images.reference import parse_reference
 from cluster.images.registry import Registry
 from cluster.images.relay import Relay, serve
@@ -91,24 +91,24 @@ async def test_an_image_that_is_here_needs_no_registry(
     write_registries_conf(tmp_path / "gone.conf", "127.0.0.1:1")
     monkeypatch.setenv(REGISTRIES_CONF, str(tmp_path / "gone.conf"))
     assert (await store.ensure("redis:7")).id == image.id
-    with pytest.raises(ImageFailure, match="connection refused"):
+    with pytest.raises(ImageError, match="connection refused"):
         await store.ensure("redis:8")
 
 
 async def test_a_disk_that_takes_nothing(store: ImageStore, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     broken = ImageStore(tmp_path / "file" / "images", store.registry)
-    with pytest.raises(ImageFailure, match=r"1\.27 cannot be kept here: .*Not a directory"):
+    with pytest.raises(ImageError, match=r"1\.27 cannot be kept here: .*Not a directory"):
         await broken.pull(parse_reference("nginx:1.27"))
 
 
 async def test_refusals_are_in_dockers_words(store: ImageStore, registry: LoopbackRegistry) -> None:
-    with pytest.raises(ImageNotFound, match="manifest for missing/x:latest not found"):
+    with pytest.raises(ImageNotFoundError, match="manifest for missing/x:latest not found"):
         await store.ensure("missing/x")
     private = f"{registry.address}/private/x"
-    with pytest.raises(ImageNotFound, match=f"pull access denied for {private}"):
+    with pytest.raises(ImageNotFoundError, match=f"pull access denied for {private}"):
         await store.ensure(private)
-    with pytest.raises(ImageFailure, match="must be lowercase"):
+    with pytest.raises(ImageError, match="must be lowercase"):
         await store.ensure("Nginx")
 
 
@@ -128,12 +128,12 @@ async def test_a_node_without_a_way_out_pulls_through_a_relay(
 ) -> None:
     relay = tmp_path / "relay.sock"
     cut_off = ImageStore(store.directory, Registry(Relay(relay)))
-    with pytest.raises(ImageFailure, match=f"through {relay}: No such file"):
+    with pytest.raises(ImageError, match=f"through {relay}: No such file"):
         await cut_off.ensure("relayed:1")
     async with serve(relay):
         image = await cut_off.ensure("relayed:1")
         assert read(image, "srv/www/tag") == "1"
-        with pytest.raises(ImageNotFound, match="manifest unknown"):
+        with pytest.raises(ImageNotFoundError, match="manifest unknown"):
             await cut_off.ensure("missing/x")
 
 
@@ -159,7 +159,7 @@ async def test_login_is_sent_only_to_its_registry(
 
     private = parse_reference(f"{registry.address}/private/x")
     assert await store.registry.inspect(private, login(f"https://{registry.address}/v1/"))
-    with pytest.raises(ImageNotFound, match="pull access denied"):
+    with pytest.raises(ImageNotFoundError, match="pull access denied"):
         await store.registry.inspect(private, login("127.0.0.1:1"))
 
 

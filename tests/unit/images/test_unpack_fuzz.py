@@ -12,7 +12,7 @@ from pathlib import Path
 from hypothesis import event, given, settings
 from hypothesis import strategies as st
 
-from cluster.images.image import ImageFailure
+from cluster.images.image import ImageError
 from cluster.images.layers import Layers, Source
 from cluster.linux.file_tree import walk
 from tests.registry.packing import Blob, Entry, archive, symlink
@@ -62,7 +62,7 @@ def test_generated_archive_changes_only_its_own_layer(tmp_path: Path, canary: Pa
         content = bytearray(archive(members))
         for offset, value in damage:
             content[offset] = value
-        with suppress(ImageFailure):
+        with suppress(ImageError):
             unpack(store, "upper", [] if is_base else ["lower"], bytes(content))
             event("accepted")
         modes = {it.status.st_mode for it in walk(store / "upper", print)}

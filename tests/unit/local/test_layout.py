@@ -19,7 +19,7 @@ from cluster.local.layout import (
     profile,
     save,
 )
-from cluster.model.errors import Invalid, Unavailable
+from cluster.model.errors import InvalidArgumentError, UnavailableError
 
 
 def test_a_layout_is_read_back(tmp_path: Path) -> None:
@@ -49,16 +49,16 @@ def test_why_a_daemon_gave_up_is_read_from_its_log(tmp_path: Path) -> None:
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"managers":"x"}'])
 def test_a_broken_layout_is_none(tmp_path: Path, text: str) -> None:
     (tmp_path / "local.json").write_text(text)
-    with pytest.raises(Invalid, match="no local cluster"):
+    with pytest.raises(InvalidArgumentError, match="no local cluster"):
         load(tmp_path)
 
 
 def test_advice_names_the_cluster_that_it_is_about(tmp_path: Path) -> None:
     other = tmp_path / "it's another"
-    with pytest.raises(Invalid) as none:
+    with pytest.raises(InvalidArgumentError) as none:
         load(other)
     assert shlex.split(str(none.value).split("`")[-2])[-2:] == ["--dir", str(other)]
-    with pytest.raises(Unavailable, match=f"`hivewire local down --dir {tmp_path}` clears"):
+    with pytest.raises(UnavailableError, match=f"`hivewire local down --dir {tmp_path}` clears"):
         ask(make_layout(tmp_path, 1, 0).control_socket, Request(do="status"))
     assert command_for("down", default_directory()) == "`hivewire local down`"
 

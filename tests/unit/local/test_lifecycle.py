@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from cluster.cli.main import main
 from cluster.local.layout import make_layout, save
 from cluster.local.lifecycle import start, stop
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from tests.prerequisites import LOCAL_CLUSTER, OTHER_USERS, requires
 
 pytestmark = requires(LOCAL_CLUSTER)
@@ -22,14 +22,16 @@ pytestmark = requires(LOCAL_CLUSTER)
 
 def test_a_directory_with_others_files_is_refused(tmp_path: Path) -> None:
     (tmp_path / "mine.txt").touch()
-    with pytest.raises(Invalid, match="is not empty, and `hivewire local down` deletes all"):
+    with pytest.raises(
+        InvalidArgumentError, match="is not empty, and `hivewire local down` deletes all"
+    ):
         start(tmp_path, 1, 0, progress=lambda _: None)
     assert [path.name for path in tmp_path.iterdir()] == ["mine.txt"]
 
 
 def test_a_directory_that_others_may_write_to_is_refused(tmp_path: Path) -> None:
     tmp_path.chmod(0o777)
-    with pytest.raises(Invalid, match="all users may write to"):
+    with pytest.raises(InvalidArgumentError, match="all users may write to"):
         start(tmp_path, 1, 0, progress=lambda _: None)
 
 
@@ -40,7 +42,7 @@ def test_links_of_another_user_lead_nowhere(tmp_path: Path) -> None:
     for name in ("supervisor.log", "m1.log"):
         (directory / name).symlink_to(target)
         os.chown(directory / name, 65534, 65534, follow_symlinks=False)
-    with pytest.raises(Invalid, match="belongs to another user"):
+    with pytest.raises(InvalidArgumentError, match="belongs to another user"):
         start(directory, 1, 0, progress=lambda _: None)
     assert not target.exists()
 
@@ -86,7 +88,7 @@ def test_down_deletes_what_tasks_closed(ordinary_users_directory: Path) -> None:
 
 
 def test_a_path_with_blanks_is_refused() -> None:
-    with pytest.raises(Invalid, match="must not contain blanks"):
+    with pytest.raises(InvalidArgumentError, match="must not contain blanks"):
         start(Path("/no where"), 1, 0, progress=lambda _: None)
 
 

@@ -17,7 +17,7 @@ from cluster.compose.plan import differences
 from cluster.compose.project import load
 from cluster.compose.stack import Stack, translate
 from cluster.migration.bundle import GUIDE, SCRIPT, Bundle, bundle_untrusted
-from cluster.model.errors import ClusterError, Invalid
+from cluster.model.errors import ClusterError, InvalidArgumentError
 from tests.unit.compose.record import HOME, NAME, STACKS
 from tests.unit.compose.test_stack import FILES, container, read
 from tests.unit.migration.recorded import recorded
@@ -96,7 +96,7 @@ def test_services_without_networks_stay_apart() -> None:
 
 
 def test_the_swarm_chooses_no_path() -> None:
-    with pytest.raises(Invalid):
+    with pytest.raises(InvalidArgumentError):
         bundle_untrusted({"configs": [{"Spec": {"Name": "../x", "Data": "eA=="}}]})
     old = service("../x_a")
     old["Spec"]["Labels"] = {"com.docker.stack.namespace": "../x"}

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.https import Https, read_https
 
 
@@ -49,7 +49,7 @@ def test_what_labels_say() -> None:
     ],
 )
 def test_what_cannot_be_had(options: dict[str, str], why: str) -> None:
-    with pytest.raises(Invalid, match=why):
+    with pytest.raises(InvalidArgumentError, match=why):
         read(80, **options)
 
 
@@ -64,17 +64,19 @@ def test_what_cannot_be_had(options: dict[str, str], why: str) -> None:
     ],
 )
 def test_misspelt_labels(label: str, hint: str) -> None:
-    with pytest.raises(Invalid, match=re.escape(f"label {label} is not known: {hint}")):
+    with pytest.raises(
+        InvalidArgumentError, match=re.escape(f"label {label} is not known: {hint}")
+    ):
         read_https({label: "80"}, ())
 
 
 def test_a_port_that_cannot_be_told() -> None:
     for ports in ((), (80, 8080)):
-        with pytest.raises(Invalid, match=r"hivewire\.https\.port"):
+        with pytest.raises(InvalidArgumentError, match=r"hivewire\.https\.port"):
             read(*ports, tls="pair")
 
 
 def test_certificates_are_automatic_where_the_service_brings_none() -> None:
     assert read(80) == Https(("app.example.com",), 80, is_automatic=True)
-    with pytest.raises(Invalid, match=r"validate \*\.b\.org by DNS alone"):
+    with pytest.raises(InvalidArgumentError, match=r"validate \*\.b\.org by DNS alone"):
         read(80, names="b.org,*.b.org")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from cluster.model.container import ContainerOptions
-from cluster.runtime.base import Execution, Runtime, ignore
+from cluster.runtime.base import RunSpec, Runtime, ignore
 from cluster.runtime.supervised import SupervisedRuntime
 from tests.fakes.runtime import MemoryRuntime
 from tests.images import DirectoryImages, copy_programs, directory_image
@@ -23,17 +23,17 @@ class _ContainerRuntime(SupervisedRuntime):
     A container's first process ignores the signals that it does not handle.
     """
 
-    async def prepare(self, execution: Execution, tell: Callable[[str], None] = ignore) -> None:
+    async def prepare(self, execution: RunSpec, tell: Callable[[str], None] = ignore) -> None:
         await super().prepare(_contained(execution), tell)
 
-    async def reset(self, execution: Execution) -> None:
+    async def reset(self, execution: RunSpec) -> None:
         await super().reset(_contained(execution))
 
-    async def start(self, execution: Execution, sandbox: Path | None) -> int:
+    async def start(self, execution: RunSpec, sandbox: Path | None) -> int:
         return await super().start(_contained(execution), sandbox)
 
 
-def _contained(execution: Execution) -> Execution:
+def _contained(execution: RunSpec) -> RunSpec:
     image = "tools" if execution.image == "host" else execution.image
     return replace(
         execution, image=image, options=ContainerOptions(has_init=execution.command[:1] == ("sh",))

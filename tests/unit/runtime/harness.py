@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from cluster.images.image import ImageConfig
-from cluster.runtime.base import ExecSpec, Execution
+from cluster.runtime.base import ExecSpec, RunSpec
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.supervised import SupervisedRuntime
 from cluster.volumes.mounts import TaskMounts
@@ -52,10 +52,10 @@ class Harness:
         )
         return self._runtime
 
-    async def start(self, kind: str, script: str = "exec sleep 1000", **fields: Any) -> Execution:
-        """Start a shell script as a task, as root unless `fields` of `Execution` name a user."""
+    async def start(self, kind: str, script: str = "exec sleep 1000", **fields: Any) -> RunSpec:
+        """Start a shell script as a task, as root unless `fields` of `RunSpec` name a user."""
         image = str(self.root) if kind == "directory" else kind
-        task = Execution(f"h{os.getpid()}x{next(_numbers)}", "web.1", image, _shell(script))
+        task = RunSpec(f"h{os.getpid()}x{next(_numbers)}", "web.1", image, _shell(script))
         task = replace(replace(task, user="0"), **fields)
         await self.runtime.prepare(task)
         await self.runtime.start(task, None)
@@ -68,7 +68,7 @@ class Harness:
         lines = self.runtime.logs(task.task_id, follow=False, tail=None, since_ns=0)
         return b"".join([line.data async for line in lines]).decode()
 
-    async def execute(self, task: Execution, script: str, **fields: Any) -> str:
+    async def execute(self, task: RunSpec, script: str, **fields: Any) -> str:
         """Run a shell script in a task, with `fields` of `ExecSpec`, and return its output."""
         command = await self.runtime.execute(task, ExecSpec(_shell(script), **fields))
         try:

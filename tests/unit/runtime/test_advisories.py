@@ -13,8 +13,8 @@ import pytest
 from cluster.images.image import ImageConfig
 from cluster.model.container import ContainerOptions, Mount, MountKind
 from cluster.runtime import launcher
-from cluster.runtime.base import RuntimeFailure
-from cluster.runtime.shim.config import Launch
+from cluster.runtime.base import TaskRuntimeError
+from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.mount_points import MountPoints
 from cluster.runtime.stats import processes_of
 from tests.prerequisites import OTHER_USERS, requires
@@ -73,7 +73,7 @@ async def test_account_file_cannot_link_to_host(harness: Harness, outside: Path)
     (outside / "passwd").write_text("root:x:0:0::/canary:\n")
     task = await harness.start("directory")
     await harness.execute(task, f"ln -s /proc/1/root{outside}/passwd /etc/passwd")
-    with pytest.raises(RuntimeFailure, match="failed to read /etc/passwd"):
+    with pytest.raises(TaskRuntimeError, match="failed to read /etc/passwd"):
         await harness.execute(task, "echo $HOME", user="0")
 
 
@@ -88,9 +88,9 @@ async def test_working_directory_cannot_be_outside_root(harness: Harness, outsid
     script = f"cat {'../' * 20}{outside}/ptmx"
     task = await harness.start("directory")
     for directory in ("/proc/1/root", *(f"/proc/self/fd/{number}" for number in range(3, 16))):
-        with pytest.raises(RuntimeFailure, match="working directory"):
+        with pytest.raises(TaskRuntimeError, match="working directory"):
             await harness.execute(task, script, working_directory=directory)
-        with contextlib.suppress(RuntimeFailure):
+        with contextlib.suppress(TaskRuntimeError):
             output = await harness.run("container", script, working_directory=directory)
             assert "canary" not in output
 
@@ -122,7 +122,7 @@ async def test_kernel_directory_cannot_be_symlink(
     (harness.root / name).symlink_to(outside)
     (harness.root / outside.relative_to("/")).mkdir(parents=True)
     assert await harness.run("container", SHOW_FILE_SYSTEMS) == FILE_SYSTEMS
-    with pytest.raises(RuntimeFailure, match="is a symbolic link"):
+    with pytest.raises(TaskRuntimeError, match="is a symbolic link"):
         await harness.start("directory")
     assert_untouched(outside)
 
@@ -145,7 +145,7 @@ async def test_image_volume_cannot_replace_kernel_directory(
 @pytest.mark.parametrize("target", ["/", "/dev", "/proc/sys"])
 async def test_symlink_cannot_redirect_mount(harness: Harness, kind: str, target: str) -> None:
     (harness.root / "data").symlink_to(target)
-    with pytest.raises(RuntimeFailure, match="invalid mount target"):
+    with pytest.raises(TaskRuntimeError, match="invalid mount target"):
         await harness.start(kind, mounts=(Mount(MountKind.TMPFS, "/data"),))
 
 
@@ -170,7 +170,7 @@ async def test_symlink_in_volume_cannot_replace_root(harness: Harness, outside: 
         Mount(MountKind.BIND, "/a", str(outside)),
         Mount(MountKind.BIND, "/a/link", str(harness.root)),
     )
-    with pytest.raises(RuntimeFailure):
+    with pytest.raises(TaskRuntimeError):
         await harness.start("container", mounts=mounts)
 
 
@@ -188,7 +188,7 @@ def test_mount_point_race_creates_nothing_outside(
         (tmp_path / "root/volume").symlink_to(outside)
 
     (tmp_path / "root/volume").mkdir(parents=True)
-    mount_points = MountPoints(Launch(), str(tmp_path / "root"))
+    mount_points = MountPoints(ShimConfig(), str(tmp_path / "root"))
     monkeypatch.setattr(mount_points, "make_writable", swap)  # runs between check and use
     with pytest.raises(OSError, match="symbolic links"):
         getattr(mount_points, create)("/volume/new")

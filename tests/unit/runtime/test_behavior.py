@@ -10,16 +10,16 @@ import signal
 import pytest
 
 from cluster.model.logs import LogStream
-from cluster.runtime.base import Execution, Exit, LogLine, Runtime, RuntimeFailure
+from cluster.runtime.base import Exit, LogLine, RunSpec, Runtime, TaskRuntimeError
 
 _numbers = itertools.count(1)
 FOREVER = ("sh", "-c", "echo ready; sleep 1000")
 STUBBORN = ("sh", "-c", "trap '' TERM; echo ready; sleep 1000")
 
 
-def execution(*command: str, image: str = "host", stop_signal: str = "SIGTERM") -> Execution:
+def execution(*command: str, image: str = "host", stop_signal: str = "SIGTERM") -> RunSpec:
     number = next(_numbers)
-    return Execution(
+    return RunSpec(
         f"task{os.getpid()}x{number}",
         f"web.{number}",
         image,
@@ -54,23 +54,23 @@ async def test_a_task_ends_with_its_exit_code(runtime: Runtime) -> None:
 
 
 async def test_what_cannot_run_is_refused(runtime: Runtime) -> None:
-    with pytest.raises(RuntimeFailure, match="No such image: nginx"):
+    with pytest.raises(TaskRuntimeError, match="No such image: nginx"):
         await runtime.prepare(execution("true", image="nginx"))
-    with pytest.raises(RuntimeFailure, match="Invalid signal: SIGNOPE"):
+    with pytest.raises(TaskRuntimeError, match="Invalid signal: SIGNOPE"):
         await runtime.prepare(execution("true", stop_signal="SIGNOPE"))
     assert list(await runtime.adopt()) == []
     with pytest.raises(
-        RuntimeFailure, match=r'^exec: "nope": executable file not found in \$PATH$'
+        TaskRuntimeError, match=r'^exec: "nope": executable file not found in \$PATH$'
     ):
         await started(runtime, "nope")
 
 
 async def test_what_was_never_prepared_or_started(runtime: Runtime) -> None:
     task = execution("true")
-    with pytest.raises(RuntimeFailure, match="was not prepared"):
+    with pytest.raises(TaskRuntimeError, match="was not prepared"):
         await runtime.start(task, None)
     await runtime.prepare(task)
-    with pytest.raises(RuntimeFailure, match="was not started"):
+    with pytest.raises(TaskRuntimeError, match="was not started"):
         await runtime.wait(task.task_id)
     await runtime.stop(task.task_id, signal="SIGTERM", grace_s=1)
     assert await output(runtime, task.task_id) == []
@@ -109,13 +109,13 @@ async def test_a_signal_that_is_handled_ends_nothing(runtime: Runtime) -> None:
     runtime.send_signal(task_id, "SIGHUP")
     assert await runtime.wait(task_id) == Exit(128 + signal.SIGHUP)
     runtime.send_signal(task_id, "SIGHUP")
-    with pytest.raises(RuntimeFailure, match="Invalid signal: SIGNOPE"):
+    with pytest.raises(TaskRuntimeError, match="Invalid signal: SIGNOPE"):
         runtime.send_signal(task_id, "SIGNOPE")
 
 
 async def test_stop_refuses_an_unknown_signal(runtime: Runtime) -> None:
     task_id = await started(runtime, *FOREVER)
-    with pytest.raises(RuntimeFailure, match="Invalid signal"):
+    with pytest.raises(TaskRuntimeError, match="Invalid signal"):
         await runtime.stop(task_id, signal="SIGNOPE", grace_s=0)
     await runtime.remove(task_id)
 
@@ -178,5 +178,5 @@ async def test_reset_task_runs_again_until_it_is_retired(runtime: Runtime) -> No
         assert len(await output(runtime, task.task_id)) == runs
         await runtime.reset(task)
     await runtime.retire(task.task_id)
-    with pytest.raises(RuntimeFailure, match="cannot be restarted"):
+    with pytest.raises(TaskRuntimeError, match="cannot be restarted"):
         await runtime.reset(task)

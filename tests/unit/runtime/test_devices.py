@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from cluster.model.container import ContainerOptions
-from cluster.runtime.base import RuntimeFailure
+from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.cgroups import Cgroups
 from tests.prerequisites import DEVICE_CGROUPS, LOOP_DEVICES, requires
 from tests.unit.runtime.harness import KINDS, Harness
@@ -73,7 +73,7 @@ async def test_device_in_image_cannot_be_opened_without_cgroups(
 
 async def test_mknod_capability_is_rejected_without_device_cgroup(harness: Harness) -> None:
     harness.cgroups = Cgroups(0)
-    with pytest.raises(RuntimeFailure, match="CAP_MKNOD"):
+    with pytest.raises(TaskRuntimeError, match="CAP_MKNOD"):
         await harness.start("container", options=MKNOD)
 
 
@@ -85,7 +85,7 @@ async def test_exec_fails_when_it_cannot_join_cgroups(
 
     task = await harness.start("container")
     monkeypatch.setattr(Cgroups, "members_files", members_files)
-    with pytest.raises(RuntimeFailure, match="cgroup"):
+    with pytest.raises(TaskRuntimeError, match="cgroup"):
         await harness.execute(task, "true")
 
 

@@ -13,7 +13,7 @@ from cluster.images.image import ImageConfig
 from cluster.linux import syscalls
 from cluster.model.container import ContainerOptions, Ulimit
 from cluster.model.logs import LogStream
-from cluster.runtime.base import ExecSpec, Execution, RuntimeFailure
+from cluster.runtime.base import ExecSpec, RunSpec, TaskRuntimeError
 from cluster.runtime.supervised import SupervisedRuntime
 from tests.images import DirectoryImages, copy_programs, directory_image
 from tests.prerequisites import OTHER_USERS, requires
@@ -39,7 +39,7 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
 class Task:
     """A running task; `run` executes a shell in it."""
 
-    def __init__(self, runtime: SupervisedRuntime, execution: Execution) -> None:
+    def __init__(self, runtime: SupervisedRuntime, execution: RunSpec) -> None:
         self.runtime = runtime
         self.execution = execution
 
@@ -67,7 +67,7 @@ async def task(
     config = ImageConfig(environment=(("COLOUR", "blue"),), working_directory="/srv")
     images = DirectoryImages(tools=directory_image([root], config))
     runtime = SupervisedRuntime(tmp_path / "tasks", images=images)
-    execution = Execution(
+    execution = RunSpec(
         f"x{os.getpid()}{request.param}",
         "web.1",
         {"host": "host", "directory": str(root), "container": "tools"}[request.param],
@@ -123,10 +123,10 @@ async def test_who_hangs_up_ends_the_command(task: Task) -> None:
 
 
 async def test_what_cannot_be_started_says_why(task: Task) -> None:
-    with pytest.raises(RuntimeFailure, match='exec: "nope": executable file not found'):
+    with pytest.raises(TaskRuntimeError, match='exec: "nope": executable file not found'):
         await task.runtime.execute(task.execution, ExecSpec(("nope",)))
     await task.runtime.stop(task.execution.task_id, signal="SIGKILL", grace_s=1)
-    with pytest.raises(RuntimeFailure, match="is not running"):
+    with pytest.raises(TaskRuntimeError, match="is not running"):
         await task.runtime.execute(task.execution, ExecSpec(("true",)))
 
 
@@ -159,7 +159,7 @@ async def test_options_of_containers(tmp_path: Path, root: Path) -> None:
         is_read_only=True,
         oom_score_adjustment=7,
     )
-    execution = Execution(
+    execution = RunSpec(
         f"x{os.getpid()}options", "web.1", "tools", ("sleep", "1000"), options=options
     )
     await runtime.prepare(execution)

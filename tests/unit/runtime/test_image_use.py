@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from cluster.runtime.base import Execution
+from cluster.runtime.base import RunSpec
 from cluster.runtime.container import image_of
 from cluster.runtime.supervised import SupervisedRuntime
 
@@ -13,7 +13,7 @@ async def test_a_task_keeps_its_image_until_it_has_ended(
     container_runtime: SupervisedRuntime, tmp_path: Path
 ) -> None:
     directory = tmp_path / "tasks/t1"
-    execution = Execution("t1", "web.1", "tools", ("sleep", "1000"))
+    execution = RunSpec("t1", "web.1", "tools", ("sleep", "1000"))
     await container_runtime.prepare(execution)
     await container_runtime.start(execution, None)
     assert image_of(directory)
@@ -28,7 +28,7 @@ async def test_a_task_keeps_its_image_until_it_has_ended(
 async def test_task_is_removed_when_a_power_loss_truncated_its_files(
     container_runtime: SupervisedRuntime, tmp_path: Path
 ) -> None:
-    await container_runtime.prepare(Execution("t1", "web.1", "tools", ("true",)))
+    await container_runtime.prepare(RunSpec("t1", "web.1", "tools", ("true",)))
     for path in filter(Path.is_file, (tmp_path / "tasks/t1").iterdir()):
         path.write_bytes(b"")
     assert container_runtime.image("t1") is None

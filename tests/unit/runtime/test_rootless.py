@@ -14,13 +14,13 @@ RUN_TASK = """
 import asyncio, sys
 from pathlib import Path
 from cluster.model.container import ContainerOptions
-from cluster.runtime.base import Execution
+from cluster.runtime.base import RunSpec
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.supervised import SupervisedRuntime
 async def main(directory, script, *groups):
     runtime = SupervisedRuntime(Path(directory), shared=[Path.home() / "app"], cgroups=Cgroups(0))
     options = ContainerOptions(groups=groups)
-    task = Execution("task", "web.1", "host", ("sh", "-c", script), options=options)
+    task = RunSpec("task", "web.1", "host", ("sh", "-c", script), options=options)
     try:
         await runtime.prepare(task)
         await runtime.start(task, None)

@@ -13,7 +13,7 @@ from cluster.images.image import ImageConfig
 from cluster.linux import syscalls
 from cluster.linux.syscalls import MNT_DETACH
 from cluster.model.container import ContainerOptions, Mount, MountKind
-from cluster.runtime.base import Execution, RuntimeFailure, TaskFile
+from cluster.runtime.base import RunSpec, TaskFile, TaskRuntimeError
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.supervised import SupervisedRuntime
 from cluster.volumes.mounts import TaskMounts
@@ -47,7 +47,7 @@ class Node:
     ) -> str:
         """Return what a shell writes and its exit code, when that is not 0."""
         self._tasks += 1
-        task = Execution(
+        task = RunSpec(
             f"task{os.getpid()}x{self._tasks}", "web.1", self.image, (*SHOW, script),
             user=user, mounts=mounts, files=files,
         )  # fmt: skip
@@ -107,7 +107,7 @@ def volume(name: str, target: str) -> Mount:
 
 async def test_standby_attaches_its_volumes_only_at_its_start(node: Node) -> None:
     data = volume("rows", "/data")
-    task = Execution(
+    task = RunSpec(
         f"standby{os.getpid()}", "db.1", node.image, (*SHOW, "echo new > /data/file"),
         user="0", mounts=(data,), is_standby=True,
     )  # fmt: skip
@@ -170,13 +170,13 @@ async def test_secrets_and_configs(node: Node) -> None:
 
 
 async def test_a_file_that_cannot_be_there_stops_the_start(node: Node) -> None:
-    with pytest.raises(RuntimeFailure, match="director"):
+    with pytest.raises(TaskRuntimeError, match="director"):
         await node.run("true", files=(TaskFile("/etc", b"hush"),))
 
 
 @needs_root
 async def test_secrets_are_never_on_the_disk(node: Node, tmp_path: Path) -> None:
-    task = Execution(
+    task = RunSpec(
         "task1", "web.1", node.image, ("sh", "-c", "read x"), user="0",
         files=(TaskFile("/run/secrets/key", b"hush-hush"), TaskFile("/page", b"hush-hush")),
     )  # fmt: skip
@@ -198,13 +198,13 @@ async def test_the_nodes_own_files_stay_hidden(node: Node, tmp_path: Path, above
     assert "key" not in seen
     assert "link" in seen
     for path in (node.state, node.state / "key", tmp_path / "link", tmp_path / "link/tasks"):
-        with pytest.raises(RuntimeFailure, match="cannot be mounted: it is the node's own"):
+        with pytest.raises(TaskRuntimeError, match="cannot be mounted: it is the node's own"):
             await node.run("true", bind(path, "/seen"))
 
 
 async def test_a_source_must_exist(node: Node, tmp_path: Path) -> None:
     missing = tmp_path / "missing/one"
-    with pytest.raises(RuntimeFailure) as caught:
+    with pytest.raises(TaskRuntimeError) as caught:
         await node.run("true", bind(missing, "/x"))
     assert str(caught.value) == (
         f'invalid mount config for type "bind": bind source path does not exist: {missing}'
@@ -227,7 +227,7 @@ async def test_a_daemon_that_starts_again_is_heard_in_older_tasks(node: Node) ->
     api = node.state / "api.sock"
     api.write_text("the old API")
     mount = bind("/var/run/docker.sock", "/s")
-    task = Execution(
+    task = RunSpec(
         f"task{os.getpid()}", "web.1", node.image, (*SHOW, "cat; cat /s"), user="0",
         mounts=(mount,), options=ContainerOptions(is_stdin_open=True),
     )  # fmt: skip

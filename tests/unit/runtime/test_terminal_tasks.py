@@ -12,7 +12,7 @@ import pytest
 
 from cluster.model.container import ContainerOptions
 from cluster.model.logs import LogStream
-from cluster.runtime.base import Execution, RuntimeFailure
+from cluster.runtime.base import RunSpec, TaskRuntimeError
 from cluster.runtime.supervised import SupervisedRuntime
 from tests.images import DirectoryImages, copy_programs, directory_image
 
@@ -44,7 +44,7 @@ async def runtime(tmp_path: Path, _namespaces: None) -> AsyncIterator[Supervised
 @pytest.fixture(params=["host", "container"])
 def start(request: pytest.FixtureRequest, runtime: SupervisedRuntime) -> Start:
     async def start(script: str, options: ContainerOptions, *, is_announced: bool = False) -> str:
-        execution = Execution(
+        execution = RunSpec(
             f"x{os.getpid()}{request.param}{len(await runtime.adopt())}",
             "web.1",
             {"host": "host", "container": "tools"}[request.param],
@@ -112,5 +112,5 @@ async def test_who_was_announced_sees_it_all(runtime: SupervisedRuntime, start: 
 
 async def test_others_have_no_console(runtime: SupervisedRuntime, start: Start) -> None:
     task = await start("cat; sleep 1000", ContainerOptions())
-    with pytest.raises(RuntimeFailure, match="nobody can attach"):
+    with pytest.raises(TaskRuntimeError, match="nobody can attach"):
         await runtime.attach(task)

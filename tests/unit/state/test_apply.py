@@ -14,11 +14,11 @@ from cluster.model.cluster import (
     JoinTokens,
 )
 from cluster.model.errors import (
-    Conflict,
-    FailedPrecondition,
-    Forbidden,
-    NotFound,
-    OutOfSequence,
+    ConflictError,
+    FailedPreconditionError,
+    ForbiddenError,
+    NotFoundError,
+    OutOfSequenceError,
 )
 from cluster.model.ids import ClusterId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network, NetworkSpec
@@ -112,7 +112,7 @@ def test_versions_are_raft_indexes() -> None:
 def test_stale_version_is_out_of_sequence_and_changes_nothing() -> None:
     snapshot = after(PutService(service()), PutService(service(), expect=1))
 
-    with pytest.raises(OutOfSequence, match=r"update out of sequence$"):
+    with pytest.raises(OutOfSequenceError, match=r"update out of sequence$"):
         apply(snapshot, [PutTask(task()), PutService(service(), expect=1)], 3)
     assert not snapshot.tasks
 
@@ -120,11 +120,11 @@ def test_stale_version_is_out_of_sequence_and_changes_nothing() -> None:
 def test_names_are_unique() -> None:
     snapshot = after(PutService(service()), PutNetwork(network()))
 
-    with pytest.raises(Conflict, match="name conflicts with an existing object"):
+    with pytest.raises(ConflictError, match="name conflicts with an existing object"):
         apply(snapshot, [PutService(service(id_=ServiceId("other")), expect=ABSENT)], 3)
-    with pytest.raises(Conflict, match="network with name shop already exists"):
+    with pytest.raises(ConflictError, match="network with name shop already exists"):
         apply(snapshot, [PutNetwork(network(id_=NetworkId("other")), expect=ABSENT)], 3)
-    with pytest.raises(Conflict, match="service web already exists"):
+    with pytest.raises(ConflictError, match="service web already exists"):
         apply(snapshot, [PutService(service("WEB", ServiceId("other")), expect=ABSENT)], 3)
 
 
@@ -143,7 +143,9 @@ def test_published_ports(mine: PublishMode, other: PublishMode, *, clashes: bool
     if not clashes:
         assert len(apply(snapshot, [change], 2).services) == 2
         return
-    with pytest.raises(FailedPrecondition, match="port '8080' is already in use by service 'web'"):
+    with pytest.raises(
+        FailedPreconditionError, match="port '8080' is already in use by service 'web'"
+    ):
         apply(snapshot, [change], 2)
 
 
@@ -153,7 +155,7 @@ def test_allocated_port_is_taken_too() -> None:
         PutService(service(ports=(PortSpec("tcp", 80),))), AllocateService(WEB, allocated, 1)
     )
 
-    with pytest.raises(FailedPrecondition, match="30000"):
+    with pytest.raises(FailedPreconditionError, match="30000"):
         apply(snapshot, [PutService(service("b", ServiceId("b"),
                                             ports=(PortSpec("tcp", 1, 30000),)))], 3)  # fmt: skip
 
@@ -204,17 +206,17 @@ def test_a_rollback_restores_the_previous_spec_unless_its_port_is_taken() -> Non
 
 def test_network_in_use_stays() -> None:
     snapshot = after(PutNetwork(network()), PutService(service(networks=(NET,))))
-    with pytest.raises(FailedPrecondition, match="network n-shop is in use by service s-web"):
+    with pytest.raises(FailedPreconditionError, match="network n-shop is in use by service s-web"):
         apply(snapshot, [DeleteNetwork(NET)], 3)
 
     running = replace(task(TaskState.RUNNING, NODE), attachments=(Attachment(NET, "10.0.0.2"),))
     snapshot = apply(snapshot, [DeleteService(WEB), PutTask(running)], 3)
-    with pytest.raises(FailedPrecondition, match="in use by task t-1"):
+    with pytest.raises(FailedPreconditionError, match="in use by task t-1"):
         apply(snapshot, [DeleteNetwork(NET)], 4)
 
 
 def test_service_needs_its_networks() -> None:
-    with pytest.raises(NotFound, match="network n-shop not found"):
+    with pytest.raises(NotFoundError, match="network n-shop not found"):
         after(PutService(service(networks=(NET,))))
 
 
@@ -280,7 +282,7 @@ def test_a_removed_node_does_not_come_back() -> None:
     until = 5.0 + NODE_CERTIFICATE_VALIDITY_S + CERTIFICATE_MARGIN_S
     assert snapshot.removed == {NODE: RemovedNode(NODE, until)}
     for expect in (ABSENT, None):
-        with pytest.raises(Forbidden, match=r"node node-1 was removed .* then join again"):
+        with pytest.raises(ForbiddenError, match=r"node node-1 was removed .* then join again"):
             apply(snapshot, [PutNode(W1, expect)], 3)
     assert decode_snapshot(encode_snapshot(snapshot)) == snapshot
     tables = msgspec.msgpack.decode(encode_snapshot(snapshot))
@@ -322,7 +324,7 @@ def test_logs_and_snapshots_of_an_older_version_are_read() -> None:
 
 def test_node_index_is_unique() -> None:
     node = Node(NODE, NodeSpec(Role.WORKER), NodeDescription("w1"), index=1)
-    with pytest.raises(Conflict, match="node index 1 is taken"):
+    with pytest.raises(ConflictError, match="node index 1 is taken"):
         after(PutNode(node), PutNode(replace(node, id=NodeId("node-2"))))
 
 

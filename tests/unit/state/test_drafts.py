@@ -12,7 +12,7 @@ from cluster.model.errors import ClusterError
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import Node, NodeDescription, NodeSpec, NodeState, Role
-from cluster.model.secret_config import ClusterFile, FileKind
+from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import NetworkAttachmentSpec, Service, ServiceSpec, TaskSpec
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.state.apply import apply
@@ -67,7 +67,7 @@ def a_change(rng: Random) -> Change:
             DeleteTask(task),
             ReportStatus(task, node, TaskStatus(state, rng.random())),
             SetDesiredState(task, TaskState.SHUTDOWN),
-            PutFile(ClusterFile(FileId(name), FileKind.CONFIG, other, b"x")),
+            PutFile(SecretOrConfig(FileId(name), FileKind.CONFIG, other, b"x")),
             RelabelFile(FileId(name), other, {}, 1.0),
             DeleteFile(FileId(name)),
             SetNodeState(node, rng.choice((NodeState.READY, NodeState.DOWN)), "", 1.0),

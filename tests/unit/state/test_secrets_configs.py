@@ -5,9 +5,14 @@ from __future__ import annotations
 import pytest
 
 from cluster.model.container import FileReference
-from cluster.model.errors import Conflict, FailedPrecondition, Invalid, OutOfSequence
+from cluster.model.errors import (
+    ConflictError,
+    FailedPreconditionError,
+    InvalidArgumentError,
+    OutOfSequenceError,
+)
 from cluster.model.ids import FileId, ServiceId
-from cluster.model.secret_config import CONFIG_BYTES_MAX, FILES_BYTES_MAX, ClusterFile, FileKind
+from cluster.model.secret_config import CONFIG_BYTES_MAX, FILES_BYTES_MAX, FileKind, SecretOrConfig
 from cluster.model.service import Service, ServiceSpec, TaskSpec
 from cluster.state.apply import apply
 from cluster.state.changes import (
@@ -21,8 +26,8 @@ from cluster.state.changes import (
 from cluster.state.codec import decode_changes, decode_snapshot, encode_changes, encode_snapshot
 from cluster.state.snapshot import Snapshot
 
-SECRET = ClusterFile(FileId("s1"), FileKind.SECRET, "key", b"hush", {"a": "b"})
-CONFIG = ClusterFile(FileId("c1"), FileKind.CONFIG, "key", b"listen 80")
+SECRET = SecretOrConfig(FileId("s1"), FileKind.SECRET, "key", b"hush", {"a": "b"})
+CONFIG = SecretOrConfig(FileId("c1"), FileKind.CONFIG, "key", b"listen 80")
 
 
 def after(*changes: Change) -> Snapshot:
@@ -42,14 +47,14 @@ def service(name: str, *secrets: str, config: str = "") -> PutService:
 def test_names_are_unique_among_a_kind() -> None:
     state = after(PutFile(SECRET), PutFile(CONFIG))
     assert [file.meta.version for file in state.files.values()] == [1, 2]
-    again = ClusterFile(FileId("s2"), FileKind.SECRET, "key", b"other")
-    with pytest.raises(Conflict, match="secret key already exists"):
+    again = SecretOrConfig(FileId("s2"), FileKind.SECRET, "key", b"other")
+    with pytest.raises(ConflictError, match="secret key already exists"):
         apply(state, [PutFile(again)], 3)
 
 
 def test_a_secret_stays_while_services_use_it() -> None:
     state = after(PutFile(SECRET), service("web", "s1"), service("api", "s1"))
-    with pytest.raises(FailedPrecondition, match=r"'key' is in use .* services: api, web"):
+    with pytest.raises(FailedPreconditionError, match=r"'key' is in use .* services: api, web"):
         apply(state, [DeleteFile(SECRET.id)], 4)
     gone = [DeleteService(ServiceId(name)) for name in ("web", "api")]
     assert apply(state, [*gone, DeleteFile(SECRET.id)], 4).files == {}
@@ -57,7 +62,7 @@ def test_a_secret_stays_while_services_use_it() -> None:
 
 def test_a_service_needs_its_secrets_and_configs() -> None:
     for wrong in (service("web", "s2"), service("web", config="s1")):
-        with pytest.raises(Invalid, match="not found: key"):
+        with pytest.raises(InvalidArgumentError, match="not found: key"):
             after(PutFile(SECRET), wrong)
 
 
@@ -66,18 +71,18 @@ def test_names_and_labels_may_change_and_data_never() -> None:
     renamed = apply(state, [RelabelFile(SECRET.id, "old", {}, 2.0, "key", expect=1)], 2)
     file = renamed.files[SECRET.id]
     assert (file.name, file.labels, file.replaced, file.data) == ("old", {}, "key", b"hush")
-    with pytest.raises(OutOfSequence):
+    with pytest.raises(OutOfSequenceError):
         apply(renamed, [RelabelFile(SECRET.id, "old", {}, 3.0, expect=1)], 3)
 
 
 def test_there_is_room_for_so_much() -> None:
     many = FILES_BYTES_MAX // CONFIG_BYTES_MAX
     files = [
-        ClusterFile(FileId(f"c{n}"), FileKind.CONFIG, f"c{n}", bytes(CONFIG_BYTES_MAX))
+        SecretOrConfig(FileId(f"c{n}"), FileKind.CONFIG, f"c{n}", bytes(CONFIG_BYTES_MAX))
         for n in range(many + 1)
     ]
     full = apply(Snapshot(), [PutFile(file) for file in files[:many]], 1)
-    with pytest.raises(FailedPrecondition, match="remove some"):
+    with pytest.raises(FailedPreconditionError, match="remove some"):
         apply(full, [PutFile(files[-1])], 2)
 
 

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from cluster.model.errors import Conflict, NotFound
-from cluster.volumes.catalog import ANONYMOUS, Catalogue, Wanted
+from cluster.model.errors import ConflictError, NotFoundError
+from cluster.volumes.catalog import ANONYMOUS, Catalog, VolumeRequest
 
 CHURN = """
 import sys
 from pathlib import Path
-from cluster.volumes.catalog import Catalogue
-catalogue = Catalogue(Path(sys.argv[1]), lambda: 1.0)
+from cluster.volumes.catalog import Catalog
+catalogue = Catalog(Path(sys.argv[1]), lambda: 1.0)
 for number in range(10**6):
     name = f"volume-{number}"
     catalogue.create(name, {"number": str(number)}, {})
@@ -28,8 +28,8 @@ for number in range(10**6):
 """
 
 
-def open_catalogue(root: Path) -> Catalogue:
-    return Catalogue(root, lambda: 1.0)
+def open_catalogue(root: Path) -> Catalog:
+    return Catalog(root, lambda: 1.0)
 
 
 def test_volumes_are_found_again(tmp_path: Path) -> None:
@@ -41,20 +41,20 @@ def test_volumes_are_found_again(tmp_path: Path) -> None:
     assert open_catalogue(tmp_path).find("db") == made
     first.remove("db")
     assert open_catalogue(tmp_path).volumes() == []
-    with pytest.raises(NotFound, match="get db: no such volume"):
+    with pytest.raises(NotFoundError, match="get db: no such volume"):
         first.remove("db")
     assert len(first.deleted()) == 1
 
 
 def test_a_task_keeps_its_volumes(tmp_path: Path) -> None:
     first = open_catalogue(tmp_path)
-    wanted = [Wanted("/data", "db"), Wanted("/log")]
+    wanted = [VolumeRequest("/data", "db"), VolumeRequest("/log")]
     held = first.attach("task1", wanted)
     assert list(held["/log"].labels) == [ANONYMOUS]
     again = open_catalogue(tmp_path)
     assert again.attach("task1", wanted) == held
     assert again.attach("task2", wanted)["/log"] != held["/log"]
-    with pytest.raises(Conflict, match=r"remove db: volume is in use - \[task1, task2\]"):
+    with pytest.raises(ConflictError, match=r"remove db: volume is in use - \[task1, task2\]"):
         again.remove("db")
     assert again.release("task1") == []
     assert again.release("task1") == ()
@@ -66,7 +66,7 @@ def test_a_task_keeps_its_volumes(tmp_path: Path) -> None:
 def test_a_named_volume_without_a_name_outlives_its_tasks(tmp_path: Path) -> None:
     catalogue = open_catalogue(tmp_path)
     name = catalogue.create("", {}, {}).name
-    catalogue.attach("task", [Wanted("/data", name)])
+    catalogue.attach("task", [VolumeRequest("/data", name)])
     catalogue.release("task")
     assert catalogue.find(name).labels == {ANONYMOUS: ""}
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.model.errors import ClusterError, Invalid
+from cluster.model.errors import ClusterError, InvalidArgumentError
 from cluster.volumes.driver import BoundDirectory, FileSystem, backing, check_driver, check_name
 
 
@@ -46,7 +46,7 @@ def test_what_cannot_be_mounted(options: dict[str, str], words: str) -> None:
 
 @pytest.mark.parametrize("name", ["a", "", "a/b", "..", ".a", "a b", "a" * 201, "é1"])
 def test_no_name_leads_elsewhere(name: str) -> None:
-    with pytest.raises(Invalid, match="volume name"):
+    with pytest.raises(InvalidArgumentError, match="volume name"):
         check_name(name)
 
 

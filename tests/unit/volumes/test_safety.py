@@ -12,8 +12,8 @@ import pytest
 
 from cluster.linux.confinement import helper_command
 from cluster.model.container import Mount, MountKind
-from cluster.model.errors import FailedPrecondition
-from cluster.volumes.catalog import Catalogue, Wanted
+from cluster.model.errors import FailedPreconditionError
+from cluster.volumes.catalog import Catalog, VolumeRequest
 from cluster.volumes.mounts import ImageFiles, TaskMounts
 from cluster.volumes.store import VolumeStore
 from tests.prerequisites import NAMESPACES, OTHER_USERS, USER_NAMESPACES, requires
@@ -34,11 +34,11 @@ def layer(tmp_path: Path) -> Path:
 
 def test_volumes_are_closed_to_other_users_when_data_root_is_open(tmp_path: Path) -> None:
     tmp_path.chmod(0o755)
-    catalog = Catalogue(tmp_path, lambda: 1.0)
+    catalog = Catalog(tmp_path, lambda: 1.0)
     catalog.create("db", {}, {})
     assert catalog.docker_root.stat().st_mode & 0o077 == 0
     catalog.docker_root.chmod(0o755)  # as earlier releases created it
-    assert Catalogue(tmp_path, lambda: 1.0).docker_root.stat().st_mode & 0o077 == 0
+    assert Catalog(tmp_path, lambda: 1.0).docker_root.stat().st_mode & 0o077 == 0
 
 
 @requires(USER_NAMESPACES, OTHER_USERS)
@@ -65,7 +65,7 @@ def test_rootless_copy_keeps_mapped_owners(tmp_path: Path, layer: Path) -> None:
 async def test_interrupted_copy_is_not_repeated_over_task_data(
     tmp_path: Path, store: VolumeStore, layer: Path, writer: str
 ) -> None:
-    catalog = Catalogue(tmp_path, lambda: 1.0)
+    catalog = Catalog(tmp_path, lambda: 1.0)
     catalog.create("db", {}, {})
     catalog.set_being_filled("db", is_being_filled=True)
     mounts = TaskMounts(store, socket=tmp_path / "api", private=[])
@@ -80,8 +80,8 @@ async def test_interrupted_copy_is_not_repeated_over_task_data(
 @pytest.mark.usefixtures("canary")
 async def test_copy_cannot_fill_the_disk(store: VolumeStore, layer: Path) -> None:
     os.truncate(layer / "data/file", 300 * 1024**2)  # the throwaway root has 512 MiB
-    volume = (await store.attach("task", [Wanted("/data", "db")]))["/data"]
-    with pytest.raises(FailedPrecondition, match="no space left"):
+    volume = (await store.attach("task", [VolumeRequest("/data", "db")]))["/data"]
+    with pytest.raises(FailedPreconditionError, match="no space left"):
         await store.fill(volume, "/data", [str(layer)], (0, 0))
     assert not list(volume.path.iterdir())
     assert not (await store.find("db")).is_being_filled
@@ -90,6 +90,6 @@ async def test_copy_cannot_fill_the_disk(store: VolumeStore, layer: Path) -> Non
 @pytest.mark.usefixtures("canary")
 async def test_small_tmpfs_volume_is_filled(store: VolumeStore, layer: Path) -> None:
     options = {"type": "tmpfs", "device": "tmpfs", "o": "size=1m"}
-    volume = (await store.attach("task", [Wanted("/data", "db", options=options)]))["/data"]
+    volume = (await store.attach("task", [VolumeRequest("/data", "db", options=options)]))["/data"]
     await store.fill(volume, "/data", [str(layer)], (0, 0))
     assert (volume.path / "file").read_text() == "image"

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from cluster.linux.confinement import helper_command
-from cluster.model.errors import FailedPrecondition
-from cluster.volumes.catalog import Wanted
+from cluster.model.errors import FailedPreconditionError
+from cluster.volumes.catalog import VolumeRequest
 from cluster.volumes.store import Attached, VolumeStore
 from tests.prerequisites import NAMESPACES, OTHER_USERS, requires
 from tests.unit.trees import nest
@@ -44,7 +44,7 @@ def layers(tmp_path: Path) -> list[str]:
 
 
 async def attach(store: VolumeStore, task: str, name: str, **options: str) -> Attached:
-    return (await store.attach(task, [Wanted("/v", name, options=options)]))["/v"]
+    return (await store.attach(task, [VolumeRequest("/v", name, options=options)]))["/v"]
 
 
 @needs_root
@@ -107,7 +107,7 @@ async def test_a_volume_in_memory_is_shared_while_tasks_have_it(store: VolumeSto
 @needs_root
 async def test_what_cannot_be_mounted_is_said(store: VolumeStore) -> None:
     options = {"type": "nfs", "device": ":/srv", "o": "addr=127.0.0.1,soft,timeo=1,retrans=0"}
-    with pytest.raises(FailedPrecondition, match="failed to mount local volume remote: mount"):
+    with pytest.raises(FailedPreconditionError, match="failed to mount local volume remote: mount"):
         await attach(store, "task", "remote", **options)
 
 

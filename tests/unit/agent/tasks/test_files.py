@@ -10,7 +10,7 @@ from cluster.agent.tasks.files import TASK_FILES_BYTES_MAX, has_contents, task_f
 from cluster.agent.tasks.run_spec import NodeFacts
 from cluster.model.assignment import FileContent
 from cluster.model.container import FileReference
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import FileId
 from cluster.model.service import TaskSpec
 from cluster.runtime.base import TaskFile
@@ -70,5 +70,5 @@ def test_templates() -> None:
 def test_templates_that_cannot_be_filled(text: bytes, words: str) -> None:
     spec = TaskSpec("host", configs=(reference("page"),))
     data = text + bytes(TASK_FILES_BYTES_MAX // 99)
-    with pytest.raises(Invalid, match=words):
+    with pytest.raises(InvalidArgumentError, match=words):
         files(spec, page=data)

@@ -10,7 +10,7 @@ from cluster.allocation.records import Phase, decode_untrusted
 from cluster.model.container import HealthCheck
 from cluster.model.health import Health
 from cluster.model.task import TaskState
-from cluster.runtime.base import Exec, ExecSpec, Execution
+from cluster.runtime.base import Exec, ExecSpec, RunSpec
 from tests.fakes.runtime import MemoryRuntime
 from tests.unit.agent.bench import Bench, wait_until
 from tests.unit.agent.objects import NET, A, assignment, info, task
@@ -27,7 +27,7 @@ class CheckedRuntime(MemoryRuntime):
     does = PASSES
     executed = 0
 
-    async def execute(self, execution: Execution, spec: ExecSpec) -> Exec:
+    async def execute(self, execution: RunSpec, spec: ExecSpec) -> Exec:
         assert spec.command == ("check",)
         self.executed += 1
         return await super().execute(execution, ExecSpec(("sh", "-c", self.does)))

@@ -16,7 +16,7 @@ from cluster.model.container import FileReference, HealthCheck, Mount, MountKind
 from cluster.model.ids import FileId
 from cluster.model.service import RestartCondition, RestartPolicy, TaskSpec
 from cluster.model.task import TaskState, is_ended
-from cluster.runtime.base import Exec, ExecSpec, Execution
+from cluster.runtime.base import Exec, ExecSpec, RunSpec
 from tests.unit.agent.bench import Bench, wait_until
 from tests.unit.agent.ether import EtherPeer
 from tests.unit.agent.objects import NET, A, B, assignment, info, record, service, signed
@@ -88,7 +88,7 @@ async def test_unhealthy_task_restarts_and_serves_only_when_healthy(
     bench = Bench(tmp_path)
     execute = bench.runtime.execute
 
-    async def fail(execution: Execution, _: ExecSpec) -> Exec:
+    async def fail(execution: RunSpec, _: ExecSpec) -> Exec:
         return await execute(execution, ExecSpec(("false",)))
 
     async with bench.worker() as worker:

@@ -39,7 +39,7 @@ STEPS_MAX = 20
             TaskView(S.PREPARING, S.RUNNING, is_prepared=True, has_sandbox=True),
             Report(S.READY, "prepared"),
         ),
-        (TaskView(S.READY, S.READY), machine.Rest()),
+        (TaskView(S.READY, S.READY), machine.Wait()),
         (TaskView(S.READY, S.RUNNING), Report(S.STARTING, "starting")),
         (READY_TO_RUN, machine.Start()),
         (replace(READY_TO_RUN, has_sandbox=False), machine.AwaitSandbox()),
@@ -51,7 +51,7 @@ STEPS_MAX = 20
             Report(S.FAILED, "starting", 'exec: "x": executable file not found in $PATH', 127),
         ),
         (replace(READY_TO_RUN, is_started=True), Report(S.RUNNING, "started")),
-        (RUNNING, machine.Rest()),
+        (RUNNING, machine.Wait()),
         (replace(RUNNING, exit=Exit(0)), Report(S.COMPLETE, "finished")),
         (
             replace(RUNNING, exit=Exit(1)),
@@ -64,12 +64,12 @@ STEPS_MAX = 20
             Report(S.SHUTDOWN, "shutdown", exit_code=143),
         ),
         (TaskView(S.ASSIGNED, S.SHUTDOWN), Report(S.SHUTDOWN, "shutdown")),
-        (TaskView(S.SHUTDOWN, S.SHUTDOWN), machine.Rest()),
+        (TaskView(S.SHUTDOWN, S.SHUTDOWN), machine.Wait()),
         (TaskView(S.SHUTDOWN, S.SHUTDOWN, is_started=True), machine.Stop()),
         (TaskView(S.FAILED, S.RUNNING, is_deleted=True), machine.Remove()),
         (replace(RUNNING, is_deleted=True), machine.Drain()),
         (replace(WARMING_UP, health=Health.HEALTHY), Report(S.RUNNING, "started")),
-        (WARMING_UP, machine.Rest()),
+        (WARMING_UP, machine.Wait()),
         (replace(WARMING_UP, state=S.ACCEPTED), Report(S.STARTING, "starting")),
         (replace(WARMING_UP, exit=Exit(0)), Report(S.COMPLETE, "finished")),
         (
@@ -131,7 +131,7 @@ def test_states_only_grow_and_nothing_is_removed_while_it_runs(view: TaskView) -
 def test_every_task_gets_where_it_is_wanted(view: TaskView) -> None:
     for _ in range(STEPS_MAX):
         step = next_step(view)
-        if isinstance(step, machine.Rest | machine.Remove):
+        if isinstance(step, machine.Wait | machine.Remove):
             break
         view = _performed(view, step)
     else:

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from cluster.api.docker_json.fields import Fields
 from cluster.api.docker_json.health import health_check_view, read_health_check
 from cluster.model.container import HealthCheck
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 
 SECONDS = st.integers(0, 86_400_000).map(lambda ms: ms / 1000)
 TESTS = st.sampled_from([(), ("NONE",), ("CMD", "curl", "-f", "localhost"), ("CMD-SHELL", "true")])
@@ -35,5 +35,5 @@ def test_a_health_check_reads_back(check: HealthCheck) -> None:
     ],
 )
 def test_what_can_never_run_is_refused(check: object, words: str) -> None:
-    with pytest.raises(Invalid, match=words):
+    with pytest.raises(InvalidArgumentError, match=words):
         read(check)

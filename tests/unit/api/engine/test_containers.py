@@ -8,7 +8,7 @@ import pytest
 
 from cluster.model.health import Health, HealthReport
 from cluster.model.task import Task, container_id, hostname, task_name
-from cluster.runtime.base import RuntimeFailure, Streams
+from cluster.runtime.base import Streams, TaskRuntimeError
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller, container, filters
 
@@ -124,7 +124,7 @@ async def test_a_terminal_size_that_is_none_leaves_nothing_open(
     async def attach(task_id: str, *, is_watching: bool) -> Streams:
         assert not is_watching
         attached.append(task_id)
-        raise RuntimeFailure
+        raise TaskRuntimeError
 
     monkeypatch.setattr(backend.runtime, "attach", attach)
     await api.refused("POST", "/containers/web.1/resize", 400, h="tall")

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from cluster.api.backend.interfaces import LocalState, Membership
-from cluster.model.errors import Unavailable
+from cluster.model.errors import UnavailableError
 from cluster.model.ids import NodeId
 from cluster.model.node import Feature
 from cluster.state.snapshot import Snapshot
@@ -79,7 +79,7 @@ async def test_a_question_goes_on_when_the_manager_begins_anew(
     async def cut_off() -> Snapshot:
         monkeypatch.setattr(backend, "fresh_snapshot", fresh_snapshot)
         backend.set_membership(replace(ready, state=LocalState.PENDING))
-        raise Unavailable("consensus has stopped on this manager")
+        raise UnavailableError("consensus has stopped on this manager")
 
     async def settled() -> None:
         backend.set_membership(ready)

@@ -12,7 +12,7 @@ from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.fields import Fields
 from cluster.api.docker_json.mounts import mount_view, read_mounts
 from cluster.model.errors import ClusterError
-from cluster.volumes.catalog import Wanted
+from cluster.volumes.catalog import VolumeRequest
 from cluster.volumes.store import VolumeStore
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller, filters, serving
@@ -57,7 +57,7 @@ async def test_volumes_in_use(engine: Caller, backend: MemoryBackend) -> None:
     await engine.post("/volumes/create", {"Name": "web-data", "Labels": {"x": "y"}}, 201)
     await engine.post("/volumes/create", {"Name": "old-data"}, 201)
     await engine.post("/volumes/create", {}, 201)
-    await backend.volumes.attach("task1", [Wanted("/data", "web-data")])
+    await backend.volumes.attach("task1", [VolumeRequest("/data", "web-data")])
     assert await names(engine, dangling=["false"]) == ["web-data"]
     assert await names(engine, name=["data"], dangling=["true"]) == ["old-data"]
     assert await names(engine, label=["x=y"]) == ["web-data"]

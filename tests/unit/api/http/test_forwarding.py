@@ -11,7 +11,7 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.interfaces import LocalState, ManagerPeer, Membership
-from cluster.api.engine.events import Events
+from cluster.api.engine.events import EventRoutes
 from cluster.api.http.forwarding import QUESTIONS_MAX
 from cluster.api.server import make_reading_app
 from cluster.dispatch.connections import API_CONNECTIONS_MAX
@@ -35,7 +35,7 @@ async def worker(
 ) -> AsyncGenerator[Caller]:
     """Return the worker's API, below the manager `api`."""
     del api
-    events = Events(backend)
+    events = EventRoutes(backend)
     async with (
         TestClient(TestServer(make_reading_app(backend, events))) as below.managers,
         serving(below) as caller,

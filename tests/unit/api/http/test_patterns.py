@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from cluster.api.http.patterns import Pattern
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 
 
 @pytest.mark.parametrize(
@@ -83,5 +83,5 @@ def test_no_pattern_keeps_a_daemon_busy(pattern: str) -> None:
      "[[:alpha:]]", "[z-a]", "((a{99}){99}){99}", "(" * 500, "a" * 500],
 )  # fmt: skip
 def test_refuses_the_rest(pattern: str) -> None:
-    with pytest.raises(Invalid, match="invalid regular expression"):
+    with pytest.raises(InvalidArgumentError, match="invalid regular expression"):
         Pattern(pattern)

@@ -12,10 +12,10 @@ import pytest
 
 from cluster.agent.https_routes import edge_ports
 from cluster.cli.terminal.hostnames import shown_names
-from cluster.client.json_object import Document
+from cluster.client.json_object import JsonObject
 from cluster.control.orchestrator import decide
 from cluster.dispatch.assignments import cluster_info
-from cluster.model.acme_certificate import WebCertificate
+from cluster.model.acme_certificate import AcmeCertificate
 from cluster.model.https import Https
 from cluster.model.ids import FileId
 from cluster.model.service import Service, UpdateState, UpdateStatus
@@ -146,7 +146,7 @@ async def test_h2_does_not_use_older_acme_certificate_of_other_service(
     await api.post("/services/create", web(tls="passthrough"), 201)
     await api.post("/services/create", other("b.test"), 201)
     await store_unchecked(backend, Https(("a.test",), 80, speech="h2", is_automatic=True))
-    older = WebCertificate(("a.test", "b.test"), file=FileId("pair"), credential=b"pair")
+    older = AcmeCertificate(("a.test", "b.test"), file=FileId("pair"), credential=b"pair")
     state = replace(backend.snapshot(), certificates={older.key: older})
     assert [it.names for it in cluster_info(state).https] == [("b.test",)]
 
@@ -157,7 +157,9 @@ async def test_service_list_shows_why_site_is_not_served(
     await api.post("/services/create", web(tls="passthrough"), 201)
     await store_unchecked(backend, Https(("a.test",), 80, client_ca="ca", is_automatic=True))
     (listed,) = await api.get("/services")
-    assert shown_names(Document(listed), full=False) == [f"https://a.test (not served: {MISSING})"]
+    assert shown_names(JsonObject(listed), full=False) == [
+        f"https://a.test (not served: {MISSING})"
+    ]
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import pytest
 
 from cluster.api.docker_json.run_spec import read_run
 from cluster.api.docker_json.service_spec import read_service_spec
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.service import ServiceSpec
 
 LABEL = "hivewire.allow-link-local"
@@ -24,12 +24,12 @@ def test_label_is_accepted_on_a_service(value: str) -> None:
 
 @pytest.mark.parametrize("value", ["", "1", "True", "169.254.169.254"])
 def test_other_values_are_rejected(value: str) -> None:
-    with pytest.raises(Invalid, match="expected true or false"):
+    with pytest.raises(InvalidArgumentError, match="expected true or false"):
         read({LABEL: value}, {})
 
 
 def test_label_is_rejected_on_a_container() -> None:
-    with pytest.raises(Invalid, match="expected it on a service"):
+    with pytest.raises(InvalidArgumentError, match="expected it on a service"):
         read({}, {LABEL: "true"})
-    with pytest.raises(Invalid, match="expected it on a service"):
+    with pytest.raises(InvalidArgumentError, match="expected it on a service"):
         read_run({"Image": "nginx", "Labels": {LABEL: "true"}})

@@ -14,7 +14,7 @@ from cluster.api.backend.interfaces import TaskLogLine
 from cluster.api.docker_json.formats import read_time_ns_untrusted
 from cluster.api.server import serve
 from cluster.api.swarm.logs import frame, read_options_untrusted
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.logs import LogStream
 from cluster.model.node import NodeState
@@ -106,7 +106,7 @@ def test_times(text: str, time_ns: int) -> None:
 
 @given(st.text(max_size=30) | st.floats().map(str))
 def test_any_time_is_read_or_refused(text: str) -> None:
-    with contextlib.suppress(Invalid):
+    with contextlib.suppress(InvalidArgumentError):
         assert read_time_ns_untrusted(text) >= 0
 
 
@@ -114,7 +114,7 @@ def test_any_time_is_read_or_refused(text: str) -> None:
 def test_any_query_is_read_or_refused(query: dict[str, str]) -> None:
     try:
         options = read_options_untrusted(query)
-    except Invalid:
+    except InvalidArgumentError:
         return
     assert options.tail is None or options.tail >= 0
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from cluster.api.http.lookup import find_node
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import NodeId
 from cluster.model.node import NodeSpec, Role
 from cluster.state.changes import PutNode
@@ -27,7 +27,7 @@ def with_hostname(hostname: str) -> Snapshot:
 
 @pytest.mark.parametrize("text", [VICTIM.id[:4], VICTIM.id[:12], "host1"])
 def test_hostname_is_ambiguous_when_it_also_identifies_another_node(text: str) -> None:
-    with pytest.raises(Invalid, match="ambiguous"):
+    with pytest.raises(InvalidArgumentError, match="ambiguous"):
         find_node(with_hostname(text), text)
 
 

@@ -6,12 +6,12 @@ import json
 
 import pytest
 
-from cluster.api.http.errors import Unauthorized
+from cluster.api.http.errors import UnauthorizedError
 from cluster.api.swarm.registries import refusal_of
 from cluster.images.error_messages import explain
 from cluster.images.reference import parse_reference
 from cluster.images.store import ImageStore
-from cluster.model.errors import Forbidden, NotFound, Unavailable
+from cluster.model.errors import ForbiddenError, NotFoundError, UnavailableError
 from tests.fakes.backend import MemoryBackend
 from tests.prerequisites import IMAGES, requires
 from tests.registry.server import PASSWORD, USER, Registry
@@ -78,11 +78,11 @@ def test_each_refusal_has_its_status() -> None:
         return type(refusal_of(explain(f'level=fatal msg="{words}"', reference)))
 
     assert kind("reading manifest latest in r/x: unauthorized: authentication required") is (
-        Unauthorized
+        UnauthorizedError
     )
-    assert kind("requested access to the resource is denied") is Forbidden
-    assert kind("reading manifest latest in r/x: manifest unknown") is NotFound
-    assert kind("dial tcp 127.0.0.1:1: connect: connection refused") is Unavailable
+    assert kind("requested access to the resource is denied") is ForbiddenError
+    assert kind("reading manifest latest in r/x: manifest unknown") is NotFoundError
+    assert kind("dial tcp 127.0.0.1:1: connect: connection refused") is UnavailableError
 
 
 async def test_search_is_refused(outside: Caller) -> None:

@@ -9,11 +9,11 @@ import pytest
 from cluster.allocation.issue import Issuer
 from cluster.control.certificates.acme_certificates import due
 from cluster.dispatch.assignments import assignment_of, view_of
-from cluster.model.acme_certificate import WebCertificate
+from cluster.model.acme_certificate import AcmeCertificate
 from cluster.model.https import Https
 from cluster.model.ids import FileId, NodeId, ServiceId
 from cluster.model.node import Role
-from cluster.model.secret_config import ClusterFile, FileKind
+from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import Service, ServiceSpec, TaskSpec
 from cluster.state.changes import PutCertificate, PutFile, PutNode, PutService
 from tests.fakes.backend import make_node
@@ -31,8 +31,8 @@ async def sites(shell: Shell) -> None:
     specs = [ServiceSpec(name, TaskSpec("host"), https=it) for name, it in https.items()]
     await shell.backend.propose([
         PutNode(make_node(NodeId("w1"), "w1", Role.WORKER, 2)),
-        PutFile(ClusterFile(id=FileId("f"), kind=FileKind.SECRET, name="pair", data=b"key")),
-        PutCertificate(WebCertificate(("a.org",), DIRECTORY, FileId("acme"), b"key", 9e9, 8e9)),
+        PutFile(SecretOrConfig(id=FileId("f"), kind=FileKind.SECRET, name="pair", data=b"key")),
+        PutCertificate(AcmeCertificate(("a.org",), DIRECTORY, FileId("acme"), b"key", 9e9, 8e9)),
         *(PutService(Service(ServiceId(spec.name), spec)) for spec in specs),
     ])  # fmt: skip
 

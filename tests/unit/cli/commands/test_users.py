@@ -13,13 +13,13 @@ from pathlib import Path
 import pytest
 
 from cluster.api.admin.metrics import Requests
-from cluster.api.engine.events import Events
+from cluster.api.engine.events import EventRoutes
 from cluster.api.http.access import READ_ONLY, ROLE_HEADER
 from cluster.api.http.request import API_VERSION
 from cluster.api.server import make_app, serve
 from cluster.ca.certificates import issue_for_api, new_request, new_root_ca
 from cluster.client.api import Client
-from cluster.client.errors import DaemonUnreachable, Refused
+from cluster.client.errors import ApiError, DaemonUnreachableError
 from cluster.dispatch.connections import NODE_DIAL_BACKS_MAX
 from tests.fakes.backend import MemoryBackend
 from tests.unit.cli.conftest import Shell
@@ -85,7 +85,7 @@ async def test_a_reader_follows_the_live_page(site: Site) -> None:
 
 
 async def test_a_reader_is_refused_every_other_call_whatever_role_he_claims(site: Site) -> None:
-    routes = make_app(site.backend, Events(site.backend), Requests()).router.routes()
+    routes = make_app(site.backend, EventRoutes(site.backend), Requests()).router.routes()
     calls = {
         (it.method.replace("*", "POST"), it.resource.canonical) for it in routes if it.resource
     }
@@ -95,7 +95,7 @@ async def test_a_reader_is_refused_every_other_call_whatever_role_he_claims(site
 
     def attempt(method: str, path: str) -> int:
         claim = {ROLE_HEADER: "admin"}
-        with pytest.raises(Refused) as refusal, rob.stream(path, method=method, headers=claim):
+        with pytest.raises(ApiError) as refusal, rob.stream(path, method=method, headers=claim):
             pass
         return refusal.value.status
 
@@ -110,17 +110,17 @@ async def test_removal_ends_open_connections(site: Site) -> None:
             site.client("ann").delete("/hivewire/users/rob")
             events.read()
 
-    with pytest.raises(DaemonUnreachable, match="broke off"):
+    with pytest.raises(DaemonUnreachableError, match="broke off"):
         await asyncio.to_thread(follow)
     await site.shell.run("user", "add", "rob", "-o", str(site.home / "another"))
-    with pytest.raises(Refused, match="no user's any more"):
+    with pytest.raises(ApiError, match="no user's any more"):
         await site.get("rob", "/info")
 
 
 async def test_a_certificate_expires(site: Site) -> None:
     await site.get("rob", "/info")
     site.backend.ahead_s = 3601
-    with pytest.raises(Refused, match="no user's any more"):
+    with pytest.raises(ApiError, match="no user's any more"):
         await site.get("rob", "/info")
 
 
@@ -129,7 +129,7 @@ async def test_strangers_get_no_answer(site: Site) -> None:
     forged = issue_for_api(new_root_ca(now), request.csr, name="ann", now=now, validity_s=3600)
     (site.home / "rob/cert.pem").write_bytes(forged)
     (site.home / "rob/key.pem").write_bytes(request.key)
-    with pytest.raises(DaemonUnreachable):
+    with pytest.raises(DaemonUnreachableError):
         await site.get("rob", "/info")
     reader, writer = await asyncio.open_connection("127.0.0.1", site.port)
     writer.write(b"GET /info HTTP/1.1\r\n\r\n")
@@ -152,7 +152,7 @@ async def test_readers_leave_connections_to_administrators(site: Site) -> None:
         with ExitStack() as stack:
             for _ in range(NODE_DIAL_BACKS_MAX // 2):
                 stack.enter_context(rob.stream("/events", headers=passed_on))
-            with pytest.raises(Refused, match="read-only users hold"):
+            with pytest.raises(ApiError, match="read-only users hold"):
                 rob.get("/info", headers=passed_on)
             site.client("ann").get("/info", headers=passed_on)
 

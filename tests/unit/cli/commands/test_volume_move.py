@@ -17,10 +17,10 @@ from cluster.aio.reconcile import reconcile
 from cluster.api.admin.volume_client import VolumePeer
 from cluster.api.server import serve
 from cluster.cli.commands.volume import show_move
-from cluster.client.errors import Failure
-from cluster.client.json_object import Document
+from cluster.client.errors import CliError
+from cluster.client.json_object import JsonObject
 from cluster.control.volume_moves import stop_users
-from cluster.model.errors import Unavailable
+from cluster.model.errors import UnavailableError
 from cluster.model.ids import NodeId
 from cluster.model.node import Role
 from cluster.model.volume import VolumeBinding
@@ -146,9 +146,9 @@ def test_progress_is_a_bar_only_on_a_terminal(
     capsys: pytest.CaptureFixture[str], is_terminal: bool
 ) -> None:
     events = [
-        Document({"Status": "Copying", "CurrentBytes": n, "TotalBytes": 50}) for n in range(50)
+        JsonObject({"Status": "Copying", "CurrentBytes": n, "TotalBytes": 50}) for n in range(50)
     ]
-    with pytest.raises(Failure, match="lost the connection"):
+    with pytest.raises(CliError, match="lost the connection"):
         show_move(events, is_terminal=is_terminal)
     output = capsys.readouterr().out
     assert ("[====" in output, output.count("%")) == (is_terminal, 50 if is_terminal else 10)
@@ -159,5 +159,5 @@ async def test_any_response_of_a_node_is_decoded_or_rejected(start: bytes, rest:
     async def body() -> AsyncIterator[bytes]:
         yield start + rest
 
-    with suppress(Unavailable):
+    with suppress(UnavailableError):
         await VolumePeer(MemoryBackend(), WORKER).decode_untrusted(body(), Volume)

@@ -7,22 +7,22 @@ from pathlib import Path
 import pytest
 
 from cluster.cli.provision.packages import Package, check_source, choose, read
-from cluster.client.errors import Failure
+from cluster.client.errors import CliError
 
 
 def test_the_newest_that_fits_is_chosen(tmp_path: Path) -> None:
     for name in ("0.9.0+py3.12_amd64", "0.10.0+py3.12_amd64", "1+py3.11_amd64", "1+py3.12_arm64"):
         (tmp_path / f"hivewire_{name}.deb").touch()
     assert choose(str(tmp_path), "3.12", "amd64").version == "0.10.0+py3.12"
-    with pytest.raises(Failure, match=r"make package PYTHONS=3\.13"):
+    with pytest.raises(CliError, match=r"make package PYTHONS=3\.13"):
         choose(str(tmp_path), "3.13", "amd64")
-    with pytest.raises(Failure, match=r"3\.11 or newer"):
+    with pytest.raises(CliError, match=r"3\.11 or newer"):
         choose(str(tmp_path), "3.9", "amd64")
 
 
 def test_one_file_is_judged_by_its_name_if_that_tells() -> None:
     assert choose("renamed.deb", "3.11", "amd64") == Package("renamed.deb", "")
-    with pytest.raises(Failure, match=r"needs hivewire_VERSION\+py3\.11_amd64"):
+    with pytest.raises(CliError, match=r"needs hivewire_VERSION\+py3\.11_amd64"):
         choose("hivewire_1+py3.13_amd64.deb", "3.11", "amd64")
 
 
@@ -33,10 +33,10 @@ def test_a_url_is_completed() -> None:
 
 @pytest.mark.parametrize(("source", "text"), [("http://a/b.deb", "https"), ("/none", "no such")])
 def test_a_useless_source_is_refused(source: str, text: str) -> None:
-    with pytest.raises(Failure, match=text):
+    with pytest.raises(CliError, match=text):
         check_source(source)
 
 
 def test_another_kind_of_file_is_refused() -> None:
-    with pytest.raises(Failure, match="no deb"):
+    with pytest.raises(CliError, match="no deb"):
         read(Package(__file__, ""))

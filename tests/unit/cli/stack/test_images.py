@@ -8,8 +8,8 @@ import pytest
 
 from cluster.cli.stack.images import Images
 from cluster.client.api import Client
-from cluster.client.errors import Refused
-from cluster.client.json_object import Document
+from cluster.client.errors import ApiError
+from cluster.client.json_object import JsonObject
 from cluster.compose.fields import IMAGE_LABEL, Json
 
 DIGEST = f"sha256:{'a' * 64}"
@@ -25,13 +25,13 @@ class Registry(Client):
         path: str,
         query: Mapping[str, object] | None = None,
         headers: Mapping[str, str] | None = None,
-    ) -> Document:
+    ) -> JsonObject:
         assert not query
         assert not headers
         if "gone" in path:
-            raise Refused(404, "no such image")
+            raise ApiError(404, "no such image")
         platforms = [{"architecture": it, "os": "linux"} for it in ("amd64", "arm")]
-        return Document({"Descriptor": {"digest": DIGEST}, "Platforms": platforms})
+        return JsonObject({"Descriptor": {"digest": DIGEST}, "Platforms": platforms})
 
 
 def spec(image: str, platforms: object = None) -> Json:
@@ -57,7 +57,7 @@ def test_an_image_is_pinned_with_its_platforms(image: str, pinned: str) -> None:
 def test_what_is_stored_stays_with_its_platforms(image: str, resolve: str) -> None:
     stored = spec(f"{image}@{DIGEST}", [AMD64])
     found, _ = Images(Registry("unix:///none"), resolve, has_login=False).pinned(
-        spec(image), Document(stored)
+        spec(image), JsonObject(stored)
     )
     assert found == stored
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from cluster.api.engine.event_diff import events_between
-from cluster.model.acme_certificate import WebCertificate
+from cluster.model.acme_certificate import AcmeCertificate
 from cluster.model.ids import FileId
 from cluster.state.changes import PutCertificate
 from tests.unit.cli.conftest import Shell
@@ -57,7 +57,7 @@ async def test_why_there_is_no_certificate_is_shown(shell: Shell) -> None:
     await shell.run("service", "create", "-d", "--name", "web", *names, "host", "sleep")
     assert "https://b.org and 1 more (certificate pending)" in await shell.run("service", "ls")
     before = shell.backend.snapshot()
-    failed = WebCertificate(("a.org", "b.org"), failures=1, error="a.org: no such name")
+    failed = AcmeCertificate(("a.org", "b.org"), failures=1, error="a.org: no such name")
     await shell.backend.propose([PutCertificate(failed)])
     assert "and 1 more (certificate failed)" in await shell.run("service", "ls")
     text = await shell.run("service", "update", "-d", "--label-add", "x=y", "web")
@@ -66,7 +66,9 @@ async def test_why_there_is_no_certificate_is_shown(shell: Shell) -> None:
     events = [event.attributes for event in events_between(before, after, 0.0)]
     told = {"name": "web", "certificate": "failed", "certificate.error": "a.org: no such name"}
     assert told in events
-    issued = WebCertificate(("a.org", "b.org"), file=FileId("f"), credential=b"pem", expires_at=9.0)
+    issued = AcmeCertificate(
+        ("a.org", "b.org"), file=FileId("f"), credential=b"pem", expires_at=9.0
+    )
     await shell.backend.propose([PutCertificate(issued)])
     (event,) = events_between(after, shell.backend.snapshot(), 0.0)
     assert event.attributes == {"name": "web", "certificate": "issued"}

@@ -16,7 +16,7 @@ from cluster.api.backend.interfaces import TaskLogLine
 from cluster.api.swarm.logs import frame
 from cluster.cli.main import main
 from cluster.cli.terminal.logs import read_lines
-from cluster.client.errors import Failure
+from cluster.client.errors import CliError
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.logs import LogStream
 from cluster.runtime.base import LogLine
@@ -45,7 +45,7 @@ def test_with_timestamps() -> None:
 
 @given(st.binary(max_size=64))
 def test_anything_else_is_refused_or_read(data: bytes) -> None:
-    with contextlib.suppress(Failure):
+    with contextlib.suppress(CliError):
         list(read_lines(io.BytesIO(data)))
 
 
@@ -67,5 +67,5 @@ async def test_a_daemon_that_ends_in_the_middle_of_a_stream(tmp_path: Path, comm
     "data", [b"\x01\0\0", b"\x01\0\0\0\xff\xff\xff\xff", b"\x01\0\0\0\0\0\0\x05a"]
 )
 def test_broken_streams(data: bytes) -> None:
-    with pytest.raises(Failure):
+    with pytest.raises(CliError):
         list(read_lines(io.BytesIO(data)))

@@ -9,7 +9,7 @@ import pytest
 
 from cluster.cli.terminal import template
 from cluster.cli.terminal.output import Table, ago, duration, image_name, show, show_objects
-from cluster.client.json_object import Document
+from cluster.client.json_object import JsonObject
 
 TABLE = Table(
     {"ID": "ID", "Name": "NAME"},
@@ -44,9 +44,9 @@ def test_ids_only(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_objects(capsys: pytest.CaptureFixture[str]) -> None:
-    show_objects([Document({"A": {"B": [1, 2]}})], "{{.A.B}} {{json .A}} {{len .A.B}} {{.A.C}}")
+    show_objects([JsonObject({"A": {"B": [1, 2]}})], "{{.A.B}} {{json .A}} {{len .A.B}} {{.A.C}}")
     assert capsys.readouterr().out == '[1 2] {"B":[1,2]} 2 <no value>\n'
-    show_objects([Document({"A": 1})], "")
+    show_objects([JsonObject({"A": 1})], "")
     assert capsys.readouterr().out == '[\n    {\n        "A": 1\n    }\n]\n'
 
 
@@ -82,7 +82,7 @@ def test_ago() -> None:
 
 
 def test_documents_never_fail_on_what_is_absent() -> None:
-    document = Document({"a": {"b": 5, "c": [{"d": "x"}]}})
+    document = JsonObject({"a": {"b": 5, "c": [{"d": "x"}]}})
     assert document.number("a.b") == 5
     assert document.text("a.b.c") == ""
     assert document.at("a").items("c")[0].text("d") == "x"

@@ -5,17 +5,17 @@ from __future__ import annotations
 import pytest
 
 from cluster.cli.terminal.progress import status_of
-from cluster.client.json_object import Document
+from cluster.client.json_object import JsonObject
 
-WEB = Document({"Spec": {"Mode": {"Replicated": {"Replicas": 2}}}})
-GLOBAL = Document({"Spec": {"Mode": {"Global": {}}}})
+WEB = JsonObject({"Spec": {"Mode": {"Replicated": {"Replicas": 2}}}})
+GLOBAL = JsonObject({"Spec": {"Mode": {"Global": {}}}})
 UP = {"n1": "ready", "n2": "ready"}
 
 
 def task(
     slot: int, state: str, *, at: int = 0, desired: str = "running", node: str = "n1", err: str = ""
-) -> Document:
-    return Document({
+) -> JsonObject:
+    return JsonObject({
         "Slot": slot, "NodeID": node, "CreatedAt": f"2026-01-01T00:00:{at:02d}Z",
         "DesiredState": desired, "Status": {"State": state, "Err": err},
     })  # fmt: skip
@@ -52,13 +52,13 @@ def test_global_services_want_what_was_scheduled() -> None:
 
 
 def test_no_replicas_is_converged() -> None:
-    none = Document({"Spec": {"Mode": {"Replicated": {"Replicas": 0}}}})
+    none = JsonObject({"Spec": {"Mode": {"Replicated": {"Replicas": 0}}}})
     assert status_of(none, [], UP).is_converged
 
 
-def restarting(condition: str, **policy: int) -> Document:
+def restarting(condition: str, **policy: int) -> JsonObject:
     """Return a service of one replica with this restart policy."""
-    return Document({"Spec": {
+    return JsonObject({"Spec": {
         "Mode": {"Replicated": {"Replicas": 1}},
         "TaskTemplate": {"RestartPolicy": {"Condition": condition, **policy}},
     }})  # fmt: skip
@@ -77,7 +77,9 @@ HOUR_NS = 3600 * 10**9
         (restarting("any", Delay=HOUR_NS), True),  # runs once an hour
     ],
 )
-def test_what_runs_once_is_done_when_it_has_completed(service: Document, *, is_done: bool) -> None:
+def test_what_runs_once_is_done_when_it_has_completed(
+    service: JsonObject, *, is_done: bool
+) -> None:
     status = status_of(service, DONE, UP)
     assert status.is_converged is is_done
     assert status.slots == {"1": "complete"}

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.consensus.errors import StorageFailure
+from cluster.consensus.errors import StorageError
 from cluster.consensus.storage.frames import HEADER_BYTES, encode_frame, read_frames
 
 PAYLOADS = st.lists(st.binary(min_size=20, max_size=1500), min_size=1, max_size=6)
@@ -44,10 +44,10 @@ def test_flipped_bit_refuses(payloads: list[bytes], data: st.DataObject) -> None
     damaged[position] ^= 1 << data.draw(st.integers(0, 7))
 
     if position < last:
-        with pytest.raises(StorageFailure):
+        with pytest.raises(StorageError):
             read(bytes(damaged))
     else:  # a zero sector in what was drawn makes it look torn; never is it taken as sound
-        with contextlib.suppress(StorageFailure):
+        with contextlib.suppress(StorageError):
             assert read(bytes(damaged)) == payloads[:-1]
 
 
@@ -56,7 +56,7 @@ def test_flipped_bit_in_the_last_frame_refuses() -> None:
     for position in range(len(frames)):
         damaged = bytearray(frames)
         damaged[position] ^= 0x10
-        with pytest.raises(StorageFailure):
+        with pytest.raises(StorageError):
             read(bytes(damaged))
 
 
@@ -74,18 +74,18 @@ def test_unwritten_sector_in_the_middle_refuses(sector: int) -> None:
     frames = bytearray(encode([b"x" * 1500, b"y" * 100, b"z"]))
     frames[512 * sector : 512 * (sector + 1)] = bytes(512)
 
-    with pytest.raises(StorageFailure):
+    with pytest.raises(StorageError):
         read(bytes(frames))
 
 
 def test_missing_frame_refuses() -> None:
     frames = [encode_frame(number, b"data") for number in range(3)]
 
-    with pytest.raises(StorageFailure):
+    with pytest.raises(StorageError):
         read(frames[0] + frames[2])
 
 
 @given(st.binary(max_size=200))
 def test_garbage_never_yields_a_frame(data: bytes) -> None:
-    with contextlib.suppress(StorageFailure):
+    with contextlib.suppress(StorageError):
         assert read(data) == []

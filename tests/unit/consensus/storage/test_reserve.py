@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.consensus.errors import StorageFailure
+from cluster.consensus.errors import StorageError
 from cluster.consensus.storage.encrypted_files import open_padded_file, seal_file
 from cluster.consensus.storage.headers import FileKind
 from cluster.consensus.storage.reserve import ReservedDirectory
@@ -83,5 +83,5 @@ def test_padded_snapshot_opens_when_its_tag_ends_in_zero() -> None:
         sealed = seal_file(FileKind.SNAPSHOT, KEY, b"state")
     for padding in (0, 1, 5000):
         assert open_padded_file(FileKind.SNAPSHOT, KEY, "file", sealed + bytes(padding)) == b"state"
-    with pytest.raises(StorageFailure):
+    with pytest.raises(StorageError):
         open_padded_file(FileKind.SNAPSHOT, KEY, "file", sealed + b"\1\0")

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from cluster.consensus.errors import StorageFailure
+from cluster.consensus.errors import StorageError
 from cluster.consensus.members import NO_OP, Member
 from cluster.consensus.messages import SnapshotChunk
 from cluster.consensus.storage.snapshots import (
@@ -85,7 +85,7 @@ def test_damage_refuses(disk: SimDirectory) -> None:
     for position in range(len(data)):
         file = disk.create(name)
         file.append(data[:position] + bytes([data[position] ^ 1]) + data[position + 1 :])
-        with pytest.raises(StorageFailure):
+        with pytest.raises(StorageError):
             store(disk)
 
 
@@ -95,14 +95,14 @@ def test_another_format_is_refused_and_named(disk: SimDirectory) -> None:
     data = disk.read(name)
     disk.create(name).append(data[:8] + bytes(7) + b"\x02" + data[16:])
 
-    with pytest.raises(StorageFailure, match="has format 2, this program reads format 1"):
+    with pytest.raises(StorageError, match="has format 2, this program reads format 1"):
         store(disk)
 
 
 def test_nothing_is_readable_without_the_key(disk: SimDirectory) -> None:
     publish(store(disk), 5)
 
-    with pytest.raises(StorageFailure, match="wrong key"):
+    with pytest.raises(StorageError, match="wrong key"):
         SnapshotStore(disk, data_key=bytes(32), chunk_bytes=1)
 
 

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from cluster.consensus.errors import SafetyViolation, StorageFailure
+from cluster.consensus.errors import SafetyViolationError, StorageError
 from cluster.consensus.members import Member
 from cluster.consensus.storage import wal as wal_module
 from cluster.consensus.storage.files import Directory, DiskDirectory
@@ -68,7 +68,7 @@ def test_nothing_is_readable_without_the_key(tmp_path: Path) -> None:
     log.close()
 
     assert b"secret" not in directory.read(FILE_NAME)
-    with pytest.raises(StorageFailure, match="wrong key"):
+    with pytest.raises(StorageError, match="wrong key"):
         Wal(directory, data_key=bytes(32))
 
 
@@ -121,13 +121,13 @@ def test_failed_sync_is_not_tried_again(disk: SimDirectory) -> None:
     log = new_log(disk)
     log.append(b"x", 3, 1)
     disk.fail_after = 1
-    with pytest.raises(StorageFailure):
+    with pytest.raises(StorageError):
         log.sync()
     disk.fail_after = None
 
-    with pytest.raises(StorageFailure):
+    with pytest.raises(StorageError):
         log.sync()
-    with pytest.raises(StorageFailure):
+    with pytest.raises(StorageError):
         log.reset([(b"x", 7, 1)])
 
 
@@ -137,10 +137,10 @@ def test_failed_rewrite_leaves_the_old_log(disk: SimDirectory) -> None:
         log.append(b"x", index, 1)
     log.sync()
     disk.fail_after = 2
-    with pytest.raises(StorageFailure):
+    with pytest.raises(StorageError):
         log.drop_before(7)
     log.append(b"x", 9, 1)
-    with pytest.raises(StorageFailure):
+    with pytest.raises(StorageError):
         log.sync()
 
     assert reboot(disk).last_index == 8
@@ -155,7 +155,7 @@ def test_damage_refuses(disk: SimDirectory) -> None:
     for position in range(len(data)):
         file = disk.create(FILE_NAME)
         file.append(data[:position] + bytes([data[position] ^ 1]) + data[position + 1 :])
-        with pytest.raises(StorageFailure):
+        with pytest.raises(StorageError):
             Wal(disk, data_key=KEY)
 
 
@@ -164,7 +164,7 @@ def test_another_format_is_refused_and_named(disk: SimDirectory) -> None:
     data = disk.read(FILE_NAME)
     disk.create(FILE_NAME).append(data[:8] + bytes(7) + b"\x63" + data[16:])
 
-    with pytest.raises(StorageFailure, match="the log has format 99, this program reads format 1"):
+    with pytest.raises(StorageError, match="the log has format 99, this program reads format 1"):
         Wal(disk, data_key=KEY)
 
 
@@ -195,7 +195,7 @@ def test_large_log_is_rewritten_in_pieces(disk: SimDirectory) -> None:
 def test_gap_is_a_violation(disk: SimDirectory, index: int) -> None:
     log = new_log(disk)
 
-    with pytest.raises(SafetyViolation):
+    with pytest.raises(SafetyViolationError):
         log.append(b"x", index, 1)
 
 
@@ -204,7 +204,7 @@ def test_truncating_committed_entries_is_a_violation(disk: SimDirectory) -> None
     log.append(b"x", 3, 1)
     log.set_commit_index(3)
 
-    with pytest.raises(SafetyViolation):
+    with pytest.raises(SafetyViolationError):
         log.truncate_from(3)
 
 

@@ -14,7 +14,7 @@ from cluster.control.certificates.acme_certificates import (
     obsolete,
     renewal_time,
 )
-from cluster.model.acme_certificate import Challenge, ChallengeType, Order, WebCertificate
+from cluster.model.acme_certificate import AcmeCertificate, Challenge, ChallengeType, Order
 from cluster.model.cluster import Acme, Cluster, ClusterSpec, JoinTokens
 from cluster.model.https import Https
 from cluster.model.ids import ClusterId, FileId, ServiceId
@@ -24,11 +24,13 @@ from cluster.state.changes import DeleteCertificate, PutCertificate, PutService
 from cluster.state.snapshot import Snapshot
 
 ACME = Acme("https://ca/dir", is_agreed=True)
-NEW = WebCertificate(("a.org", "b.org"), "https://ca/dir")
+NEW = AcmeCertificate(("a.org", "b.org"), "https://ca/dir")
 ISSUED = replace(NEW, credential=b"pem", expires_at=300.0, renew_at=200.0)
 
 
-def state(*certificates: WebCertificate, acme: Acme = ACME, names: str = "b.org a.org") -> Snapshot:
+def state(
+    *certificates: AcmeCertificate, acme: Acme = ACME, names: str = "b.org a.org"
+) -> Snapshot:
     spec = ServiceSpec(
         "web", TaskSpec("host"), https=Https((*names.split(),), 80, is_automatic=True)
     )
@@ -38,7 +40,7 @@ def state(*certificates: WebCertificate, acme: Acme = ACME, names: str = "b.org 
     return apply(empty, [PutCertificate(it, expect=0) for it in certificates], 1)
 
 
-def due_at(now: float, *certificates: WebCertificate) -> list[WebCertificate]:
+def due_at(now: float, *certificates: AcmeCertificate) -> list[AcmeCertificate]:
     return [replace(it, meta=NEW.meta) for it in due(state(*certificates), now)]
 
 

@@ -12,7 +12,7 @@ from cluster.ca.certificates import new_root_ca
 from cluster.ca.rotation import next_root
 from cluster.control.certificates.ca_rotation import decide
 from cluster.model.cluster import Cluster
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.state.apply import apply
 from cluster.state.changes import PutCluster, PutNode
 from cluster.state.snapshot import Snapshot
@@ -61,5 +61,5 @@ def test_roots_that_cannot_sign_are_refused() -> None:
         (root.certificate, root.key, NOW + 1e9, "not for long enough"),
         (b"x", root.key, NOW, "cannot be read"),
     ):
-        with pytest.raises(Invalid, match=why):
+        with pytest.raises(InvalidArgumentError, match=why):
             next_root(certificate, key, now)

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 
 from dataplane.dns.codec import (
     Answer,
-    MalformedQuery,
+    MalformedQueryError,
     Query,
     Rcode,
     decode_query_untrusted,
@@ -138,14 +138,14 @@ def test_reverse_names() -> None:
     ],
 )
 def test_malformed_queries(data: bytes) -> None:
-    with pytest.raises(MalformedQuery):
+    with pytest.raises(MalformedQueryError):
         decode_query_untrusted(data)
 
 
 @given(st.binary(max_size=300))
 def test_junk_raises_only_malformed(data: bytes) -> None:
     rcode_of_untrusted(data)
-    with contextlib.suppress(MalformedQuery):
+    with contextlib.suppress(MalformedQueryError):
         query = decode_query_untrusted(data)
         assert len(encode_response(query, Rcode.NXDOMAIN, bytes_max=512)) <= 512
 
@@ -157,5 +157,5 @@ def test_mutated_queries_raise_only_malformed(
     data = bytearray(query_bytes(name, edns=1232)[1])
     data[at % len(data)] = value
     del data[len(data) - cut % len(data) :]
-    with contextlib.suppress(MalformedQuery):
+    with contextlib.suppress(MalformedQueryError):
         decode_query_untrusted(bytes(data))

@@ -17,7 +17,7 @@ import dns.rcode
 import pytest
 
 from dataplane.dns.codec import Rcode
-from dataplane.dns.forwarder import Forwarder, Patience
+from dataplane.dns.forwarder import Forwarder, Timeouts
 from dataplane.dns.names import names_of
 from dataplane.dns.server import DnsServer, open_listening_sockets
 from dataplane.plan import Name, NodePlan
@@ -220,7 +220,7 @@ async def test_upstreams_that_are_silent_or_not_there_are_passed_over(upstreams:
         nobody: tuple[str, int] = unused.getsockname()
     answers: asyncio.Queue[object] = asyncio.Queue()
     query = dns.message.make_query("example.com", "A").to_wire()
-    patience = Patience(turn_s=0.02)
+    patience = Timeouts(turn_s=0.02)
     forwarder = Forwarder(fixed(nobody, silent, knowing), Random(1), patience=patience)
     forwarder.forward(query, answers.put_nowait)
     response = await answers.get()
@@ -243,7 +243,7 @@ async def test_a_question_takes_only_so_long_and_the_next_one_less() -> None:
     clock = asyncio.get_running_loop().time
     answers: asyncio.Queue[object] = asyncio.Queue()
     query = dns.message.make_query("example.com", "A").to_wire()
-    patience = Patience(timeout_s=0.5, turn_s=0.1, down_timeout_s=0.02)
+    patience = Timeouts(timeout_s=0.5, turn_s=0.1, down_timeout_s=0.02)
     with contextlib.ExitStack() as stack:
         silent = [stack.enter_context(socket.create_server(LOOPBACK)) for _ in range(3)]
         for listener in silent:  # takes questions over UDP as well, and never answers
@@ -267,7 +267,7 @@ async def test_an_upstream_that_is_back_is_used_at_once(upstreams: Upstreams) ->
     first, where = await upstreams.start(silence)
     answers: asyncio.Queue[object] = asyncio.Queue()
     query = dns.message.make_query("example.com", "A").to_wire()
-    patience = Patience(timeout_s=0.05, turn_s=0.01, down_timeout_s=5.0)
+    patience = Timeouts(timeout_s=0.05, turn_s=0.01, down_timeout_s=5.0)
     forwarder = Forwarder(fixed(where), Random(1), patience=patience)
     forwarder.forward(query, answers.put_nowait)
     assert await answers.get() is Rcode.SERVFAIL

@@ -11,8 +11,8 @@ from contextlib import asynccontextmanager
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 
-from dataplane.ingress.client import Edge
-from dataplane.ingress.routes import Credential, EdgeBackend, EdgePort, EdgeRoute
+from dataplane.ingress.client import ProxyClient
+from dataplane.ingress.routes import Credential, ProxyBackend, ProxyPort, ProxyRoute
 from tests.unit.dataplane.ingress.authority import authority
 
 LOOPBACK = "127.0.0.1"
@@ -23,14 +23,14 @@ Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 class Site:
     """One edge with one port."""
 
-    def __init__(self, edge: Edge) -> None:
+    def __init__(self, edge: ProxyClient) -> None:
         self.edge = edge
         self.port = 0
         self.balancers: tuple[IPv4Network, ...] = ()
         self.proofs: tuple[str, ...] = ()
         self._writers: list[asyncio.StreamWriter] = []
 
-    def apply(self, *routes: EdgeRoute, credentials: tuple[Credential, ...] = ()) -> None:
+    def apply(self, *routes: ProxyRoute, credentials: tuple[Credential, ...] = ()) -> None:
         """Serve these routes."""
         ordered = tuple(sorted(routes, key=lambda route: route.name))
         if self.port:
@@ -40,8 +40,8 @@ class Site:
             self.port = listener.getsockname()[1]
             self.edge.apply((self._port(ordered),), credentials, {self.port: listener})
 
-    def _port(self, routes: tuple[EdgeRoute, ...]) -> EdgePort:
-        return EdgePort(self.port, routes, self.balancers, self.proofs)
+    def _port(self, routes: tuple[ProxyRoute, ...]) -> ProxyPort:
+        return ProxyPort(self.port, routes, self.balancers, self.proofs)
 
     async def connect(
         self,
@@ -84,7 +84,7 @@ class Site:
 @asynccontextmanager
 async def running_site(directory: Path) -> AsyncGenerator[Site]:
     """Run an edge."""
-    site = Site(Edge.start(directory))
+    site = Site(ProxyClient.start(directory))
     try:
         yield site
     finally:
@@ -95,7 +95,7 @@ async def running_site(directory: Path) -> AsyncGenerator[Site]:
 @asynccontextmanager
 async def replica(
     serve: Serve, context: ssl.SSLContext | None = None
-) -> AsyncGenerator[EdgeBackend]:
+) -> AsyncGenerator[ProxyBackend]:
     """Run a replica."""
     writers: list[asyncio.StreamWriter] = []
 
@@ -106,7 +106,7 @@ async def replica(
         writer.close()
 
     async with await asyncio.start_server(accept, LOOPBACK, ssl=context) as server:
-        yield EdgeBackend(IPv4Address(LOOPBACK), server.sockets[0].getsockname()[1])
+        yield ProxyBackend(IPv4Address(LOOPBACK), server.sockets[0].getsockname()[1])
         await _close(writers)
 
 

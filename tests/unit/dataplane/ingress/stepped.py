@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from dataplane.ingress.proxy import Proxy
 from dataplane.ingress.relay import AGAIN
-from dataplane.ingress.routes import EdgeBackend, EdgePort, EdgeRoute, Speech
+from dataplane.ingress.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
 from tests.unit.dataplane.ingress.authority import authority
 from tests.unit.dataplane.ingress.site import LOOPBACK, client_context
 
@@ -38,11 +38,11 @@ class SteppedProxy:
         self.now += self.tick_s
         return self.now
 
-    def serve(self, speech: Speech) -> None:
+    def serve(self, speech: ProtocolMode) -> None:
         port = self._listener.getsockname()[1]
-        backend = EdgeBackend(IPv4Address(LOOPBACK), self._replica.getsockname()[1])
-        route = EdgeRoute("app.test", (backend,), speech, APP.digest)
-        self.proxy.apply([EdgePort(port, (route,))], [APP], {port: self._listener.dup()})
+        backend = ProxyBackend(IPv4Address(LOOPBACK), self._replica.getsockname()[1])
+        route = ProxyRoute("app.test", (backend,), speech, APP.digest)
+        self.proxy.apply([ProxyPort(port, (route,))], [APP], {port: self._listener.dup()})
 
     def until(self, operation: Callable[[], _T]) -> _T:
         """Run rounds until a non-blocking operation succeeds."""

@@ -15,11 +15,11 @@ import pytest
 
 from dataplane.ingress.proxy_protocol import (
     LOCAL_HEADER,
-    Ends,
+    AddressPair,
     read_proxy_header_untrusted,
     write_proxy_header,
 )
-from dataplane.ingress.routes import EdgeBackend, EdgeRoute, Speech
+from dataplane.ingress.routes import ProtocolMode, ProxyBackend, ProxyRoute
 from tests.prerequisites import program, requires
 from tests.unit.dataplane.ingress.authority import authority
 from tests.unit.dataplane.ingress.site import (
@@ -48,7 +48,7 @@ listen before
  bind 127.0.0.1:{before}
  server edge 127.0.0.1:{edge} {option}
 """
-CLIENT = Ends("192.0.2.7", 50000, "198.51.100.1", 8443)
+CLIENT = AddressPair("192.0.2.7", 50000, "198.51.100.1", 8443)
 
 
 @pytest.fixture
@@ -87,7 +87,7 @@ async def _exchange(client: Streams) -> bytes:
 @pytest.mark.parametrize("version", [1, 2])
 async def test_replicas_know_the_client_of_a_balancer(site: Site, version: int) -> None:
     async with replica(answering("one")) as one:
-        route = EdgeRoute("app.test", (one,), Speech.HTTP, APP.digest)
+        route = ProxyRoute("app.test", (one,), ProtocolMode.HTTP, APP.digest)
         site.apply(route, credentials=(APP,))
         header = write_proxy_header(version, CLIENT)
         for pieces in ((header,), (header[:9], header[9:])):
@@ -98,12 +98,12 @@ async def test_replicas_know_the_client_of_a_balancer(site: Site, version: int) 
 
 
 @pytest.mark.parametrize("version", [1, 2])
-@pytest.mark.parametrize("speech", [Speech.HTTP, Speech.BYTES])
+@pytest.mark.parametrize("speech", [ProtocolMode.HTTP, ProtocolMode.BYTES])
 async def test_connections_to_replicas_begin_with_a_header(
-    site: Site, speech: Speech, version: int
+    site: Site, speech: ProtocolMode, version: int
 ) -> None:
     async with replica(telling) as one:
-        route = EdgeRoute("app.test", (one,), speech, APP.digest, version)
+        route = ProxyRoute("app.test", (one,), speech, APP.digest, version)
         site.apply(route, credentials=(APP,))
         ends, _, request = (await ask(site, write_proxy_header(2, CLIENT))).partition(b"\n")
         assert ends.decode() == str(CLIENT)
@@ -117,7 +117,7 @@ async def test_connections_to_replicas_begin_with_a_header(
 
 async def test_balancers_must_and_others_must_not(site: Site) -> None:
     async with replica(answering("one")) as one:
-        route = EdgeRoute("app.test", (one,), Speech.HTTP, APP.digest)
+        route = ProxyRoute("app.test", (one,), ProtocolMode.HTTP, APP.digest)
         site.apply(route, credentials=(APP,))
         with pytest.raises(ssl.SSLError, match=r"(?i)decode.error"):
             await site.connect()
@@ -130,7 +130,7 @@ async def test_balancers_must_and_others_must_not(site: Site) -> None:
 
 
 async def test_redirects_behind_a_balancer(site: Site) -> None:
-    site.apply(EdgeRoute("", (), Speech.REDIRECT))
+    site.apply(ProxyRoute("", (), ProtocolMode.REDIRECT))
     for header, status in ((write_proxy_header(1, CLIENT), b" 301 "), (b"", b" 400 ")):
         reader, writer = await site.connect_plain()
         writer.write(header + GET)
@@ -145,9 +145,10 @@ async def test_haproxy_agrees_on_both_sides(
     with ExitStack() as free:
         sockets = [free.enter_context(socket.create_server((LOOPBACK, 0))) for _ in range(2)]
         before, behind = (int(one.getsockname()[1]) for one in sockets)
-    backend = EdgeBackend(IPv4Address(LOOPBACK), behind)
+    backend = ProxyBackend(IPv4Address(LOOPBACK), behind)
     site.apply(
-        EdgeRoute("app.test", (backend,), Speech.BYTES, APP.digest, version), credentials=(APP,)
+        ProxyRoute("app.test", (backend,), ProtocolMode.BYTES, APP.digest, version),
+        credentials=(APP,),
     )
     file = tmp_path / "haproxy.cfg"
     file.write_text(HAPROXY.format(before=before, behind=behind, edge=site.port, option=option))

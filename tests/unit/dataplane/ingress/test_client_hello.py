@@ -9,8 +9,8 @@ import pytest
 from dataplane.ingress.client_hello import (
     HELLO_BYTES_MAX,
     RECORDS_MAX,
-    Hello,
-    MalformedHello,
+    ClientHello,
+    MalformedHelloError,
     read_hello_untrusted,
 )
 
@@ -37,15 +37,15 @@ def in_records(hello: bytes, count: int) -> bytes:
 
 def test_reads_name_and_protocols() -> None:
     hello = hello_of("App.Example.com", "h2", "http/1.1")
-    assert read_hello_untrusted(hello) == Hello("app.example.com", (b"h2", b"http/1.1"))
+    assert read_hello_untrusted(hello) == ClientHello("app.example.com", (b"h2", b"http/1.1"))
     assert read_hello_untrusted(hello + b"more") == read_hello_untrusted(hello)
-    assert read_hello_untrusted(hello_of(None)) == Hello()
+    assert read_hello_untrusted(hello_of(None)) == ClientHello()
 
 
 def test_waits_for_the_rest_wherever_it_is_cut() -> None:
     for hello in (hello_of("a.test"), in_records(hello_of("a.test"), RECORDS_MAX)):
         assert all(read_hello_untrusted(hello[:size]) is None for size in range(len(hello)))
-        assert read_hello_untrusted(hello) == Hello("a.test")
+        assert read_hello_untrusted(hello) == ClientHello("a.test")
 
 
 @pytest.mark.parametrize(
@@ -64,5 +64,5 @@ def test_waits_for_the_rest_wherever_it_is_cut() -> None:
     ],
 )
 def test_refuses_what_is_none(data: bytes) -> None:
-    with pytest.raises(MalformedHello):
+    with pytest.raises(MalformedHelloError):
         read_hello_untrusted(data)

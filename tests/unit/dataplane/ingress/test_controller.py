@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from dataplane.ingress import client
-from dataplane.ingress.client import Edge
-from dataplane.ingress.controller import Keeper
-from dataplane.ingress.routes import EdgePort, EdgeRoute, Speech
+from dataplane.ingress.client import ProxyClient
+from dataplane.ingress.controller import ProxyController
+from dataplane.ingress.routes import ProtocolMode, ProxyPort, ProxyRoute
 from dataplane.sidecar.spawn import kill, process_id, start_detached
 from tests.unit.dataplane.ingress.authority import authority
 from tests.unit.dataplane.ingress.site import LOOPBACK, Site, answering, replica
@@ -29,10 +29,10 @@ async def test_an_edge_that_ends_is_replaced(
     tmp_path: Path, port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dataplane.ingress.controller.LOOK_S", 0.01)
-    keeper = Keeper(tmp_path)
+    keeper = ProxyController(tmp_path)
     async with replica(answering("one")) as one, asyncio.TaskGroup() as group:
-        route = EdgeRoute("app.test", (one,), Speech.HTTP, "mine")
-        await keeper.apply((EdgePort(port, (route,)),), {"mine": APP}, None)
+        route = ProxyRoute("app.test", (one,), ProtocolMode.HTTP, "mine")
+        await keeper.apply((ProxyPort(port, (route,)),), {"mine": APP}, None)
         keeping = group.create_task(keeper.run())
         first = process_id(tmp_path / client.SOCKET)
         kill(tmp_path / client.SOCKET)
@@ -47,16 +47,16 @@ async def test_an_edge_that_ends_is_replaced(
 async def test_an_edge_of_another_version_is_replaced(tmp_path: Path, port: int) -> None:
     program = Path(client.__file__).with_name("__main__.py")
     start_detached(program, tmp_path / client.SOCKET, tmp_path / client.LOG, ["old"])
-    old = Edge.find(tmp_path)
+    old = ProxyClient.find(tmp_path)
     assert old is not None
-    keeper = Keeper(tmp_path)
+    keeper = ProxyController(tmp_path)
     async with replica(answering("one")) as one:
-        ports = (EdgePort(port, (EdgeRoute("app.test", (one,), Speech.HTTP, "mine"),)),)
+        ports = (ProxyPort(port, (ProxyRoute("app.test", (one,), ProtocolMode.HTTP, "mine"),)),)
         with socket.create_server((LOOPBACK, port)) as listener:
-            old.apply((EdgePort(port, ()),), (), {port: listener}, None)
+            old.apply((ProxyPort(port, ()),), (), {port: listener}, None)
         old.close()
         await keeper.apply(ports, {"mine": APP}, None)
-        new = Edge.find(tmp_path)
+        new = ProxyClient.find(tmp_path)
         assert new is not None
         assert new.is_current()
         site = Site(new)
@@ -69,5 +69,5 @@ async def test_an_edge_of_another_version_is_replaced(tmp_path: Path, port: int)
         await site.close()
         new.close()
         await keeper.apply((), {}, None)
-    assert Edge.find(tmp_path) is None
+    assert ProxyClient.find(tmp_path) is None
     assert await keeper.stats() == ()

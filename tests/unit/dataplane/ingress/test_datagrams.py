@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from dataplane.ingress.client import Edge
-from dataplane.ingress.routes import UDP, EdgeBackend, EdgePort, EdgeRoute, Speech
+from dataplane.ingress.client import ProxyClient
+from dataplane.ingress.routes import UDP, ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
 from tests.unit.dataplane.ingress.site import LOOPBACK
 
 
@@ -26,7 +26,7 @@ def bound(stack: ExitStack) -> socket.socket:
 class Wire:
     """An edge with one UDP port, and replicas that are sockets of the test."""
 
-    def __init__(self, edge: Edge, stack: ExitStack) -> None:
+    def __init__(self, edge: ProxyClient, stack: ExitStack) -> None:
         self.edge, self.stack = edge, stack
         self.listener = bound(stack)
         self.port = self.listener.getsockname()[1]
@@ -36,10 +36,10 @@ class Wire:
     def apply(self, *replicas: socket.socket) -> None:
         """Serve with these."""
         ports = sorted(replica.getsockname()[1] for replica in replicas)
-        backends = tuple(EdgeBackend(IPv4Address(LOOPBACK), port) for port in ports)
-        route = EdgeRoute(":53/udp", backends, Speech.PLAIN)
+        backends = tuple(ProxyBackend(IPv4Address(LOOPBACK), port) for port in ports)
+        route = ProxyRoute(":53/udp", backends, ProtocolMode.PLAIN)
         listeners = {} if self.edge.ports() else {self.port + UDP: self.listener}
-        self.edge.apply((EdgePort(self.port + UDP, (route,)),), (), listeners)
+        self.edge.apply((ProxyPort(self.port + UDP, (route,)),), (), listeners)
 
     def client(self) -> socket.socket:
         """Return another client."""
@@ -50,7 +50,7 @@ class Wire:
 
 @pytest.fixture
 def wire(tmp_path: Path) -> Generator[Wire]:
-    with ExitStack() as stack, closing(Edge.start(tmp_path)) as edge:
+    with ExitStack() as stack, closing(ProxyClient.start(tmp_path)) as edge:
         yield Wire(edge, stack)
         edge.stop()
 

@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from dataplane.ingress.acceptor import ADDRESS_GREETINGS_MAX
-from dataplane.ingress.client import LOG, Edge
+from dataplane.ingress.client import LOG, ProxyClient
 from dataplane.ingress.responses import CHALLENGE_PATH
-from dataplane.ingress.routes import Credential, EdgeBackend, EdgePort, EdgeRoute, Speech
+from dataplane.ingress.routes import Credential, ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
 from tests.unit.dataplane.ingress.authority import authority
 from tests.unit.dataplane.ingress.site import (
     LOOPBACK,
@@ -30,7 +30,7 @@ from tests.unit.dataplane.ingress.site import (
 
 GET = b"GET / HTTP/1.1\r\nHost: app.test\r\n\r\n"
 APP = authority().issue("app.test")
-NOBODY = EdgeBackend(IPv4Address(LOOPBACK), 1)
+NOBODY = ProxyBackend(IPv4Address(LOOPBACK), 1)
 """Refuses connections."""
 
 
@@ -53,8 +53,8 @@ def get(host: str, target: str = "/") -> bytes:
     return f"GET {target} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode()
 
 
-def web(*backends: EdgeBackend, name: str = "app.test") -> EdgeRoute:
-    return EdgeRoute(name, tuple(sorted(backends)), Speech.HTTP, APP.digest)
+def web(*backends: ProxyBackend, name: str = "app.test") -> ProxyRoute:
+    return ProxyRoute(name, tuple(sorted(backends)), ProtocolMode.HTTP, APP.digest)
 
 
 async def test_replicas_serve_in_turn_and_know_the_client(site: Site) -> None:
@@ -74,7 +74,7 @@ async def test_the_edge_outlives_its_daemon(site: Site, tmp_path: Path) -> None:
         site.apply(web(one), credentials=(APP,))
         client = await site.connect()
         site.edge.close()
-        found = Edge.find(tmp_path)
+        found = ProxyClient.find(tmp_path)
         assert found is not None
         site.edge = found
         assert found.ports() == {site.port}
@@ -95,9 +95,9 @@ async def test_the_next_edge_takes_over_without_a_gap(site: Site, tmp_path: Path
         async with asyncio.TaskGroup() as group:
             waiting = group.create_task(site.connect())
             await asyncio.sleep(0.01)
-            site.edge = Edge.start(tmp_path)
+            site.edge = ProxyClient.start(tmp_path)
             with listeners[site.port]:
-                site.edge.apply((EdgePort(site.port, (web(one),)),), (APP,), listeners)
+                site.edge.apply((ProxyPort(site.port, (web(one),)),), (APP,), listeners)
         assert await ask(waiting.result())
         assert await ask(old)
 
@@ -110,7 +110,7 @@ async def test_a_retired_edge_serves_a_client_that_had_only_connected(
         reader, writer = await site.connect_plain()
         assert await ask(await site.connect())  # so the one before it was accepted, too
         site.edge.retire()[site.port].close()
-        site.edge = Edge.start(tmp_path)
+        site.edge = ProxyClient.start(tmp_path)
         await writer.start_tls(client_context(), server_hostname="app.test")
         assert await ask((reader, writer))
 
@@ -120,7 +120,7 @@ async def test_new_certificates_and_replicas_drop_no_connection(site: Site) -> N
         site.apply(web(one), credentials=(APP,))
         old = await site.connect()
         renewed = authority().issue("app.test")
-        route = EdgeRoute("app.test", (two,), Speech.HTTP, renewed.digest)
+        route = ProxyRoute("app.test", (two,), ProtocolMode.HTTP, renewed.digest)
         site.apply(route, credentials=(renewed,))
         new = await site.connect()
         assert (await ask(old)).startswith(b"one")
@@ -141,7 +141,9 @@ async def test_failing_replicas_are_passed_over(site: Site) -> None:
 
 
 async def test_clients_without_a_replica_are_told(site: Site) -> None:
-    site.apply(web(NOBODY), EdgeRoute("*.test", (), Speech.BYTES, APP.digest), credentials=(APP,))
+    site.apply(
+        web(NOBODY), ProxyRoute("*.test", (), ProtocolMode.BYTES, APP.digest), credentials=(APP,)
+    )
     answer = await site.ask(GET)
     assert answer.startswith(b"HTTP/1.1 503 ")
     assert b"\r\nProxy-Status: hivewire; error=connection_refused\r\n" in answer
@@ -157,7 +159,7 @@ async def test_clients_without_a_replica_are_told(site: Site) -> None:
 async def test_names_choose_certificate_and_route(site: Site) -> None:
     any_name = authority().issue("*.app.test", "other.test")
     async with replica(answering("one")) as one, replica(answering("two")) as two:
-        wild = EdgeRoute("*.app.test", (two,), Speech.HTTP, any_name.digest)
+        wild = ProxyRoute("*.app.test", (two,), ProtocolMode.HTTP, any_name.digest)
         site.apply(web(one), wild, credentials=(APP, any_name))
         assert (await ask(await site.connect("app.test"))).startswith(b"one")
         assert (await ask(await site.connect("b.app.test"), get("b.app.test"))).startswith(b"two")
@@ -169,7 +171,7 @@ async def test_names_choose_certificate_and_route(site: Site) -> None:
 async def test_client_certificates_are_demanded(site: Site, tmp_path: Path) -> None:
     closed = authority().issue("closed.test", client_ca=authority("staff").pem)
     async with replica(answering("one")) as one:
-        route = EdgeRoute("closed.test", (one,), Speech.HTTP, closed.digest)
+        route = ProxyRoute("closed.test", (one,), ProtocolMode.HTTP, closed.digest)
         site.apply(web(one), route, credentials=(APP, closed))
         assert await ask(await site.connect())
         for context in (client_context(), _with_certificate("test", tmp_path)):
@@ -190,7 +192,9 @@ async def test_connection_is_closed_unless_new_client_ca_verified_it(
     def require(issuers: str) -> None:
         bundle = b"".join(authority(name).pem for name in issuers.split())
         pair = authority().issue("app.test", client_ca=bundle)
-        site.apply(EdgeRoute("app.test", (one,), Speech.HTTP, pair.digest), credentials=(pair,))
+        site.apply(
+            ProxyRoute("app.test", (one,), ProtocolMode.HTTP, pair.digest), credentials=(pair,)
+        )
 
     async with replica(answering("one")) as one:
         require(before)
@@ -220,14 +224,16 @@ async def test_tls_passes_by_name(site: Site, tmp_path: Path) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(file)
     async with replica(answering("own"), context) as backend:
-        site.apply(EdgeRoute("own.test", (backend,), Speech.BYTES))
+        site.apply(ProxyRoute("own.test", (backend,), ProtocolMode.BYTES))
         body = await ask(await site.connect("own.test"))
     assert body == b"own\n" + GET
 
 
 async def test_http2_is_agreed_on_where_the_replica_speaks_it(site: Site) -> None:
     async with replica(answering("one")) as one:
-        site.apply(EdgeRoute("", (one,), Speech.H2, APP.digest), web(one), credentials=(APP,))
+        site.apply(
+            ProxyRoute("", (one,), ProtocolMode.H2, APP.digest), web(one), credentials=(APP,)
+        )
         for name, offered, agreed in (
             ("app.test", ("h2", "http/1.1"), "http/1.1"),
             ("other.test", ("h2", "http/1.1"), "h2"),
@@ -256,7 +262,7 @@ async def test_http2_is_agreed_on_where_the_replica_speaks_it(site: Site) -> Non
 async def test_requests_without_tls_are_sent_to_https(
     site: Site, request_: bytes, status: int, location: bytes | None
 ) -> None:
-    site.apply(EdgeRoute("app.test", (), Speech.REDIRECT))
+    site.apply(ProxyRoute("app.test", (), ProtocolMode.REDIRECT))
     reader, writer = await site.connect_plain()
     writer.write(request_[:20])
     await asyncio.sleep(0.01)
@@ -268,7 +274,7 @@ async def test_requests_without_tls_are_sent_to_https(
 
 async def test_authorities_get_their_proof_without_tls(site: Site) -> None:
     site.proofs = ("token.print",)
-    site.apply(EdgeRoute("", (), Speech.REDIRECT))
+    site.apply(ProxyRoute("", (), ProtocolMode.REDIRECT))
     for token, expected in (("token", b"\r\n\r\ntoken.print"), ("other", b" 301 ")):
         reader, writer = await site.connect_plain()
         path = f"{CHALLENGE_PATH}{token}"
@@ -311,7 +317,7 @@ async def test_key_and_certificates_may_be_in_one(site: Site) -> None:
     both = APP.key + APP.chain
     credential = Credential(both, both)
     async with replica(answering("one")) as one:
-        route = EdgeRoute("app.test", (one,), Speech.HTTP, credential.digest)
+        route = ProxyRoute("app.test", (one,), ProtocolMode.HTTP, credential.digest)
         site.apply(route, credentials=(credential,))
         assert await ask(await site.connect())
 
@@ -320,7 +326,7 @@ async def test_a_useless_credential_costs_only_its_name(site: Site) -> None:
     broken = authority().issue("broken.test")
     mixed = Credential(broken.chain, APP.key)
     async with replica(answering("one")) as one:
-        route = EdgeRoute("broken.test", (one,), Speech.HTTP, mixed.digest)
+        route = ProxyRoute("broken.test", (one,), ProtocolMode.HTTP, mixed.digest)
         site.apply(web(one), route, credentials=(APP, mixed))
         for _ in range(2):
             with pytest.raises(ssl.SSLError, match=r"(?i)internal.error"):

@@ -10,25 +10,25 @@ from pathlib import Path
 
 import pytest
 
-from dataplane.ingress.client import Edge
-from dataplane.ingress.routes import EdgeBackend, EdgePort, EdgeRoute, Speech, Transparency
+from dataplane.ingress.client import ProxyClient
+from dataplane.ingress.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute, TproxyConfig
 
 NODE, TUNNEL, CLIENT = "127.0.0.1", "127.64.1.254", "127.0.0.9"
 
 
 @pytest.mark.parametrize("next_hop", [NODE, TUNNEL])
 def test_forwarded_connection_is_not_forwarded_again(tmp_path: Path, next_hop: str) -> None:
-    cluster = Transparency(frozenset({IPv4Address(NODE)}), IPv4Network("127.64.0.0/12"))
+    cluster = TproxyConfig(frozenset({IPv4Address(NODE)}), IPv4Network("127.64.0.0/12"))
     with (
-        closing(Edge.start(tmp_path)) as edge,
+        closing(ProxyClient.start(tmp_path)) as edge,
         socket.create_server((NODE, 0)) as first,
         socket.create_server((next_hop, 0)) as second,
     ):
-        backend = EdgeBackend(IPv4Address(next_hop), second.getsockname()[1])
-        routes = (EdgeRoute("a.test", (backend,), Speech.FORWARD),)
+        backend = ProxyBackend(IPv4Address(next_hop), second.getsockname()[1])
+        routes = (ProxyRoute("a.test", (backend,), ProtocolMode.FORWARD),)
         try:
             edge.apply(
-                (EdgePort(1, routes), EdgePort(2, routes)), (), {1: first, 2: second}, cluster
+                (ProxyPort(1, routes), ProxyPort(2, routes)), (), {1: first, 2: second}, cluster
             )
             with (
                 socket.create_connection(first.getsockname(), 5, (CLIENT, 0)) as client,

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from dataplane.ingress.http1 import HEAD_BYTES_MAX, Heads, MalformedRequest
+from dataplane.ingress.http1 import HEAD_BYTES_MAX, MalformedRequestError, RequestRewriter
 
 SET = (
     b"X-Forwarded-For: 192.0.2.7\r\nX-Forwarded-Proto: https\r\nX-Forwarded-Port: 443\r\n"
@@ -21,8 +21,8 @@ CHUNKED = (
 UPGRADE = b"GET /ws HTTP/1.1\r\nHost: a.test\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n"
 
 
-def heads() -> Heads:
-    return Heads("192.0.2.7", 443, lambda _: True)
+def heads() -> RequestRewriter:
+    return RequestRewriter("192.0.2.7", 443, lambda _: True)
 
 
 def edited(request: bytes) -> bytes:
@@ -66,7 +66,7 @@ def test_reserved_field_is_removed_from_trailers(name: bytes) -> None:
 
 
 def test_names_ipv6_clients_as_the_standards_want() -> None:
-    passed = Heads("2001:db8::1", 443, lambda _: True).feed_untrusted(GET)
+    passed = RequestRewriter("2001:db8::1", 443, lambda _: True).feed_untrusted(GET)
     assert b"X-Forwarded-For: 2001:db8::1\r\n" in passed
     assert b'Forwarded: for="[2001:db8::1]";' in passed
 
@@ -101,7 +101,7 @@ def test_names_ipv6_clients_as_the_standards_want() -> None:
     ],
 )
 def test_refuses_what_others_may_read_differently(request_: bytes) -> None:
-    with pytest.raises(MalformedRequest):
+    with pytest.raises(MalformedRequestError):
         heads().feed_untrusted(request_)
 
 
@@ -130,7 +130,7 @@ def test_a_later_upgrade_waits_for_a_connection_of_its_own() -> None:
     assert editor.feed_untrusted(b"") == edited(UPGRADE)
 
 
-def feed_all(editor: Heads, data: bytes) -> bytes:
+def feed_all(editor: RequestRewriter, data: bytes) -> bytes:
     passed = editor.feed_untrusted(data)
     while editor.has_backlog:
         passed += editor.feed_untrusted(b"")
@@ -147,12 +147,12 @@ def test_tiny_chunks_are_parsed_in_bounded_steps() -> None:
 
 def test_empty_lines_are_bounded_per_request() -> None:
     assert heads().feed_untrusted((b"\r\n" + GET) * 10) == edited(GET) * 10
-    with pytest.raises(MalformedRequest):
+    with pytest.raises(MalformedRequestError):
         heads().feed_untrusted(b"\r\n" * 10)
 
 
 def test_trailers_are_bounded_in_total() -> None:
-    with pytest.raises(MalformedRequest):
+    with pytest.raises(MalformedRequestError):
         heads().feed_untrusted(CHUNKED[:-2] + b"X: %b\r\n" % (b"x" * 1000) * 40)
 
 
@@ -161,7 +161,7 @@ def check_any_cut(data: bytes, rng: Random) -> None:
     whole, pieces = heads(), heads()
     try:
         expected = feed_all(whole, data)
-    except MalformedRequest:
+    except MalformedRequestError:
         expected = None
     passed, at = b"", 0
     try:
@@ -169,7 +169,7 @@ def check_any_cut(data: bytes, rng: Random) -> None:
             size = rng.randint(1, 1 + len(data) // 3)
             passed += feed_all(pieces, data[at : at + size])
             at += size
-    except MalformedRequest:
+    except MalformedRequestError:
         assert expected is None
     else:
         assert passed == expected

@@ -11,7 +11,7 @@ from ipaddress import IPv4Address
 
 import pytest
 
-from dataplane.ingress.routes import UDP, EdgeBackend, EdgePort, EdgeRoute, Speech
+from dataplane.ingress.routes import UDP, ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
 from tests.unit.dataplane.ingress.site import LOOPBACK
 from tests.unit.dataplane.ingress.stepped import SteppedProxy
 
@@ -49,18 +49,18 @@ def flood(rig: SteppedProxy, sender: socket.socket) -> None:
 @pytest.mark.parametrize(
     ("speech", "sent", "answered", "limit_s"),
     [
-        pytest.param(Speech.HTTP, b"", b"", 30, id="silent"),
-        pytest.param(Speech.H2, b"", b"settings", 30, id="silent-h2"),
-        pytest.param(Speech.BYTES, b"", b"", 30, id="silent-bytes"),
-        pytest.param(Speech.HTTP, PUT, b"", 50, id="body"),
-        pytest.param(Speech.HTTP, CHUNKED + b"0\r\n", b"", 50, id="trailers"),
-        pytest.param(Speech.HTTP, GET, b"", HOUR_S, id="long-poll"),
-        pytest.param(Speech.HTTP, UPGRADE, b"HTTP/1.1 101 ", 24 * HOUR_S, id="websocket"),
-        pytest.param(Speech.BYTES, b"login", b"ok", 24 * HOUR_S, id="database"),
+        pytest.param(ProtocolMode.HTTP, b"", b"", 30, id="silent"),
+        pytest.param(ProtocolMode.H2, b"", b"settings", 30, id="silent-h2"),
+        pytest.param(ProtocolMode.BYTES, b"", b"", 30, id="silent-bytes"),
+        pytest.param(ProtocolMode.HTTP, PUT, b"", 50, id="body"),
+        pytest.param(ProtocolMode.HTTP, CHUNKED + b"0\r\n", b"", 50, id="trailers"),
+        pytest.param(ProtocolMode.HTTP, GET, b"", HOUR_S, id="long-poll"),
+        pytest.param(ProtocolMode.HTTP, UPGRADE, b"HTTP/1.1 101 ", 24 * HOUR_S, id="websocket"),
+        pytest.param(ProtocolMode.BYTES, b"login", b"ok", 24 * HOUR_S, id="database"),
     ],
 )
 def test_inactive_connection_is_closed_at_its_deadline(
-    rig: SteppedProxy, speech: Speech, sent: bytes, answered: bytes, limit_s: int
+    rig: SteppedProxy, speech: ProtocolMode, sent: bytes, answered: bytes, limit_s: int
 ) -> None:
     rig.serve(speech)
     client, server = rig.connect()
@@ -76,7 +76,7 @@ def test_inactive_connection_is_closed_at_its_deadline(
 
 
 def test_event_stream_stays_open_while_only_the_server_sends(rig: SteppedProxy) -> None:
-    rig.serve(Speech.HTTP)
+    rig.serve(ProtocolMode.HTTP)
     client, server = rig.connect()
     rig.transfer(client, server, GET)
     for _ in range(3):
@@ -85,7 +85,7 @@ def test_event_stream_stays_open_while_only_the_server_sends(rig: SteppedProxy) 
 
 
 def test_upload_stays_open_while_the_replica_is_slow(rig: SteppedProxy) -> None:
-    rig.serve(Speech.HTTP)
+    rig.serve(ProtocolMode.HTTP)
     client, server = rig.connect()
     rig.transfer(client, server, PUT)
     flood(rig, client)
@@ -93,15 +93,15 @@ def test_upload_stays_open_while_the_replica_is_slow(rig: SteppedProxy) -> None:
     rig.transfer(server, client, b"HTTP/1.1 200 OK")
 
 
-@pytest.mark.parametrize("speech", [Speech.HTTP, Speech.REDIRECT])
+@pytest.mark.parametrize("speech", [ProtocolMode.HTTP, ProtocolMode.REDIRECT])
 def test_new_client_is_served_when_handshake_slots_are_full(
-    rig: SteppedProxy, monkeypatch: pytest.MonkeyPatch, speech: Speech
+    rig: SteppedProxy, monkeypatch: pytest.MonkeyPatch, speech: ProtocolMode
 ) -> None:
     monkeypatch.setattr("dataplane.ingress.acceptor.GREETINGS_MAX", 9)
     rig.serve(speech)
     for number in range(12):
         rig.dial(f"127.0.1.{1 + number % 3}").send(b"\x16")
-    if speech is Speech.HTTP:
+    if speech is ProtocolMode.HTTP:
         rig.transfer(*rig.connect(), GET)
     else:
         client = rig.dial()
@@ -110,7 +110,7 @@ def test_new_client_is_served_when_handshake_slots_are_full(
 
 
 def test_largest_holder_is_evicted_when_connections_are_full(rig: SteppedProxy) -> None:
-    rig.serve(Speech.HTTP)
+    rig.serve(ProtocolMode.HTTP)
     oldest = rig.connect()
     hostile = [rig.connect(ATTACKER) for _ in range(40)]
     rig.transfer(*rig.connect(), GET)
@@ -124,7 +124,7 @@ def test_largest_holder_is_evicted_when_buffers_are_full(
     def no_room(*_: object) -> int:
         return 0
 
-    rig.serve(Speech.BYTES)
+    rig.serve(ProtocolMode.BYTES)
     honest, hostile = rig.connect(), [rig.connect(ATTACKER) for _ in range(5)]
     with monkeypatch.context() as patch:
         patch.setattr("dataplane.ingress.relay.HELD_BYTES_MAX", 5000)
@@ -137,7 +137,7 @@ def test_largest_holder_is_evicted_when_buffers_are_full(
 
 
 def test_request_does_not_wait_for_backlog_of_another_address(rig: SteppedProxy) -> None:
-    rig.serve(Speech.HTTP)
+    rig.serve(ProtocolMode.HTTP)
     honest, hostile = rig.connect(), [rig.connect(ATTACKER) for _ in range(20)]
     rig.tick_s = 0.005
     body = b"1\r\nx\r\n" * 300 + b"0\r\n\r\n"
@@ -167,9 +167,9 @@ def test_udp_flow_survives_flood_from_another_address(rig: SteppedProxy) -> None
 
     listener, server, honest = (bound(LOOPBACK) for _ in range(3))
     port = UDP + listener.getsockname()[1]
-    backend = EdgeBackend(IPv4Address(LOOPBACK), server.getsockname()[1])
-    route = EdgeRoute(":53/udp", (backend,), Speech.PLAIN)
-    rig.proxy.apply([EdgePort(port, (route,))], [], {port: listener.dup()})
+    backend = ProxyBackend(IPv4Address(LOOPBACK), server.getsockname()[1])
+    route = ProxyRoute(":53/udp", (backend,), ProtocolMode.PLAIN)
+    rig.proxy.apply([ProxyPort(port, (route,))], [], {port: listener.dup()})
     before = flow_of(honest)
     for _ in range(DESCRIPTORS):
         flow_of(bound(ATTACKER))

@@ -12,29 +12,29 @@ from hypothesis import strategies as st
 from dataplane.ingress.proxy_protocol import (
     HEADER_BYTES_MAX,
     LOCAL_HEADER,
-    Ends,
-    MalformedProxyHeader,
+    AddressPair,
+    MalformedProxyHeaderError,
     ProxyHeader,
     read_proxy_header_untrusted,
     write_proxy_header,
 )
 
-V4 = Ends("192.0.2.7", 50000, "198.51.100.1", 443)
-V6 = Ends("2001:db8::7", 50000, "2001:db8::1", 443)
+V4 = AddressPair("192.0.2.7", 50000, "198.51.100.1", 443)
+V6 = AddressPair("2001:db8::7", 50000, "2001:db8::1", 443)
 SIGNATURE = bytes.fromhex("0d0a0d0a000d0a515549540a")
 HELLO = bytes.fromhex("160301")
 
 _ports = st.integers(0, 65535)
 _v4 = st.integers(1, 2**32 - 1).map(lambda number: str(IPv4Address(number)))
 _v6 = st.integers(2**64, 2**128 - 1).map(lambda number: str(IPv6Address(number)))
-ENDS = st.one_of(*(st.builds(Ends, each, _ports, each, _ports) for each in (_v4, _v6)))
+ENDS = st.one_of(*(st.builds(AddressPair, each, _ports, each, _ports) for each in (_v4, _v6)))
 
 
 def check_any_cut(data: bytes, rng: Random) -> None:
     """Hold that a header means the same wherever it is cut, and whatever follows."""
     try:
         header = read_proxy_header_untrusted(data)
-    except MalformedProxyHeader:
+    except MalformedProxyHeaderError:
         return
     if header is None:
         return
@@ -49,7 +49,7 @@ def check_any_cut(data: bytes, rng: Random) -> None:
 
 
 @given(ENDS, st.sampled_from((1, 2)), st.randoms(use_true_random=False))
-def test_what_is_written_is_read(ends: Ends, version: int, rng: Random) -> None:
+def test_what_is_written_is_read(ends: AddressPair, version: int, rng: Random) -> None:
     data = write_proxy_header(version, ends)
     assert read_proxy_header_untrusted(data + HELLO) == ProxyHeader(len(data), ends)
     check_any_cut(data, rng)
@@ -84,7 +84,7 @@ def test_more_than_addresses_is_skipped() -> None:
 
 
 def test_ipv4_on_sockets_of_ipv6_is_ipv4() -> None:
-    mapped = Ends("::ffff:192.0.2.7", 50000, "::ffff:198.51.100.1", 443)
+    mapped = AddressPair("::ffff:192.0.2.7", 50000, "::ffff:198.51.100.1", 443)
     for version in (1, 2):
         header = read_proxy_header_untrusted(write_proxy_header(version, mapped))
         assert header is not None
@@ -113,5 +113,5 @@ def test_ipv4_on_sockets_of_ipv6_is_ipv4() -> None:
     ],
 )
 def test_others_are_refused(data: bytes) -> None:
-    with pytest.raises(MalformedProxyHeader):
+    with pytest.raises(MalformedProxyHeaderError):
         read_proxy_header_untrusted(data)

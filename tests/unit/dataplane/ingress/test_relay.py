@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from dataplane.ingress.routes import EdgeRoute, Speech
+from dataplane.ingress.routes import ProtocolMode, ProxyRoute
 from dataplane.ingress.tls import RECORD_BYTES
 from tests.unit.dataplane.ingress.authority import authority
 from tests.unit.dataplane.ingress.site import (
@@ -70,12 +70,12 @@ async def receive_slowly(client: Streams, size: int) -> bytes:
     return digest.digest()
 
 
-@pytest.mark.parametrize("speech", [Speech.BYTES, Speech.HTTP])
-async def test_bulk_passes_both_ways_at_once(site: Site, speech: Speech) -> None:
+@pytest.mark.parametrize("speech", [ProtocolMode.BYTES, ProtocolMode.HTTP])
+async def test_bulk_passes_both_ways_at_once(site: Site, speech: ProtocolMode) -> None:
     async with replica(echo) as one:
-        site.apply(EdgeRoute("app.test", (one,), speech, APP.digest), credentials=(APP,))
+        site.apply(ProxyRoute("app.test", (one,), speech, APP.digest), credentials=(APP,))
         client = await site.connect()
-        if speech is Speech.HTTP:
+        if speech is ProtocolMode.HTTP:
             client[1].write(b"PUT / HTTP/1.1\r\nContent-Length: %d\r\n\r\n" % len(BULK))
             await client[0].readuntil(b"\r\n\r\n")
         async with asyncio.TaskGroup() as group:
@@ -93,7 +93,9 @@ async def test_tiny_chunks_all_arrive_when_client_closes_at_once(site: Site) -> 
 
     body = b"1\r\nx\r\n" * 60_000 + b"0\r\n\r\n"
     async with replica(serve) as one:
-        site.apply(EdgeRoute("app.test", (one,), Speech.HTTP, APP.digest), credentials=(APP,))
+        site.apply(
+            ProxyRoute("app.test", (one,), ProtocolMode.HTTP, APP.digest), credentials=(APP,)
+        )
         _, writer = await site.connect()
         writer.write(b"PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n" + body)
         writer.close()
@@ -106,7 +108,9 @@ async def test_a_slow_reader_gets_all_that_was_sent_before_the_end(site: Site) -
         await writer.drain()
 
     async with replica(serve) as one:
-        site.apply(EdgeRoute("app.test", (one,), Speech.BYTES, APP.digest), credentials=(APP,))
+        site.apply(
+            ProxyRoute("app.test", (one,), ProtocolMode.BYTES, APP.digest), credentials=(APP,)
+        )
         client = await site.connect()
         await asyncio.sleep(0.2)
         assert await receive_slowly(client, len(BULK)) == sha256(BULK).digest()
@@ -120,7 +124,7 @@ async def test_without_tls_one_side_may_end_first(site: Site) -> None:
 
     hello = hello_of("app.test")
     async with replica(serve) as one:
-        site.apply(EdgeRoute("app.test", (one,), Speech.BYTES))
+        site.apply(ProxyRoute("app.test", (one,), ProtocolMode.BYTES))
         reader, writer = await site.connect_plain()
         writer.write(hello + BULK)
         writer.write_eof()
@@ -142,7 +146,9 @@ def upgrading(status: bytes) -> Serve:
 @pytest.mark.parametrize("earlier", [b"", b"GET /1 HTTP/1.1\r\nHost: app.test\r\n\r\n"])
 async def test_other_protocols_pass_after_an_upgrade(site: Site, earlier: bytes) -> None:
     async with replica(upgrading(b"101 Switching Protocols")) as one:
-        site.apply(EdgeRoute("app.test", (one,), Speech.HTTP, APP.digest), credentials=(APP,))
+        site.apply(
+            ProxyRoute("app.test", (one,), ProtocolMode.HTTP, APP.digest), credentials=(APP,)
+        )
         reader, writer = await site.connect()
         if earlier:
             writer.write(earlier)
@@ -156,7 +162,9 @@ async def test_other_protocols_pass_after_an_upgrade(site: Site, earlier: bytes)
 
 async def test_a_declined_upgrade_lets_nobody_claim_an_address(site: Site) -> None:
     async with replica(upgrading(b"200 OK")) as one:
-        site.apply(EdgeRoute("app.test", (one,), Speech.HTTP, APP.digest), credentials=(APP,))
+        site.apply(
+            ProxyRoute("app.test", (one,), ProtocolMode.HTTP, APP.digest), credentials=(APP,)
+        )
         reader, writer = await site.connect()
         writer.write(UPGRADE + SPOOFED)
         await reader.readuntil(b"\r\n\r\n")
@@ -171,7 +179,9 @@ async def test_an_early_answer_arrives_though_the_client_still_sends(site: Site)
         writer.write(b"HTTP/1.1 413 Too Large\r\nConnection: close\r\n\r\n")
 
     async with replica(serve) as one:
-        site.apply(EdgeRoute("app.test", (one,), Speech.HTTP, APP.digest), credentials=(APP,))
+        site.apply(
+            ProxyRoute("app.test", (one,), ProtocolMode.HTTP, APP.digest), credentials=(APP,)
+        )
         reader, writer = await site.connect()
         writer.write(b"PUT / HTTP/1.1\r\nContent-Length: %d\r\n\r\n" % len(BULK) + BULK[:99999])
         assert (await reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 413 ")
@@ -183,7 +193,9 @@ async def test_a_killed_replica_ends_its_clients(site: Site) -> None:
         writer.transport.abort()
 
     async with replica(serve) as one:
-        site.apply(EdgeRoute("app.test", (one,), Speech.BYTES, APP.digest), credentials=(APP,))
+        site.apply(
+            ProxyRoute("app.test", (one,), ProtocolMode.BYTES, APP.digest), credentials=(APP,)
+        )
         reader, writer = await site.connect()
         writer.write(b"x")
         assert await reader.read() == b""
@@ -191,7 +203,9 @@ async def test_a_killed_replica_ends_its_clients(site: Site) -> None:
 
 async def test_slow_clients_are_ended_and_counted(site: Site) -> None:
     async with replica(answering("one")) as one:
-        site.apply(EdgeRoute("app.test", (one,), Speech.HTTP, APP.digest), credentials=(APP,))
+        site.apply(
+            ProxyRoute("app.test", (one,), ProtocolMode.HTTP, APP.digest), credentials=(APP,)
+        )
         reader, writer = await site.connect_plain()
         writer.write(hello_of("app.test")[:50])
         with pytest.raises(ConnectionResetError):
@@ -206,7 +220,9 @@ async def test_an_end_that_comes_with_data_is_passed_on(site: Site) -> None:
         received.set_result(len(await reader.read()))
 
     async with replica(serve) as one:
-        site.apply(EdgeRoute("app.test", (one,), Speech.BYTES, APP.digest), credentials=(APP,))
+        site.apply(
+            ProxyRoute("app.test", (one,), ProtocolMode.BYTES, APP.digest), credentials=(APP,)
+        )
         reader, writer = await site.connect_plain()
         incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         tls = client_context().wrap_bio(incoming, outgoing, server_hostname="app.test")

@@ -11,7 +11,7 @@ from ipaddress import IPv4Address
 
 import pytest
 
-from dataplane.ingress.routes import EdgeBackend, EdgePort, EdgeRoute, Speech
+from dataplane.ingress.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
 from tests.unit.dataplane.ingress.site import LOOPBACK, client_context
 from tests.unit.dataplane.ingress.stepped import SteppedProxy
 
@@ -23,16 +23,16 @@ UPGRADE = REQUEST[:-2] + b"Connection: upgrade\r\nUpgrade: websocket\r\n\r\n"
 def rig() -> Generator[SteppedProxy]:
     with ExitStack() as stack:
         made = SteppedProxy(stack)
-        made.serve(Speech.HTTP)
+        made.serve(ProtocolMode.HTTP)
         yield made
 
 
 def drain(rig: SteppedProxy, names: tuple[str, ...] = ("app.test", "other.test")) -> socket.socket:
     """Replace all routes with ones that forward, and return the listener of the other node."""
     node = rig.stack.enter_context(socket.create_server((LOOPBACK, 0)))
-    backend = EdgeBackend(IPv4Address(LOOPBACK), node.getsockname()[1])
-    routes = tuple(EdgeRoute(name, (backend,), Speech.FORWARD) for name in names)
-    rig.proxy.apply([EdgePort(port, routes) for port in rig.proxy.ports], [], {})
+    backend = ProxyBackend(IPv4Address(LOOPBACK), node.getsockname()[1])
+    routes = tuple(ProxyRoute(name, (backend,), ProtocolMode.FORWARD) for name in names)
+    rig.proxy.apply([ProxyPort(port, routes) for port in rig.proxy.ports], [], {})
     return node
 
 

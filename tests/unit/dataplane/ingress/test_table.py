@@ -6,14 +6,14 @@ from collections import Counter
 from ipaddress import IPv4Address
 
 from dataplane.ingress.messages import Failure, RouteStats
-from dataplane.ingress.routes import EdgeBackend, EdgePort, EdgeRoute, Speech
+from dataplane.ingress.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
 from dataplane.ingress.table import EJECTED_S, TRIES_MAX, RouteTable, Target
 
-REPLICAS = tuple(EdgeBackend(IPv4Address(f"10.0.0.{number}"), 80) for number in range(7))
+REPLICAS = tuple(ProxyBackend(IPv4Address(f"10.0.0.{number}"), 80) for number in range(7))
 
 
-def route(name: str = "", backends: tuple[EdgeBackend, ...] = REPLICAS) -> EdgeRoute:
-    return EdgeRoute(name, backends, Speech.BYTES)
+def route(name: str = "", backends: tuple[ProxyBackend, ...] = REPLICAS) -> ProxyRoute:
+    return ProxyRoute(name, backends, ProtocolMode.BYTES)
 
 
 def found(table: RouteTable, name: str) -> str | None:
@@ -23,11 +23,11 @@ def found(table: RouteTable, name: str) -> str | None:
 
 def test_the_most_exact_name_serves() -> None:
     table = RouteTable()
-    table.apply(EdgePort(443, (route("*.a.test"), route("b.a.test"))))
+    table.apply(ProxyPort(443, (route("*.a.test"), route("b.a.test"))))
     assert found(table, "b.a.test") == "b.a.test"
     assert found(table, "c.a.test") == "*.a.test"
     assert found(table, "a.test") is found(table, "d.c.a.test") is found(table, "") is None
-    table.apply(EdgePort(443, (route(""),)))
+    table.apply(ProxyPort(443, (route(""),)))
     assert found(table, "b.a.test") == found(table, "") == ""
 
 
@@ -56,12 +56,12 @@ def test_failed_replicas_are_tried_if_there_are_no_others() -> None:
 
 def test_new_routes_keep_the_counters() -> None:
     table = RouteTable()
-    table.apply(EdgePort(443, (route("a.test"),)))
+    table.apply(ProxyPort(443, (route("a.test"),)))
     target = table.find("a.test")
     assert target is not None
     target.connections = 5
     table.unrouted.failures[Failure.UNKNOWN_NAME] += 1
-    table.apply(EdgePort(443, (route("a.test", ()),)))
+    table.apply(ProxyPort(443, (route("a.test", ()),)))
     assert target.route.backends == ()
     assert list(table.stats(443)) == [
         RouteStats(443, "", failures={"unknown_name": 1}), RouteStats(443, "a.test", 5),

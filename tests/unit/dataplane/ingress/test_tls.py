@@ -12,7 +12,7 @@ from random import Random
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from dataplane.ingress.routes import Speech
+from dataplane.ingress.routes import ProtocolMode
 from tests.unit.dataplane.ingress.site import client_context
 from tests.unit.dataplane.ingress.stepped import SteppedProxy
 
@@ -38,7 +38,7 @@ def test_key_update_flood_is_spread_over_rounds(
     monkeypatch.setenv("SSLKEYLOGFILE", str(tmp_path / "keys"))
     with ExitStack() as stack:
         rig = SteppedProxy(stack)
-        rig.serve(Speech.BYTES)
+        rig.serve(ProtocolMode.BYTES)
         client, server = rig.connect()
         logged = (tmp_path / "keys").read_text().partition("CLIENT_TRAFFIC_SECRET_0")[2]
         secret, flood = bytes.fromhex(logged.split()[1]), b""
@@ -62,7 +62,7 @@ def test_plaintext_is_intact_for_any_fragmentation(version: ssl.TLSVersion, seed
     sizes = (1, 5, 1000, 16384, 33792, 40000)
     with ExitStack() as stack:
         rig = SteppedProxy(stack)
-        rig.serve(Speech.BYTES)
+        rig.serve(ProtocolMode.BYTES)
         client = rig.dial()
 
         def handshake() -> None:

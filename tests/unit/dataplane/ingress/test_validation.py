@@ -10,8 +10,8 @@ from pathlib import Path
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509 import load_pem_x509_certificate
 
-from dataplane.ingress.client import Edge
-from dataplane.ingress.routes import Credential, EdgePort, EdgeRoute, Speech
+from dataplane.ingress.client import ProxyClient
+from dataplane.ingress.routes import Credential, ProtocolMode, ProxyPort, ProxyRoute
 from tests.unit.dataplane.ingress.authority import authority
 
 NAME = "app.test"
@@ -32,13 +32,16 @@ def certificate_at(port: int, *protocols: str) -> tuple[bytes | None, str | None
 def test_a_challenge_is_answered_beside_the_site(tmp_path: Path) -> None:
     site, proof = (authority().issue(NAME) for _ in range(2))
     routes = (
-        EdgeRoute(f"acme-tls/1 {NAME}", (), Speech.ACME, proof.digest),
-        EdgeRoute(NAME, (), Speech.HTTP, site.digest),
+        ProxyRoute(f"acme-tls/1 {NAME}", (), ProtocolMode.ACME, proof.digest),
+        ProxyRoute(NAME, (), ProtocolMode.HTTP, site.digest),
     )
-    with closing(Edge.start(tmp_path)) as edge, socket.create_server(("127.0.0.1", 0)) as listener:
+    with (
+        closing(ProxyClient.start(tmp_path)) as edge,
+        socket.create_server(("127.0.0.1", 0)) as listener,
+    ):
         port = listener.getsockname()[1]
         try:
-            edge.apply((EdgePort(port, routes),), (site, proof), {port: listener})
+            edge.apply((ProxyPort(port, routes),), (site, proof), {port: listener})
             assert certificate_at(port, "acme-tls/1") == (der(proof), "acme-tls/1")
             assert certificate_at(port, "h2", "http/1.1") == (der(site), "http/1.1")
         finally:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from dataplane.diff import Flow, ForgetGone, ForgetUnbalanced
+from dataplane.diff import Flow, FlushRemovedBackends, FlushUnbalanced
 from dataplane.kernel.deferred_flows import DEFERRED_MAX, DeferredFlows
 from dataplane.state import wanted_state
 from tests.netns.world import Replica, World
@@ -18,17 +18,20 @@ FLOW = Flow(B.address)
 
 def test_flows_are_forgotten_one_by_one_and_once() -> None:
     debts = DeferredFlows()
-    debts.add([ForgetGone(A.name, (FLOW,)), ForgetGone(CLIENT.name, (FLOW,))], WITHOUT_B)
-    debts.add([ForgetGone(A.name, (FLOW,))], WITHOUT_B)
+    debts.add(
+        [FlushRemovedBackends(A.name, (FLOW,)), FlushRemovedBackends(CLIENT.name, (FLOW,))],
+        WITHOUT_B,
+    )
+    debts.add([FlushRemovedBackends(A.name, (FLOW,))], WITHOUT_B)
 
-    assert debts.take() == ForgetGone(A.name, (FLOW,))
-    assert debts.take() == ForgetGone(CLIENT.name, (FLOW,))
+    assert debts.take() == FlushRemovedBackends(A.name, (FLOW,))
+    assert debts.take() == FlushRemovedBackends(CLIENT.name, (FLOW,))
     assert debts.take() is None
 
 
 def test_what_came_back_keeps_its_connections() -> None:
     debts = DeferredFlows()
-    debts.add([ForgetGone(CLIENT.name, (FLOW,))], WITHOUT_B)
+    debts.add([FlushRemovedBackends(CLIENT.name, (FLOW,))], WITHOUT_B)
     debts.add([], STATE)
 
     assert debts.take() is None
@@ -37,27 +40,30 @@ def test_what_came_back_keeps_its_connections() -> None:
 
 def test_nothing_is_forgotten_in_a_sandbox_that_is_gone() -> None:
     debts = DeferredFlows()
-    debts.add([ForgetGone("unknown", (FLOW,)), ForgetGone(CLIENT.name, (FLOW,))], WITHOUT_B)
+    debts.add(
+        [FlushRemovedBackends("unknown", (FLOW,)), FlushRemovedBackends(CLIENT.name, (FLOW,))],
+        WITHOUT_B,
+    )
 
-    assert debts.take() == ForgetGone(CLIENT.name, (FLOW,))
+    assert debts.take() == FlushRemovedBackends(CLIENT.name, (FLOW,))
 
 
 def test_whoever_waits_for_an_answer_comes_first_and_once() -> None:
     debts, vip = DeferredFlows(), B.address
-    early = ForgetUnbalanced(CLIENT.name, vips=frozenset({vip}))
-    debts.add([ForgetGone(A.name, (FLOW,)), early], WITHOUT_B)
-    debts.add([ForgetUnbalanced(CLIENT.name, vips=frozenset({vip + 1}))], WITHOUT_B)
-    debts.add([ForgetUnbalanced("unknown"), ForgetUnbalanced(None)], WITHOUT_B)
+    early = FlushUnbalanced(CLIENT.name, vips=frozenset({vip}))
+    debts.add([FlushRemovedBackends(A.name, (FLOW,)), early], WITHOUT_B)
+    debts.add([FlushUnbalanced(CLIENT.name, vips=frozenset({vip + 1}))], WITHOUT_B)
+    debts.add([FlushUnbalanced("unknown"), FlushUnbalanced(None)], WITHOUT_B)
 
-    assert debts.take() == ForgetUnbalanced(CLIENT.name, vips=frozenset({vip, vip + 1}))
-    assert debts.take() == ForgetUnbalanced(None)
-    assert debts.take() == ForgetGone(A.name, (FLOW,))
+    assert debts.take() == FlushUnbalanced(CLIENT.name, vips=frozenset({vip, vip + 1}))
+    assert debts.take() == FlushUnbalanced(None)
+    assert debts.take() == FlushRemovedBackends(A.name, (FLOW,))
 
 
 def test_the_oldest_are_dropped_and_counted() -> None:
     debts = DeferredFlows()
     flows = tuple(Flow(B.address + 256 + number) for number in range(DEFERRED_MAX + 2))
-    debts.add([ForgetGone(CLIENT.name, flows)], WITHOUT_B)
+    debts.add([FlushRemovedBackends(CLIENT.name, flows)], WITHOUT_B)
 
     assert (len(debts), debts.dropped) == (DEFERRED_MAX, 2)
-    assert debts.take() == ForgetGone(CLIENT.name, flows[2:3])
+    assert debts.take() == FlushRemovedBackends(CLIENT.name, flows[2:3])

@@ -13,9 +13,9 @@ import pytest
 
 from dataplane.dns.sidecar import controller
 from dataplane.dns.sidecar.client import Client
-from dataplane.ingress.client import Edge
+from dataplane.ingress.client import ProxyClient
 from dataplane.sidecar.spawn import kill, process_id, start_detached
-from dataplane.wireguard.client import Speaker
+from dataplane.wireguard.client import WireGuardClient
 from tests.prerequisites import NAMESPACES, OTHER_USERS, USER_NAMESPACES, requires
 
 CAP_NET_RAW = 1 << 13
@@ -23,14 +23,18 @@ CAP_NET_RAW = 1 << 13
 
 @requires(NAMESPACES, OTHER_USERS)
 def test_sidecars_run_confined_as_separate_users(tmp_path: Path) -> None:
-    capabilities = {"dns.sock": 0, Speaker.socket_name: 0, Edge.socket_name: CAP_NET_RAW}
+    capabilities = {
+        "dns.sock": 0,
+        WireGuardClient.socket_name: 0,
+        ProxyClient.socket_name: CAP_NET_RAW,
+    }
     users: set[str] = set()
     with ExitStack() as stack:
         for name in capabilities:
             stack.callback(kill, tmp_path / name)
         tunnel, wire = (stack.enter_context(socket.socket(type=socket.SOCK_DGRAM)) for _ in "12")
-        Speaker.start(tmp_path, tunnel.fileno(), wire.fileno()).close()
-        Edge.start(tmp_path).close()
+        WireGuardClient.start(tmp_path, tunnel.fileno(), wire.fileno()).close()
+        ProxyClient.start(tmp_path).close()
         program = Path(controller.__file__).with_name("__main__.py")
         start_detached(program, tmp_path / "dns.sock", tmp_path / "dns.log")
         dns = Client(tmp_path / "dns.sock")

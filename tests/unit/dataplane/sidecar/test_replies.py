@@ -17,9 +17,9 @@ from hypothesis import strategies as st
 from dataplane.dns.server import DnsStats, Sockets
 from dataplane.dns.sidecar import channel
 from dataplane.dns.sidecar import messages as dns
-from dataplane.dns.sidecar.controller import RETRY_S, Keeper
+from dataplane.dns.sidecar.controller import RETRY_S, DnsController
 from dataplane.ingress import messages as proxy
-from dataplane.ingress.client import Edge
+from dataplane.ingress.client import ProxyClient
 from dataplane.memfd import memfd_create
 from dataplane.sidecar import ipc
 from dataplane.wireguard import messages as wireguard
@@ -84,10 +84,10 @@ def listen(path: Path) -> socket.socket:
     ids=["malformed", "listener-is-no-socket", "too-large"],
 )
 def test_invalid_handover_raises_os_error_and_leaks_nothing(tmp_path: Path, reply: bytes) -> None:
-    path = tmp_path / Edge.socket_name
+    path = tmp_path / ProxyClient.socket_name
     with (
         listen(path) as listener,
-        contextlib.closing(Edge(path)) as edge,
+        contextlib.closing(ProxyClient(path)) as edge,
         listener.accept()[0] as sidecar,
         os.fdopen(memfd_create("canary")) as file,
     ):
@@ -98,10 +98,10 @@ def test_invalid_handover_raises_os_error_and_leaks_nothing(tmp_path: Path, repl
 
 
 def test_oversized_reply_is_rejected(tmp_path: Path) -> None:
-    path = tmp_path / Edge.socket_name
+    path = tmp_path / ProxyClient.socket_name
     with (
         listen(path) as listener,
-        contextlib.closing(Edge(path)) as edge,
+        contextlib.closing(ProxyClient(path)) as edge,
         listener.accept()[0] as sidecar,
     ):
         ipc.send(sidecar, b'{"ports": [], "routes": []}'.ljust(9 << 20))
@@ -116,7 +116,7 @@ def has_canary() -> bool:
 @contextlib.asynccontextmanager
 async def hostile_dns(
     directory: Path, descriptors: Sequence[int] = ()
-) -> AsyncGenerator[tuple[Keeper, asyncio.Queue[float]]]:
+) -> AsyncGenerator[tuple[DnsController, asyncio.Queue[float]]]:
     """Yield a keeper whose sidecar disconnects after each reply, and the times of the replies."""
     status = dns.Status(frozenset(it.id for it in PLAN.sandboxes), {"queries": 1, "unknown": 2})
     times = asyncio.Queue[float]()
@@ -132,7 +132,7 @@ async def hostile_dns(
     def no_sockets(sandbox: str) -> Sockets:
         raise FileNotFoundError(sandbox)
 
-    keeper = Keeper(directory, no_sockets, version="v")
+    keeper = DnsController(directory, no_sockets, version="v")
     with listen(directory / "companion-v.sock") as listener:
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(serve(listener)), group.create_task(keeper.run())]

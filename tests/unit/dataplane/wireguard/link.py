@@ -10,7 +10,7 @@ from random import Random
 
 from dataplane.wireguard.device import Device
 from dataplane.wireguard.macs import Address
-from dataplane.wireguard.messages import PeerState, SealedPeer
+from dataplane.wireguard.messages import PeerState, WireGuardPeer
 
 DELAY_S = 0.01
 
@@ -37,11 +37,11 @@ class End:
         self.received: list[bytes] = []
         """What its tunnel was given: the texts of packets."""
 
-    def as_peer(self, *, is_found: bool = True, keepalive_s: int = 0) -> SealedPeer:
+    def as_peer(self, *, is_found: bool = True, keepalive_s: int = 0) -> WireGuardPeer:
         """Return what others know of it."""
         host, port = self.address
         endpoint = (IPv4Address(host), port) if is_found else None
-        return SealedPeer(self.device.public_key, inner(self.number), endpoint, keepalive_s)
+        return WireGuardPeer(self.device.public_key, inner(self.number), endpoint, keepalive_s)
 
 
 class Link:

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dataplane.wireguard.macs import HANDSHAKES_PER_S
-from dataplane.wireguard.messages import SealedPeer
+from dataplane.wireguard.messages import WireGuardPeer
 from dataplane.wireguard.noise import INITIATION, RESPONSE
 from dataplane.wireguard.peer import QUEUED_MAX
 from dataplane.wireguard.session import TRANSPORT
@@ -197,7 +197,7 @@ def test_unknown_keys_are_not_answered() -> None:
     assert one.device.dropped == {"unknown_key": 1}
 
     # A wrong key for the right address: the first MAC is wrong already.
-    wrong = SealedPeer(two.device.public_key, inner(1), one.as_peer().endpoint)
+    wrong = WireGuardPeer(two.device.public_key, inner(1), one.as_peer().endpoint)
     three.device.set_peers([wrong], link.now)
     link.collect()
     link.run(1)
@@ -235,7 +235,7 @@ def test_set_peers_again_changes_nothing_and_a_change_greets_at_once() -> None:
 def test_a_key_that_is_none_does_not_hinder_others() -> None:
     link = Link()
     one, two = link.ends
-    one.device.set_peers([SealedPeer(bytes(32), inner(5)), two.as_peer()], link.now)
+    one.device.set_peers([WireGuardPeer(bytes(32), inner(5)), two.as_peer()], link.now)
     assert [peer.key for peer in one.device.peers(link.now)] == [two.device.public_key]
 
 

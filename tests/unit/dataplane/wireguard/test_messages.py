@@ -9,11 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dataplane.wireguard.messages import (
-    Do,
+    Command,
     PeerState,
     Request,
-    SealedPeer,
     Status,
+    WireGuardPeer,
     decode_request,
     decode_status,
     encode_request,
@@ -25,8 +25,12 @@ KEY, HOST = bytes(range(32)), IPv4Address("198.18.0.1")
 
 
 def test_everything_comes_back_as_it_was() -> None:
-    peers = (SealedPeer(KEY, HOST, (HOST, 51900), 25), SealedPeer(KEY, HOST))
-    for request in (Request(Do.SET_PEERS, peers), Request(Do.STATUS), Request(Do.STOP)):
+    peers = (WireGuardPeer(KEY, HOST, (HOST, 51900), 25), WireGuardPeer(KEY, HOST))
+    for request in (
+        Request(Command.SET_PEERS, peers),
+        Request(Command.STATUS),
+        Request(Command.STOP),
+    ):
         assert decode_request(encode_request(request)) == request
     states = (PeerState(KEY, None, None, 0, 0), PeerState(KEY, (HOST, 1), 1.5, 2, 3))
     status = Status(KEY, states, {"load": 4})

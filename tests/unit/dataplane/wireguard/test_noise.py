@@ -14,15 +14,15 @@ from dataplane.wireguard.macs import (
     HANDSHAKES_PER_S_MAX,
     MACS_BYTES,
     Admission,
-    Checker,
-    Stamper,
+    CookieChecker,
+    CookieGenerator,
     Verdict,
     hchacha20,
 )
 from dataplane.wireguard.noise import (
     Identity,
     Initiation,
-    MalformedMessage,
+    MalformedMessageError,
     read_initiation_untrusted,
     respond,
     stamp_of,
@@ -42,12 +42,12 @@ def begin(identity: Identity = known.OURS, index: int = known.INDEX) -> Initiati
 
 def test_an_initiator_speaks_as_recorded() -> None:
     initiation = begin()
-    assert Stamper(known.THEIRS).put_macs(initiation.message, 0) == known.INITIATION
+    assert CookieGenerator(known.THEIRS).put_macs(initiation.message, 0) == known.INITIATION
 
     keys = initiation.finish_untrusted(known.RESPONSE[:-MACS_BYTES])
     session = Session(keys, initiation.index, 0, is_initiator=True)
 
-    assert Checker(known.OURS.public, Random(1).randbytes).has_first(known.RESPONSE)
+    assert CookieChecker(known.OURS.public, Random(1).randbytes).has_first(known.RESPONSE)
     assert session.seal([b""], 0) == [known.KEEPALIVE]
     assert b"hello" in known.opened(session, known.HELLO)
 
@@ -60,12 +60,12 @@ def test_a_responder_speaks_as_recorded() -> None:
     )
     session = Session(keys, known.RESPONDER_INDEX, 0, is_initiator=False)
 
-    assert Stamper(known.THEIRS).put_macs(message, 0) == known.OUR_RESPONSE
+    assert CookieGenerator(known.THEIRS).put_macs(message, 0) == known.OUR_RESPONSE
     assert b"again" in known.opened(session, known.AGAIN)
 
 
 def test_a_recorded_cookie_is_used_until_it_is_old() -> None:
-    stamper = Stamper(known.THEIRS)
+    stamper = CookieGenerator(known.THEIRS)
     message = begin(known.FLOODER, 7).message
     stamper.put_macs(message, 0)
     stamper.take_cookie_untrusted(known.COOKIE_REPLY, 0)
@@ -84,21 +84,21 @@ def test_hchacha20_as_in_the_draft() -> None:
 def test_a_cookie_is_for_one_address_and_one_message() -> None:
     rng = Random(2)
     them = Identity(rng.randbytes(32))
-    checker, stamper = Checker(them.public, rng.randbytes), Stamper(them.public)
+    checker, stamper = CookieChecker(them.public, rng.randbytes), CookieGenerator(them.public)
     first = stamper.put_macs(begin().message, 0)
     assert checker.has_first(first)
     assert not checker.has_second(first, SOURCE, 0)
 
     reply = checker.cookie_reply(first, SOURCE, 0)
-    with pytest.raises(MalformedMessage):
-        Stamper(them.public).take_cookie_untrusted(reply, 0)
+    with pytest.raises(MalformedMessageError):
+        CookieGenerator(them.public).take_cookie_untrusted(reply, 0)
     stamper.take_cookie_untrusted(reply, 0)
     second = stamper.put_macs(begin(index=8).message, 1)
 
     assert checker.has_second(second, SOURCE, 1)
     assert not checker.has_second(second, ("198.18.0.1", 51901), 1)
     assert not checker.has_second(second, SOURCE, 121)
-    with pytest.raises(MalformedMessage):  # the reply was to the message before
+    with pytest.raises(MalformedMessageError):  # the reply was to the message before
         stamper.take_cookie_untrusted(reply, 1)
 
 
@@ -125,12 +125,12 @@ def test_changed_messages_are_refused_and_the_right_one_still_counts() -> None:
             changed = bytearray(message)
             changed[rng.randrange(12, len(changed))] ^= 1 << rng.randrange(8)
             if changed[43] & 0x80 == message[43] & 0x80:  # the top bit of a point has no meaning
-                with pytest.raises(MalformedMessage):
+                with pytest.raises(MalformedMessageError):
                     read(bytes(changed))
         read(message)
 
 
 @pytest.mark.parametrize("key", [bytes(32), b"\x01" + bytes(31), b"short"])
 def test_a_key_that_shares_no_secret_is_refused(key: bytes) -> None:
-    with pytest.raises(MalformedMessage):
+    with pytest.raises(MalformedMessageError):
         known.OURS.shared_with(key)

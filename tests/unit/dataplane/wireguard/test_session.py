@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dataplane.wireguard.noise import MalformedMessage, Replayed, TransportKeys
+from dataplane.wireguard.noise import MalformedMessageError, ReplayError, TransportKeys
 from dataplane.wireguard.session import (
     REJECT_AFTER_MESSAGES,
     REKEY_AFTER_MESSAGES,
@@ -46,10 +46,10 @@ def test_a_repeated_or_changed_datagram_is_refused() -> None:
     for at in range(8, len(datagram)):  # the index was looked up before
         changed = bytearray(datagram)
         changed[at] ^= 1
-        with pytest.raises(MalformedMessage):
+        with pytest.raises(MalformedMessageError):
             opened(receiver, bytes(changed))
     opened(receiver, datagram)
-    with pytest.raises(Replayed):
+    with pytest.raises(ReplayError):
         opened(receiver, datagram)
 
 

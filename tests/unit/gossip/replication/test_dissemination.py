@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 
-from gossip.keys import Sealer
+from gossip.keys import PacketCipher
 from gossip.messages import NODES, Record, Stamp, Update
 from gossip.outbox import Outbox
 from gossip.queues import Queues, Rank
@@ -20,7 +20,7 @@ class _Bench:
         self.timers = core.timers
         self.queues = Queues()
         scopes = Scopes(core, lambda update: update, lambda _: None)
-        self.outbox = Outbox(core, Sealer("me", "c", b"s" * 8), scopes, self.queues)
+        self.outbox = Outbox(core, PacketCipher("me", "c", b"s" * 8), scopes, self.queues)
         self.disseminator = Disseminator(core, scopes, self.queues, self.outbox)
 
     def put(self, name: str, value: bytes = b"", now: float = 0.0) -> None:

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossip.messages import WHOLE, Delta, Digest, DigestEntry, Head, Record, Stage, Stamp, Update
-from gossip.protocol import Machine
+from gossip.protocol import GossipProtocol
 from gossip.signatures import head_mark, head_of, rank
 from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import make_machine, records
@@ -33,22 +33,22 @@ class _Owner(Insider):
 
 
 @pytest.fixture
-def a() -> Machine:
+def a() -> GossipProtocol:
     return make_machine("a", "yz")
 
 
 @pytest.fixture
-def z(a: Machine) -> _Owner:
+def z(a: GossipProtocol) -> _Owner:
     owner = _Owner()
     owner.join(a)
     return owner
 
 
-def _seen(machine: Machine) -> dict[str, bytes]:
+def _seen(machine: GossipProtocol) -> dict[str, bytes]:
     return {key: value for (_, key), value in records(machine, "net").items()}
 
 
-def _position(machine: Machine) -> tuple[int, int]:
+def _position(machine: GossipProtocol) -> tuple[int, int]:
     entries = [e for e in machine.positions("net") if e.owner == "z"]
     return (entries[0].maximum, entries[0].gc) if entries else (0, 0)
 
@@ -65,7 +65,7 @@ FORGERIES: tuple[Callable[[Update], Update], ...] = (
 
 @pytest.mark.parametrize("forge", FORGERIES)
 def test_record_that_its_owner_did_not_sign_changes_nothing(
-    a: Machine, z: _Owner, forge: Callable[[Update], Update]
+    a: GossipProtocol, z: _Owner, forge: Callable[[Update], Update]
 ) -> None:
     a.attach("net2", now=0.0)
     forged = forge(z.write("k", 1))
@@ -76,7 +76,7 @@ def test_record_that_its_owner_did_not_sign_changes_nothing(
     assert a.counters.refused_forged == 2
 
 
-def test_a_known_record_costs_no_check(a: Machine, z: _Owner) -> None:
+def test_a_known_record_costs_no_check(a: GossipProtocol, z: _Owner) -> None:
     update = z.write("k", 1)
     z.tell(a, update)
     checked = a.counters.checked
@@ -87,7 +87,7 @@ def test_a_known_record_costs_no_check(a: Machine, z: _Owner) -> None:
     assert _seen(a) == {"k": b"v"}
 
 
-def test_a_thousand_records_cost_one_check(a: Machine, z: _Owner) -> None:
+def test_a_thousand_records_cost_one_check(a: GossipProtocol, z: _Owner) -> None:
     checked = a.counters.checked
     updates = [z.write(f"k{n}", n + 1) for n in range(1000)]
     z.tell(a, z.delta(*updates))
@@ -99,7 +99,7 @@ def test_a_thousand_records_cost_one_check(a: Machine, z: _Owner) -> None:
     assert a.counters.checked == checked + 1
 
 
-def test_what_a_head_does_not_prove_counts_record_by_record(a: Machine, z: _Owner) -> None:
+def test_what_a_head_does_not_prove_counts_record_by_record(a: GossipProtocol, z: _Owner) -> None:
     first, second, third = z.write("k", 1), z.write("l", 2), z.write("m", 3)
     whole = z.delta(first, second, third)
     z.tell(a, replace(whole, records=(first.record, third.record)))
@@ -110,7 +110,7 @@ def test_what_a_head_does_not_prove_counts_record_by_record(a: Machine, z: _Owne
     assert _position(a) == (3, 0)
 
 
-def test_records_cannot_be_left_out_of_a_snapshot(a: Machine, z: _Owner) -> None:
+def test_records_cannot_be_left_out_of_a_snapshot(a: GossipProtocol, z: _Owner) -> None:
     first, second = z.write("k", 1), z.write("l", 2)
     z.tell(a, z.delta(first, second))
     for forged in (
@@ -129,7 +129,7 @@ def test_records_cannot_be_left_out_of_a_snapshot(a: Machine, z: _Owner) -> None
 _NONE = Head(0, 0, 0, b"", 0)
 
 
-def test_a_head_that_another_has_signed_is_forged(a: Machine, z: _Owner) -> None:
+def test_a_head_that_another_has_signed_is_forged(a: GossipProtocol, z: _Owner) -> None:
     y = _Owner("y")
     y.meet(a)
     update = z.write("k", 1)
@@ -142,7 +142,7 @@ def test_a_head_that_another_has_signed_is_forged(a: Machine, z: _Owner) -> None
     assert a.counters.refused_forged == 2
 
 
-def test_a_head_alone_closes_gaps(a: Machine, z: _Owner) -> None:
+def test_a_head_alone_closes_gaps(a: GossipProtocol, z: _Owner) -> None:
     updates = z.write("k", 2), z.write("l", 4)  # the first and the third were replaced
     z.tell(a, *updates)
     assert _position(a) == (0, 0)
@@ -152,7 +152,7 @@ def test_a_head_alone_closes_gaps(a: Machine, z: _Owner) -> None:
     assert _position(a) == (4, 0)
 
 
-def test_an_old_head_takes_nothing_back(a: Machine, z: _Owner) -> None:
+def test_an_old_head_takes_nothing_back(a: GossipProtocol, z: _Owner) -> None:
     first = z.write("k", 1)
     old = z.delta(first)
     gone = z.write("k", 2, None)
@@ -164,7 +164,7 @@ def test_an_old_head_takes_nothing_back(a: Machine, z: _Owner) -> None:
     assert _position(a) == (2, 0)
 
 
-def test_what_a_head_has_proven_no_single_record_changes(a: Machine, z: _Owner) -> None:
+def test_what_a_head_has_proven_no_single_record_changes(a: GossipProtocol, z: _Owner) -> None:
     z.tell(a, z.delta(z.write("k", 2), z.write("l", 4)))
     z.tell(a, z.write("k", 2, b"other"), z.write("k", 3, b"other"), z.write("m", 1))
 
@@ -179,13 +179,13 @@ def _two_logs(z: _Owner) -> tuple[Delta, Delta]:
     return first, replace(second, head=z.head(second.records, 1, 0, hlc=2))
 
 
-def _asked(z: _Owner, machine: Machine) -> list[Digest]:
+def _asked(z: _Owner, machine: GossipProtocol) -> list[Digest]:
     said = [message for message, _ in z.heard(machine)]
     return [m for m in said if isinstance(m, Digest) and m.stage is Stage.PULL]
 
 
 def test_of_two_logs_of_one_version_the_one_with_the_later_head_is_right(
-    a: Machine, z: _Owner
+    a: GossipProtocol, z: _Owner
 ) -> None:
     first, second = _two_logs(z)
     z.tell(a, first)
@@ -214,7 +214,9 @@ def test_what_digests_tell_of_two_heads_agrees_with_which_is_taken(one: Head, ot
     assert head_mark(earlier) <= head_mark(later)
 
 
-def test_a_log_that_contradicts_itself_is_asked_for_now_and_then(a: Machine, z: _Owner) -> None:
+def test_a_log_that_contradicts_itself_is_asked_for_now_and_then(
+    a: GossipProtocol, z: _Owner
+) -> None:
     first, second = _two_logs(z)
     z.tell(a, first)
     for _ in range(20):
@@ -223,7 +225,9 @@ def test_a_log_that_contradicts_itself_is_asked_for_now_and_then(a: Machine, z: 
     assert len(_asked(z, a)) == 3
 
 
-def test_a_head_that_comes_before_its_records_asks_for_nothing(a: Machine, z: _Owner) -> None:
+def test_a_head_that_comes_before_its_records_asks_for_nothing(
+    a: GossipProtocol, z: _Owner
+) -> None:
     z.tell(a, z.delta(z.write("k", 1)))
     whole = z.delta(z.write("k", 1), z.write("l", 2), z.write("m", 3))
     z.tell(a, replace(whole, start=3, records=()))

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from gossip.messages import LEFT_KEY, NODES, Accusation, Ping, Stamp, State
-from gossip.protocol import Machine
+from gossip.messages import LEFT_KEY, NODES, Ping, Stamp, State, Suspect
+from gossip.protocol import GossipProtocol
 from gossip.views import MemberChanged, SecretShared
 from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import (
@@ -20,7 +20,7 @@ from tests.unit.gossip.pair import (
 )
 
 
-def _three() -> tuple[Machine, Machine, Machine]:
+def _three() -> tuple[GossipProtocol, GossipProtocol, GossipProtocol]:
     a, b, c = (make_machine(name) for name in "abc")
     for machine in (a, b, c):
         machine.attach("net", now=0.0)
@@ -32,9 +32,11 @@ def _three() -> tuple[Machine, Machine, Machine]:
     return a, b, c
 
 
-def _accuse(z: Insider, machine: Machine, subject: Machine, accuser: str, now: float) -> None:
+def _accuse(
+    z: Insider, machine: GossipProtocol, subject: GossipProtocol, accuser: str, now: float
+) -> None:
     name, life, _ = subject.introduction
-    z.tell(machine, Accusation(name, life, accuser), now=now)
+    z.tell(machine, Suspect(name, life, accuser), now=now)
 
 
 def test_accusations_kill_nobody_who_answers() -> None:
@@ -83,7 +85,7 @@ def test_a_liar_gains_fifty_probes_a_second() -> None:
     a.datagrams_to_send()
     lives = {view.node_id: view.life for view in a.members()}
     for _ in range(3):
-        z.tell(a, *(Accusation(name, lives[name], "z") for name in names), now=1.0)
+        z.tell(a, *(Suspect(name, lives[name], "z") for name in names), now=1.0)
 
     assert a.stats().counters.suspicions == 512
     assert len(a.datagrams_to_send()) == 512, "each is probed at once"

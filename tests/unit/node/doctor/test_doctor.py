@@ -9,7 +9,7 @@ import pytest
 from cluster.api.backend.interfaces import LocalTunnels
 from cluster.dispatch.client import ClientStats
 from cluster.model.assignment import NodeInfo
-from cluster.model.finding import Verdict
+from cluster.model.finding import Severity
 from cluster.model.ids import NodeId
 from cluster.model.node import NodeState, Role
 from cluster.node.doctor.connectivity_checks import (
@@ -33,43 +33,43 @@ ALIVE = MemberView("b", State.ALIVE, "10.0.0.2", 7946, "10.0.0.2", 1, 5.0, round
 def test_ports_of_others() -> None:
     ports = {("tcp", 22): "sshd", ("tcp", 2377): "dockerd", ("udp", 4789): "", ("udp", 7947): "wg"}
     found = judge_ports(ports)
-    assert [verdict for verdict, _ in found] == [Verdict.TROUBLE] * 2
+    assert [verdict for verdict, _ in found] == [Severity.TROUBLE] * 2
     assert found[0][1].startswith("dockerd has port 2377/tcp: stop it, or give `swarm init`")
     assert "--encrypted-path-port" in found[1][1]
     ((verdict, text),) = judge_ports({("udp", 4789): ""})
-    assert (verdict, "4789/udp" in text) == (Verdict.OK, True)
+    assert (verdict, "4789/udp" in text) == (Severity.OK, True)
 
 
 @pytest.mark.parametrize(
     ("view", "verdict", "words"),
     [
-        (ALIVE, Verdict.OK, "answers in 0.4 ms"),
-        (replace(ALIVE, round_trip_s=None), Verdict.OK, "lives"),
-        (replace(ALIVE, is_relay_only=True), Verdict.TROUBLE, "ufw allow 7946/udp"),
-        (replace(ALIVE, state=State.SUSPECT), Verdict.WARNING, "for some seconds"),
-        (replace(ALIVE, state=State.DEAD), Verdict.TROUBLE, "hivewire daemon"),
-        (None, Verdict.TROUBLE, "does not answer"),
+        (ALIVE, Severity.OK, "answers in 0.4 ms"),
+        (replace(ALIVE, round_trip_s=None), Severity.OK, "lives"),
+        (replace(ALIVE, is_relay_only=True), Severity.TROUBLE, "ufw allow 7946/udp"),
+        (replace(ALIVE, state=State.SUSPECT), Severity.WARNING, "for some seconds"),
+        (replace(ALIVE, state=State.DEAD), Severity.TROUBLE, "hivewire daemon"),
+        (None, Severity.TROUBLE, "does not answer"),
     ],
 )
-def test_members(view: MemberView | None, verdict: Verdict, words: str) -> None:
+def test_members(view: MemberView | None, verdict: Severity, words: str) -> None:
     found = judge_member(NODE, view)
     assert found[:2] == ("gossip", verdict)
     assert words in found[2]
 
 
 def test_a_blocked_tunnel_is_named() -> None:
-    def judge(handshake_at: float | None) -> tuple[Verdict, str]:
+    def judge(handshake_at: float | None) -> tuple[Severity, str]:
         tunnel = Tunnel(b"", handshake_at, 0, 0)
         tunnels = LocalTunnels(1000.0, True, {NODE.id: tunnel})
         ((_, verdict, text),) = judge_tunnel(NODE, tunnels, 7947)
         return verdict, text
 
     verdict, text = judge(None)
-    assert verdict is Verdict.TROUBLE
+    assert verdict is Severity.TROUBLE
     assert text.startswith("no handshake with node web2 ever")
     assert "--dport 7947" in text
     assert "any more" in judge(100.0)[1]
-    assert judge(900.0)[0] is Verdict.OK
+    assert judge(900.0)[0] is Severity.OK
     assert judge_tunnel(NODE, LocalTunnels(1000.0, True), 7947) == []
 
 
@@ -79,28 +79,28 @@ def test_a_blocked_tunnel_is_named() -> None:
 )
 def test_paths(longest: int, words: str) -> None:
     ((_, verdict, text),) = judge_path(NODE, Paths(1500, {2: longest}), 4789, "eth1")
-    assert verdict is (Verdict.OK if longest == 1500 else Verdict.TROUBLE)
+    assert verdict is (Severity.OK if longest == 1500 else Severity.TROUBLE)
     assert words in text
     assert judge_path(NODE, Paths(1500), 4789, "eth1") == []
 
 
 def test_clocks() -> None:
     found = [judge_clock(ahead_s)[1:] for ahead_s in (0.4, 5.0, -3600.0)]
-    assert [verdict for verdict, _ in found] == [Verdict.OK, Verdict.WARNING, Verdict.TROUBLE]
+    assert [verdict for verdict, _ in found] == [Severity.OK, Severity.WARNING, Severity.TROUBLE]
     assert "3600 s behind" in found[2][1]
 
 
 def test_a_node_without_manager() -> None:
     session = ClientStats(None, 1, 3, "manager m1 at 10.0.0.1:2377 cannot be reached", 0)
     _, verdict, text = judge_session(session)
-    assert verdict is Verdict.TROUBLE
+    assert verdict is Severity.TROUBLE
     assert text.endswith("10.0.0.1:2377 cannot be reached")
-    assert judge_session(replace(session, manager=NodeId("m1")))[1] is Verdict.OK
+    assert judge_session(replace(session, manager=NodeId("m1")))[1] is Severity.OK
 
 
 def test_what_is_well_takes_one_line() -> None:
-    well = [("gossip", Verdict.OK, "lives"), ("data", Verdict.OK, "1500 bytes pass")]
-    found = summarise("web2", [*well, ("clock", Verdict.WARNING, "wrong")])
+    well = [("gossip", Severity.OK, "lives"), ("data", Severity.OK, "1500 bytes pass")]
+    found = summarise("web2", [*well, ("clock", Severity.WARNING, "wrong")])
     assert [(f.check, f.text) for f in found] == [
         ("link", "lives; 1500 bytes pass"),
         ("clock", "wrong"),

@@ -7,13 +7,13 @@ from dataclasses import replace
 
 import pytest
 
-from cluster.model.acme_certificate import Challenge, WebCertificate
+from cluster.model.acme_certificate import AcmeCertificate, Challenge
 from cluster.model.cluster import Acme, Cluster, ClusterSpec, JoinTokens
 from cluster.model.https import Https
 from cluster.model.ids import ClusterId, NodeId, ServiceId
 from cluster.model.node import Node, NodeDescription, NodeSpec, NodeState, Role
 from cluster.model.service import Service, ServiceSpec, TaskSpec
-from cluster.node.manager.acme_certificates import SPREAD_S_MAX, WebCertificates
+from cluster.node.manager.acme_certificates import SPREAD_S_MAX, AcmeCertificates
 from cluster.state.changes import PutCluster, PutNode, PutService
 from cluster.store.proposer import Proposer
 from cluster.store.replica import Replica
@@ -37,9 +37,9 @@ async def test_validation_waits_for_the_nodes_that_are_up(caplog: pytest.LogCapt
     proposer = Proposer(LocalConsensus(replica))
     states = {"a": NodeState.READY, "late": NodeState.READY, "dead": NodeState.DOWN}
     await proposer.propose([PutNode(node(n, i, s)) for i, (n, s) in enumerate(states.items())])
-    loop = WebCertificates(replica, proposer, lambda: 0.0, probe)
+    loop = AcmeCertificates(replica, proposer, lambda: 0.0, probe)
     directory = Directory()
-    placed = await loop.advance(directory, WebCertificate(("a.org",)), 5.0)
+    placed = await loop.advance(directory, AcmeCertificate(("a.org",)), 5.0)
     assert await loop.advance(directory, placed, 6.0) == placed
     assert sorted(asked) == ["a", "late"]
     answered = await loop.advance(directory, placed, 5.0 + SPREAD_S_MAX)
@@ -60,7 +60,7 @@ async def test_why_there_is_no_certificate_is_stored_and_logged(
         PutService(Service(ServiceId("s"), ServiceSpec("web", TaskSpec("host"), https=https))),
     ])  # fmt: skip
     async with asyncio.TaskGroup() as group:
-        running = group.create_task(WebCertificates(replica, proposer, lambda: 5.0).run())
+        running = group.create_task(AcmeCertificates(replica, proposer, lambda: 5.0).run())
         async with asyncio.timeout(10):
             while not replica.snapshot().certificates:
                 await asyncio.sleep(0.01)

@@ -9,9 +9,9 @@ from random import Random
 import pytest
 
 from cluster.consensus.node import PROPOSE_S
-from cluster.control.liveness import Evidence, Sighting
+from cluster.control.liveness import LivenessInputs, LivenessSample
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
-from cluster.model.errors import Unavailable
+from cluster.model.errors import UnavailableError
 from cluster.model.ids import ClusterId, NodeId, ServiceId
 from cluster.model.labels import AT_MOST_ONE_LABEL
 from cluster.model.meta import Meta
@@ -35,7 +35,7 @@ async def test_a_cluster_of_an_older_version_gets_a_key_for_its_allocations() ->
     leader = Leader(
         replica=replica,
         proposer=proposer,
-        evidence=lambda at: Evidence(at, {}, frozenset()),
+        evidence=lambda at: LivenessInputs(at, {}, frozenset()),
         clock=lambda: 1_800_000_000.0,
         rng=Random(1),
     )
@@ -59,7 +59,7 @@ async def test_a_silent_node_gets_its_grace_however_the_clock_is_set(step_s: int
     leader = Leader(
         replica=replica,
         proposer=proposer,
-        evidence=lambda at: Evidence(at, {}, frozenset()),
+        evidence=lambda at: LivenessInputs(at, {}, frozenset()),
         clock=lambda: epoch + asyncio.get_running_loop().time(),
         rng=Random(1),
     )
@@ -86,7 +86,7 @@ class StalledDisk:
             return await self._consensus.propose(command)
         self._log.append(command)
         await asyncio.sleep(PROPOSE_S)
-        raise Unavailable("no majority in time")
+        raise UnavailableError("no majority in time")
 
     async def resume(self) -> None:
         log, self._log = self._log or [], None
@@ -109,8 +109,8 @@ async def test_slot_gets_one_task_although_proposals_commit_after_their_timeout(
     leader = Leader(
         replica=replica,
         proposer=Proposer(disk),
-        evidence=lambda at: Evidence(
-            at, {node.id: Sighting(node.id, epoch + loop.time(), True)}, ()
+        evidence=lambda at: LivenessInputs(
+            at, {node.id: LivenessSample(node.id, epoch + loop.time(), True)}, ()
         ),
         clock=lambda: epoch + loop.time(),
         rng=Random(1),

@@ -6,12 +6,12 @@ import asyncio
 
 import pytest
 
-from cluster.model.errors import Unavailable
+from cluster.model.errors import UnavailableError
 from cluster.node.manager.leader_health import (
     CHECK_S,
     MISSES_MAX,
     PATIENCE_S,
-    FollowerContact,
+    LeaderHealthCheck,
     is_majority_heard,
 )
 from tests.unit.virtual_time import virtual
@@ -45,7 +45,7 @@ class Manager:
         self.deaf_to = deaf_to
         self.handed_over: list[float] = []
         self.refusals = 0
-        self._hearing = FollowerContact(lambda: {"m2", "m3"}, self._reporting, self._hand_over)
+        self._hearing = LeaderHealthCheck(lambda: {"m2", "m3"}, self._reporting, self._hand_over)
 
     async def lead(self, seconds: float) -> None:
         async with asyncio.TaskGroup() as group:
@@ -61,7 +61,7 @@ class Manager:
         self.handed_over.append(asyncio.get_running_loop().time())
         if self.refusals:
             self.refusals -= 1
-            raise Unavailable("nobody has everything")
+            raise UnavailableError("nobody has everything")
 
 
 @virtual

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from cluster.api.backend.interfaces import InitRequest, JoinRequest, LocalState
-from cluster.model.errors import ClusterError, Conflict, Invalid
+from cluster.model.errors import ClusterError, ConflictError, InvalidArgumentError
 from cluster.model.ids import ClusterId, NodeId
 from cluster.node.member import addresses
 from cluster.node.node import Node
@@ -44,7 +44,7 @@ def test_data_path_is_any_address_of_this_machine(asked: str, chosen: str) -> No
 
 
 def test_data_path_of_another_machine_is_refused() -> None:
-    with pytest.raises(Invalid, match=r"192.0.2.7 is not on any interface"):
+    with pytest.raises(InvalidArgumentError, match=r"192.0.2.7 is not on any interface"):
         addresses.choose_data_path(ELSEWHERE, "10.0.0.1", INTERFACES)
 
 
@@ -72,7 +72,7 @@ def test_an_address_that_is_translated_is_advertised_and_kept() -> None:
 def test_one_interface_with_several_addresses_leaves_no_doubt_which_is_meant() -> None:
     one = {"lo": ("127.0.0.1",), "eth0": ("10.0.0.1", "10.0.0.2")}
     assert addresses.choose_advertised("", ANYWHERE, one) == ("10.0.0.1", 2377)
-    with pytest.raises(Invalid, match=r"10.0.0.1 on eth0 and 172.16.0.1 on eth1"):
+    with pytest.raises(InvalidArgumentError, match=r"10.0.0.1 on eth0 and 172.16.0.1 on eth1"):
         addresses.choose_advertised("", ANYWHERE, INTERFACES)
 
 
@@ -98,9 +98,9 @@ def test_a_gateway_pool_that_was_asked_for_must_be_free() -> None:
     networks = [IPv4Network("10.16.3.0/24")]
     asked = "10.32.0.0/12"
     assert addresses.choose_gateway_pool(asked, ("10.0.0.0/8",), networks) == asked
-    with pytest.raises(Invalid, match=r"overlaps 10\.16\.3\.0/24"):
+    with pytest.raises(InvalidArgumentError, match=r"overlaps 10\.16\.3\.0/24"):
         addresses.choose_gateway_pool("10.16.0.0/12", ("10.0.0.0/8",), networks)
-    with pytest.raises(Invalid, match=r"overlaps 10\.33\.0\.0/16"):
+    with pytest.raises(InvalidArgumentError, match=r"overlaps 10\.33\.0\.0/16"):
         addresses.choose_gateway_pool(asked, ("10.33.0.0/16",), networks)
 
 
@@ -130,7 +130,9 @@ def test_a_node_moves_to_the_new_address_of_its_device() -> None:
 
 
 def test_a_node_does_not_move_to_another_device() -> None:
-    with pytest.raises(Invalid, match=r"10\.0\.0\.1 any more.*eth0 has no other: give the address"):
+    with pytest.raises(
+        InvalidArgumentError, match=r"10\.0\.0\.1 any more.*eth0 has no other: give the address"
+    ):
         addresses.follow(RECORD, {"docker0": ("172.17.0.1",), "eth1": ("172.16.0.1",)})
 
 
@@ -153,7 +155,7 @@ async def test_init_with_an_address_of_another_machine_changes_nothing(
     tmp_path: Path, request_: InitRequest, why: str
 ) -> None:
     node = Node(NodeConfig(data_root=tmp_path, run_root=tmp_path), LIMIT_MIN)
-    with pytest.raises(Invalid, match=why):
+    with pytest.raises(InvalidArgumentError, match=why):
         await node.swarm_init(request_)
     check_unchanged(node, tmp_path)
 
@@ -174,7 +176,7 @@ async def test_init_with_a_taken_port_changes_nothing(tmp_path: Path, kind: str)
         wish = InitRequest(
             listen_address=f"127.0.0.1:{control}", advertise_address=f"127.0.0.1:{control}"
         )
-        with pytest.raises(Conflict, match=f"port {taken}/.* is taken"):
+        with pytest.raises(ConflictError, match=f"port {taken}/.* is taken"):
             await node.swarm_init(wish)
     check_unchanged(node, tmp_path)
 
@@ -196,7 +198,7 @@ async def test_the_udp_port_that_a_node_uses_outside_must_be_free(
             if is_rootless
             else replace(free, data_path_port=taken)
         )
-        with pytest.raises(Conflict, match=f"port {taken}/udp .* is taken"):
+        with pytest.raises(ConflictError, match=f"port {taken}/udp .* is taken"):
             await Node(config, LIMIT_MIN).swarm_init(wish)
     check_unchanged(Node(config, LIMIT_MIN), tmp_path)
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from cluster.model.conditions import Condition, Resource, Sample
-from cluster.model.finding import Verdict
+from cluster.model.finding import Severity
 from cluster.node.member.conditions import judge_nodes, judge_samples, measure
 from tests.unit.control.world import World
 
@@ -20,15 +20,15 @@ def test_disk_is_measured_before_the_data_root_exists(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("resource", "used", "verdict", "words"),
     [
-        (Resource.DISK_INODES, 950, Verdict.TROUBLE, "50 of 1000 inodes free"),
-        (Resource.DISK_INODES, 100, Verdict.WARNING, "DiskPressure lasts"),
-        (Resource.CONNTRACK_ENTRIES, 799, Verdict.OK, "799 of 1000"),
-        (Resource.CONNTRACK_ENTRIES, 800, Verdict.WARNING, "nf_conntrack_max=2000"),
-        (Resource.NEIGHBOR_ENTRIES, 800, Verdict.WARNING, "gc_thresh3=2000"),
+        (Resource.DISK_INODES, 950, Severity.TROUBLE, "50 of 1000 inodes free"),
+        (Resource.DISK_INODES, 100, Severity.WARNING, "DiskPressure lasts"),
+        (Resource.CONNTRACK_ENTRIES, 799, Severity.OK, "799 of 1000"),
+        (Resource.CONNTRACK_ENTRIES, 800, Severity.WARNING, "nf_conntrack_max=2000"),
+        (Resource.NEIGHBOR_ENTRIES, 800, Severity.WARNING, "gc_thresh3=2000"),
     ],
 )
 def test_doctor_names_usage_and_remedy(
-    resource: Resource, used: int, verdict: Verdict, words: str
+    resource: Resource, used: int, verdict: Severity, words: str
 ) -> None:
     (finding,) = judge_samples("a", [Sample(resource, used, 1000)], {Condition.DISK_PRESSURE})
     assert finding.verdict is verdict
@@ -40,4 +40,4 @@ def test_doctor_names_other_nodes_unless_they_are_down() -> None:
     world.handle("node a\nnode b conditions=NeighborPressure")
     world.handle("node c conditions=DiskPressure state=down")
     (finding,) = judge_nodes(world.snapshot.nodes.values())
-    assert (finding.node, finding.verdict) == ("b", Verdict.WARNING)
+    assert (finding.node, finding.verdict) == ("b", Severity.WARNING)

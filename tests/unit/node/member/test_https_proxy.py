@@ -7,9 +7,15 @@ from pathlib import Path
 import pytest
 
 from cluster.acme.crypto import validity
-from cluster.node.member.https_proxy import WARN_AGAIN_S, WARNINGS_MAX, WebEdge, expiries, unserved
+from cluster.node.member.https_proxy import (
+    WARN_AGAIN_S,
+    WARNINGS_MAX,
+    HttpsProxy,
+    expiries,
+    unserved,
+)
 from dataplane.ingress.messages import Failure, RouteStats
-from dataplane.ingress.routes import Credential, EdgePort, EdgeRoute, Speech
+from dataplane.ingress.routes import Credential, ProtocolMode, ProxyPort, ProxyRoute
 from tests.unit.dataplane.ingress.authority import authority
 
 
@@ -32,7 +38,7 @@ def test_clients_without_a_replica_since_the_last_look() -> None:
 
 
 def test_warnings_are_few(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    edge = WebEdge(tmp_path)
+    edge = HttpsProxy(tmp_path)
     edge.warn({("a.org", Failure.CONNECTION_REFUSED): 4}, 0.0)
     assert caplog.messages == [
         "its tasks do not listen on the port of label hivewire.https.port: name=a.org clients=4"
@@ -48,6 +54,6 @@ def test_warnings_are_few(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> N
 def test_each_name_has_the_end_of_its_certificate() -> None:
     pair = authority().issue("a.org")
     names = {"a.org": "pair", "b.org": "broken", "c.org": ""}
-    port = EdgePort(443, tuple(EdgeRoute(n, (), Speech.HTTP, c) for n, c in names.items()))
+    port = ProxyPort(443, tuple(ProxyRoute(n, (), ProtocolMode.HTTP, c) for n, c in names.items()))
     found = expiries((port,), {"pair": pair, "broken": Credential(b"", b"")})
     assert found == {"a.org": validity(pair.chain)[1]}

@@ -13,7 +13,7 @@ from cluster.api.backend.interfaces import JoinRequest
 from cluster.ca.certificates import certificate_digest_untrusted
 from cluster.ca.rotation import next_root
 from cluster.ca.tokens import parse_token_untrusted
-from cluster.model.errors import Forbidden, Unavailable
+from cluster.model.errors import ForbiddenError, UnavailableError
 from cluster.node.node import Node
 from cluster.node.process.open_files import LIMIT_MIN
 from cluster.node.storage.config import NodeConfig
@@ -33,7 +33,7 @@ class LosingProposer(Proposer):
     async def propose(self, changes: Sequence[Change]) -> int:
         index = await super().propose(changes)
         if self.loses:
-            raise Unavailable("the outcome is unknown")
+            raise UnavailableError("the outcome is unknown")
         return index
 
 
@@ -51,12 +51,12 @@ async def test_a_key_whose_node_was_removed_is_replaced(tmp_path: Path) -> None:
         known = set(world.snapshot().nodes)
         for _ in range(2):  # the second time, by another key
             proposer.loses = True
-            with pytest.raises(Unavailable, match="the outcome is unknown"):
+            with pytest.raises(UnavailableError, match="the outcome is unknown"):
                 await node.swarm_join(wish)
             proposer.loses = False
             (ghost,) = set(world.snapshot().nodes) - known
             await world.propose(DeleteNode(ghost, timestamp=world.clock()))
-            with pytest.raises(Forbidden, match=f"node {ghost} was removed .* join again"):
+            with pytest.raises(ForbiddenError, match=f"node {ghost} was removed .* join again"):
                 await node.swarm_join(wish)
 
 

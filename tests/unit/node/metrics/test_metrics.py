@@ -30,7 +30,7 @@ from cluster.model.task import TaskState
 from cluster.node.manager.runner import ManagerStats
 from cluster.node.member.agent import AgentStats
 from cluster.node.member.conditions import ConditionStats
-from cluster.node.member.https_proxy import EdgeStats
+from cluster.node.member.https_proxy import ProxyStats
 from cluster.node.metrics.catalog import CATALOGUE, families
 from cluster.node.metrics.https_proxy import EDGE, NAMES_MAX
 from cluster.node.metrics.process import ProcessStats, read_process
@@ -72,7 +72,7 @@ def everything(fill: Filler) -> list[Family]:
         session=fill.fill(ClientStats, manager=NodeId("m"), last_error=""),
         driver=fill.fill(DriverStats),
         dns=fill.fill(DnsStats),
-        edge=EdgeStats(
+        edge=ProxyStats(
             (
                 fill.fill(RouteStats, port=443, name="a.org", failures={"handshake": 4}),
                 RouteStats(443, "", failures={"unknown_name": 2}),
@@ -155,7 +155,7 @@ def test_values() -> None:
 def test_many_names_are_few_labels() -> None:
     names = [f"{number:04}.org" for number in range(NAMES_MAX + 5)]
     routes = tuple(RouteStats(443, name, 1, 1, {"handshake": 1}) for name in names)
-    found = collect(EDGE, EdgeStats(routes, {name: 9.0 + at for at, name in enumerate(names)}))
+    found = collect(EDGE, ProxyStats(routes, {name: 9.0 + at for at, name in enumerate(names)}))
     assert {len(family.samples) for family in found} == {NAMES_MAX + 1}
     last = {family.name: family.samples[-1][1] for family in found}
     assert last == {

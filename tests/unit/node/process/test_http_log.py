@@ -43,7 +43,7 @@ def test_a_malformed_request_is_one_line_and_a_bug_keeps_its_traceback(
 
 def test_callers_cannot_fill_the_disk() -> None:
     now = 0.0
-    lines = http_log.CallersLines(lambda: now)
+    lines = http_log.RateLimitedLog(lambda: now)
 
     def passes(level: int) -> str | None:
         record = logging.LogRecord("x", level, "", 0, "refused: address=%s", ("192.0.2.1",), None)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.model.errors import FailedPrecondition
+from cluster.model.errors import FailedPreconditionError
 from cluster.node.process.rootless import HOLDER_FILE, enter, forget_earlier, working_folder
 
 
@@ -14,7 +14,7 @@ def test_a_machine_without_pasta_is_told_so_and_left_as_it_is(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(FailedPrecondition, match="install the package passt"):
+    with pytest.raises(FailedPreconditionError, match="install the package passt"):
         enter(tmp_path / "run", ["true"])
     assert not (tmp_path / "run").exists()
 

@@ -13,10 +13,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.consensus.recovery import Remains
+from cluster.consensus.recovery import RecoveredState
 from cluster.control.certificates import ca_rotation
 from cluster.model.cluster import Cluster, NextCa, RootCa
-from cluster.model.errors import Invalid, Unavailable
+from cluster.model.errors import InvalidArgumentError, UnavailableError
 from cluster.model.node import Availability
 from cluster.model.volume import VolumeBinding
 from cluster.node.manager.backup_schedule import keep_backups, name_of
@@ -44,7 +44,7 @@ RECORD = MembershipRecord(
     managers=((MADE.node.id, "192.0.2.1:2377"),),
 )
 STATE = encode_snapshot(apply(Snapshot(), MADE.changes, 3))
-BACKUP = Backup(1.7e9, RECORD, MADE.credentials, b"s" * 32, Remains(3, 1, ("disk",)), STATE)
+BACKUP = Backup(1.7e9, RECORD, MADE.credentials, b"s" * 32, RecoveredState(3, 1, ("disk",)), STATE)
 KEY = MADE.cluster.effective_backup_key
 SEALED = seal(BACKUP, KEY)
 
@@ -64,7 +64,7 @@ def test_round_trip() -> None:
     ],
 )
 def test_wrong_keys(key: str, why: str) -> None:
-    with pytest.raises(Invalid, match=why):
+    with pytest.raises(InvalidArgumentError, match=why):
         open_untrusted(SEALED, key)
 
 
@@ -73,7 +73,7 @@ def test_a_damaged_file_is_refused(place: int, bits: int) -> None:
     damaged = bytearray(SEALED)
     damaged[place] ^= bits
     for data in (bytes(damaged), SEALED[:place]):
-        with pytest.raises(Invalid, match="cannot be used"):
+        with pytest.raises(InvalidArgumentError, match="cannot be used"):
             open_untrusted(data, format_key(KEY))
 
 
@@ -85,11 +85,11 @@ async def test_a_backup_is_written_when_one_is_due(tmp_path: Path) -> None:
         old = tmp_path / name_of(now - age_s)
         old.touch()
         os.utime(old, (now - age_s, now - age_s))
-    answers: list[bytes | Unavailable] = [Unavailable("no leader"), b"sealed"]
+    answers: list[bytes | UnavailableError] = [UnavailableError("no leader"), b"sealed"]
 
     async def make() -> bytes:
         answer = answers.pop(0)
-        if isinstance(answer, Unavailable):
+        if isinstance(answer, UnavailableError):
             raise answer
         return answer
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from cluster.ca.unlock_keys import KEY_BYTES, format_unlock_key
-from cluster.model.errors import Invalid
+from cluster.model.errors import InvalidArgumentError
 from cluster.node.storage import keystore as vaults
-from cluster.node.storage.keystore import DATA_KEY, GOSSIP_SECRET, Vault
+from cluster.node.storage.keystore import DATA_KEY, GOSSIP_SECRET, KeyStore
 from tests.unit.node.founded import MADE
 
 FIRST, SECOND = bytes(range(KEY_BYTES)), bytes(KEY_BYTES)
@@ -18,8 +18,8 @@ SECRETS = {GOSSIP_SECRET: b"g" * 32, DATA_KEY: b"d" * 32}
 
 
 @pytest.fixture
-def vault(tmp_path: Path) -> Vault:
-    made = Vault(tmp_path)
+def vault(tmp_path: Path) -> KeyStore:
+    made = KeyStore(tmp_path)
     for name, secret in SECRETS.items():
         made.write(name, secret)
     made.certificates.save(MADE.credentials)
@@ -28,36 +28,36 @@ def vault(tmp_path: Path) -> Vault:
 
 def check(root: Path, *keys: bytes) -> None:
     """Check that everything can be read after a restart; by which of the keys does not matter."""
-    found = Vault(root)
+    found = KeyStore(root)
     for key in keys:
         if found.is_locked:
             try:
                 found.open(format_unlock_key(key))
-            except Invalid:
+            except InvalidArgumentError:
                 continue
     assert {name: found.read(name) for name in SECRETS} == SECRETS
     assert found.certificates.load_at_any_time()[0] == MADE.credentials
 
 
-def test_another_key_opens_what_the_first_has_sealed(vault: Vault) -> None:
+def test_another_key_opens_what_the_first_has_sealed(vault: KeyStore) -> None:
     for key in (FIRST, SECOND):
         vault.lock_with(key)
         everything = b"".join(p.read_bytes() for p in vault.root.rglob("*") if p.is_file())
         assert not any(secret in everything for secret in SECRETS.values())
         assert b"BEGIN PRIVATE KEY" not in everything
-        assert Vault(vault.root).is_locked
+        assert KeyStore(vault.root).is_locked
         check(vault.root, key)
-    with pytest.raises(Invalid, match="invalid key provided"):
-        Vault(vault.root).open(format_unlock_key(FIRST))
+    with pytest.raises(InvalidArgumentError, match="invalid key provided"):
+        KeyStore(vault.root).open(format_unlock_key(FIRST))
     vault.lock_with(b"")
-    assert not Vault(vault.root).is_locked
+    assert not KeyStore(vault.root).is_locked
     check(vault.root)
 
 
 @pytest.mark.parametrize("writes", range(5))
 @pytest.mark.parametrize("change", [(b"", FIRST), (FIRST, SECOND), (FIRST, b"")])
 def test_a_change_that_is_cut_off_loses_nothing(
-    vault: Vault, change: tuple[bytes, bytes], writes: int, monkeypatch: pytest.MonkeyPatch
+    vault: KeyStore, change: tuple[bytes, bytes], writes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before, after = change
     vault.lock_with(before)

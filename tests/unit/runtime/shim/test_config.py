@@ -9,13 +9,13 @@ from pathlib import Path
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.runtime.shim.config import HEADER, Launch, decode, encode
+from cluster.runtime.shim.config import HEADER, ShimConfig, decode, encode
 
 texts = st.text(st.characters(blacklist_characters="\0", blacklist_categories=["Cs"]), max_size=20)
 lists = st.lists(texts, max_size=4).map(tuple)
 numbers = st.integers(0, 2**32 - 1)
 launches = st.builds(
-    Launch,
+    ShimConfig,
     directory=texts,
     sandbox=texts,
     root=texts,
@@ -37,12 +37,12 @@ launches = st.builds(
 )
 
 
-def fields(launch: Launch) -> dict[str, object]:
-    return {name: getattr(launch, name) for name in Launch.__slots__}
+def fields(launch: ShimConfig) -> dict[str, object]:
+    return {name: getattr(launch, name) for name in ShimConfig.__slots__}
 
 
 @given(launches)
-def test_round_trip(launch: Launch) -> None:
+def test_round_trip(launch: ShimConfig) -> None:
     data = encode(launch)
     assert HEADER.unpack_from(data) == (len(data) - HEADER.size,)
     assert fields(decode(data[HEADER.size :])) == fields(launch)

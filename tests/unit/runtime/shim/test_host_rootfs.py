@@ -32,13 +32,13 @@ def test_disks_with_programs_are_told_from_others() -> None:
 READ_SHARED_FILE = """
 import asyncio, sys
 from pathlib import Path
-from cluster.runtime.base import Execution
+from cluster.runtime.base import RunSpec
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.supervised import SupervisedRuntime
 async def main():
     runtime = SupervisedRuntime(Path(sys.argv[1]), shared=[Path("/boot/a/b")], cgroups=Cgroups(0))
     script = "test -e /boot/a/b/file && ! test -e /boot/private && ! touch /boot/a/new"
-    task = Execution("task", "web.1", "host", ("sh", "-c", script))
+    task = RunSpec("task", "web.1", "host", ("sh", "-c", script))
     await runtime.prepare(task)
     await runtime.start(task, None)
     code = (await runtime.wait("task")).code

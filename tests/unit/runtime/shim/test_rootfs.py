@@ -8,7 +8,7 @@ import pytest
 
 from cluster.runtime.shim.rootfs import (
     DEFAULT_PATH,
-    Unrunnable,
+    StartError,
     check_directory,
     find_command,
     resolve,
@@ -44,7 +44,7 @@ def test_links_stay_inside(root: Path) -> None:
     assert resolve(base, "../../..") == base
     assert resolve(base, "/etc/resolv.conf") == f"{base}/run/nowhere/resolv.conf"
     assert resolve("", "/") == "/"
-    with pytest.raises(Unrunnable, match="too many symbolic links"):
+    with pytest.raises(StartError, match="too many symbolic links"):
         resolve(base, "/loop/x")
 
 
@@ -70,19 +70,19 @@ def test_programs_are_found_as_the_task_will(root: Path) -> None:
     ],
 )
 def test_what_cannot_be_executed(root: Path, command: str, text: str) -> None:
-    with pytest.raises(Unrunnable) as error:
+    with pytest.raises(StartError) as error:
         find(root, command)
     assert str(error.value) == text
 
 
 def test_a_relative_command_hints_at_the_working_directory(root: Path) -> None:
-    with pytest.raises(Unrunnable, match=r"stat /\./nope: no such file .*; `--workdir` says"):
+    with pytest.raises(StartError, match=r"stat /\./nope: no such file .*; `--workdir` says"):
         find(root, "./nope")
 
 
 def test_working_directories(root: Path) -> None:
     check_directory(str(root), "/srv")
-    with pytest.raises(Unrunnable, match='working directory "/nope": no such directory'):
+    with pytest.raises(StartError, match='working directory "/nope": no such directory'):
         check_directory(str(root), "/nope")
 
 
@@ -96,5 +96,5 @@ def test_users(root: Path) -> None:
     assert (other.uid, other.gid, other.groups) == (33, 36, [36])
     assert find_user(base, "33:99").gid == 99
     for unknown in ("nobody", "web:nope"):
-        with pytest.raises(Unrunnable, match="no matching entries"):
+        with pytest.raises(StartError, match="no matching entries"):
             find_user(base, unknown)

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.linux import syscalls
-from cluster.runtime.shim.rootfs import Unrunnable
+from cluster.runtime.shim.rootfs import StartError
 from cluster.runtime.shim.users import FILE_BYTES_MAX, ID_MAX, find_user, resolve_user
 
 ids = st.sampled_from([0, 1000, ID_MAX])
@@ -37,7 +37,7 @@ def test_numeric_ids_ignore_files(passwd: str, group: str, uid: int, gid: int, e
 
 @given(files, files, fields)
 def test_lookup_returns_valid_ids_or_fails_cleanly(passwd: str, group: str, name: str) -> None:
-    with contextlib.suppress(Unrunnable):
+    with contextlib.suppress(StartError):
         user = resolve_user(passwd, group, name, ())
         assert all(0 <= number <= ID_MAX for number in (user.uid, user.gid, *user.groups))
         assert "\0" not in user.home
@@ -46,14 +46,14 @@ def test_lookup_returns_valid_ids_or_fails_cleanly(passwd: str, group: str, name
 @pytest.mark.parametrize("number", ["-1", "+5", " 5", "2147483648", "4294967296", "\u0665"])
 def test_invalid_number_is_not_a_name(number: str) -> None:
     for user in (number, f"1:{number}"):
-        with pytest.raises(Unrunnable, match="invalid user or group ID"):
+        with pytest.raises(StartError, match="invalid user or group ID"):
             resolve_user(f"{number}:x:0:0::/:", f"{number}:x:0:", user, ())
 
 
 @pytest.mark.parametrize("name", ["passwd", "group"])
 def test_oversized_file_is_rejected(root: Path, name: str) -> None:
     (root / "etc" / name).write_bytes(bytes(FILE_BYTES_MAX + 1))
-    with pytest.raises(Unrunnable, match=f"invalid /etc/{name}"):
+    with pytest.raises(StartError, match=f"invalid /etc/{name}"):
         find_user([str(root)], "0")
 
 
@@ -67,7 +67,7 @@ def test_symlink_is_resolved_inside_root(root: Path, tmp_path: Path) -> None:
 def test_special_file_hides_lower_layer(root: Path) -> None:
     assert find_user([str(root), "/"], "root").uid == 0
     os.mkfifo(root / "etc/passwd")
-    with pytest.raises(Unrunnable, match="no matching entries"):
+    with pytest.raises(StartError, match="no matching entries"):
         find_user([str(root), "/"], "root")
 
 
@@ -101,5 +101,5 @@ def test_link_loop_across_layers_is_rejected(tmp_path: Path) -> None:
     for name, target in (("passwd", "other"), ("other", "passwd")):
         (tmp_path / name / "etc").mkdir(parents=True)
         (tmp_path / name / "etc" / name).symlink_to(target)
-    with pytest.raises(Unrunnable, match="symbolic links"):
+    with pytest.raises(StartError, match="symbolic links"):
         find_user([str(tmp_path / "passwd"), str(tmp_path / "other")], "0")

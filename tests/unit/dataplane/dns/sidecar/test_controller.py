@@ -19,7 +19,7 @@ import pytest
 
 from dataplane.dns.server import Sockets, open_listening_sockets
 from dataplane.dns.sidecar.client import Client
-from dataplane.dns.sidecar.controller import LOG, Keeper
+from dataplane.dns.sidecar.controller import LOG, DnsController
 from dataplane.plan import NodePlan
 from dataplane.sidecar.spawn import start_detached
 from tests.unit.dataplane.dns.test_zone import PLAN
@@ -43,9 +43,9 @@ class Node:
         return udp, tcp
 
     @asynccontextmanager
-    async def daemon(self, version: str = "one") -> AsyncGenerator[Keeper]:
+    async def daemon(self, version: str = "one") -> AsyncGenerator[DnsController]:
         """Run the daemon's part; in the end it goes as if killed, without a word."""
-        keeper = Keeper(self.directory, self.open, version=version)
+        keeper = DnsController(self.directory, self.open, version=version)
         async with asyncio.TaskGroup() as group:
             running = group.create_task(keeper.run())
             yield keeper
@@ -84,7 +84,7 @@ async def wait_until(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0.01)
 
 
-async def apply(keeper: Keeper, plan: NodePlan) -> None:
+async def apply(keeper: DnsController, plan: NodePlan) -> None:
     await keeper.apply(plan)
 
 
