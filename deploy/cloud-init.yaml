@@ -14,7 +14,7 @@ write_files:
     content: |
       #!/bin/sh
       packages=https://packages.example.com/hivewire  # where you serve the files of `make package`
-      version=0.2.0
+      version=0.3.0
       manager=manager.example.com:2377
       token=SWMTKN-1-REPLACE-ME                       # hivewire swarm join-token -q worker
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from tests.prerequisites import Prerequisite, require, succeeds
 
-VERSION = "0.1.0"
-COMMIT = "c9ad150d55f4a8b92ba2ba55b550fa8c69575032"
+VERSION = "0.2.0"
+COMMIT = "045871644f4244fc5a08e3986eac81aa305b6758"
 CHECKOUT = Path(__file__).parents[1]
 _HISTORY = Prerequisite(
     "the previous release in the Git history",
@@ -23,7 +23,7 @@ _HISTORY = Prerequisite(
 def unpack(directory: Path) -> Path:
     """Write its code into a new directory, and return that; skip the test without the history."""
     require(_HISTORY)
-    command = ["git", "-C", str(CHECKOUT), "archive", COMMIT, "--", ".", ":!tests", ":!bench"]
+    command = ["git", "-C", str(CHECKOUT), "archive", COMMIT, "--", ".", ":!bench"]
     archive = subprocess.run(command, capture_output=True, check=True)
     directory.mkdir()
     subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)

@@ -14,6 +14,7 @@ import pytest
 from cluster.model.version import VERSION
 from tests import previous_release
 from tests.previous_release import CHECKOUT
+from tests.renamed_types import RENAMED
 from tests.unit import schema
 from tests.unit.schema import Member, Schema
 
@@ -66,13 +67,11 @@ def test_only_a_field_with_a_default_is_harmless() -> None:
 
 
 def test_the_page_explains_all_that_the_previous_release_cannot_read(tmp_path: Path) -> None:
-    command = [
-        sys.executable,
-        "-P",
-        schema.__file__,
-        str(previous_release.unpack(tmp_path / "old")),
-    ]
-    old = msgspec.json.decode(subprocess.check_output(command), type=Schema)
+    release = previous_release.unpack(tmp_path / "old")
+    command = [sys.executable, "-P", str(release / "tests/unit/schema.py"), str(release)]
+    described = subprocess.check_output(command, text=True)
+    renamed = re.sub(r"[\w.]+", lambda name: RENAMED.get(name[0], name[0]), described)
+    old = msgspec.json.decode(renamed, type=Schema)
     _, heading, section = PAGE.partition(f"## Changes since {previous_release.VERSION}")
     assert heading
     explained = set(re.findall(r"^- `([\w.]+)`", section, re.MULTILINE))

@@ -1,7 +1,7 @@
 ---
 # Where the packages of `make package` are: a directory of the control machine, or an https URL.
 hivewire_packages: ""
-hivewire_version: 0.2.0
+hivewire_version: 0.3.0
 # These hosts join as managers, all others as workers. The first creates the cluster.
 hivewire_manager_hosts: "{{ groups['hivewire_managers'] | default([]) }}"
 # An IP address or an interface; needed where a machine has several.
