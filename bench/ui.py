@@ -31,7 +31,7 @@ from bench.growth_cluster import at_rest
 from bench.idle import daemon_pid, watch
 from bench.peers import PeerMissingError
 from bench.report import say, value
-from cluster.api.backend.interfaces import LocalState, Membership
+from cluster.api.backend.node_context import LocalState, Membership
 from cluster.api.dashboard import sampling
 from cluster.api.dashboard.merge import targets_of
 from cluster.api.dashboard.reports import (

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.engine.archives import STAT_HEADER
 from cluster.api.engine.containers import find_container
 from cluster.api.engine.execs import exec_id_prefix
@@ -61,7 +61,7 @@ _RESPONSE_HEADERS = ("content-length", STAT_HEADER.lower())
 class NodeProxy:
     """Answers with what other nodes answer."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: StoreLocalAndRemote) -> None:
         self._backend = backend
         self._readers = asyncio.Semaphore(READERS_MAX)
 

@@ -32,7 +32,7 @@ from cluster.api.admin.shutdown import ShutdownRoutes
 from cluster.api.admin.users import UserRoutes
 from cluster.api.admin.volume_moves import VolumeMoveRoutes
 from cluster.api.admin.volume_transfers import VolumeTransferRoutes
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.interfaces import Backend, StoreLocalAndRemote
 from cluster.api.dashboard.routes import DashboardRoutes
 from cluster.api.engine.archives import ArchiveRoutes
 from cluster.api.engine.attach import AttachRoutes
@@ -100,7 +100,7 @@ def make_app(backend: Backend, events: EventRoutes, requests: Requests) -> web.A
     return app
 
 
-def make_reading_app(backend: Backend, events: EventRoutes) -> web.Application:
+def make_reading_app(backend: StoreLocalAndRemote, events: EventRoutes) -> web.Application:
     """Return the part of a manager's API that workers may read; the caller runs `events`."""
     app = web.Application(middlewares=[_guard])
     parts = (

@@ -24,7 +24,7 @@ from aiohttp.http import RawRequestMessage
 
 from cluster.aio.task_group import TaskGroup
 from cluster.aio.tls_bridge import TlsBridge
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.http.access import ROLE_HEADER, USER_HEADER
 from cluster.api.http.request import API_VERSION, refusal
 from cluster.model.cluster import RootCa
@@ -48,7 +48,7 @@ class TcpPort:
     """The listening socket and its connections."""
 
     def __init__(
-        self, backend: Backend, api: web.Server, address: tuple[str, int], names: Sequence[str]
+        self, backend: ClusterStore, api: web.Server, address: tuple[str, int], names: Sequence[str]
     ) -> None:
         """Listen. names: what else clients call this machine. Raises OSError."""
         self._backend = backend

@@ -22,19 +22,12 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from cluster.api.backend.agent_view import AgentView
+from cluster.api.backend.cluster_store import RaftView
 from cluster.api.backend.exposition import Family
-from cluster.api.backend.interfaces import (
-    EngineInfo,
-    InitRequest,
-    JoinRequest,
-    LocalGossip,
-    LocalTasks,
-    LocalTunnels,
-    Membership,
-    RaftView,
-    RestoreRequest,
-    TaskLogLine,
-)
+from cluster.api.backend.local_node import LocalGossip, LocalTasks, LocalTunnels
+from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequest
+from cluster.api.backend.node_context import EngineInfo, Membership
+from cluster.api.backend.remote_nodes import TaskLogLine
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval, decide_removal
 from cluster.images.registry import Registry
 from cluster.images.relay import Relay

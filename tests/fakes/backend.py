@@ -20,22 +20,12 @@ from yarl import URL
 
 from cluster.agent.tasks.run_spec import NodeFacts, execution
 from cluster.api.backend.agent_view import AgentView
+from cluster.api.backend.cluster_store import RaftView, Reachability
 from cluster.api.backend.exposition import Family, Kind, Metric, collect
-from cluster.api.backend.interfaces import (
-    EngineInfo,
-    InitRequest,
-    JoinRequest,
-    LocalGossip,
-    LocalState,
-    LocalTasks,
-    LocalTunnels,
-    ManagerPeer,
-    Membership,
-    RaftView,
-    Reachability,
-    RestoreRequest,
-    TaskLogLine,
-)
+from cluster.api.backend.local_node import LocalGossip, LocalTasks, LocalTunnels
+from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequest
+from cluster.api.backend.node_context import EngineInfo, LocalState, ManagerPeer, Membership
+from cluster.api.backend.remote_nodes import TaskLogLine
 from cluster.control.standalone import ContainerRequest, decide
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval, decide_removal
 from cluster.dispatch.http_client import Reply

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from cluster.api.backend.interfaces import LocalGossip
+from cluster.api.backend.local_node import LocalGossip
 from gossip.peer import LogView, MemberView, State, StoredView
 
 CLOCK_TO_UNIX_S = 1_700_000_000.0

@@ -6,7 +6,9 @@ from dataclasses import replace
 
 from aiohttp import web
 
-from cluster.api.backend.interfaces import Backend, LocalState, RestoreRequest
+from cluster.api.backend.interfaces import StoreAndMembership
+from cluster.api.backend.membership import RestoreRequest
+from cluster.api.backend.node_context import LocalState
 from cluster.api.http.errors import ALREADY_IN_SWARM, BodyTooLargeError, NodeRoleError
 from cluster.api.http.request import (
     Route,
@@ -27,7 +29,7 @@ KEY_HEADER = "Hivewire-Backup-Key"
 class BackupRoutes:
     """Makes backups, and takes them back."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: StoreAndMembership) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from aiohttp import web
 
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.local_node import LocalNode
 from cluster.api.http.request import Route, answer
 
 PATH = "/hivewire/doctor"
@@ -16,7 +16,7 @@ PATH = "/hivewire/doctor"
 class DoctorRoutes:
     """Examines this node."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:

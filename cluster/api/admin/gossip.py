@@ -10,14 +10,15 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from cluster.api.backend.interfaces import Backend, LocalGossip, LocalState
+from cluster.api.backend.local_node import LocalGossip, LocalNode
+from cluster.api.backend.node_context import LocalState
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import timestamp
 from cluster.api.http.errors import NOT_PART_OF_SWARM, NodeRoleError
 from cluster.api.http.request import Route, answer
 from cluster.model.errors import NotFoundError, UnavailableError
 
-if TYPE_CHECKING:  # see `cluster.api.backend.interfaces`
+if TYPE_CHECKING:
     from gossip.peer import LogView, MemberView, StoredView
 
 PREFIX = "/hivewire/gossip"
@@ -27,7 +28,7 @@ _ADVICE = 'use "swarm init" or "swarm join" to make it part of one'
 class GossipRoutes:
     """Shows the gossip layer of this node."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:

@@ -11,7 +11,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from cluster.api.backend.exposition import OPEN_METRICS, TEXT, Kind, Metric, collect, render
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.local_node import LocalNode
 from cluster.api.http.request import Route
 
 PATH = "/metrics"
@@ -61,7 +61,7 @@ API: tuple[Metric[Requests], ...] = (
 class MetricsRoutes:
     """Answers `/metrics`."""
 
-    def __init__(self, backend: Backend, requests: Requests) -> None:
+    def __init__(self, backend: LocalNode, requests: Requests) -> None:
         self._backend = backend
         self._requests = requests
 

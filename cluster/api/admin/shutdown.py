@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from aiohttp import web
 
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.membership import MembershipControl
 from cluster.api.http.access import USER_HEADER
 from cluster.api.http.request import Route, query_integer
 from cluster.api.node_proxy import PROXIED_HEADER
@@ -22,7 +22,7 @@ MOVE_TIMEOUT_S_MAX = 600
 class ShutdownRoutes:
     """Handles the shutdown calls, on workers and managers."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: MembershipControl) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:

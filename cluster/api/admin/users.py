@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from aiohttp import web
 
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.formats import timestamp
 from cluster.api.http.request import (
@@ -40,7 +40,7 @@ _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.@-]{0,63}")
 class UserRoutes:
     """Adds, lists and removes users."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: ClusterStore) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:

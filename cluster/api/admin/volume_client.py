@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, TypeVar
 import msgspec
 
 from cluster.aio.task_group import TaskGroup
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.remote_nodes import RemoteNodes
 from cluster.model.errors import ConflictError, UnavailableError
 from cluster.model.node import Node, node_name
 from cluster.model.text import loggable
@@ -37,7 +37,7 @@ class _Listing(msgspec.Struct, rename="pascal"):
 class VolumePeer:
     """The source or the target of a move. Methods raise ClusterError, possibly in a group."""
 
-    def __init__(self, backend: Backend, node: Node) -> None:
+    def __init__(self, backend: RemoteNodes, node: Node) -> None:
         self.id = node.id
         self.name = node_name(node)
         self._backend = backend

@@ -21,7 +21,7 @@ from aiohttp import web
 from cluster.aio.task_group import TaskGroup, causes
 from cluster.api.admin.volume_client import VolumePeer
 from cluster.api.admin.volume_transfers import EXPORT_PATH, IMAGE_PATH, STAGING_PATH, ImageRequest
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.interfaces import StoreAndRemote
 from cluster.api.http.lookup import find_node
 from cluster.api.http.request import Route, fresh_snapshot, require_same_release
 from cluster.api.http.streaming import Write, stream_written
@@ -64,7 +64,7 @@ class Progress(msgspec.Struct, rename="pascal", omit_defaults=True):
 class VolumeMoveRoutes:
     """Moves volumes."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: StoreAndRemote) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
@@ -91,7 +91,7 @@ class _Mover:
     """Runs one move."""
 
     def __init__(
-        self, backend: Backend, name: str, source: Node, target: Node, write: Write
+        self, backend: StoreAndRemote, name: str, source: Node, target: Node, write: Write
     ) -> None:
         self._backend = backend
         self._name = name

@@ -16,7 +16,7 @@ from typing import cast
 import msgspec
 from aiohttp import web
 
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.local_node import LocalNode
 from cluster.api.docker_json.fields import UINT64_MAX
 from cluster.api.docker_json.formats import whole_number
 from cluster.api.engine.volumes import ended_tasks
@@ -52,7 +52,7 @@ class ImageRequest(msgspec.Struct):
 class VolumeTransferRoutes:
     """Exports this node's volumes, and imports those of other nodes."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
         self._helpers = asyncio.Semaphore(HELPERS_MAX)
 

@@ -1,4 +1,4 @@
-"""What a node knows of the cluster and of its own data plane without asking a manager."""
+"""The agent's local view of the cluster and the data plane, available without a manager."""
 
 from __future__ import annotations
 
@@ -10,23 +10,26 @@ from cluster.model.assignment import ClusterInfo
 from cluster.model.ids import NodeId
 from dataplane.driver import Meter
 
-if TYPE_CHECKING:  # see `cluster.api.backend.interfaces`
+if TYPE_CHECKING:
     from cluster.allocation.records import EndpointRecord
     from dataplane.ingress.messages import RouteStats
 
 
 @dataclass(frozen=True, slots=True)
 class AgentView:
-    """Cheap to make: whatever costs time is behind a call."""
+    """The agent's local view of the cluster and the data plane.
+
+    An instance is cheap to create, because expensive values are computed by callables.
+    """
 
     info: ClusterInfo
     disconnected_at: float | None
-    """Unix time since which, at least, it has had no session with a manager; None: it has one."""
+    """The Unix time by which the agent had lost its manager session, or None while it has one."""
     endpoints: Callable[[], Iterable[tuple[str, NodeId, EndpointRecord]]]
-    """Returns scope, owner and record of the other nodes' verified endpoints."""
+    """Returns the verified endpoint records of other nodes, as (scope, owner, record) tuples."""
     meter: Meter
-    """Equal to the one before until the node applies another plan."""
+    """Reads the data plane's counters. It compares equal until the node applies a new plan."""
     routes: Callable[[], Awaitable[Sequence[RouteStats]]]
-    """Returns the edge's counters now."""
+    """Returns the current counters of the HTTPS proxy."""
     expiries: Mapping[str, float]
-    """Name on the web -> Unix time when the certificate that this node serves expires."""
+    """The expiry of each certificate that this node serves, as Unix time, by HTTPS hostname."""

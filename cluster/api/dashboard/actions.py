@@ -11,7 +11,7 @@ from typing import Literal
 
 import msgspec
 
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.docker_json.fields import Json, as_object
 from cluster.api.docker_json.service_view import spec_view
 from cluster.api.http.lookup import find_node, find_service
@@ -35,7 +35,7 @@ class Action(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     replicas: int | None = None
 
 
-async def perform_untrusted(backend: Backend, body: Json) -> None:
+async def perform_untrusted(backend: ClusterStore, body: Json) -> None:
     """Commit an action.
 
     Raises:

@@ -12,7 +12,7 @@ from http import HTTPStatus
 from typing import Generic
 
 from cluster.aio.task_group import TaskGroup, causes
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.interfaces import StoreAndRemote
 from cluster.api.dashboard.reports import Report, decode_untrusted
 from cluster.api.dashboard.sampling import PERIOD_S_MAX
 from cluster.api.http.node_client import calling
@@ -41,7 +41,7 @@ class Collector(Generic[Report]):
 
     def __init__(
         self,
-        backend: Backend,
+        backend: StoreAndRemote,
         places: asyncio.Semaphore,
         kind: type[Report],
         *,

@@ -8,7 +8,7 @@ from functools import partial
 from ipaddress import IPv4Network
 
 from cluster.aio.task_group import TaskGroup
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.dashboard.collector import Collector
 from cluster.api.dashboard.merge import service_tables
 from cluster.api.dashboard.overview import POLL_S, REPORT_PATH, ClusterView
@@ -24,7 +24,7 @@ LOG_LINES_MAX = 300
 
 
 async def watch_service(
-    backend: Backend,
+    backend: StoreLocalAndRemote,
     places: asyncio.Semaphore,
     service: ServiceId,
     send: Callable[[Tables], Awaitable[None]],

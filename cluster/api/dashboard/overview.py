@@ -13,7 +13,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from cluster.aio.task_group import TaskGroup
-from cluster.api.backend.interfaces import Backend, LocalState
+from cluster.api.backend.interfaces import StoreLocalAndRemote
+from cluster.api.backend.node_context import LocalState
 from cluster.api.dashboard import timeline
 from cluster.api.dashboard.collector import Collector
 from cluster.api.dashboard.merge import measured_tables
@@ -45,7 +46,7 @@ _WORKER = (
 class ClusterView:
     """What this node knows of the cluster, manager or not; `refresh` it."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: StoreLocalAndRemote) -> None:
         self._backend = backend
         self._inputs: object = None
         self._node_inputs: object = None
@@ -78,7 +79,9 @@ class ClusterView:
 class Overview:
     """Shares one computation among the viewers."""
 
-    def __init__(self, backend: Backend, events: EventRoutes, places: asyncio.Semaphore) -> None:
+    def __init__(
+        self, backend: StoreLocalAndRemote, events: EventRoutes, places: asyncio.Semaphore
+    ) -> None:
         """places: see `Collector`."""
         self._places = places
         self._backend = backend
@@ -124,7 +127,9 @@ class Overview:
 class _Model:
     """What is kept from round to round."""
 
-    def __init__(self, backend: Backend, events: EventRoutes, places: asyncio.Semaphore) -> None:
+    def __init__(
+        self, backend: StoreLocalAndRemote, events: EventRoutes, places: asyncio.Semaphore
+    ) -> None:
         self._backend = backend
         self._events = events
         self.collector = Collector(

@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 from aiohttp import web
 
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.dashboard.actions import perform_untrusted
 from cluster.api.dashboard.collector import CONNECTIONS_MAX
 from cluster.api.dashboard.detail import watch_service
@@ -58,7 +58,7 @@ _HEADERS = {
 class DashboardRoutes:
     """Serves the page and the read model."""
 
-    def __init__(self, backend: Backend, events: EventRoutes) -> None:
+    def __init__(self, backend: StoreLocalAndRemote, events: EventRoutes) -> None:
         self._backend = backend
         self._places = asyncio.Semaphore(CONNECTIONS_MAX)
         self._overview = Overview(backend, events, self._places)

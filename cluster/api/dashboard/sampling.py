@@ -15,7 +15,7 @@ from pathlib import Path
 
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.agent_view import AgentView
-from cluster.api.backend.interfaces import Backend, LocalTasks
+from cluster.api.backend.local_node import LocalNode, LocalTasks
 from cluster.api.dashboard.merge import targets_of
 from cluster.api.dashboard.reports import (
     LINES_MAX,
@@ -56,7 +56,7 @@ class Owners:
     """By virtual IP, published port and name on the web."""
 
 
-async def report_node(backend: Backend, send: Callable[[NodeReport], Awaitable[None]]) -> None:
+async def report_node(backend: LocalNode, send: Callable[[NodeReport], Awaitable[None]]) -> None:
     """Send this node's rates and beliefs again and again.
 
     Raises:
@@ -116,7 +116,7 @@ def traffic_by_service(found: Totals, owners: Owners) -> dict[str, Traffic]:
 
 
 async def report_service(
-    backend: Backend, service: str, send: Callable[[ServiceReport], Awaitable[None]]
+    backend: LocalNode, service: str, send: Callable[[ServiceReport], Awaitable[None]]
 ) -> None:
     """Send what this node has of a service: when it changes, and every `PERIOD_S_MAX`.
 
@@ -188,7 +188,7 @@ def _pause_s(period_s: float, took_s: float) -> float:
     return min(max(period_s, took_s * PAUSE_FACTOR), PERIOD_S_MAX)
 
 
-def _local(backend: Backend) -> tuple[AgentView, LocalTasks]:
+def _local(backend: LocalNode) -> tuple[AgentView, LocalTasks]:
     agent, local = backend.agent_view(), backend.local_tasks()
     if agent is None or local is None:
         raise UnavailableError("this node is in no cluster, or has just started")
@@ -211,7 +211,7 @@ def _owners(agent: AgentView, local: LocalTasks) -> Owners:
     return Owners({task.id: task.service for task in tasks}, targets)
 
 
-async def _totals(backend: Backend) -> Totals:
+async def _totals(backend: LocalNode) -> Totals:
     agent, _ = _local(backend)
     counters = await agent.meter.counters()
     totals = _processor_ticks() | _flattened("", counters.node)
@@ -260,7 +260,7 @@ def _load(found: Totals, traffic: Mapping[str, Traffic]) -> Load:
     )
 
 
-def _links(backend: Backend, found: Totals) -> dict[str, Link]:
+def _links(backend: LocalNode, found: Totals) -> dict[str, Link]:
     gossip = backend.gossip()
     return {
         member.node_id: Link(

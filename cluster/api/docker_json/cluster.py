@@ -9,7 +9,8 @@ from ipaddress import IPv4Network
 
 import msgspec
 
-from cluster.api.backend.interfaces import InitRequest, JoinRequest, LocalState, Membership
+from cluster.api.backend.membership import InitRequest, JoinRequest
+from cluster.api.backend.node_context import LocalState, Membership
 from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.fields import INT64_MAX, Fields, Json, as_object
 from cluster.api.docker_json.formats import nanoseconds

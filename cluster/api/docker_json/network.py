@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from cluster.api.backend.interfaces import LocalTunnels
+from cluster.api.backend.local_node import LocalTunnels
 from cluster.api.docker_json.canonical import canonical, unknown_warnings
 from cluster.api.docker_json.fields import Fields, Json, as_object
 from cluster.api.docker_json.formats import check_network_name, timestamp, whole_number

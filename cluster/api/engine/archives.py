@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, cast
 
 from aiohttp import web
 
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.local_node import LocalNode
 from cluster.api.engine.containers import find_container
 from cluster.api.engine.stats import first_pid
 from cluster.api.http.request import Route, query_flag
@@ -67,7 +67,7 @@ class _Archiver:
 class ArchiveRoutes:
     """Reads and writes the files of containers."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
         self._turns = asyncio.Semaphore(COPIES_MAX)
 

@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator
 
 from aiohttp import web
 
-from cluster.api.backend.interfaces import Backend, LocalTasks
+from cluster.api.backend.local_node import LocalNode, LocalTasks
 from cluster.api.docker_json.container import ContainerState, container_state
 from cluster.api.engine.containers import find_container, wait_for_start
 from cluster.api.engine.execs import read_window
@@ -27,7 +27,7 @@ from cluster.runtime.base import Streams, TaskRuntimeError
 class AttachRoutes:
     """Connects clients with the containers of this node."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
@@ -76,7 +76,7 @@ class _Attached:
 
     def __init__(
         self,
-        backend: Backend,
+        backend: LocalNode,
         local: LocalTasks,
         task: TaskId,
         *,

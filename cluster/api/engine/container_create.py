@@ -11,7 +11,7 @@ import asyncio
 
 from aiohttp import web
 
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.local_node import LocalNode
 from cluster.api.docker_json.container import ContainerState, container_state
 from cluster.api.docker_json.fields import Fields
 from cluster.api.docker_json.formats import check_dns_name, read_moment_untrusted
@@ -45,7 +45,7 @@ READY_S = 60.0
 class ContainerCreateRoutes:
     """Makes and starts containers."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:

@@ -13,7 +13,8 @@ from collections.abc import AsyncIterator
 import msgspec
 from aiohttp import web
 
-from cluster.api.backend.interfaces import Backend, LocalTasks, TaskLogLine
+from cluster.api.backend.local_node import LocalNode, LocalTasks
+from cluster.api.backend.remote_nodes import TaskLogLine
 from cluster.api.docker_json.container import (
     Container,
     ContainerState,
@@ -61,7 +62,7 @@ _NOT_OFFERED = {
 class ContainerRoutes:
     """Lists, shows and ends the tasks of this node."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
@@ -207,7 +208,7 @@ def _refusing(message: str) -> Handler:
     return handler
 
 
-def find_container(backend: Backend, text: str) -> tuple[LocalTasks, Task]:
+def find_container(backend: LocalNode, text: str) -> tuple[LocalTasks, Task]:
     """Return what runs on this node, and its task with this container id, name or id's beginning.
 
     `web.1` does as well for `web.1.<task id>`, as long as one of them runs.
@@ -234,7 +235,7 @@ def find_container(backend: Backend, text: str) -> tuple[LocalTasks, Task]:
     return local, found[0]
 
 
-async def wait_for_start(backend: Backend, task_id: TaskId) -> None:
+async def wait_for_start(backend: LocalNode, task_id: TaskId) -> None:
     """Return once a container of this node runs, or has run, or will never run."""
     while True:
         task = local_task(backend, task_id)
@@ -243,13 +244,13 @@ async def wait_for_start(backend: Backend, task_id: TaskId) -> None:
         await asyncio.sleep(POLL_S)
 
 
-async def forget_container(backend: Backend, task_id: TaskId) -> None:
+async def forget_container(backend: LocalNode, task_id: TaskId) -> None:
     """Have the managers remove a container; one that went by itself (`--rm`) is as good."""
     with contextlib.suppress(NotFoundError):
         await backend.change_container(RemoveContainer(task_id))
 
 
-async def wait_until_gone(backend: Backend, task_id: TaskId) -> None:
+async def wait_until_gone(backend: LocalNode, task_id: TaskId) -> None:
     """Return once the managers have forgotten a container, or after `GONE_S`."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(GONE_S):
@@ -259,7 +260,7 @@ async def wait_until_gone(backend: Backend, task_id: TaskId) -> None:
                 await asyncio.sleep(POLL_S)
 
 
-def local_task(backend: Backend, task_id: TaskId) -> Task | None:
+def local_task(backend: LocalNode, task_id: TaskId) -> Task | None:
     """Return a task of this node as it is now; None: it is not here."""
     local = backend.local_tasks()
     return None if local is None else local.assignment.tasks.get(task_id)

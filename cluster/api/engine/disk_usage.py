@@ -6,7 +6,7 @@ import asyncio
 
 from aiohttp import web
 
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.local_node import LocalNode
 from cluster.api.docker_json.fields import Json
 from cluster.api.engine.images import summarize
 from cluster.api.engine.volumes import volume_view
@@ -17,7 +17,7 @@ from cluster.images.inventory import total_bytes
 class DiskUsageRoutes:
     """Measures what can be had back with `prune`."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:

@@ -19,7 +19,7 @@ from aiohttp import web
 
 from cluster.aio.fault_barrier import FaultBarrier
 from cluster.aio.task_group import TaskGroup
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.docker_json.formats import read_time_ns_untrusted
 from cluster.api.engine.container_events import container_events
 from cluster.api.engine.event_diff import (
@@ -55,7 +55,7 @@ MANAGERS_RETRY_S = 1.0
 class EventRoutes:
     """Remembers and streams events."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: StoreLocalAndRemote) -> None:
         self._backend = backend
         self._barrier = FaultBarrier("events")
         self._kept: deque[tuple[int, Event]] = deque(maxlen=EVENTS_KEPT_MAX)

@@ -14,7 +14,7 @@ from hashlib import sha256
 
 from aiohttp import web
 
-from cluster.api.backend.interfaces import Backend, LocalTasks
+from cluster.api.backend.local_node import LocalNode, LocalTasks
 from cluster.api.docker_json.container import ContainerState, container_state
 from cluster.api.docker_json.exec_spec import TERMINAL_SIZE_MAX, ExecRequest, read_exec, read_size
 from cluster.api.docker_json.fields import Fields, Json
@@ -55,7 +55,7 @@ class _Started:
 class ExecRoutes:
     """Runs commands in the containers of this node."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
         self._known: dict[str, _Started] = {}
 

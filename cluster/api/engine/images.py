@@ -13,7 +13,7 @@ from fnmatch import fnmatchcase
 
 from aiohttp import web
 
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.local_node import LocalNode
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import read_moment_untrusted
 from cluster.api.docker_json.image import created_at, history_view, image_summaries, image_view
@@ -32,7 +32,7 @@ _PRUNE_FILTERS = frozenset({"dangling", "label", "label!", "until"})
 class ImageRoutes:
     """Lists, names and removes images."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from aiohttp import web
 
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.local_node import LocalNode
 from cluster.api.engine.containers import find_container
 from cluster.api.engine.hijack import is_upgrade, pass_through
 from cluster.api.engine.stats import first_pid
@@ -31,7 +31,7 @@ _PORTS = range(1, 2**16)
 class PortForwardRoutes:
     """Carries one TCP connection for each request."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:

@@ -9,7 +9,7 @@ import msgspec
 from aiohttp import web
 
 from cluster.aio.task_group import TaskGroup
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.local_node import LocalNode
 from cluster.api.docker_json.fields import Json
 from cluster.api.engine.images import name_of
 from cluster.api.http.request import Route
@@ -30,7 +30,7 @@ _Lines = asyncio.Queue[Json | ImageError | None]
 class PullRoutes:
     """Pulls images for clients, who see how far it is."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:

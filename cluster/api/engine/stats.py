@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 import msgspec
 from aiohttp import web
 
-from cluster.api.backend.interfaces import Backend, LocalTasks
+from cluster.api.backend.local_node import LocalNode, LocalTasks
 from cluster.api.docker_json.container import ContainerState, container_state
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import timestamp
@@ -30,7 +30,7 @@ _PS_ARGUMENTS = ("", "-ef", "ef")
 class StatsRoutes:
     """Tells what runs in the containers of this node."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:

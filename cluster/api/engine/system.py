@@ -8,7 +8,8 @@ from collections import Counter
 
 from aiohttp import web
 
-from cluster.api.backend.interfaces import Backend, LocalState
+from cluster.api.backend.interfaces import StoreAndLocal
+from cluster.api.backend.node_context import LocalState
 from cluster.api.docker_json.cluster import cluster_view, membership_view
 from cluster.api.docker_json.container import ContainerState, container_state
 from cluster.api.docker_json.fields import Json
@@ -38,7 +39,7 @@ _SECCOMP, _ROOTLESS = "name=seccomp,profile=builtin", "name=rootless"
 class SystemRoutes:
     """What a client asks first."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: StoreAndLocal) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:

@@ -7,7 +7,8 @@ from contextlib import suppress
 
 from aiohttp import web
 
-from cluster.api.backend.interfaces import Backend, LocalState
+from cluster.api.backend.local_node import LocalNode
+from cluster.api.backend.node_context import LocalState
 from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.formats import timestamp
@@ -35,7 +36,7 @@ _NAMED_KEPT_SINCE = (1, 42)
 class VolumeRoutes:
     """Lists, creates and deletes volumes."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
@@ -140,7 +141,7 @@ class VolumeRoutes:
         return bool(await self._backend.volumes.users(volume.name))
 
 
-def ended_tasks(backend: Backend) -> list[Task]:
+def ended_tasks(backend: LocalNode) -> list[Task]:
     """Return this node's tasks and containers that are known to have ended."""
     local = backend.local_tasks()
     tasks = () if local is None else local.assignment.tasks.values()

@@ -19,7 +19,8 @@ from dataclasses import replace
 import msgspec
 from aiohttp import web
 
-from cluster.api.backend.interfaces import Backend, LocalState, Membership
+from cluster.api.backend.node_context import LocalState, Membership
+from cluster.api.backend.remote_nodes import RemoteNodes
 from cluster.api.docker_json.fields import as_list, as_object
 from cluster.api.http.request import Handler, Route
 from cluster.api.http.streaming import stream
@@ -47,7 +48,7 @@ def readable(routes: Iterable[Route]) -> list[Route]:
 class Forwarder:
     """Asks managers what this node cannot know."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: RemoteNodes) -> None:
         self._backend = backend
         self._turns = asyncio.Semaphore(QUESTIONS_MAX)
 

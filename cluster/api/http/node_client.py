@@ -13,7 +13,7 @@ from http import HTTPStatus
 
 import h11
 
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.remote_nodes import RemoteNodes
 from cluster.model.errors import InvalidArgumentError, UnavailableError
 from cluster.model.ids import NodeId
 
@@ -95,8 +95,8 @@ class NodeCall:
 
 
 @asynccontextmanager
-async def calling(backend: Backend, node: NodeId) -> AsyncGenerator[NodeCall]:
-    """Lend an exchange with a node. Raises ClusterError, see `Backend.connect_node`."""
+async def calling(backend: RemoteNodes, node: NodeId) -> AsyncGenerator[NodeCall]:
+    """Lend an exchange with a node. Raises ClusterError, see `RemoteNodes.connect_node`."""
     reader, writer = await asyncio.open_unix_connection(sock=await backend.connect_node(node))
     try:
         yield NodeCall(node, reader, writer)

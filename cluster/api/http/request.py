@@ -12,7 +12,8 @@ from dataclasses import dataclass
 import msgspec
 from aiohttp import http_exceptions, web
 
-from cluster.api.backend.interfaces import Backend, LocalState, Membership
+from cluster.api.backend.cluster_store import ClusterStore
+from cluster.api.backend.node_context import LocalState, Membership
 from cluster.api.docker_json.fields import UINT64_MAX, Json, decode_object_untrusted
 from cluster.api.docker_json.formats import whole_number
 from cluster.api.http.errors import (
@@ -167,7 +168,7 @@ def _not_a_manager(membership: Membership) -> str:
     return f"{NOT_A_MANAGER} Managers: {managers}." if managers else NOT_A_MANAGER
 
 
-async def fresh_snapshot(backend: Backend) -> Snapshot:
+async def fresh_snapshot(backend: ClusterStore) -> Snapshot:
     """Return the state with everything committed before this call.
 
     Raises:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cluster.api.backend.interfaces import EngineInfo
+from cluster.api.backend.node_context import EngineInfo
 from cluster.control.constraints import meets, required_features
 from cluster.model.https import REDIRECT_PORT
 from cluster.model.node import Feature, Node, NodeState, node_name

@@ -6,7 +6,9 @@ from dataclasses import replace
 
 from aiohttp import web
 
-from cluster.api.backend.interfaces import Backend, LocalState, RaftView, Reachability
+from cluster.api.backend.cluster_store import RaftView, Reachability
+from cluster.api.backend.interfaces import StoreAndMembership
+from cluster.api.backend.node_context import LocalState
 from cluster.api.docker_json.cluster import (
     cluster_view,
     read_ca_wish,
@@ -46,7 +48,7 @@ LEAVE_WARNING = (
 class SwarmRoutes:
     """This node's membership, and the cluster's settings."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: StoreAndMembership) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.http.request import fresh_snapshot, require_cluster
 from cluster.api.swarm.hostnames import check_new_secret, check_web_names
 from cluster.model.errors import OutOfSequenceError, UnavailableError
@@ -21,7 +21,7 @@ ATTEMPTS_MAX = 100
 """An attempt is repeated only after another request has succeeded."""
 
 
-async def commit_service(backend: Backend, snapshot: Snapshot, change: PutService) -> None:
+async def commit_service(backend: ClusterStore, snapshot: Snapshot, change: PutService) -> None:
     """Commit a service that was validated against `snapshot`.
 
     Raises:
@@ -39,7 +39,7 @@ async def commit_service(backend: Backend, snapshot: Snapshot, change: PutServic
 
 
 async def commit_file(
-    backend: Backend, snapshot: Snapshot, file: SecretOrConfig, changes: Sequence[Change]
+    backend: ClusterStore, snapshot: Snapshot, file: SecretOrConfig, changes: Sequence[Change]
 ) -> None:
     """Commit the changes that install `file`, which was validated against `snapshot`.
 
@@ -55,7 +55,7 @@ async def commit_file(
 
 
 async def _serialize(
-    backend: Backend,
+    backend: ClusterStore,
     snapshot: Snapshot,
     changes: Sequence[Change],
     check: Callable[[Snapshot], None],

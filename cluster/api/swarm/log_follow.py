@@ -16,7 +16,8 @@ from collections.abc import AsyncIterator, Iterable
 from dataclasses import replace
 
 from cluster.aio.task_group import TaskGroup
-from cluster.api.backend.interfaces import Backend, TaskLogLine
+from cluster.api.backend.interfaces import StoreLocalAndRemote
+from cluster.api.backend.remote_nodes import TaskLogLine
 from cluster.model.errors import ClusterError
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.logs import LogOptions, LogStream
@@ -39,7 +40,7 @@ def has_output(task: Task) -> bool:
     return task.node is not None and task.status.state >= TaskState.STARTING
 
 
-def unavailable_nodes(backend: Backend) -> dict[NodeId, str]:
+def unavailable_nodes(backend: StoreLocalAndRemote) -> dict[NodeId, str]:
     """Return the nodes that cannot be asked for logs, each with a phrase such as `w1 is down`."""
     gossip = backend.gossip()
     members = () if gossip is None else gossip.peer.members()
@@ -56,7 +57,9 @@ def unavailable_nodes(backend: Backend) -> dict[NodeId, str]:
 class LogFollower:
     """Reads the output of one service for one client."""
 
-    def __init__(self, backend: Backend, service: ServiceId, options: LogOptions) -> None:
+    def __init__(
+        self, backend: StoreLocalAndRemote, service: ServiceId, options: LogOptions
+    ) -> None:
         self._backend = backend
         self.service = service
         self._options = options

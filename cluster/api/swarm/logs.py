@@ -14,7 +14,8 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from aiohttp import web
 
 from cluster.aio.task_group import TaskGroup
-from cluster.api.backend.interfaces import Backend, TaskLogLine
+from cluster.api.backend.interfaces import StoreLocalAndRemote
+from cluster.api.backend.remote_nodes import TaskLogLine
 from cluster.api.docker_json.formats import read_time_ns_untrusted, timestamp_ns
 from cluster.api.http.lookup import find_service, find_task
 from cluster.api.http.request import Route, client_version, fresh_snapshot, is_true, query_flag
@@ -39,7 +40,7 @@ TAIL_MAX = 1_000_000
 class LogRoutes:
     """Streams the output of services and tasks."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: StoreLocalAndRemote) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:

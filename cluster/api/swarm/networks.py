@@ -10,7 +10,7 @@ from dataclasses import replace
 from aiohttp import web
 
 from cluster.aio.fault_barrier import FaultBarrier
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.docker_json.network import network_view, network_warning, read_network_spec
 from cluster.api.docker_json.node_network import node_network_view
 from cluster.api.http.errors import NodeRoleError
@@ -53,7 +53,7 @@ _PRUNE_FILTERS = frozenset({"label", "label!", "until"})
 class NetworkRoutes:
     """Lists, creates and deletes networks."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: StoreAndLocal) -> None:
         self._backend = backend
         self._barrier = FaultBarrier("networks")
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 from aiohttp import web
 
 from cluster.aio.fault_barrier import FaultBarrier
-from cluster.api.backend.interfaces import Backend, RaftView, Reachability
+from cluster.api.backend.cluster_store import ClusterStore, RaftView, Reachability
 from cluster.api.docker_json.node import node_view, read_node_spec
 from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.lookup import find_node
@@ -41,7 +41,7 @@ _FILTERS = frozenset({"id", "label", "node.label", "membership", "name", "role"}
 class NodeRoutes:
     """Lists and changes nodes."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: ClusterStore) -> None:
         self._backend = backend
         self._barrier = FaultBarrier("nodes")
 

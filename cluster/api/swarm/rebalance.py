@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from aiohttp import web
 
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.http.lookup import find_service
 from cluster.api.http.request import (
     DRY_RUN,
@@ -27,7 +27,7 @@ TIMEOUT_S_MIN = 300.0
 """A rebalance lasts for the service's drain timeout, but at least this long."""
 
 
-async def start_rebalance(backend: Backend, request: web.Request) -> web.Response:
+async def start_rebalance(backend: ClusterStore, request: web.Request) -> web.Response:
     """Plan a rebalance, start it unless this is a dry run, and return its moves and timeout."""
     snapshot = await fresh_snapshot(backend)
     service = find_service(snapshot, request.match_info["id"])

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from aiohttp import web
 
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.local_node import LocalNode
 from cluster.api.docker_json.container_spec import read_image
 from cluster.api.docker_json.fields import Fields
 from cluster.api.http.errors import UnauthorizedError
@@ -37,7 +37,7 @@ _AUTH_HEADER = "X-Registry-Auth"
 class RegistryRoutes:
     """Asks registries on behalf of clients."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from aiohttp import web
 
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.docker_json.secret_config import (
     FileSpec,
     check_file_name,
@@ -50,7 +50,7 @@ _FILTERS = frozenset({"id", "label", "name", "names"})
 class SecretConfigRoutes:
     """Lists, creates, relabels and deletes secrets, or configs."""
 
-    def __init__(self, backend: Backend, kind: FileKind) -> None:
+    def __init__(self, backend: ClusterStore, kind: FileKind) -> None:
         self._backend = backend
         self._kind = kind
 

@@ -8,7 +8,8 @@ from functools import partial
 from aiohttp import web
 
 from cluster.aio.fault_barrier import FaultBarrier
-from cluster.api.backend.interfaces import Backend, EngineInfo
+from cluster.api.backend.cluster_store import ClusterStore
+from cluster.api.backend.node_context import EngineInfo
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.service_spec import (
     read_service_spec,
@@ -61,7 +62,7 @@ _FILTERS = frozenset({"id", "label", "mode", "name", "runtime"})
 class ServiceRoutes:
     """Lists, creates, changes and deletes services."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: ClusterStore) -> None:
         self._backend = backend
         self._barrier = FaultBarrier("services")
 

@@ -11,7 +11,7 @@ import msgspec
 from aiohttp import web
 
 from cluster.aio.fault_barrier import FaultBarrier
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.docker_json.task import TaskViews, desired_state, state_name, task_view
 from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.lookup import find_node, find_service, find_task
@@ -37,7 +37,7 @@ _DESIRED_STATES = frozenset({"running", "shutdown", "accepted", "ready", "comple
 class TaskRoutes:
     """Lists tasks."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: ClusterStore) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:

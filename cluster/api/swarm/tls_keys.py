@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from aiohttp import web
 
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.http.request import Route, answer, fresh_snapshot
 from cluster.control.certificates.tls_nodes import terminates_tls
 from cluster.model.errors import FailedPreconditionError
@@ -19,7 +19,7 @@ from cluster.state.snapshot import Snapshot
 class TlsKeyRoutes:
     """Handles `/hivewire/tls-keys`."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: ClusterStore) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from aiohttp import web
 
-from cluster.api.backend.interfaces import Backend
+from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.docker_json.fields import Json
 from cluster.api.http.request import Route, answer, fresh_snapshot, require_same_release
 from cluster.control.replacement import down_node
@@ -32,7 +32,7 @@ from cluster.state.volumes import (
 class VolumeBindingRoutes:
     """Lists and releases volume bindings."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: ClusterStore) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:

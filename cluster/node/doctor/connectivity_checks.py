@@ -14,7 +14,7 @@ from ipaddress import IPv4Network
 from pathlib import Path
 
 from cluster.aio.task_group import TaskGroup
-from cluster.api.backend.interfaces import LocalTunnels, TunnelState
+from cluster.api.backend.local_node import LocalTunnels, TunnelState
 from cluster.dispatch.client import ClientStats
 from cluster.dispatch.messages import ManagerAddress
 from cluster.model.assignment import NodeInfo

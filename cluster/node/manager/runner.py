@@ -11,7 +11,8 @@ from pathlib import Path
 from random import Random
 
 from cluster.aio.task_group import TaskGroup
-from cluster.api.backend.interfaces import Backend, RaftView, Reachability
+from cluster.api.backend.cluster_store import RaftView, Reachability
+from cluster.api.backend.interfaces import Backend
 from cluster.api.docker_json.run_spec import validate_container
 from cluster.api.engine.events import EventRoutes
 from cluster.api.server import make_reading_app

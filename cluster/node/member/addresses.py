@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
 
-from cluster.api.backend.interfaces import InitRequest
+from cluster.api.backend.membership import InitRequest
 from cluster.model.errors import ConflictError, InvalidArgumentError
 from cluster.node.storage.config import CONTROL_PORT
 from cluster.node.storage.state_file import MembershipRecord

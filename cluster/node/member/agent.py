@@ -16,7 +16,7 @@ from cluster.agent.state_file import StateFile
 from cluster.agent.worker import Worker, WorkerStats
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.agent_view import AgentView
-from cluster.api.backend.interfaces import LocalGossip, LocalTasks, LocalTunnels
+from cluster.api.backend.local_node import LocalGossip, LocalTasks, LocalTunnels
 from cluster.ca.tls import TlsContexts, node_of_untrusted
 from cluster.control.standalone import ContainerRequest
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval

@@ -7,7 +7,7 @@ import platform
 from itertools import chain
 from pathlib import Path
 
-from cluster.api.backend.interfaces import EngineInfo
+from cluster.api.backend.node_context import EngineInfo
 from cluster.dispatch.messages import MACHINE_FACTS_MAX
 from cluster.model.node import Feature, ListeningPort, NodeDescription
 from cluster.model.version import VERSION

@@ -11,7 +11,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from random import Random
 
-from cluster.api.backend.interfaces import EngineInfo, InitRequest, JoinRequest, RestoreRequest
+from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequest
+from cluster.api.backend.node_context import EngineInfo
 from cluster.ca.certificates import CertificateRequest, issue, new_request, new_root_ca
 from cluster.ca.files import Credentials
 from cluster.consensus.errors import StorageError

@@ -18,15 +18,8 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from cluster.aio.task_group import TaskGroup
-from cluster.api.backend.interfaces import (
-    EngineInfo,
-    InitRequest,
-    JoinRequest,
-    LocalState,
-    ManagerPeer,
-    Membership,
-    RestoreRequest,
-)
+from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequest
+from cluster.api.backend.node_context import EngineInfo, LocalState, ManagerPeer, Membership
 from cluster.api.http.errors import LOCKED
 from cluster.model.errors import (
     ClusterError,

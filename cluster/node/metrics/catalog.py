@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from cluster.api.backend.exposition import Family, Metric, collect
-from cluster.api.backend.interfaces import LocalTunnels
+from cluster.api.backend.local_node import LocalTunnels
 from cluster.node.manager.runner import ManagerStats
 from cluster.node.member.agent import AgentStats
 from cluster.node.metrics.agent import DNS, DRIVER, SESSION, WORKER

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from itertools import islice
 
 from cluster.api.backend.exposition import Kind, Metric
-from cluster.api.backend.interfaces import LocalTunnels
+from cluster.api.backend.local_node import LocalTunnels
 from dataplane.driver import Tunnel
 
 NODES_MAX = 200

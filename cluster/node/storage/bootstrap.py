@@ -9,7 +9,7 @@ from pathlib import Path
 from random import Random
 
 from cluster.allocation.tokens import SECRET_BYTES, new_key
-from cluster.api.backend.interfaces import InitRequest
+from cluster.api.backend.membership import InitRequest
 from cluster.ca.authority import authority_of, new_join_tokens, node_id_of_request_untrusted
 from cluster.ca.certificates import new_request, new_root_ca
 from cluster.ca.files import Credentials

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.api.backend.interfaces import InitRequest
+from cluster.api.backend.membership import InitRequest
 from cluster.api.docker_json import canonical as canonical_json
 from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.cluster import read_init, read_join

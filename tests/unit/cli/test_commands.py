@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from cluster.api.backend.interfaces import LocalState
+from cluster.api.backend.node_context import LocalState
 from cluster.cli.main import main
 from cluster.client.errors import EXIT_UNREACHABLE
 from cluster.model.cluster import Acme

@@ -30,7 +30,7 @@ from cluster.aio.fault_barrier import FaultBarrier
 from cluster.allocation.issue import Issuer
 from cluster.allocation.records import Phase, decode_body_untrusted
 from cluster.api.backend.exposition import collect, render
-from cluster.api.backend.interfaces import TaskLogLine
+from cluster.api.backend.remote_nodes import TaskLogLine
 from cluster.api.dashboard import merge, reports
 from cluster.api.dashboard.state import ServiceRows, node_row
 from cluster.api.docker_json.fields import as_list, as_object

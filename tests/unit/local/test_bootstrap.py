@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock
 import aiohttp
 import pytest
 
-from cluster.api.backend.interfaces import InitRequest
+from cluster.api.backend.membership import InitRequest
 from cluster.api.server import serve
 from cluster.local import bootstrap
 from cluster.local.daemons import LocalCluster

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.api.backend.interfaces import InitRequest
+from cluster.api.backend.membership import InitRequest
 from cluster.api.server import serve
 from cluster.local.daemons import LocalCluster
 from cluster.local.layout import make_layout

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
-from cluster.api.backend.interfaces import InitRequest
+from cluster.api.backend.membership import InitRequest
 from cluster.model.node import NodeDescription
 from cluster.node.storage.bootstrap import new_cluster
 

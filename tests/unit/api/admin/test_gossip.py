@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.api.backend.interfaces import LocalState, Membership
+from cluster.api.backend.node_context import LocalState, Membership
 from cluster.model.ids import NodeId
 from tests.fakes.backend import MemoryBackend
 from tests.fakes.gossip import LOCAL

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from cluster.api.backend.interfaces import LocalState, Membership
+from cluster.api.backend.node_context import LocalState, Membership
 from cluster.model.errors import UnavailableError
 from cluster.model.ids import NodeId
 from cluster.model.node import Feature

@@ -10,7 +10,7 @@ import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
 from cluster.aio.task_group import TaskGroup
-from cluster.api.backend.interfaces import LocalState, ManagerPeer, Membership
+from cluster.api.backend.node_context import LocalState, ManagerPeer, Membership
 from cluster.api.engine.events import EventRoutes
 from cluster.api.http.forwarding import QUESTIONS_MAX
 from cluster.api.server import make_reading_app

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.api.backend.interfaces import LocalState, Membership, RaftView, Reachability
+from cluster.api.backend.cluster_store import RaftView, Reachability
+from cluster.api.backend.node_context import LocalState, Membership
 from cluster.api.swarm.cluster import leave_warning
 from cluster.ca.unlock_keys import KEY_BYTES, parse_unlock_key
 from cluster.model.ids import NodeId

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.api.backend.interfaces import TaskLogLine
+from cluster.api.backend.remote_nodes import TaskLogLine
 from cluster.api.docker_json.formats import read_time_ns_untrusted
 from cluster.api.server import serve
 from cluster.api.swarm.logs import frame, read_options_untrusted

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from cluster.api.backend.interfaces import LocalTunnels
+from cluster.api.backend.local_node import LocalTunnels
 from cluster.model.ids import NodeId
 from cluster.model.node import NodeState, Role
 from cluster.model.task import TaskState, TaskStatus

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from cluster.api.backend.interfaces import Reachability
+from cluster.api.backend.cluster_store import Reachability
 from cluster.model.ids import NodeId
 from cluster.model.node import NodeState, Role
 from cluster.state.changes import PutNode

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.api.backend.interfaces import TaskLogLine
+from cluster.api.backend.remote_nodes import TaskLogLine
 from cluster.api.swarm.logs import frame
 from cluster.cli.main import main
 from cluster.cli.terminal.logs import read_lines

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from cluster.api.backend.interfaces import LocalTunnels
+from cluster.api.backend.local_node import LocalTunnels
 from cluster.dispatch.client import ClientStats
 from cluster.model.assignment import NodeInfo
 from cluster.model.finding import Severity

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.api.backend.interfaces import InitRequest, JoinRequest, LocalState
+from cluster.api.backend.membership import InitRequest, JoinRequest
+from cluster.api.backend.node_context import LocalState
 from cluster.model.errors import ClusterError, ConflictError, InvalidArgumentError
 from cluster.model.ids import ClusterId, NodeId
 from cluster.node.member import addresses

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.api.backend.interfaces import JoinRequest
+from cluster.api.backend.membership import JoinRequest
 from cluster.ca.certificates import certificate_digest_untrusted
 from cluster.ca.rotation import next_root
 from cluster.ca.tokens import parse_token_untrusted

@@ -16,7 +16,7 @@ from cluster.agent.plan_loop import PlanStats
 from cluster.agent.worker import WorkerStats
 from cluster.api.admin.metrics import API
 from cluster.api.backend.exposition import Family, Kind, collect, render
-from cluster.api.backend.interfaces import LocalTunnels
+from cluster.api.backend.local_node import LocalTunnels
 from cluster.consensus.core import CoreStats
 from cluster.consensus.network.transport import MeshStats
 from cluster.consensus.node import NodeStats

@@ -1,0 +1,74 @@
+"""The API's interface to the replicated cluster state."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Protocol
+
+from cluster.api.backend.node_context import NodeContext
+from cluster.model.ids import NodeId
+from cluster.state.changes import Change
+from cluster.state.snapshot import Snapshot
+
+
+class Reachability(StrEnum):
+    """Whether a manager is reachable by the other Raft members."""
+
+    UNREACHABLE = "unreachable"
+    REACHABLE = "reachable"
+
+
+@dataclass(frozen=True, slots=True)
+class RaftView:
+    """The leader and the members of the Raft group, as seen by this manager."""
+
+    leader: NodeId | None = None
+    reachability: Mapping[NodeId, Reachability] = field(default_factory=dict[NodeId, Reachability])
+    """The reachability of each member, including this node."""
+
+
+class ClusterStore(NodeContext, Protocol):
+    """Read and write access to the cluster state that managers replicate with Raft."""
+
+    def snapshot(self) -> Snapshot:
+        """Return the latest local snapshot, which may lag behind the leader's.
+
+        The snapshot is empty if this node is not a manager.
+        """
+        ...
+
+    async def fresh_snapshot(self) -> Snapshot:
+        """Return a snapshot that includes every change committed before this call.
+
+        The snapshot is empty if this node is not a manager.
+
+        Raises:
+            UnavailableError: If no leader or quorum is available before the timeout.
+        """
+        ...
+
+    def watch(self) -> AbstractContextManager[asyncio.Event]:
+        """Return a context manager that yields an event, which is set on every new snapshot.
+
+        The caller clears the event.
+        """
+        ...
+
+    async def propose(self, changes: Sequence[Change]) -> int:
+        """Commit the changes as one transaction and return its Raft index.
+
+        When the call returns, `snapshot` already includes the changes.
+
+        Raises:
+            UnavailableError: If the commit was not confirmed. It may still have taken effect.
+            ClusterError: If `state.apply` rejected a change. Nothing was changed.
+        """
+        ...
+
+    def raft_view(self) -> RaftView:
+        """Return the Raft leader and the reachability of each manager, as seen by this node."""
+        ...

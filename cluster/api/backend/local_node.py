@@ -1,0 +1,179 @@
+"""The API's interface to the tasks, images, volumes and diagnostics of the local node."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import StrEnum
+from ipaddress import IPv4Network
+from typing import TYPE_CHECKING, Protocol
+
+from cluster.api.backend.agent_view import AgentView
+from cluster.api.backend.exposition import Family
+from cluster.api.backend.node_context import NodeContext
+from cluster.control.standalone import ContainerRequest
+from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
+from cluster.images.store import ImageStore
+from cluster.model.assignment import Assignment
+from cluster.model.finding import Finding
+from cluster.model.health import HealthReport
+from cluster.model.ids import NodeId, TaskId
+from cluster.runtime.base import Exec, ExecSpec, Runtime
+from cluster.volumes.store import VolumeStore
+from dataplane.driver import Tunnel
+
+if TYPE_CHECKING:
+    from gossip.peer import LogView, MemberView, StoredView
+
+
+class GossipReader(Protocol):
+    """The read-only part of `gossip.peer.Peer`."""
+
+    @property
+    def node_id(self) -> str:
+        """The ID of the local node."""
+        ...
+
+    def members(self) -> Sequence[MemberView]:
+        """Return all gossip members, starting with the local node."""
+        ...
+
+    def logs(self) -> Sequence[LogView]:
+        """Return a summary of the local copy of each node's log in each scope."""
+        ...
+
+    def stored(self, scope: str) -> Sequence[StoredView]:
+        """Return all records of a scope that are stored on this node."""
+        ...
+
+    def unix_s(self, at: float) -> float:
+        """Convert a time on the gossip layer's monotonic clock to Unix time in seconds."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class LocalGossip:
+    """The node's gossip state, with display names for the IDs in it."""
+
+    peer: GossipReader
+    names: Mapping[str, str]
+    """Hostnames by node ID and network names by network ID, as received from the managers."""
+
+
+@dataclass(frozen=True, slots=True)
+class LocalTasks:
+    """The tasks assigned to this node, and the runtime that runs them."""
+
+    assignment: Assignment
+    """The node's assignment, in which each task has its latest local status."""
+    runtime: Runtime
+    health: Callable[[TaskId], HealthReport]
+    execute: Callable[[TaskId, ExecSpec], Awaitable[Exec]]
+    """Starts an exec process in a task. See `Runtime.execute`."""
+    subnet: IPv4Network | None = None
+    """The node's gateway subnet, in which each task has an address, or None if not yet known."""
+
+
+class TunnelState(StrEnum):
+    """The state of a WireGuard tunnel, derived from the time of its latest handshake."""
+
+    OPEN = "open"
+    """The latest handshake is recent enough that its session keys are still valid."""
+    IDLE = "idle"
+    """The session keys have expired, because there was no traffic or the peer stopped responding.
+    """
+    SILENT = "silent"
+    """The peer has never completed a handshake."""
+
+
+KEYS_HOLD_S = 180.0
+"""The lifetime of WireGuard session keys (`REJECT_AFTER_TIME`). Active peers rekey earlier."""
+
+
+@dataclass(frozen=True, slots=True)
+class LocalTunnels:
+    """The status of this node's WireGuard tunnels."""
+
+    read_at: float
+    """The Unix time at which the status was read."""
+    is_kernel: bool
+    """True for kernel WireGuard, and False for the userspace WireGuard sidecar."""
+    by_node: Mapping[NodeId, Tunnel] = field(default_factory=dict[NodeId, Tunnel])
+    """The tunnels to nodes that share an encrypted network with this one, sorted by node ID."""
+    names: Mapping[NodeId, str] = field(default_factory=dict[NodeId, str])
+    """The hostname of each node in `by_node`."""
+    dropped: Mapping[str, int] = field(default_factory=dict[str, int])
+    """The number of dropped packets by reason. See `TunnelStats`."""
+
+    def state(self, node: NodeId) -> TunnelState:
+        """Return the state of the tunnel to a node, which must be in `by_node`."""
+        handshake_at = self.by_node[node].handshake_at
+        if handshake_at is None:
+            return TunnelState.SILENT
+        is_open = self.read_at - handshake_at < KEYS_HOLD_S
+        return TunnelState.OPEN if is_open else TunnelState.IDLE
+
+
+class LocalNode(NodeContext, Protocol):
+    """The tasks, images, volumes and diagnostics of this node, whether manager or worker."""
+
+    @property
+    def images(self) -> ImageStore:
+        """The node's image store, which is available even outside a cluster."""
+        ...
+
+    @property
+    def volumes(self) -> VolumeStore:
+        """The node's volume store, which is available even outside a cluster."""
+        ...
+
+    def local_tasks(self) -> LocalTasks | None:
+        """Return the node's tasks, or None if it is not in a cluster or is still starting."""
+        ...
+
+    async def change_container(self, request: ContainerRequest) -> None:
+        """Create, start or remove a standalone container on this node.
+
+        Raises:
+            UnavailableError: If no manager is available.
+            ClusterError: If a manager rejects the request.
+        """
+        ...
+
+    async def request_removal(self, removal: VolumeRemoval) -> RemovalPermit:
+        """Request a manager's permission to delete a volume on this node.
+
+        Raises:
+            ConflictError: If the volume must not be deleted.
+            ClusterError: If no manager can decide.
+        """
+        ...
+
+    def gossip(self) -> LocalGossip | None:
+        """Return the node's gossip state.
+
+        Returns:
+            None if the node is not in a cluster or has not yet received the cluster's
+            configuration.
+        """
+        ...
+
+    def agent_view(self) -> AgentView | None:
+        """Return the agent's local view of the cluster, or None if the agent is not running."""
+        ...
+
+    async def tunnels(self) -> LocalTunnels | None:
+        """Return the status of the WireGuard tunnels, or None if they are unused or unreadable."""
+        ...
+
+    async def warnings(self) -> Sequence[str]:
+        """Return the warnings for `docker info`: the node's current problems and their remedies."""
+        ...
+
+    async def examine(self) -> Sequence[Finding]:
+        """Run the `hivewire doctor` checks of this host and its connectivity to other nodes."""
+        ...
+
+    async def metrics(self) -> Sequence[Family]:
+        """Return the node's metrics, in any membership state and without contacting other nodes."""
+        ...

@@ -1,0 +1,105 @@
+"""The part of the node's interface that every route may use: its identity, state and clock."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from enum import StrEnum
+from random import Random
+from typing import Protocol
+
+from cluster.model.ids import NodeId
+from cluster.model.node import Feature
+
+
+class LocalState(StrEnum):
+    """The node's membership state, reported as Docker's `LocalNodeState`."""
+
+    INACTIVE = "inactive"
+    PENDING = "pending"
+    """A join is in progress, or the membership is restarting."""
+    ACTIVE = "active"
+    LOCKED = "locked"
+    ERROR = "error"
+
+
+@dataclass(frozen=True, slots=True)
+class ManagerPeer:
+    """The ID and address of a manager known to this node."""
+
+    node: NodeId
+    address: str
+    """The manager's control address, as `host:port`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Membership:
+    """The node's local view of its cluster membership, which is available without a quorum."""
+
+    state: LocalState = LocalState.INACTIVE
+    node: NodeId | None = None
+    """The node's ID, or None if it is not in a cluster or has not been admitted yet."""
+    is_manager: bool = False
+    address: str = ""
+    """The advertised IP address, without a port."""
+    managers: tuple[ManagerPeer, ...] = ()
+    error: str = ""
+    """A message for users that explains the ERROR state, or why the node's manager component has
+    stopped while the rest of the node is running.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class EngineInfo:
+    """Properties of the host and the daemon that `docker info` and `docker version` print.
+
+    The values do not change while the daemon runs.
+    """
+
+    engine_id: str
+    """An opaque, stable identifier of this daemon."""
+    hostname: str
+    version: str
+    """The hivewire version."""
+    operating_system: str = ""
+    """The value of `PRETTY_NAME` in os-release(5)."""
+    kernel_version: str = ""
+    architecture: str = "x86_64"
+    cpus: int = 1
+    memory_bytes: int = 0
+    data_root: str = ""
+    labels: dict[str, str] = field(default_factory=dict[str, str])
+    features: frozenset[Feature] = frozenset(Feature)
+    """The features that the node's runtime supports."""
+    published_port_min: int = 1
+    """The lowest published port that is reachable from the host of a local cluster."""
+    api_listen: tuple[str, int] | None = None
+    """The host and port of the API's TCP listener, or None if it is disabled."""
+    allows_ui_actions: bool = False
+
+
+class NodeContext(Protocol):
+    """The node's identity, membership state, clock and source of randomness."""
+
+    def membership(self) -> Membership:
+        """Return the node's current membership state."""
+        ...
+
+    async def settled(self) -> None:
+        """Wait briefly for a membership that is starting or restarting to become ready.
+
+        The wait is bounded, so the membership may still be pending afterward.
+        """
+        ...
+
+    def facts(self) -> EngineInfo:
+        """Return the static properties of the host and the daemon."""
+        ...
+
+    def now(self) -> float:
+        """Return the current Unix time in seconds."""
+        ...
+
+    @property
+    def rng(self) -> Random:
+        """The random source for IDs and keys: a `SystemRandom`, or a seeded generator in tests."""
+        ...

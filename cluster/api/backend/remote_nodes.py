@@ -1,0 +1,63 @@
+"""The API's interface for sending requests to other nodes."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Protocol
+
+from cluster.api.backend.node_context import NodeContext
+from cluster.model.ids import NodeId, TaskId
+from cluster.model.logs import LogOptions
+from cluster.runtime.base import LogLine
+
+if TYPE_CHECKING:
+    from cluster.dispatch.http_client import Reply
+
+
+@dataclass(frozen=True, slots=True)
+class TaskLogLine:
+    """A log line, with the task that wrote it and the node that ran the task."""
+
+    task: TaskId
+    node: NodeId
+    line: LogLine
+
+
+class RemoteNodes(NodeContext, Protocol):
+    """Requests from this node to managers, and from a manager to any node."""
+
+    def ask_managers(self, path: str) -> AbstractAsyncContextManager[Reply]:
+        """Send a GET request from this worker to a manager's API.
+
+        Args:
+            path: The request path, including its query string.
+
+        Returns:
+            A context manager that yields the manager's response.
+
+        Raises:
+            ForbiddenError: If no task on this node mounts the Engine API socket.
+            UnavailableError: If no manager responds.
+        """
+        ...
+
+    async def connect_node(self, node: NodeId) -> socket.socket:
+        """Return a socket connected to the API of the given node, for use with `node_client`.
+
+        Raises:
+            ClusterError: If this node is not a manager, or no manager can reach the given node.
+        """
+        ...
+
+    def service_logs(
+        self, tasks: Sequence[TaskId], options: LogOptions
+    ) -> AsyncIterator[TaskLogLine]:
+        """Yield the log lines of the given tasks, preserving the order within each task.
+
+        Without `options.follow`, the stream ends after the existing lines, and omits tasks on
+        unresponsive nodes. With it, the stream ends when all the tasks have exited.
+        """
+        ...
