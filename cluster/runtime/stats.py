@@ -16,15 +16,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+import psutil
+
 COMMAND_BYTES_MAX = 8192
 """A task can give each of its processes a command line of several MiB."""
 PROC = Path("/proc")
-TICKS = os.sysconf("SC_CLK_TCK")
-"""Of processor time, per second."""
-_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
-_KIB = 1024
-_PROCESSOR_STATES = 9
-"""Of the first line of /proc/stat: what follows is guests' time, which counts as their hosts'."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,65 +93,55 @@ def usage_of(supervisor: int) -> Usage:
 
 def machine_s() -> float:
     """Return the time that all processors of this machine have been there, idle or not."""
-    counts = (PROC / "stat").read_text().split("\n", 1)[0].split()[1:_PROCESSOR_STATES]
-    return sum(map(int, counts)) / TICKS
+    times = psutil.cpu_times()
+    return sum(times) - times.guest - times.guest_nice  # also included in `user` and `nice`
 
 
 def _read_tree() -> tuple[Mapping[int, list[int]], dict[int, str]]:
     """Return every process's children, and its pid namespace."""
     children, namespaces = defaultdict[int, list[int]](list), dict[int, str]()
-    for name in os.listdir(PROC):  # noqa: PTH208  (half the time)
-        if name.isdecimal():
-            with contextlib.suppress(OSError):  # it has ended, or is not ours to look at
-                parent = int(_stat(int(name))[1])
-                namespaces[int(name)] = os.readlink(f"{PROC}/{name}/ns/pid")  # noqa: PTH115
-                children[parent].append(int(name))
+    for pid in psutil.pids():
+        with contextlib.suppress(OSError):  # the process has exited, or access is denied
+            # psutil's `ppid` reads this file three times, and this loop visits the whole host.
+            # The process name comes before the last ")" and can contain any character.
+            parent = int((PROC / f"{pid}/stat").read_bytes().rpartition(b")")[2].split()[1])
+            namespaces[pid] = os.readlink(f"{PROC}/{pid}/ns/pid")  # noqa: PTH115
+            children[parent].append(pid)
     return children, namespaces
-
-
-def _stat(pid: int) -> list[str]:
-    """Return the fields of /proc/PID/stat from the third on: the second may hold anything."""
-    return (PROC / str(pid) / "stat").read_text(errors="replace").rpartition(")")[2].split()
 
 
 def _read(pid: int, *, own_time: bool = True) -> Process | None:
     """Return a process; None: it has ended. own_time: else only that of its ended children."""
     path = PROC / str(pid)
     try:
-        fields = _stat(pid)
+        process = psutil.Process(pid)
+        with process.oneshot():
+            parent, started_at, cpu = process.ppid(), process.create_time(), process.cpu_times()
+        # The task controls these values. psutil's `cmdline` and `name` read without a size limit,
+        # and its `uids` can be forged with a process name that contains "Uid:".
         with (path / "cmdline").open("rb") as file:
             arguments = file.read(COMMAND_BYTES_MAX).rstrip(b"\0").replace(b"\0", b" ")
         name = (path / "comm").read_text(errors="replace").strip()
         uid = path.stat().st_uid
-    except OSError:
+    except (OSError, psutil.Error):
         return None
-    user, system, children_user, children_system = map(int, fields[11:15])
     return Process(
         pid=pid,
-        parent=int(fields[1]),
+        parent=parent,
         uid=uid,
-        started_at=_boot_time() + int(fields[19]) / TICKS,
-        user_s=(user * own_time + children_user) / TICKS,
-        system_s=(system * own_time + children_system) / TICKS,
+        started_at=started_at,
+        user_s=cpu.user * own_time + cpu.children_user,
+        system_s=cpu.system * own_time + cpu.children_system,
         command=arguments.decode(errors="replace") or f"[{name}]",
     )
 
 
-def _boot_time() -> int:
-    for line in (PROC / "stat").read_text().splitlines():
-        if line.startswith("btime "):
-            return int(line.split()[1])
-    return 0
-
-
 def _memory_bytes(pid: int) -> int:
-    path = PROC / str(pid)
-    with contextlib.suppress(OSError):
-        for line in (path / "smaps_rollup").read_text().splitlines():
-            if line.startswith("Pss:"):
-                return int(line.split()[1]) * _KIB
-    with contextlib.suppress(OSError):  # no permission for the first: all that it has in memory
-        return int((path / "statm").read_text().split()[1]) * _PAGE_BYTES
+    """Return the PSS of a process, its RSS if reading the PSS is denied, or 0 if it has exited."""
+    with contextlib.suppress(OSError, psutil.Error):
+        return int(psutil.Process(pid).memory_full_info().pss)
+    with contextlib.suppress(OSError, psutil.Error):
+        return int(psutil.Process(pid).memory_info().rss)
     return 0
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+import sys
 
 from cluster.runtime.stats import machine_s, processes_of, usage_of
 
@@ -26,3 +27,29 @@ def test_processes_and_their_usage() -> None:
 def test_a_task_that_has_ended_has_none() -> None:
     assert processes_of(0) == []
     assert usage_of(0).processes == 0
+
+
+FORGE_NAME = r"""
+import sys
+with open("/proc/self/comm", "w") as file:
+    file.write(") Uid:\t7\t7\t7")
+print(flush=True)
+sys.stdin.read()
+"""
+
+
+def test_process_name_cannot_forge_user_or_parent() -> None:
+    command = [sys.executable, "-S", "-c", FORGE_NAME]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        assert child.stdout is not None
+        child.stdout.readline()
+        (found,) = (it for it in processes_of(os.getpid()) if it.pid == child.pid)
+    assert (found.uid, found.parent) == (os.geteuid(), os.getpid())
+
+
+def test_zombie_is_listed_by_name() -> None:
+    with subprocess.Popen(["true"]) as child:
+        os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
+        found = {process.pid: process for process in processes_of(os.getpid())}
+        assert found[child.pid].command == "[true]"
+        assert usage_of(os.getpid()).processes >= 1
