@@ -30,7 +30,7 @@ from cluster.api.engine.hijack import is_upgrade, pass_through
 from cluster.api.http.access import NODE_PATH, ROLE_HEADER, USER_HEADER, is_read_only
 from cluster.api.http.lookup import find_node
 from cluster.api.http.request import Route, require_manager
-from cluster.api.http.streaming import cut_off_on_error, stream, while_connected
+from cluster.api.http.streaming import abort_on_error, stream, while_connected
 from cluster.model.errors import InvalidArgumentError, NotFoundError, UnavailableError
 from cluster.model.node import Node, NodeState, node_name
 from cluster.model.task import (
@@ -67,9 +67,9 @@ class NodeProxy:
 
     def routes(self) -> list[Route]:
         """Return the calls that this object answers."""
-        return [Route("*", NODE_PATH, self.by_name)]
+        return [Route("*", NODE_PATH, self.forward_to_named_node)]
 
-    async def by_name(self, request: web.Request) -> web.StreamResponse:
+    async def forward_to_named_node(self, request: web.Request) -> web.StreamResponse:
         """Pass a request on to the node that its path names."""
         require_manager(self._backend.membership())
         node = find_node(self._backend.snapshot(), request.match_info["node"])
@@ -78,7 +78,7 @@ class NodeProxy:
         version = f"/v{request.match_info['version']}" if "version" in request.match_info else ""
         # By position: any letter of the prefix may be percent-encoded.
         rest = request.rel_url.raw_path_qs.split("/", (version + NODE_PATH).count("/"))[-1]
-        return await self._pass_on(request, node, f"{version}/{rest}")
+        return await self._forward(request, node, f"{version}/{rest}")
 
     def routed(self, route: Route) -> Route:
         """Return `route`, answered by another node where that one has the container."""
@@ -95,7 +95,7 @@ class NodeProxy:
             node = None if PROXIED_HEADER in request.headers else locate(request.match_info["id"])
             if node is None or node.id == self._backend.membership().node:
                 return await route.handler(request)
-            return await self._pass_on(request, node, request.rel_url.raw_path_qs)
+            return await self._forward(request, node, request.rel_url.raw_path_qs)
 
         return replace(route, handler=handler)
 
@@ -126,18 +126,18 @@ class NodeProxy:
         nodes = self._backend.snapshot().nodes.values()
         return next((node for node in nodes if exec_id.startswith(exec_id_prefix(node.id))), None)
 
-    async def _pass_on(self, request: web.Request, node: Node, target: str) -> web.StreamResponse:
-        from cluster.api.http.node_client import calling  # noqa: PLC0415  (only managers need it)
+    async def _forward(self, request: web.Request, node: Node, target: str) -> web.StreamResponse:
+        from cluster.api.http.node_client import open_node_call  # noqa: PLC0415  (only managers need it)
 
         if node.state is NodeState.DOWN:
             raise UnavailableError(f"node {node_name(node)} is down")
-        async with calling(self._backend, node.id) as call:
-            status, headers = await while_connected(request, _ask(call, request, target))
+        async with open_node_call(self._backend, node.id) as call:
+            status, headers = await while_connected(request, _send_request(call, request, target))
             kind = headers.get("content-type", "application/octet-stream")
             if status == HTTPStatus.SWITCHING_PROTOCOLS:
                 return await pass_through(request, kind, call.body_untrusted(), call.writer)
             passed = {name: headers[name] for name in _RESPONSE_HEADERS if name in headers}
-            body = cut_off_on_error(request, call.body_untrusted())
+            body = abort_on_error(request, call.body_untrusted())
             return await stream(request, kind, body, status=status, headers=passed)
 
 
@@ -164,7 +164,9 @@ def find_remote_task(snapshot: Snapshot, name: str) -> Task | None:
     return max(found, key=lambda task: task.meta.created_at, default=None)
 
 
-async def _ask(call: NodeCall, request: web.Request, target: str) -> tuple[int, dict[str, str]]:
+async def _send_request(
+    call: NodeCall, request: web.Request, target: str
+) -> tuple[int, dict[str, str]]:
     headers = {name: request.headers[name] for name in _REQUEST_HEADERS if name in request.headers}
     # A second request, smuggled in a body or behind an upgrade, would come without its role.
     if is_read_only(request) and (request.body_exists or is_upgrade(request)):

@@ -27,7 +27,7 @@ from cluster.api.admin.backups import BackupRoutes
 from cluster.api.admin.challenges import ChallengeRoutes
 from cluster.api.admin.doctor import DoctorRoutes
 from cluster.api.admin.gossip import GossipRoutes
-from cluster.api.admin.metrics import MetricsRoutes, Requests
+from cluster.api.admin.metrics import MetricsRoutes, RequestStats
 from cluster.api.admin.shutdown import ShutdownRoutes
 from cluster.api.admin.users import UserRoutes
 from cluster.api.admin.volume_moves import VolumeMoveRoutes
@@ -50,13 +50,13 @@ from cluster.api.engine.unsupported import UnsupportedRoutes
 from cluster.api.engine.volumes import VolumeRoutes
 from cluster.api.http.access import authorized
 from cluster.api.http.errors import PAGE_NOT_FOUND, message_of, status_of
-from cluster.api.http.forwarding import Forwarder, readable
+from cluster.api.http.forwarding import Forwarder, worker_readable_routes
 from cluster.api.http.request import (
     API_VERSION,
     API_VERSION_MIN,
     BODY_BYTES_MAX,
     Route,
-    refusal,
+    error_response,
     version_numbers,
 )
 from cluster.api.node_proxy import NodeProxy
@@ -89,10 +89,12 @@ SHUTDOWN_TIMEOUT_S = 0.1
 gossip has stopped already: a daemon that lingers in an upgrade is taken for dead."""
 
 
-def make_app(backend: Backend, events: EventRoutes, requests: Requests) -> web.Application:
+def make_app(backend: Backend, events: EventRoutes, requests: RequestStats) -> web.Application:
     """Return the API of one node; the caller runs `events`."""
-    app = web.Application(client_max_size=BODY_BYTES_MAX, middlewares=[requests.count, _guard])
-    app.on_response_prepare.append(_add_headers(backend.facts().version))
+    app = web.Application(
+        client_max_size=BODY_BYTES_MAX, middlewares=[requests.count, _error_middleware]
+    )
+    app.on_response_prepare.append(_add_headers(backend.engine_info().version))
     forwarder, proxy = Forwarder(backend), NodeProxy(backend)
     routes = [*_routes(backend, events, requests), *proxy.routes()]
     routed = (proxy.routed(forwarder.forwarded(it)) for it in routes)
@@ -100,14 +102,14 @@ def make_app(backend: Backend, events: EventRoutes, requests: Requests) -> web.A
     return app
 
 
-def make_reading_app(backend: StoreLocalAndRemote, events: EventRoutes) -> web.Application:
+def make_worker_app(backend: StoreLocalAndRemote, events: EventRoutes) -> web.Application:
     """Return the part of a manager's API that workers may read; the caller runs `events`."""
-    app = web.Application(middlewares=[_guard])
+    app = web.Application(middlewares=[_error_middleware])
     parts = (
         NodeRoutes(backend), NetworkRoutes(backend), ServiceRoutes(backend), TaskRoutes(backend),
         SecretConfigRoutes(backend, FileKind.SECRET), SecretConfigRoutes(backend, FileKind.CONFIG),
     )  # fmt: skip
-    _add_routes(app, readable(route for part in parts for route in part.routes()))
+    _add_routes(app, worker_readable_routes(route for part in parts for route in part.routes()))
     _add_routes(app, [Route("GET", "/events", events.stream_to_worker)])
     return app
 
@@ -119,7 +121,7 @@ def _add_routes(app: web.Application, routes: Iterable[Route]) -> None:
         app.router.add_route(route.method, r"/v{version:\d+\.\d+}" + route.path, route.handler)
 
 
-def _routes(backend: Backend, events: EventRoutes, requests: Requests) -> list[Route]:
+def _routes(backend: Backend, events: EventRoutes, requests: RequestStats) -> list[Route]:
     parts = (
         SystemRoutes(backend), SwarmRoutes(backend), NodeRoutes(backend), NetworkRoutes(backend), DashboardRoutes(backend, events),
         ServiceRoutes(backend), TaskRoutes(backend), LogRoutes(backend), events, MetricsRoutes(backend, requests),
@@ -154,8 +156,8 @@ async def serve(
     Raises:
         OSError: a socket cannot be made, or another daemon has it.
     """
-    await _clear(socket_path)
-    events, requests = EventRoutes(backend), Requests()
+    await _remove_stale_socket(socket_path)
+    events, requests = EventRoutes(backend), RequestStats()
     with _listening_socket(socket_path, group) as listener:
         async with AsyncExitStack() as stack:
             app = make_app(backend, events, requests)
@@ -166,7 +168,7 @@ async def serve(
                 stack.callback(port.close)
                 loops.append(port.run)
             if metrics_listen is not None:
-                await _listen(MetricsRoutes(backend, requests), *metrics_listen, stack)
+                await _serve_metrics(MetricsRoutes(backend, requests), *metrics_listen, stack)
             server = await asyncio.get_running_loop().create_unix_server(api, sock=listener)
             stack.callback(server.close)
             logger.info("API listens socket=%s", socket_path)
@@ -177,9 +179,11 @@ async def serve(
                     task.cancel()
 
 
-async def _listen(metrics: MetricsRoutes, host: str, port: int, stack: AsyncExitStack) -> None:
+async def _serve_metrics(
+    metrics: MetricsRoutes, host: str, port: int, stack: AsyncExitStack
+) -> None:
     """Serve the metrics alone on a TCP address until the stack is left."""
-    app = web.Application(middlewares=[_guard])
+    app = web.Application(middlewares=[_error_middleware])
     for route in metrics.routes():
         app.router.add_route(route.method, route.path, route.handler)
     protocols = _limited(await _run(app, stack), METRICS_CONNECTIONS_MAX, _peer_address)
@@ -238,7 +242,7 @@ def _listening_socket(path: Path, group: int | None) -> Generator[socket.socket]
         path.unlink(missing_ok=True)
 
 
-async def _clear(socket_path: Path) -> None:
+async def _remove_stale_socket(socket_path: Path) -> None:
     try:
         _, writer = await asyncio.open_unix_connection(str(socket_path))
     except FileNotFoundError:
@@ -252,35 +256,35 @@ async def _clear(socket_path: Path) -> None:
 
 
 @web.middleware
-async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
+async def _error_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Check the headers and the version, and turn every failure into an answer."""
     try:
         if "Content-Encoding" in request.headers:
-            return refusal(415, "a request's body may not be compressed (Content-Encoding)")
-        problem = _version_problem(request.match_info.get("version"))
-        return refusal(400, problem) if problem else await handler(request)
+            return error_response(415, "a request's body may not be compressed (Content-Encoding)")
+        problem = _version_error(request.match_info.get("version"))
+        return error_response(400, problem) if problem else await handler(request)
     except ClusterError as error:
-        return refusal(status_of(error), message_of(error))
+        return error_response(status_of(error), message_of(error))
     except (web.HTTPNotFound, web.HTTPMethodNotAllowed):
-        return refusal(404, PAGE_NOT_FOUND)
+        return error_response(404, PAGE_NOT_FOUND)
     except web.HTTPException as error:
-        return refusal(error.status, error.text or error.reason)
+        return error_response(error.status, error.text or error.reason)
     except ConnectionResetError:
         raise  # the client has gone: there is nobody to answer
     except Exception:
         logger.exception("API call failed method=%s path=%s", request.method, request.path)
-        return refusal(500, "internal error; the daemon's log has the details")
+        return error_response(500, "internal error; the daemon's log has the details")
 
 
-def _version_problem(version: str | None) -> str:
+def _version_error(version: str | None) -> str:
     if version is None:
         return ""
-    asked = version_numbers(version)
-    if asked > version_numbers(API_VERSION):
+    requested = version_numbers(version)
+    if requested > version_numbers(API_VERSION):
         return (
             f"client version {version} is too new. Maximum supported API version is {API_VERSION}"
         )
-    if asked < version_numbers(API_VERSION_MIN):
+    if requested < version_numbers(API_VERSION_MIN):
         return (
             f"client version {version} is too old. Minimum supported API version is "
             f"{API_VERSION_MIN}, please upgrade your client to a newer version"

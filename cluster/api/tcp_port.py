@@ -4,7 +4,7 @@ Driven by `run`. Users and their authority are in the cluster's state (`users`),
 it, so the port also answers while there is no leader. A node without that state hangs up.
 
 Invariants: every request carries the role of its connection's user (`access`); the connections of
-a user who was removed, or whose certificate has expired, end within `REVIEW_S`.
+a user who was removed, or whose certificate has expired, end within `REVOCATION_CHECK_PERIOD_S`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from cluster.aio.task_group import TaskGroup
 from cluster.aio.tls_bridge import TlsBridge
 from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.http.access import ROLE_HEADER, USER_HEADER
-from cluster.api.http.request import API_VERSION, refusal
+from cluster.api.http.request import API_VERSION, error_response
 from cluster.model.cluster import RootCa
 from cluster.model.user import User
 from gossip.connections import AcceptQueue, ConnectionLimit
@@ -40,7 +40,7 @@ DESCRIPTORS_MAX = 2 * HANDSHAKES_MAX + 4 * CONNECTIONS_MAX
 HANDSHAKE_S = 5.0
 ACCEPT_PAUSE_S = 0.1
 """After the machine had no descriptor left for a connection."""
-REVIEW_S = 1.0
+REVOCATION_CHECK_PERIOD_S = 1.0
 _NO_USER = "this certificate is no user's any more: an administrator can `hivewire user add` again"
 
 
@@ -53,7 +53,7 @@ class TcpPort:
         """Listen. names: what else clients call this machine. Raises OSError."""
         self._backend = backend
         self._api = api
-        self._names = (*names, address[0], backend.facts().hostname, "localhost", "127.0.0.1")
+        self._names = (*names, address[0], backend.engine_info().hostname, "localhost", "127.0.0.1")
         family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
         listener = socket.create_server(address, family=family)
         listener.setblocking(False)
@@ -79,10 +79,10 @@ class TcpPort:
         """Stop listening."""
         self._queue.close()
 
-    def _make_context(self, authority: RootCa, address: str) -> ssl.SSLContext:
+    def _make_context(self, ca: RootCa, address: str) -> ssl.SSLContext:
         from cluster.ca.users import server_context  # noqa: PLC0415  (only managers need it)
 
-        return server_context(authority, (*self._names, address), self._backend.now())
+        return server_context(ca, (*self._names, address), self._backend.now())
 
     async def _serve(self, tcp: socket.socket, host: str) -> None:
         self._queue.begin(tcp)
@@ -97,13 +97,13 @@ class TcpPort:
                     certificate = await asyncio.wait_for(tls.shake_hands(), HANDSHAKE_S)
                 fingerprint = sha256(certificate).digest()
                 with _counted(self._connections, fingerprint.hex(), tcp):
-                    await self._converse(tls, fingerprint)
+                    await self._serve_http(tls, fingerprint)
             except OSError as error:
                 logger.debug("no connection: address=%s error=%r", host, error)
 
-    async def _converse(self, tls: TlsBridge, fingerprint: bytes) -> None:
+    async def _serve_http(self, tls: TlsBridge, fingerprint: bytes) -> None:
         server = web.Server(
-            self._answer,
+            self._handle,
             request_factory=partial(self._make_request, fingerprint),
             access_log=None,
             auto_decompress=False,
@@ -114,7 +114,7 @@ class TcpPort:
             async with TaskGroup() as group:
                 bridging = group.create_task(tls.bridge(ours))
                 while not bridging.done():
-                    await asyncio.wait([bridging], timeout=REVIEW_S)
+                    await asyncio.wait([bridging], timeout=REVOCATION_CHECK_PERIOD_S)
                     if self._user(fingerprint) is None:
                         bridging.cancel()
         finally:
@@ -131,10 +131,10 @@ class TcpPort:
         make = cast("Callable[..., web.BaseRequest]", self._api.request_factory)
         return make(message._replace(headers=type(message.headers)(headers)), *rest)
 
-    async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         if request.headers[USER_HEADER]:
             return await self._api.request_handler(request)
-        response = refusal(403, _NO_USER)
+        response = error_response(403, _NO_USER)
         response.headers["Api-Version"] = API_VERSION  # or docker blames the daemon's version
         return response
 

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 
 from cluster.api.backend.agent_view import AgentView
 from cluster.api.backend.cluster_store import RaftView
-from cluster.api.backend.exposition import Family
+from cluster.api.backend.exposition import MetricFamily
 from cluster.api.backend.local_node import LocalGossip, LocalTasks, LocalTunnels
 from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequest
 from cluster.api.backend.node_context import EngineInfo, Membership
@@ -95,11 +95,11 @@ class Node:
         """See `Backend`."""
         return self._lives.membership()
 
-    async def settled(self) -> None:
+    async def wait_until_ready(self) -> None:
         """See `Backend`."""
         await self._lives.settled()
 
-    def facts(self) -> EngineInfo:
+    def engine_info(self) -> EngineInfo:
         """See `Backend`."""
         return self._facts
 
@@ -214,7 +214,7 @@ class Node:
         member = self._member
         return None if member is None or member.agent is None else await member.agent.tunnels()
 
-    async def examine(self) -> list[Finding]:
+    async def run_diagnostics(self) -> list[Finding]:
         """See `Backend`."""
         from cluster.node.doctor.host_checks import check_before_joining, check_machine
 
@@ -248,7 +248,7 @@ class Node:
         if self._member is not None and self._member.shutdown is not None:
             await self._member.shutdown.cancel()
 
-    async def metrics(self) -> list[Family]:
+    async def metrics(self) -> list[MetricFamily]:
         """See `Backend`."""
         from cluster.node.metrics.catalog import families
         from cluster.node.metrics.process import read_process

@@ -21,7 +21,7 @@ from yarl import URL
 from cluster.agent.tasks.run_spec import NodeFacts, execution
 from cluster.api.backend.agent_view import AgentView
 from cluster.api.backend.cluster_store import RaftView, Reachability
-from cluster.api.backend.exposition import Family, Kind, Metric, collect
+from cluster.api.backend.exposition import Metric, MetricFamily, MetricKind, collect
 from cluster.api.backend.local_node import LocalGossip, LocalTasks, LocalTunnels
 from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequest
 from cluster.api.backend.node_context import EngineInfo, LocalState, ManagerPeer, Membership
@@ -111,10 +111,10 @@ class MemoryBackend:
     async def warnings(self) -> Sequence[str]:
         return self.trouble
 
-    async def settled(self) -> None:
+    async def wait_until_ready(self) -> None:
         return
 
-    def facts(self) -> EngineInfo:
+    def engine_info(self) -> EngineInfo:
         return EngineInfo(
             engine_id="engine-1",
             hostname=self._hostname,
@@ -215,7 +215,7 @@ class MemoryBackend:
     async def tunnels(self) -> LocalTunnels | None:
         return self.local_tunnels
 
-    async def examine(self) -> list[Finding]:
+    async def run_diagnostics(self) -> list[Finding]:
         return self.findings
 
     async def prepare_shutdown(self, move_timeout_s: float) -> None:
@@ -224,9 +224,9 @@ class MemoryBackend:
     async def cancel_shutdown(self) -> None:
         self.move_timeout_s = None
 
-    async def metrics(self) -> list[Family]:
+    async def metrics(self) -> list[MetricFamily]:
         return collect(
-            [Metric(Kind.GAUGE, "memory_hostname_length", "Of it.", len)], self._hostname
+            [Metric(MetricKind.GAUGE, "memory_hostname_length", "Of it.", len)], self._hostname
         )
 
     async def swarm_init(self, request: InitRequest) -> NodeId:

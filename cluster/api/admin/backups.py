@@ -12,8 +12,8 @@ from cluster.api.backend.node_context import LocalState
 from cluster.api.http.errors import ALREADY_IN_SWARM, BodyTooLargeError, NodeRoleError
 from cluster.api.http.request import (
     Route,
-    answer,
     fresh_snapshot,
+    json_response,
     require_cluster,
     require_manager,
     require_same_release,
@@ -44,13 +44,13 @@ class BackupRoutes:
     async def make(self, _request: web.Request) -> web.Response:
         """Answer with a backup."""
         require_manager(self._backend.membership())
-        sealed = await self._backend.backup()
-        return web.Response(body=sealed, content_type="application/octet-stream")
+        encrypted = await self._backend.backup()
+        return web.Response(body=encrypted, content_type="application/octet-stream")
 
     async def key(self, _request: web.Request) -> web.Response:
         """Answer with what this cluster's backups open with."""
         require_manager(self._backend.membership())
-        return answer({"Key": self._backend.backup_key()})
+        return json_response({"Key": self._backend.backup_key()})
 
     async def rotate_key(self, request: web.Request) -> web.Response:
         """Replace the backup key, and return the new one."""
@@ -73,4 +73,6 @@ class BackupRoutes:
                 raise BodyTooLargeError(f"a backup has at most {BACKUP_BYTES_MAX} bytes")
         advertised = request.query.get("advertiseAddr", "")
         key = request.headers.get(KEY_HEADER, "")
-        return answer(await self._backend.restore(RestoreRequest(bytes(data), key, advertised)))
+        return json_response(
+            await self._backend.restore(RestoreRequest(bytes(data), key, advertised))
+        )

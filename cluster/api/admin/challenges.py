@@ -10,7 +10,7 @@ from collections import deque
 
 from aiohttp import web
 
-from cluster.api.http.request import Route, answer
+from cluster.api.http.request import Route, json_response
 from cluster.model.errors import InvalidArgumentError
 
 PATH = "/hivewire/challenges"
@@ -36,8 +36,8 @@ class ChallengeRoutes:
                 f"invalid nonce: expected 1 to {NONCE_LENGTH_MAX} letters and digits"
             )
         self._nonces.append(nonce)
-        return answer({})
+        return json_response({})
 
     async def latest(self, _request: web.Request) -> web.Response:
         """Return the stored nonces, oldest first."""
-        return answer([{"Nonce": nonce} for nonce in self._nonces])
+        return json_response([{"Nonce": nonce} for nonce in self._nonces])

@@ -8,7 +8,7 @@ from __future__ import annotations
 from aiohttp import web
 
 from cluster.api.backend.local_node import LocalNode
-from cluster.api.http.request import Route, answer
+from cluster.api.http.request import Route, json_response
 
 PATH = "/hivewire/doctor"
 
@@ -21,12 +21,12 @@ class DoctorRoutes:
 
     def routes(self) -> list[Route]:
         """Return the calls that this object answers."""
-        return [Route("GET", PATH, self.examine)]
+        return [Route("GET", PATH, self.run_diagnostics)]
 
-    async def examine(self, _request: web.Request) -> web.Response:
+    async def run_diagnostics(self, _request: web.Request) -> web.Response:
         """Answer with all findings."""
-        found = await self._backend.examine()
-        return answer(
+        found = await self._backend.run_diagnostics()
+        return json_response(
             [
                 {"Node": f.node, "Check": f.check, "Verdict": f.verdict, "Text": f.text}
                 for f in found

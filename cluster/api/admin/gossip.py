@@ -15,14 +15,14 @@ from cluster.api.backend.node_context import LocalState
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import timestamp
 from cluster.api.http.errors import NOT_PART_OF_SWARM, NodeRoleError
-from cluster.api.http.request import Route, answer
+from cluster.api.http.request import Route, json_response
 from cluster.model.errors import NotFoundError, UnavailableError
 
 if TYPE_CHECKING:
     from gossip.peer import LogView, MemberView, StoredView
 
 PREFIX = "/hivewire/gossip"
-_ADVICE = 'use "swarm init" or "swarm join" to make it part of one'
+_REMEDY = 'use "swarm init" or "swarm join" to make it part of one'
 
 
 class GossipRoutes:
@@ -42,28 +42,28 @@ class GossipRoutes:
     async def members(self, _request: web.Request) -> web.Response:
         """Answer with all members that this node knows of, itself first."""
         local = self._local()
-        return answer([_member(view, local) for view in local.peer.members()])
+        return json_response([_member(view, local) for view in local.peer.members()])
 
     async def tables(self, _request: web.Request) -> web.Response:
         """Answer with the logs held: one for each owner in each scope."""
         local = self._local()
-        return answer([_log(view, local) for view in local.peer.logs()])
+        return json_response([_log(view, local) for view in local.peer.logs()])
 
     async def records(self, request: web.Request) -> web.Response:
         """Answer with the records held in one scope, which the id or the name of a network is."""
         local = self._local()
-        wanted = request.match_info["scope"]
+        scope_or_name = request.match_info["scope"]
         for scope in {view.scope for view in local.peer.logs()}:
-            if wanted in (scope, local.names.get(scope)):
-                return answer([_record(view, local) for view in local.peer.stored(scope)])
-        raise NotFoundError(f"this node holds no table {wanted!r}")
+            if scope_or_name in (scope, local.names.get(scope)):
+                return json_response([_record(view, local) for view in local.peer.stored(scope)])
+        raise NotFoundError(f"this node holds no table {scope_or_name!r}")
 
     def _local(self) -> LocalGossip:
         local = self._backend.gossip()
         if local is not None:
             return local
         if self._backend.membership().state is LocalState.INACTIVE:
-            raise NodeRoleError(f"{NOT_PART_OF_SWARM}: {_ADVICE}")
+            raise NodeRoleError(f"{NOT_PART_OF_SWARM}: {_REMEDY}")
         raise UnavailableError("no manager has told this node about its swarm yet; try again")
 
 

@@ -10,7 +10,7 @@ from collections import Counter
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from cluster.api.backend.exposition import OPEN_METRICS, TEXT, Kind, Metric, collect, render
+from cluster.api.backend.exposition import OPEN_METRICS, TEXT, Metric, MetricKind, collect, render
 from cluster.api.backend.local_node import LocalNode
 from cluster.api.http.request import Route
 
@@ -18,11 +18,11 @@ PATH = "/metrics"
 _METHODS = frozenset({"GET", "HEAD", "POST", "PUT", "DELETE"})
 
 
-class Requests:
+class RequestStats:
     """Counts the API's requests."""
 
     def __init__(self) -> None:
-        self.answered: Counter[tuple[str, str]] = Counter()
+        self.completed: Counter[tuple[str, str]] = Counter()
         """By method and status code: as many as there are, whatever clients send."""
         self.in_progress = 0
 
@@ -38,19 +38,19 @@ class Requests:
             return response
         finally:
             self.in_progress -= 1
-            self.answered[method, code] += 1
+            self.completed[method, code] += 1
 
 
-API: tuple[Metric[Requests], ...] = (
+API: tuple[Metric[RequestStats], ...] = (
     Metric(
-        Kind.COUNTER,
+        MetricKind.COUNTER,
         "hivewire_api_requests_total",
         "Requests to the API that were answered, by method and status; code none: the client went.",
-        lambda s: dict(s.answered),
+        lambda s: dict(s.completed),
         ("method", "code"),
     ),
     Metric(
-        Kind.GAUGE,
+        MetricKind.GAUGE,
         "hivewire_api_requests_in_progress",
         "Requests being answered, event streams and followed logs included.",
         lambda s: s.in_progress,
@@ -61,7 +61,7 @@ API: tuple[Metric[Requests], ...] = (
 class MetricsRoutes:
     """Answers `/metrics`."""
 
-    def __init__(self, backend: LocalNode, requests: Requests) -> None:
+    def __init__(self, backend: LocalNode, requests: RequestStats) -> None:
         self._backend = backend
         self._requests = requests
 
@@ -71,9 +71,9 @@ class MetricsRoutes:
 
     async def metrics(self, request: web.Request) -> web.Response:
         """Answer with all metrics, in the format that the scraper prefers."""
-        is_open = "application/openmetrics-text" in request.headers.get("Accept", "")
+        is_openmetrics = "application/openmetrics-text" in request.headers.get("Accept", "")
         families = [*await self._backend.metrics(), *collect(API, self._requests)]
         return web.Response(
-            body=render(families, is_open=is_open).encode(),
-            headers={"Content-Type": OPEN_METRICS if is_open else TEXT},
+            body=render(families, is_openmetrics=is_openmetrics).encode(),
+            headers={"Content-Type": OPEN_METRICS if is_openmetrics else TEXT},
         )

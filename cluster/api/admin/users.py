@@ -15,8 +15,8 @@ from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.formats import timestamp
 from cluster.api.http.request import (
     Route,
-    answer,
     fresh_snapshot,
+    json_response,
     read_body_untrusted,
     require_cluster,
     require_same_release,
@@ -54,7 +54,7 @@ class UserRoutes:
     async def list(self, _request: web.Request) -> web.Response:
         """Answer with all users, oldest first."""
         cluster = require_cluster(await fresh_snapshot(self._backend))
-        return answer([_view(user) for user in cluster.users])
+        return json_response([_view(user) for user in cluster.users])
 
     async def create(self, request: web.Request) -> web.Response:
         """Add a user: `Name`, `Role`, `Expiry` (nanoseconds), `CSR`; answer with certificates."""
@@ -81,7 +81,7 @@ class UserRoutes:
         user = User(name, role, certificates.certificate_digest_untrusted(issued), now + validity_s)
         await self._put(replace(cluster, users=(*cluster.users, user), user_ca=root))
         pems = {"Certificate": issued.decode(), "CACertificate": root.certificate.decode()}
-        return answer(_view(user) | pems, 201)
+        return json_response(_view(user) | pems, 201)
 
     async def remove(self, request: web.Request) -> web.Response:
         """Remove a user, which revokes the certificate."""

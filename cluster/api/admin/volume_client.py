@@ -22,7 +22,7 @@ RESPONSE_BYTES_MAX = 8 * 1024 * 1024
 _T = TypeVar("_T")
 
 
-class _Refusal(msgspec.Struct):
+class _ErrorBody(msgspec.Struct):
     message: str
 
 
@@ -69,10 +69,10 @@ class VolumePeer:
         content_type: str = "application/octet-stream",
     ) -> AsyncGenerator[AsyncIterator[bytes]]:
         """Yield the body of a successful response."""
-        from cluster.api.http.node_client import calling  # noqa: PLC0415  (only managers need it)
+        from cluster.api.http.node_client import open_node_call  # noqa: PLC0415  (only managers need it)
 
         headers = {"Transfer-Encoding": "chunked", "Content-Type": content_type} if body else {}
-        async with calling(self._backend, self.id) as call:
+        async with open_node_call(self._backend, self.id) as call:
             async with TaskGroup() as group:  # a node whose disk is full responds during the upload
                 sending = group.create_task(call.send(method, path, headers, body))
                 try:
@@ -81,15 +81,15 @@ class VolumePeer:
                     raise self._disconnected() from error
                 sending.cancel()
             if status != HTTPStatus.OK:
-                refusal = await self.decode_untrusted(self._body(call), _Refusal)
-                raise ConflictError(f"node {self.name}: {loggable(refusal.message)}")
+                error_body = await self.decode_untrusted(self._body(call), _ErrorBody)
+                raise ConflictError(f"node {self.name}: {loggable(error_body.message)}")
             yield self._body(call)
 
     async def decode_untrusted(self, body: AsyncIterator[bytes], kind: type[_T]) -> _T:
         """Read and decode a JSON body of at most `RESPONSE_BYTES_MAX`."""
         data = bytearray()
-        async for piece in body:
-            data += piece
+        async for chunk in body:
+            data += chunk
             if len(data) > RESPONSE_BYTES_MAX:
                 raise UnavailableError(f"node {self.name} sent an oversized response")
         try:
@@ -99,8 +99,8 @@ class VolumePeer:
 
     async def _body(self, call: NodeCall) -> AsyncIterator[bytes]:
         try:
-            async for piece in call.body_untrusted():
-                yield piece
+            async for chunk in call.body_untrusted():
+                yield chunk
         except UnavailableError as error:
             raise self._disconnected() from error
 

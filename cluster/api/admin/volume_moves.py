@@ -1,6 +1,6 @@
 """`/hivewire/volume-moves`: the manager that receives the request relays volumes between nodes.
 
-The response is a stream of `Progress` lines. The move is aborted if the client disconnects, and
+The response is a stream of `MoveProgress` lines. The move is aborted if the client disconnects, and
 its lease expires if this manager fails. See `docs/decisions/0024-volume-moves.md`.
 
 Invariants: the source is only read. The bindings change last, after all copies are verified and
@@ -51,7 +51,7 @@ START_TIMEOUT_S = 120.0
 VOLUME_BYTES_MAX = 2**60
 
 
-class Progress(msgspec.Struct, rename="pascal", omit_defaults=True):
+class MoveProgress(msgspec.Struct, rename="pascal", omit_defaults=True):
     """One line of the response. The last one has `done` or `error`."""
 
     status: str = ""
@@ -113,7 +113,7 @@ class _Mover:
             cause = causes(errors)[0]
             logger.warning("volume move failed: volume=%s error=%s", self._name, cause)
             text = f"failed to move volume {self._name}: {cause}\n{self._outcome}."
-            await self._report(Progress(error=text))
+            await self._report(MoveProgress(error=text))
         else:
             logger.info("volume moved: volume=%s node=%s", self._name, self._target.id)
             await self._await_users()
@@ -173,7 +173,7 @@ class _Mover:
             size_bytes = await self._source.get(f"{EXPORT_PATH}/{name}/size", int)
             sizes[name] = min(max(1, size_bytes), VOLUME_BYTES_MAX)
         if others := ", ".join(names[1:]):
-            await self._report(Progress(f"Also moving {others}, which the same tasks use"))
+            await self._report(MoveProgress(f"Also moving {others}, which the same tasks use"))
         return sizes
 
     def _check_target(self, taken: set[str]) -> None:
@@ -197,7 +197,7 @@ class _Mover:
             if (service := snapshot.services.get(user.service))
         }
         for image in filter(is_container_image, sorted(logins)):
-            await self._report(Progress(f"Pulling {image.partition('@')[0]}"))
+            await self._report(MoveProgress(f"Pulling {image.partition('@')[0]}"))
             await self._target.post(IMAGE_PATH, ImageRequest(image, logins[image]))
 
     async def _stop_users(self) -> None:
@@ -209,7 +209,7 @@ class _Mover:
         finally:
             self._holds_lease = True  # an interrupted proposal may have been committed
         if users:
-            await self._report(Progress(f"Stopping {_slots(users)}"))
+            await self._report(MoveProgress(f"Stopping {_slots(users)}"))
         timeout_s = STOP_MARGIN_S + max((it.spec.stop_grace_s for it in users), default=0)
         if not await self._wait(lambda it: it.moves.get(move.id, move).is_stopped, timeout_s):
             raise ConflictError(f"its users did not stop within {timeout_s:g} s")
@@ -217,24 +217,26 @@ class _Mover:
     async def _copy(self, name: str, size_bytes: int) -> None:
         status, clock = f"Copying {name}", asyncio.get_running_loop().time
 
-        async def counted(pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        async def counted(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
             copied_bytes, due_at = 0, clock()
-            async for piece in pieces:
+            async for chunk in chunks:
                 if clock() >= due_at:
-                    await self._report(Progress(status, min(copied_bytes, size_bytes), size_bytes))
+                    await self._report(
+                        MoveProgress(status, min(copied_bytes, size_bytes), size_bytes)
+                    )
                     due_at = clock() + PROGRESS_PERIOD_S
-                copied_bytes += len(piece)
-                yield piece
+                copied_bytes += len(chunk)
+                yield chunk
 
         async with (
             self._source.request("GET", f"{EXPORT_PATH}/{name}/data") as data,
             self._target.request("PUT", f"{self._staging}/{name}/data", counted(data)),
         ):
-            await self._report(Progress(status, size_bytes, size_bytes))
+            await self._report(MoveProgress(status, size_bytes, size_bytes))
 
     async def _verify(self, name: str) -> None:
         """Read both volumes again, which also detects writes to the source during the copy."""
-        await self._report(Progress(f"Verifying {name}"))
+        await self._report(MoveProgress(f"Verifying {name}"))
         async with TaskGroup() as group:
             original = group.create_task(self._source.get(f"{EXPORT_PATH}/{name}/digest", str))
             copy = group.create_task(self._target.get(f"{self._staging}/{name}/digest", str))
@@ -269,13 +271,13 @@ class _Mover:
             f"node {source}, run `hivewire volume rm --node {source} {' '.join(names)}`"
         )
         if users:
-            await self._report(Progress(f"Starting {_slots(users)}"))
+            await self._report(MoveProgress(f"Starting {_slots(users)}"))
         if await self._wait(lambda it: not _starting(it, users), START_TIMEOUT_S):
-            await self._report(Progress(result, done=True))
+            await self._report(MoveProgress(result, done=True))
         else:
             late = _slots(_starting(self._backend.snapshot(), users))
             text = f"{result}\nNot running yet: {late}. See `hivewire service ps --no-trunc`"
-            await self._report(Progress(error=text))
+            await self._report(MoveProgress(error=text))
 
     async def _advance(self, step: MoveStep) -> None:
         """Commit a step, retrying during an election."""
@@ -296,7 +298,7 @@ class _Mover:
                     changed.clear()
         return condition(self._backend.snapshot())
 
-    async def _report(self, progress: Progress) -> None:
+    async def _report(self, progress: MoveProgress) -> None:
         await self._write(msgspec.json.encode(progress) + b"\n")
 
 

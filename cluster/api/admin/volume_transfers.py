@@ -20,10 +20,10 @@ from cluster.api.backend.local_node import LocalNode
 from cluster.api.docker_json.fields import UINT64_MAX
 from cluster.api.docker_json.formats import whole_number
 from cluster.api.engine.volumes import ended_tasks
-from cluster.api.http.request import Handler, Route, answer, read_body_untrusted
+from cluster.api.http.request import Handler, Route, json_response, read_body_untrusted
 from cluster.api.http.streaming import (
-    cut_off_on_error,
-    pieces_of,
+    abort_on_error,
+    read_chunks,
     stream,
     stream_written,
     while_connected,
@@ -73,7 +73,7 @@ class VolumeTransferRoutes:
 
     async def describe(self, request: web.Request) -> web.Response:
         """Return a volume's catalog entry."""
-        return answer(await self._find(request))
+        return json_response(await self._find(request))
 
     async def measure(self, request: web.Request) -> web.Response:
         """Return the bytes to copy, or refuse a volume that cannot be moved."""
@@ -89,25 +89,27 @@ class VolumeTransferRoutes:
         """Stream an unused volume."""
 
         async def read(process: Process) -> AsyncIterator[bytes]:
-            async for piece in pieces_of(cast("asyncio.StreamReader", process.stdout)):
-                yield piece
+            async for chunk in read_chunks(cast("asyncio.StreamReader", process.stdout)):
+                yield chunk
             await _finish(process)
 
         async with self._helper("pack", await self._unused(request)) as process:
-            pieces = cut_off_on_error(request, read(process))
-            return await stream(request, "application/octet-stream", pieces)
+            chunks = abort_on_error(request, read(process))
+            return await stream(request, "application/octet-stream", chunks)
 
     async def ensure_image(self, request: web.Request) -> web.Response:
         """Pull the image of an `ImageRequest`, unless this node already has it."""
         try:
-            wanted = msgspec.convert(await read_body_untrusted(request), ImageRequest)
-            pull = self._backend.images.ensure(wanted.image, wanted.auth, is_restart=True)
+            image_request = msgspec.convert(await read_body_untrusted(request), ImageRequest)
+            pull = self._backend.images.ensure(
+                image_request.image, image_request.auth, is_restart=True
+            )
             await while_connected(request, pull)
         except msgspec.ValidationError as error:
             raise InvalidArgumentError(f"invalid image request: {error}") from error
         except ImageError as error:
             raise ConflictError(f"failed to pull the image: {error}") from error
-        return answer(None)
+        return json_response(None)
 
     async def open_staging(self, request: web.Request) -> web.StreamResponse:
         """Keep a staging area for `size` bytes until the caller disconnects."""
@@ -121,8 +123,8 @@ class VolumeTransferRoutes:
         async def write(process: Process) -> None:
             pipe = cast("asyncio.StreamWriter", process.stdin)
             with suppress(ConnectionError):  # the helper reports the cause
-                async for piece in request.content.iter_any():
-                    pipe.write(piece)
+                async for chunk in request.content.iter_any():
+                    pipe.write(chunk)
                     await pipe.drain()
             pipe.close()
             await _finish(process)
@@ -131,7 +133,7 @@ class VolumeTransferRoutes:
         await asyncio.to_thread(directory.mkdir, parents=True)
         async with self._helper("unpack", directory) as process:
             await while_connected(request, write(process))
-        return answer(None)
+        return json_response(None)
 
     async def install(self, request: web.Request) -> web.Response:
         """Turn a staged copy into a volume. The body is the source's catalog entry."""
@@ -147,7 +149,7 @@ class VolumeTransferRoutes:
             is_being_filled=volume.is_being_filled,
         )
         await self._backend.volumes.install(request.match_info["move"], safe)
-        return answer(None)
+        return json_response(None)
 
     async def _find(self, request: web.Request) -> Volume:
         volume = await self._backend.volumes.find(request.match_info["name"])
@@ -171,7 +173,7 @@ class VolumeTransferRoutes:
 
     async def _query(self, request: web.Request, verb: str, directory: Path) -> web.Response:
         async with self._helper(verb, directory) as process:
-            return answer(msgspec.Raw(await while_connected(request, _finish(process))))
+            return json_response(msgspec.Raw(await while_connected(request, _finish(process))))
 
     @asynccontextmanager
     async def _helper(self, verb: str, directory: Path) -> AsyncGenerator[Process]:

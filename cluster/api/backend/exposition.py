@@ -28,7 +28,7 @@ _NAME = re.compile(r"[a-z][a-z0-9_]*")
 _SUFFIX = {"counter": "_total", "info": "_info"}
 
 
-class Kind(StrEnum):
+class MetricKind(StrEnum):
     """What may be done with a number."""
 
     COUNTER = "counter"
@@ -61,7 +61,7 @@ S = TypeVar("S")
 class Metric(Generic[S]):
     """One metric, read from a component's numbers `S`."""
 
-    kind: Kind
+    kind: MetricKind
     name: str
     help: str
     read: Callable[[S], Values]
@@ -75,25 +75,27 @@ class Metric(Generic[S]):
 
 
 @dataclass(frozen=True, slots=True)
-class Family:
+class MetricFamily:
     """One metric with its values now."""
 
-    kind: Kind
+    kind: MetricKind
     name: str
     help: str
     samples: tuple[tuple[tuple[tuple[str, str], ...], Value], ...]
     """Pairs of labels and value."""
 
 
-def collect(metrics: Iterable[Metric[S]], numbers: S) -> list[Family]:
+def collect(metrics: Iterable[Metric[S]], numbers: S) -> list[MetricFamily]:
     """Return the metrics with their values in `numbers`."""
-    return [Family(m.kind, m.name, m.help, tuple(_samples(m, m.read(numbers)))) for m in metrics]
+    return [
+        MetricFamily(m.kind, m.name, m.help, tuple(_samples(m, m.read(numbers)))) for m in metrics
+    ]
 
 
-def render(families: Iterable[Family], *, is_open: bool = False) -> str:
-    """Return what a scraper reads; `is_open`: as OpenMetrics. Families have distinct names."""
-    lines = [line for family in families for line in _lines(family, is_open=is_open)]
-    if is_open:
+def render(families: Iterable[MetricFamily], *, is_openmetrics: bool = False) -> str:
+    """Return what a scraper reads; `is_openmetrics`: as OpenMetrics. Families have distinct names."""
+    lines = [line for family in families for line in _lines(family, is_openmetrics=is_openmetrics)]
+    if is_openmetrics:
         lines.append("# EOF")
     return "\n".join(lines) + "\n"
 
@@ -109,13 +111,13 @@ def _samples(
         yield tuple(zip(metric.labels, texts, strict=True)), value
 
 
-def _lines(family: Family, *, is_open: bool) -> Iterator[str]:
+def _lines(family: MetricFamily, *, is_openmetrics: bool) -> Iterator[str]:
     name, kind = family.name, family.kind.value
-    if is_open:
+    if is_openmetrics:
         name = name.removesuffix(_SUFFIX.get(family.kind, ""))
-    elif family.kind is Kind.INFO:
+    elif family.kind is MetricKind.INFO:
         kind = "gauge"
-    yield f"# HELP {name} {_escape(family.help, is_quoted=is_open)}"
+    yield f"# HELP {name} {_escape(family.help, is_quoted=is_openmetrics)}"
     yield f"# TYPE {name} {kind}"
     for labels, value in family.samples:
         if isinstance(value, Histogram):

@@ -9,7 +9,7 @@ from ipaddress import IPv4Network
 from typing import TYPE_CHECKING, Protocol
 
 from cluster.api.backend.agent_view import AgentView
-from cluster.api.backend.exposition import Family
+from cluster.api.backend.exposition import MetricFamily
 from cluster.api.backend.node_context import NodeContext
 from cluster.control.standalone import ContainerRequest
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
@@ -86,7 +86,7 @@ class TunnelState(StrEnum):
     """The peer has never completed a handshake."""
 
 
-KEYS_HOLD_S = 180.0
+SESSION_KEY_LIFETIME_S = 180.0
 """The lifetime of WireGuard session keys (`REJECT_AFTER_TIME`). Active peers rekey earlier."""
 
 
@@ -110,7 +110,7 @@ class LocalTunnels:
         handshake_at = self.by_node[node].handshake_at
         if handshake_at is None:
             return TunnelState.SILENT
-        is_open = self.read_at - handshake_at < KEYS_HOLD_S
+        is_open = self.read_at - handshake_at < SESSION_KEY_LIFETIME_S
         return TunnelState.OPEN if is_open else TunnelState.IDLE
 
 
@@ -170,10 +170,10 @@ class LocalNode(NodeContext, Protocol):
         """Return the warnings for `docker info`: the node's current problems and their remedies."""
         ...
 
-    async def examine(self) -> Sequence[Finding]:
+    async def run_diagnostics(self) -> Sequence[Finding]:
         """Run the `hivewire doctor` checks of this host and its connectivity to other nodes."""
         ...
 
-    async def metrics(self) -> Sequence[Family]:
+    async def metrics(self) -> Sequence[MetricFamily]:
         """Return the node's metrics, in any membership state and without contacting other nodes."""
         ...

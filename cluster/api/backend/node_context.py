@@ -84,14 +84,14 @@ class NodeContext(Protocol):
         """Return the node's current membership state."""
         ...
 
-    async def settled(self) -> None:
+    async def wait_until_ready(self) -> None:
         """Wait briefly for a membership that is starting or restarting to become ready.
 
         The wait is bounded, so the membership may still be pending afterward.
         """
         ...
 
-    def facts(self) -> EngineInfo:
+    def engine_info(self) -> EngineInfo:
         """Return the static properties of the host and the daemon."""
         ...
 

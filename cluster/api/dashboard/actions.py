@@ -25,7 +25,7 @@ from cluster.state.changes import Change, PutNode, PutService
 from cluster.state.snapshot import Snapshot
 
 
-class Action(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class DashboardAction(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of `POST /hivewire/ui/actions`."""
 
     action: Literal["scale", "restart", "rollback", "drain", "activate"]
@@ -42,10 +42,10 @@ async def perform_untrusted(backend: ClusterStore, body: Json) -> None:
         Forbidden: this daemon allows none. Conflict: the service has changed.
         ClusterError: as for the same change through Docker's API.
     """
-    if not backend.facts().allows_ui_actions:
+    if not backend.engine_info().allows_ui_actions:
         raise ForbiddenError("the page is read-only: `hivewire daemon --ui-actions` allows actions")
     try:
-        action = msgspec.convert(body, Action)
+        action = msgspec.convert(body, DashboardAction)
     except msgspec.ValidationError as error:
         raise InvalidArgumentError(f"invalid action: {error}") from None
     snapshot = await fresh_snapshot(backend)
@@ -56,7 +56,7 @@ async def perform_untrusted(backend: ClusterStore, body: Json) -> None:
         await backend.propose([change])
 
 
-def _change(action: Action, snapshot: Snapshot, now: float) -> Change:
+def _change(action: DashboardAction, snapshot: Snapshot, now: float) -> Change:
     if action.action in ("drain", "activate"):
         node = find_node(snapshot, action.id)
         availability = Availability.DRAIN if action.action == "drain" else Availability.ACTIVE
@@ -73,7 +73,7 @@ def _change(action: Action, snapshot: Snapshot, now: float) -> Change:
     return update_change(service, body, snapshot, now)
 
 
-def _edited(service: Service, action: Action) -> Json:
+def _edited(service: Service, action: DashboardAction) -> Json:
     body = spec_view(service.spec)
     if action.action == "restart":
         task = as_object(body.get("TaskTemplate")) or {}

@@ -15,7 +15,7 @@ from cluster.aio.task_group import TaskGroup, causes
 from cluster.api.backend.interfaces import StoreAndRemote
 from cluster.api.dashboard.reports import Report, decode_untrusted
 from cluster.api.dashboard.sampling import PERIOD_S_MAX
-from cluster.api.http.node_client import calling
+from cluster.api.http.node_client import open_node_call
 from cluster.api.http.streaming import lines
 from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.ids import NodeId
@@ -36,13 +36,13 @@ BYTES_PER_S_MAX = 256 * 1024
 """Of one node's reports: decoding a hostile megabyte takes a tenth of a second."""
 
 
-class Collector(Generic[Report]):
+class ReportCollector(Generic[Report]):
     """The latest report of each node. `run` it."""
 
     def __init__(
         self,
         backend: StoreAndRemote,
-        places: asyncio.Semaphore,
+        connection_slots: asyncio.Semaphore,
         kind: type[Report],
         *,
         path: str,
@@ -52,7 +52,7 @@ class Collector(Generic[Report]):
         """places: shared by all collectors. path: where others stream what `report_own` sends."""
         self._backend = backend
         self._kind: type[Report] = kind
-        self._places = places
+        self._connection_slots = connection_slots
         self._path = path
         self._report_own: Callable[[Callable[[Report], Awaitable[None]]], Awaitable[None]]
         self._report_own = report_own
@@ -65,12 +65,12 @@ class Collector(Generic[Report]):
         async with TaskGroup() as group:
             while True:
                 nodes = self._backend.snapshot().nodes.values()
-                wanted = set([n.id for n in nodes if n.state is not NodeState.DOWN][:NODES_MAX])
+                selected = set([n.id for n in nodes if n.state is not NodeState.DOWN][:NODES_MAX])
                 if own := self._backend.membership().node:
-                    wanted.add(own)
-                for node in following.keys() - wanted:
+                    selected.add(own)
+                for node in following.keys() - selected:
                     following.pop(node).cancel()
-                for node in wanted - following.keys():
+                for node in selected - following.keys():
                     following[node] = group.create_task(self._follow(node, is_own=node == own))
                 await asyncio.sleep(MEMBERS_PERIOD_S)
 
@@ -93,7 +93,7 @@ class Collector(Generic[Report]):
             await asyncio.sleep(RETRY_S)
 
     async def _read(self, node: NodeId, take: Callable[[Report], Awaitable[None]]) -> None:
-        async with self._places, calling(self._backend, node) as call:
+        async with self._connection_slots, open_node_call(self._backend, node) as call:
             await call.send("GET", self._path)
             status, _ = await call.read_head_untrusted()
             if status != HTTPStatus.OK:

@@ -9,7 +9,7 @@ from ipaddress import IPv4Network
 
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.interfaces import StoreLocalAndRemote
-from cluster.api.dashboard.collector import Collector
+from cluster.api.dashboard.collector import ReportCollector
 from cluster.api.dashboard.merge import service_tables
 from cluster.api.dashboard.overview import POLL_S, REPORT_PATH, ClusterView
 from cluster.api.dashboard.reports import Line, ServiceReport
@@ -25,7 +25,7 @@ LOG_LINES_MAX = 300
 
 async def watch_service(
     backend: StoreLocalAndRemote,
-    places: asyncio.Semaphore,
+    connection_slots: asyncio.Semaphore,
     service: ServiceId,
     send: Callable[[Tables], Awaitable[None]],
 ) -> None:
@@ -47,9 +47,9 @@ async def watch_service(
         if new:
             logs = dict(sorted((logs | new).items(), key=lambda item: item[1].at)[-LOG_LINES_MAX:])
 
-    collector = Collector(
+    collector = ReportCollector(
         backend,
-        places,
+        connection_slots,
         ServiceReport,
         path=f"{REPORT_PATH}/{service}",
         report_own=partial(report_service, backend, service),

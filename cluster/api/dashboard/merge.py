@@ -80,12 +80,12 @@ def service_tables(
     found = snapshot.services.get(service)
     balancers: dict[str, BalancerRow] = {}
     for target in targets_of(found.endpoint if found else None):
-        behind = _behind(target, tasks, snapshot, pool)
+        by_address = _tasks_by_address(target, tasks, snapshot, pool)
         compared, row = None, None
         for node, report in reports.items():
-            if held := report.backends.get(target):
-                if row is None or held != compared:  # nearly all nodes hold the same
-                    compared, row = held, _compare(node, target, held, behind)
+            if backends := report.backends.get(target):
+                if row is None or backends != compared:  # nearly all nodes hold the same
+                    compared, row = backends, _compare(node, target, backends, by_address)
                 balancers[f"{node} {target}"] = replace(row, node=node)
     return {
         "balancers": balancers,
@@ -99,7 +99,7 @@ def service_tables(
     }
 
 
-def _behind(
+def _tasks_by_address(
     target: str, tasks: Mapping[str, TaskRow], snapshot: Snapshot, pool: IPv4Network
 ) -> dict[str, TaskRow]:
     """Return the tasks by the address that a balancer of `target` reaches them at."""
@@ -118,15 +118,15 @@ def _behind(
 
 
 def _compare(
-    node: str, target: str, held: list[list[str]], behind: Mapping[str, TaskRow]
+    node: str, target: str, backends: list[list[str]], by_address: Mapping[str, TaskRow]
 ) -> BalancerRow:
     def named(addresses: Iterable[str]) -> list[str]:
-        return sorted(behind[a].name if a in behind else a for a in addresses)
+        return sorted(by_address[a].name if a in by_address else a for a in addresses)
 
-    held = [each[: len(behind) + SURPLUS_MAX] for each in held[:VARIANTS_MAX]]
-    desired = {address for address, row in behind.items() if row.is_serving}
-    anywhere = set[str]().union(*held)
-    missing = desired - anywhere.intersection(*held)
+    backends = [each[: len(by_address) + SURPLUS_MAX] for each in backends[:VARIANTS_MAX]]
+    desired = {address for address, row in by_address.items() if row.is_serving}
+    anywhere = set[str]().union(*backends)
+    missing = desired - anywhere.intersection(*backends)
     return BalancerRow(
         node, target, len(desired), named(anywhere), named(missing), named(anywhere - desired)
     )

@@ -16,7 +16,7 @@ from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.backend.node_context import LocalState
 from cluster.api.dashboard import timeline
-from cluster.api.dashboard.collector import Collector
+from cluster.api.dashboard.collector import ReportCollector
 from cluster.api.dashboard.merge import measured_tables
 from cluster.api.dashboard.reports import NodeReport
 from cluster.api.dashboard.rows import EventRow, NetworkRow, NodeRow, Source, Tables
@@ -32,12 +32,12 @@ POLL_S = 0.5
 PAUSE_S_MIN = 0.03
 PAUSE_FACTOR = 40
 """A pause is this many times the processor time of the round before it, up to `POLL_S`."""
-_STANDINGS = {
+_STATE_NOTICES = {
     LocalState.INACTIVE: "This node is in no cluster: `hivewire swarm init` makes one.",
     LocalState.PENDING: "This node is joining its cluster.",
     LocalState.LOCKED: "This manager is locked: `hivewire swarm unlock` unlocks it.",
 }
-_WORKER = (
+_WORKER_NOTICE = (
     "This node is a worker: it sees its own tasks and traffic, and the replicas in its networks "
     "and behind published ports. A manager shows everything."
 )
@@ -65,12 +65,12 @@ class ClusterView:
             self.snapshot, self._inputs = worker_snapshot(*inputs), inputs
         gossip, leader = backend.gossip(), backend.raft_view().leader
         members = () if gossip is None else gossip.peer.members()
-        beliefs = {member.node_id: member.state.name.lower() for member in members}
-        if (self.snapshot.nodes, leader, beliefs) == self._node_inputs:
+        gossip_states = {member.node_id: member.state.name.lower() for member in members}
+        if (self.snapshot.nodes, leader, gossip_states) == self._node_inputs:
             return
-        self._node_inputs = (self.snapshot.nodes, leader, beliefs)
+        self._node_inputs = (self.snapshot.nodes, leader, gossip_states)
         self.nodes = {
-            key: node_row(node, leader, beliefs.get(key, ""))
+            key: node_row(node, leader, gossip_states.get(key, ""))
             for key, node in self.snapshot.nodes.items()
         }
         self.lost = frozenset(key for key, row in self.nodes.items() if row.level == "critical")
@@ -80,13 +80,13 @@ class Overview:
     """Shares one computation among the viewers."""
 
     def __init__(
-        self, backend: StoreLocalAndRemote, events: EventRoutes, places: asyncio.Semaphore
+        self, backend: StoreLocalAndRemote, events: EventRoutes, connection_slots: asyncio.Semaphore
     ) -> None:
-        """places: see `Collector`."""
-        self._places = places
+        """places: see `ReportCollector`."""
+        self._connection_slots = connection_slots
         self._backend = backend
         self._events = events
-        self._turn = asyncio.Lock()
+        self._compute_lock = asyncio.Lock()
         self._tables: Tables = {}
         self._published = asyncio.Event()
 
@@ -101,8 +101,8 @@ class Overview:
                 await published.wait()
 
     async def _compute(self) -> None:
-        async with self._turn, TaskGroup() as group:
-            model = _Model(self._backend, self._events, self._places)
+        async with self._compute_lock, TaskGroup() as group:
+            model = _Model(self._backend, self._events, self._connection_slots)
             group.create_task(model.collector.run())
             try:
                 while True:
@@ -128,12 +128,16 @@ class _Model:
     """What is kept from round to round."""
 
     def __init__(
-        self, backend: StoreLocalAndRemote, events: EventRoutes, places: asyncio.Semaphore
+        self, backend: StoreLocalAndRemote, events: EventRoutes, connection_slots: asyncio.Semaphore
     ) -> None:
         self._backend = backend
         self._events = events
-        self.collector = Collector(
-            backend, places, NodeReport, path=REPORT_PATH, report_own=partial(report_node, backend)
+        self.collector = ReportCollector(
+            backend,
+            connection_slots,
+            NodeReport,
+            path=REPORT_PATH,
+            report_own=partial(report_node, backend),
         )
         self._known = ClusterView(backend)
         self._rows = ServiceRows()
@@ -152,12 +156,12 @@ class _Model:
         if known.snapshot.networks is not networks:
             found = known.snapshot.networks.values()
             self._networks = {n.id: network_row(n) for n in found if not n.spec.ingress}
-        news = {key: rows.failures[key] for key in rows.failures.keys() - failures.keys()}
+        new_rows = {key: rows.failures[key] for key in rows.failures.keys() - failures.keys()}
         for number, event in self._events.after(self._last_event):
             self._last_event = number
             if row := timeline.event_row(event):
-                news[str(number)] = row
-        self._timeline = timeline.extended(self._timeline, news)
+                new_rows[str(number)] = row
+        self._timeline = timeline.extended(self._timeline, new_rows)
         return {
             "source": {"self": self._source(now)},
             "nodes": known.nodes,
@@ -176,12 +180,12 @@ class _Model:
 
     def _source(self, now: float) -> Source:
         backend = self._backend
-        membership, agent, facts = backend.membership(), backend.agent_view(), backend.facts()
+        membership, agent, facts = backend.membership(), backend.agent_view(), backend.engine_info()
         since = agent.disconnected_at if agent else None
         if membership.state is not LocalState.ACTIVE:
-            notice, since = _STANDINGS.get(membership.state, membership.error), None
+            notice, since = _STATE_NOTICES.get(membership.state, membership.error), None
         elif not membership.is_manager:
-            notice = "This worker reaches no manager." if since else _WORKER
+            notice = "This worker reaches no manager." if since else _WORKER_NOTICE
         elif backend.raft_view().leader is None:
             notice, since = "No manager leads the cluster.", self._stale_since or since or now
         else:

@@ -25,7 +25,7 @@ from cluster.api.dashboard.rows import Tables, Viewer, changes
 from cluster.api.dashboard.sampling import report_node, report_service
 from cluster.api.engine.events import EventRoutes
 from cluster.api.http.access import is_read_only
-from cluster.api.http.request import Route, answer, read_body_untrusted
+from cluster.api.http.request import Route, json_response, read_body_untrusted
 from cluster.api.http.streaming import Write, stream_written
 from cluster.model.errors import NotFoundError, UnavailableError
 from cluster.model.ids import ServiceId
@@ -60,8 +60,8 @@ class DashboardRoutes:
 
     def __init__(self, backend: StoreLocalAndRemote, events: EventRoutes) -> None:
         self._backend = backend
-        self._places = asyncio.Semaphore(CONNECTIONS_MAX)
-        self._overview = Overview(backend, events, self._places)
+        self._connection_slots = asyncio.Semaphore(CONNECTIONS_MAX)
+        self._overview = Overview(backend, events, self._connection_slots)
         self._streams = Counter[str]()
 
     def routes(self) -> list[Route]:
@@ -77,7 +77,7 @@ class DashboardRoutes:
 
     async def cluster(self, request: web.Request) -> web.StreamResponse:
         """Stream the tables of the cluster."""
-        may_act = self._backend.facts().allows_ui_actions and not is_read_only(request)
+        may_act = self._backend.engine_info().allows_ui_actions and not is_read_only(request)
         viewer = {"viewer": {"self": Viewer(may_act)}}
 
         async def run(write: Write) -> None:
@@ -91,13 +91,13 @@ class DashboardRoutes:
         service = ServiceId(request.match_info["id"])
         if not (service.isascii() and service.isalnum()):  # it becomes a path on other nodes
             raise NotFoundError(f"service {service} not found")
-        watch = partial(watch_service, self._backend, self._places, service)
+        watch = partial(watch_service, self._backend, self._connection_slots, service)
         return await self._stream(request, "service", lambda write: watch(self._sender(write)))
 
     async def act(self, request: web.Request) -> web.Response:
         """Perform an action. Its body is JSON, which no other site can make a browser send."""
         await perform_untrusted(self._backend, await read_body_untrusted(request))
-        return answer({})
+        return json_response({})
 
     async def report(self, request: web.Request) -> web.StreamResponse:
         """Stream this node's reports of itself, or of one service."""

@@ -48,7 +48,7 @@ Totals = dict[tuple[str, str, str], float]
 
 
 @dataclass(frozen=True, slots=True)
-class Owners:
+class CounterOwners:
     """The services that counters belong to."""
 
     of_task: Mapping[str, str]
@@ -92,7 +92,7 @@ def rates(before: Totals, after: Totals, seconds: float) -> Totals:
     return found
 
 
-def traffic_by_service(found: Totals, owners: Owners) -> dict[str, Traffic]:
+def traffic_by_service(found: Totals, owners: CounterOwners) -> dict[str, Traffic]:
     """Return the rates of the services that are not idle."""
     traffic = defaultdict[str, Traffic](Traffic)
     for (kind, task, subject), rate in found.items():
@@ -124,7 +124,7 @@ async def report_service(
     """
     clock = asyncio.get_running_loop().time
     async with TaskGroup() as group:
-        output = _Output(group)
+        output = _LogTail(group)
         sent, sent_at, meter, read_at = None, 0.0, None, 0.0
         backends: Mapping[str, set[frozenset[str]]] = {}
         while True:
@@ -150,7 +150,7 @@ async def report_service(
             await asyncio.sleep(pause_s)
 
 
-class _Output:
+class _LogTail:
     """Follows the logs of some tasks of this node."""
 
     def __init__(self, group: TaskGroup) -> None:
@@ -195,7 +195,7 @@ def _local(backend: LocalNode) -> tuple[AgentView, LocalTasks]:
     return agent, local
 
 
-def _owners(agent: AgentView, local: LocalTasks) -> Owners:
+def _owners(agent: AgentView, local: LocalTasks) -> CounterOwners:
     targets: dict[str, str] = {n: https.service for https in agent.info.https for n in https.names}
     records = {(scope, r.service, r.ports): r for scope, _, r in agent.endpoints()}
     for (scope, service, ports), record in records.items():
@@ -208,23 +208,23 @@ def _owners(agent: AgentView, local: LocalTasks) -> Owners:
     for task in tasks:
         for port in task.host_ports or ():
             targets.setdefault(port_target(port.protocol, port.published_port), task.service)
-    return Owners({task.id: task.service for task in tasks}, targets)
+    return CounterOwners({task.id: task.service for task in tasks}, targets)
 
 
 async def _totals(backend: LocalNode) -> Totals:
     agent, _ = _local(backend)
     counters = await agent.meter.counters()
-    totals = _processor_ticks() | _flattened("", counters.node)
+    totals = _cpu_times() | _flattened("", counters.node)
     for task, sandbox in counters.sandboxes.items():
         totals |= _flattened(task, sandbox)
     for route in await agent.routes():
         # Without root the edge also answers at published ports, as routes named `:8080/tcp`.
         is_port = route.name.startswith(":")
         target = port_target(route.name.partition("/")[2], route.port) if is_port else route.name
-        edge = f"edge:{route.port}"
-        totals["connections", edge, target] = route.connections
-        totals["requests", edge, target] = route.requests
-        totals["errors", edge, target] = sum(route.failures.values())
+        proxy = f"edge:{route.port}"
+        totals["connections", proxy, target] = route.connections
+        totals["requests", proxy, target] = route.requests
+        totals["errors", proxy, target] = sum(route.failures.values())
     if (tunnels := await backend.tunnels()) is not None:
         totals |= {("encrypted", "", peer): t.sent_bytes for peer, t in tunnels.by_node.items()}
     return totals
@@ -239,7 +239,7 @@ def _flattened(task: str, counters: NamespaceCounters) -> Totals:
     }
 
 
-def _processor_ticks() -> Totals:
+def _cpu_times() -> Totals:
     """Return the machine's busy and idle time (proc_stat(5))."""
     with Path("/proc/stat").open() as file:
         user, nice, system, idle, waiting, *interrupts = map(int, file.readline().split()[1:9])

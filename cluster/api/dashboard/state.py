@@ -47,7 +47,7 @@ _UPDATES: Mapping[UpdateState, Level] = {
 }
 
 
-def node_row(node: Node, leader: NodeId | None, belief: str) -> NodeRow:
+def node_row(node: Node, leader: NodeId | None, gossip_state: str) -> NodeRow:
     """Return a node's row; belief: its state in this node's gossip, which knows first."""
     state, problem = node.state.value, ""
     level: Level = "ok"
@@ -55,10 +55,10 @@ def node_row(node: Node, leader: NodeId | None, belief: str) -> NodeRow:
         level, problem = "critical", f"is down: {node.message}".removesuffix(": ")
     elif node.state is NodeState.DISCONNECTED:
         level, problem = "warning", "is restarting its daemon"
-    elif belief in ("dead", "left"):
+    elif gossip_state in ("dead", "left"):
         state, level, problem = "unreachable", "critical", "does not answer gossip"
-    elif belief == "suspect":
-        state, level, problem = belief, "warning", "has missed a gossip probe"
+    elif gossip_state == "suspect":
+        state, level, problem = gossip_state, "warning", "has missed a gossip probe"
     elif node.state is not NodeState.READY:
         level, problem = "warning", "has no session with a manager"
     elif node.description.conditions:
@@ -198,17 +198,17 @@ def _service_row(
     completed = [row for row in current if spec.mode.is_job and row.state == "complete"]
     live = [row for row in tasks.values() if row.level != "ended"]
     ready = len(completed) if spec.mode.is_job else sum(row.state == "running" for row in live)
-    judged, desired = list(tasks.values()), spec.replicas
+    relevant, desired = list(tasks.values()), spec.replicas
     if spec.mode.is_global:  # on a node that is drained or excluded, nothing replaces a failed task
         usable = EligibleNodes(snapshot).usable(spec.task.placement)
-        judged = [row for row in judged if row.level != "ended" or row.node in usable]
-        wanted = {row.node for row in judged if row.level != "ended" or row.state in _FAILED}
-        desired = len(wanted | {row.node for row in completed})
+        relevant = [row for row in relevant if row.level != "ended" or row.node in usable]
+        selected = {row.node for row in relevant if row.level != "ended" or row.state in _FAILED}
+        desired = len(selected | {row.node for row in completed})
     certificate, certificate_error = _certificate(service, snapshot)
-    found = [*_update_problems(service, now), *_task_problems(service, judged, snapshot)]
+    found = [*_update_problems(service, now), *_task_problems(service, relevant, snapshot)]
     if certificate_error:
         found.append(("warning", f"certificate: {certificate_error}"))
-    level, problem = min(found, key=lambda each: each[0] != "critical", default=_FINE)
+    level, problem = min(found, key=lambda each: each[0] != "critical", default=_NO_PROBLEM)
     vips = {v.network: v.address for v in endpoint.virtual_addresses} if endpoint else {}
     done = sum(row.is_serving for row in current)
     update = Update(status.state.value, status.message, status.started_at, done) if status else None
@@ -236,7 +236,7 @@ def _service_row(
 
 
 _Problem = tuple[Level, str]
-_FINE: _Problem = ("ok", "")
+_NO_PROBLEM: _Problem = ("ok", "")
 
 
 def _update_problems(service: Service, now: float) -> list[_Problem]:

@@ -105,7 +105,7 @@ def _extended(known: Endpoint, network: NetworkId, record: EndpointRecord) -> En
 
 def _spec(tasks: Collection[Task], https: Https | None) -> ServiceSpec:
     newest = max(tasks, key=lambda task: task.meta.created_at)
-    wanted = [task for task in tasks if not is_ended(task.desired_state)]
+    selected = [task for task in tasks if not is_ended(task.desired_state)]
     networks = {a.network: a.aliases for task in tasks for a in task.attachments}
     return ServiceSpec(
         newest.service_name,
@@ -114,6 +114,8 @@ def _spec(tasks: Collection[Task], https: Https | None) -> ServiceSpec:
             networks=tuple(NetworkAttachmentSpec(*each) for each in networks.items()),
         ),
         mode=ServiceMode.REPLICATED if newest.slot else ServiceMode.GLOBAL,
-        replicas=len({task.slot for task in wanted if task.status.state is not TaskState.COMPLETE}),
+        replicas=len(
+            {task.slot for task in selected if task.status.state is not TaskState.COMPLETE}
+        ),
         https=https,
     )

@@ -16,7 +16,7 @@ from cluster.api.backend.local_node import LocalNode
 from cluster.api.engine.containers import find_container
 from cluster.api.engine.stats import first_pid
 from cluster.api.http.request import Route, query_flag
-from cluster.api.http.streaming import cut_off_on_error, pieces_of, stream, while_connected
+from cluster.api.http.streaming import abort_on_error, read_chunks, stream, while_connected
 from cluster.model.errors import ForbiddenError, InvalidArgumentError, NotFoundError
 
 if TYPE_CHECKING:
@@ -44,23 +44,23 @@ class _Archiver:
         return {STAT_HEADER: base64.b64encode(line.strip()).decode()}
 
     async def read(self) -> AsyncIterator[bytes]:
-        async for piece in pieces_of(self._output):
-            yield piece
+        async for chunk in read_chunks(self._output):
+            yield chunk
         await self.finish()
 
-    async def write(self, pieces: AsyncIterator[bytes]) -> None:
+    async def write(self, chunks: AsyncIterator[bytes]) -> None:
         with suppress(ConnectionError):  # it has read the archive's end, or failed
-            async for piece in pieces:
-                self._input.write(piece)
+            async for chunk in chunks:
+                self._input.write(chunk)
                 await self._input.drain()
         await self.finish()
 
     async def finish(self) -> None:
         self._input.close()
-        _, why = await self._process.communicate()
+        _, reason = await self._process.communicate()
         if code := self._process.returncode:
             raise _ERRORS.get(code, InvalidArgumentError)(
-                f"in the container, {why.decode(errors='replace')}"
+                f"in the container, {reason.decode(errors='replace')}"
             )
 
 
@@ -69,7 +69,7 @@ class ArchiveRoutes:
 
     def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
-        self._turns = asyncio.Semaphore(COPIES_MAX)
+        self._semaphore = asyncio.Semaphore(COPIES_MAX)
 
     def routes(self) -> list[Route]:
         """Return the calls that this object answers."""
@@ -90,8 +90,8 @@ class ArchiveRoutes:
         """Answer with a file or a tree."""
         async with self._archiver(request, "pack") as archiver:
             headers = await while_connected(request, archiver.headers())
-            pieces = cut_off_on_error(request, archiver.read())
-            return await stream(request, "application/x-tar", pieces, headers=headers)
+            chunks = abort_on_error(request, archiver.read())
+            return await stream(request, "application/x-tar", chunks, headers=headers)
 
     async def upload(self, request: web.Request) -> web.Response:
         """Unpack the body into a directory; a directory never replaces a file, nor the reverse."""
@@ -107,7 +107,7 @@ class ArchiveRoutes:
         name, path = request.match_info["id"], request.query.get("path", "")
         if not path or "\0" in path:
             raise InvalidArgumentError(f"invalid path {path!r}")
-        async with self._turns:
+        async with self._semaphore:
             pid = await first_pid(*find_container(self._backend, name))
             process = await asyncio.create_subprocess_exec(
                 *command(pid, verb, path), stdin=PIPE, stdout=PIPE, stderr=PIPE, env={}

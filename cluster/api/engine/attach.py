@@ -15,8 +15,8 @@ from aiohttp import web
 from cluster.api.backend.local_node import LocalNode, LocalTasks
 from cluster.api.docker_json.container import ContainerState, container_state
 from cluster.api.engine.containers import find_container, wait_for_start
-from cluster.api.engine.execs import read_window
-from cluster.api.engine.hijack import converse, is_upgrade
+from cluster.api.engine.execs import read_terminal_size
+from cluster.api.engine.hijack import attach_streams, is_upgrade
 from cluster.api.http.request import Route, query_flag
 from cluster.model.errors import ConflictError
 from cluster.model.ids import TaskId
@@ -46,7 +46,7 @@ class AttachRoutes:
             local.runtime.announce_client(task.id)
         elif not query_flag(request, "logs"):
             since_ns = int(self._backend.now() * 1e9)
-        attached = _Attached(
+        attached = _ContainerStreams(
             self._backend,
             local,
             task.id,
@@ -54,14 +54,16 @@ class AttachRoutes:
             has_input=query_flag(request, "stdin") and is_upgrade(request),
         )
         try:
-            return await converse(request, attached, is_raw=options.has_tty, ended=attached.ended)
+            return await attach_streams(
+                request, attached, is_raw=options.has_tty, wait_for_exit=attached.wait_for_exit
+            )
         finally:
             await attached.close()
 
     async def resize(self, request: web.Request) -> web.Response:
         """Set the size of a container's terminal."""
         local, task = find_container(self._backend, request.match_info["id"])
-        rows, columns = read_window(request)
+        rows, columns = read_terminal_size(request)
         if container_state(task) is not ContainerState.RUNNING:
             raise ConflictError(f"container {request.match_info['id']} is not running")
         with contextlib.suppress(TaskRuntimeError):  # it has no terminal, or has just ended
@@ -71,7 +73,7 @@ class AttachRoutes:
         return web.Response(status=200)
 
 
-class _Attached:
+class _ContainerStreams:
     """A container's streams (see `runtime.base.Streams`), from before its start if need be."""
 
     def __init__(
@@ -98,8 +100,8 @@ class _Attached:
             self._console = await self._local.runtime.attach(self._task)
         self._is_open.set()
         if self._console is not None:
-            async for piece in self._console.output():
-                yield piece
+            async for chunk in self._console.output():
+                yield chunk
             return
         lines = self._local.runtime.logs(
             self._task, follow=True, tail=None, since_ns=self._since_ns
@@ -131,7 +133,7 @@ class _Attached:
         if self._console is not None:
             await self._console.close()
 
-    async def ended(self) -> None:
+    async def wait_for_exit(self) -> None:
         """Return once the container has ended."""
         await wait_for_start(self._backend, self._task)
         with contextlib.suppress(TaskRuntimeError):

@@ -19,12 +19,12 @@ from cluster.api.docker_json.run_spec import read_run
 from cluster.api.engine.containers import (
     POLL_S,
     find_container,
-    forget_container,
     local_task,
-    wait_until_gone,
+    remove_container,
+    wait_until_removed,
 )
 from cluster.api.http.filters import read_filters_untrusted
-from cluster.api.http.request import Route, answer, read_body_untrusted
+from cluster.api.http.request import Route, json_response, read_body_untrusted
 from cluster.control.standalone import MakeContainer, StartContainer
 from cluster.model.container import is_container_image
 from cluster.model.errors import (
@@ -38,7 +38,7 @@ from cluster.model.task import Task, TaskState, container_id, is_ended, is_stand
 from cluster.runtime.base import TaskRuntimeError
 
 _PRUNE_FILTERS = frozenset({"label", "label!", "until"})
-READY_S = 60.0
+READY_TIMEOUT_S = 60.0
 """For a container to be prepared or started; its image is here already."""
 
 
@@ -73,9 +73,9 @@ class ContainerCreateRoutes:
         try:
             await self._wait(task_id, TaskState.READY)
         except BaseException:
-            await forget_container(self._backend, task_id)
+            await remove_container(self._backend, task_id)
             raise
-        return answer({"Id": container_id(task_id), "Warnings": []}, 201)
+        return json_response({"Id": container_id(task_id), "Warnings": []}, 201)
 
     async def start(self, request: web.Request) -> web.Response:
         """Start a container that was created."""
@@ -109,11 +109,11 @@ class ContainerCreateRoutes:
             and all(task.meta.created_at < moment for moment in before)
         ]
         for task in ended:
-            await forget_container(self._backend, task.id)
+            await remove_container(self._backend, task.id)
         for task in ended:
-            await wait_until_gone(self._backend, task.id)
+            await wait_until_removed(self._backend, task.id)
         removed = [container_id(task.id) for task in ended]
-        return answer({"ContainersDeleted": removed or None, "SpaceReclaimed": 0})
+        return json_response({"ContainersDeleted": removed or None, "SpaceReclaimed": 0})
 
     async def _check_started(self, task_id: TaskId) -> None:
         """Raise Invalid for a container that has ended without a start; the text says why."""
@@ -133,13 +133,13 @@ class ContainerCreateRoutes:
         """
         last: Task | None = None
         try:
-            async with asyncio.timeout(READY_S):
+            async with asyncio.timeout(READY_TIMEOUT_S):
                 while True:
                     task = local_task(self._backend, task_id)
                     if task is None and last is not None:
                         if state is TaskState.READY:
-                            why = "the container was removed before it was ready"
-                            raise InvalidArgumentError(last.status.error or why)
+                            reason = "the container was removed before it was ready"
+                            raise InvalidArgumentError(last.status.error or reason)
                         return  # it has ended, and was removed at once
                     last = task
                     if task is not None and task.status.state is TaskState.REJECTED:
@@ -148,9 +148,9 @@ class ContainerCreateRoutes:
                         return
                     await asyncio.sleep(POLL_S)
         except TimeoutError:
-            why = "no manager gives it to this node: is that drained?"
+            reason = "no manager gives it to this node: is that drained?"
             if last is not None:
-                why = last.status.error or last.status.message
+                reason = last.status.error or last.status.message
             raise UnavailableError(
-                f"the container is not ready after {READY_S:g} s: {why}"
+                f"the container is not ready after {READY_TIMEOUT_S:g} s: {reason}"
             ) from None

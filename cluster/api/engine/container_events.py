@@ -15,7 +15,7 @@ from cluster.model.assignment import Assignment
 from cluster.model.ids import TaskId
 from cluster.model.task import Task, container_id, task_name
 
-_LIFE = {ContainerState.CREATED: "create", ContainerState.RUNNING: "start",
+_LIFECYCLE_ACTIONS = {ContainerState.CREATED: "create", ContainerState.RUNNING: "start",
          ContainerState.EXITED: "die"}  # fmt: skip
 """What happens to a container, in order, and the state that it has then."""
 
@@ -23,14 +23,15 @@ _LIFE = {ContainerState.CREATED: "create", ContainerState.RUNNING: "start",
 def container_events(old: Assignment, new: Assignment, now: float) -> list[Event]:
     """Return the events that lead from one look at a node's tasks to a later one."""
     before, after = _states(old), _states(new)
-    order = list(_LIFE)
+    order = list(_LIFECYCLE_ACTIONS)
     events: list[Event] = []
     for task_id, state in after.items():
         known = before.get(task_id)
         begun = 0 if known is None else order.index(known) + 1
         task = new.tasks[task_id]
         events += [
-            _event(task, new, _LIFE[it], now) for it in order[begun : order.index(state) + 1]
+            _event(task, new, _LIFECYCLE_ACTIONS[it], now)
+            for it in order[begun : order.index(state) + 1]
         ]
     gone = [old.tasks[task_id] for task_id in before if task_id not in after]
     return events + [_event(task, old, "destroy", now) for task in gone]

@@ -25,7 +25,7 @@ from cluster.api.docker_json.container import (
 )
 from cluster.api.docker_json.formats import read_time_ns_untrusted, signal_name
 from cluster.api.http.filters import Filters, read_filters_untrusted
-from cluster.api.http.request import Handler, Route, answer, query_flag, query_integer
+from cluster.api.http.request import Handler, Route, json_response, query_flag, query_integer
 from cluster.api.http.streaming import stream
 from cluster.api.swarm.logs import FRAME_HEADER_BYTES, content_type, frame, read_options_untrusted
 from cluster.control.standalone import RemoveContainer
@@ -46,10 +46,10 @@ _FILTERS = frozenset({
 GRACE_S_MAX = 24 * 3600
 """Longest that `docker stop` may let a task go on."""
 KILL_GRACE_S = 10.0
-GONE_S = 10.0
+REMOVAL_TIMEOUT_S = 10.0
 POLL_S = 0.02
 """Between two looks at a container that changes."""
-_NOT_OFFERED = {
+_UNSUPPORTED = {
     ("GET", "changes"): "`docker diff` is not offered",
     ("GET", "export"): "`docker export` is not offered",
     ("POST", "pause"): "`docker pause` is not offered",
@@ -77,8 +77,8 @@ class ContainerRoutes:
             Route("POST", "/containers/{id}/kill", self.kill),
             Route("DELETE", "/containers/{id}", self.remove),
             *(
-                Route(method, f"/containers/{{id}}/{verb}", _refusing(message))
-                for (method, verb), message in _NOT_OFFERED.items()
+                Route(method, f"/containers/{{id}}/{verb}", _unsupported_handler(message))
+                for (method, verb), message in _UNSUPPORTED.items()
             ),
         ]
 
@@ -88,20 +88,24 @@ class ContainerRoutes:
         limit = query_integer(request, "limit")
         local = self._backend.local_tasks()
         if local is None:
-            return answer([])
+            return json_response([])
         is_all = query_flag(request, "all") or limit > 0 or bool(filters.values("status"))
         tasks = [
             task for task in local.assignment.tasks.values() if _is_listed(task, is_all=is_all)
         ]
         tasks.sort(key=lambda task: task.meta.created_at, reverse=True)
-        found = [it for it in (_seen(local, task) for task in tasks) if _matches(it, filters)]
+        found = [
+            it for it in (_container_of(local, task) for task in tasks) if _matches(it, filters)
+        ]
         now = self._backend.now()
-        return answer([container_summary(it, now) for it in found[: limit if limit > 0 else None]])
+        return json_response(
+            [container_summary(it, now) for it in found[: limit if limit > 0 else None]]
+        )
 
     async def inspect(self, request: web.Request) -> web.Response:
         """Answer with one container."""
         local, task = self._find(request)
-        return answer(container_view(_seen(local, task)))
+        return json_response(container_view(_container_of(local, task)))
 
     async def logs(self, request: web.Request) -> web.StreamResponse:
         """Stream what a container wrote."""
@@ -142,7 +146,7 @@ class ContainerRoutes:
                         yield msgspec.json.encode(message)
                         return
             if request.query.get("condition") == "removed":
-                await wait_until_gone(self._backend, task.id)
+                await wait_until_removed(self._backend, task.id)
             yield msgspec.json.encode({"StatusCode": code})
 
         return await stream(request, "application/json", outcome())
@@ -192,8 +196,8 @@ class ContainerRoutes:
             )
         await local.runtime.stop(task.id, signal="SIGKILL", grace_s=KILL_GRACE_S)
         if is_standalone(task):
-            await forget_container(self._backend, task.id)
-            await wait_until_gone(self._backend, task.id)
+            await remove_container(self._backend, task.id)
+            await wait_until_removed(self._backend, task.id)
         return web.Response(status=204)
 
     def _find(self, request: web.Request) -> tuple[LocalTasks, Task]:
@@ -201,7 +205,7 @@ class ContainerRoutes:
         return find_container(self._backend, request.match_info["id"])
 
 
-def _refusing(message: str) -> Handler:
+def _unsupported_handler(message: str) -> Handler:
     async def handler(_request: web.Request) -> web.Response:
         raise UnimplementedError(message)
 
@@ -244,16 +248,16 @@ async def wait_for_start(backend: LocalNode, task_id: TaskId) -> None:
         await asyncio.sleep(POLL_S)
 
 
-async def forget_container(backend: LocalNode, task_id: TaskId) -> None:
+async def remove_container(backend: LocalNode, task_id: TaskId) -> None:
     """Have the managers remove a container; one that went by itself (`--rm`) is as good."""
     with contextlib.suppress(NotFoundError):
         await backend.change_container(RemoveContainer(task_id))
 
 
-async def wait_until_gone(backend: LocalNode, task_id: TaskId) -> None:
-    """Return once the managers have forgotten a container, or after `GONE_S`."""
+async def wait_until_removed(backend: LocalNode, task_id: TaskId) -> None:
+    """Return once the managers have forgotten a container, or after `REMOVAL_TIMEOUT_S`."""
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(GONE_S):
+        async with asyncio.timeout(REMOVAL_TIMEOUT_S):
             while True:
                 if local_task(backend, task_id) is None:
                     return
@@ -271,7 +275,7 @@ def _is_listed(task: Task, *, is_all: bool) -> bool:
     return state is ContainerState.RUNNING or (is_all and state is not None)
 
 
-def _seen(local: LocalTasks, task: Task) -> Container:
+def _container_of(local: LocalTasks, task: Task) -> Container:
     """Return a task of this node with all that is known of it here."""
     image = local.runtime.image(task.id)
     return Container(task, local.assignment, local.health(task.id), image, local.subnet)

@@ -10,7 +10,7 @@ from cluster.api.backend.local_node import LocalNode
 from cluster.api.docker_json.fields import Json
 from cluster.api.engine.images import summarize
 from cluster.api.engine.volumes import volume_view
-from cluster.api.http.request import Route, answer
+from cluster.api.http.request import Route, json_response
 from cluster.images.inventory import total_bytes
 
 
@@ -28,7 +28,7 @@ class DiskUsageRoutes:
         """Answer with everything, or the types that were asked for."""
         types = request.query.getall("type", ["image", "volume"])
         images = await asyncio.to_thread(self._backend.images.stored) if "image" in types else []
-        return answer(
+        return json_response(
             {
                 "LayersSize": total_bytes(images),
                 "Images": await summarize(self._backend.images, images),

@@ -76,7 +76,7 @@ def event_view(event: Event) -> Json:
     }
 
 
-def is_wanted(event: Event, filters: Filters) -> bool:
+def matches_filters(event: Event, filters: Filters) -> bool:
     """Return whether the filters let an event through."""
     name = event.attributes.get("name", "")
     return (

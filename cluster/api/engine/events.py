@@ -28,7 +28,7 @@ from cluster.api.engine.event_diff import (
     Event,
     event_view,
     events_between,
-    is_wanted,
+    matches_filters,
 )
 from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.forwarding import is_worker
@@ -58,13 +58,13 @@ class EventRoutes:
     def __init__(self, backend: StoreLocalAndRemote) -> None:
         self._backend = backend
         self._barrier = FaultBarrier("events")
-        self._kept: deque[tuple[int, Event]] = deque(maxlen=EVENTS_KEPT_MAX)
+        self._history: deque[tuple[int, Event]] = deque(maxlen=EVENTS_KEPT_MAX)
         self._count = 0
         self._added = asyncio.Condition()
         self._listeners = 0
-        self._heard = asyncio.Event()
+        self._has_listeners = asyncio.Event()
         """Somebody listens."""
-        self._unheard = asyncio.Event()
+        self._has_no_listeners = asyncio.Event()
 
     def routes(self) -> list[Route]:
         """Return the calls that this object answers."""
@@ -72,13 +72,13 @@ class EventRoutes:
 
     def after(self, number: int) -> list[tuple[int, Event]]:
         """Return the kept events with a higher number, oldest first; numbers begin at 1."""
-        return [kept for kept in self._kept if kept[0] > number]
+        return [kept for kept in self._history if kept[0] > number]
 
     async def run(self) -> None:
         """Find out what happens until cancelled."""
         async with TaskGroup() as group:
             group.create_task(self._watch_state())
-            group.create_task(self._ask_managers())
+            group.create_task(self._follow_managers_on_demand())
             group.create_task(self._watch_containers())
 
     async def _watch_state(self) -> None:
@@ -102,9 +102,9 @@ class EventRoutes:
         """Compare what this node runs, as long as somebody listens."""
         seen: Assignment | None = None
         while True:
-            if not self._heard.is_set():
+            if not self._has_listeners.is_set():
                 seen = None
-                await self._heard.wait()
+                await self._has_listeners.wait()
             local = self._backend.local_tasks()
             latest = Assignment() if local is None else local.assignment
             if seen is not None:
@@ -112,13 +112,13 @@ class EventRoutes:
             seen = latest
             await asyncio.sleep(CONTAINERS_PERIOD_S)
 
-    async def _ask_managers(self) -> None:
+    async def _follow_managers_on_demand(self) -> None:
         while True:
-            await self._heard.wait()
+            await self._has_listeners.wait()
             async with TaskGroup() as group:
-                asking = group.create_task(self._follow_managers())
-                await self._unheard.wait()
-                asking.cancel()
+                following = group.create_task(self._follow_managers())
+                await self._has_no_listeners.wait()
+                following.cancel()
 
     async def _follow_managers(self) -> None:
         """Take the events of the cluster from its managers, where this node is a worker."""
@@ -140,7 +140,7 @@ class EventRoutes:
         async with self._added:
             for event in events:
                 self._count += 1
-                self._kept.append((self._count, event))
+                self._history.append((self._count, event))
             self._added.notify_all()
 
     async def stream(self, request: web.Request) -> web.StreamResponse:
@@ -148,8 +148,8 @@ class EventRoutes:
         filters = read_filters_untrusted(request.query.get("filters", ""), FILTERS)
         since_ns = read_time_ns_untrusted(request.query.get("since", ""))
         until_ns = read_time_ns_untrusted(request.query.get("until", ""))
-        wanted = self._events(filters, since_ns, until_ns)
-        views = (msgspec.json.encode(event_view(event)) + b"\n" async for event in wanted)
+        matching = self._events(filters, since_ns, until_ns)
+        views = (msgspec.json.encode(event_view(event)) + b"\n" async for event in matching)
         with self._listening():
             return await stream(request, "application/json", views)
 
@@ -165,15 +165,15 @@ class EventRoutes:
     @contextlib.contextmanager
     def _listening(self) -> Generator[None]:
         self._listeners += 1
-        self._heard.set()
-        self._unheard.clear()
+        self._has_listeners.set()
+        self._has_no_listeners.clear()
         try:
             yield
         finally:
             self._listeners -= 1
             if not self._listeners:
-                self._heard.clear()
-                self._unheard.set()
+                self._has_listeners.clear()
+                self._has_no_listeners.set()
 
     async def _events(self, filters: Filters, since_ns: int, until_ns: int) -> AsyncIterator[Event]:
         seen = 0 if since_ns else self._count
@@ -183,7 +183,7 @@ class EventRoutes:
             for event in fresh:
                 if until_ns and event.time_ns > until_ns:
                     return
-                if event.time_ns >= since_ns and is_wanted(event, filters):
+                if event.time_ns >= since_ns and matches_filters(event, filters):
                     yield event
             if until_ns and self._backend.now() * 1e9 >= until_ns:
                 return

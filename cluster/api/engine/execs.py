@@ -19,8 +19,8 @@ from cluster.api.docker_json.container import ContainerState, container_state
 from cluster.api.docker_json.exec_spec import TERMINAL_SIZE_MAX, ExecRequest, read_exec, read_size
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.engine.containers import find_container
-from cluster.api.engine.hijack import converse, say
-from cluster.api.http.request import Route, answer, query_integer, read_body_untrusted
+from cluster.api.engine.hijack import attach_streams, send_error_output
+from cluster.api.http.request import Route, json_response, query_integer, read_body_untrusted
 from cluster.model.errors import (
     ConflictError,
     InvalidArgumentError,
@@ -38,7 +38,7 @@ _KILLED = 137
 
 
 @dataclass(slots=True)
-class _Started:
+class _ExecInstance:
     """One exec, from its creation on."""
 
     id: str
@@ -57,7 +57,7 @@ class ExecRoutes:
 
     def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
-        self._known: dict[str, _Started] = {}
+        self._instances: dict[str, _ExecInstance] = {}
 
     def routes(self) -> list[Route]:
         """Return the calls that this object answers."""
@@ -71,75 +71,77 @@ class ExecRoutes:
     async def create(self, request: web.Request) -> web.Response:
         """Take a command that is to be started."""
         local, task = find_container(self._backend, request.match_info["id"])
-        wanted = read_exec(await read_body_untrusted(request))
+        options = read_exec(await read_body_untrusted(request))
         if container_state(task) is not ContainerState.RUNNING:
             raise ConflictError(f"container {container_id(task.id)} is not running")
-        self._make_room()
+        self._evict_if_full()
         exec_id = exec_id_prefix(task.node or "") + self._backend.rng.randbytes(24).hex()
-        self._known[exec_id] = _Started(exec_id, local, task, wanted)
-        return answer({"Id": exec_id}, 201)
+        self._instances[exec_id] = _ExecInstance(exec_id, local, task, options)
+        return json_response({"Id": exec_id}, 201)
 
     async def start(self, request: web.Request) -> web.StreamResponse:
         """Run the command, and connect the client with it unless it goes its own way."""
-        started = self._find(request)
+        instance = self._find(request)
         body = Fields(await read_body_untrusted(request))
-        if started.is_started:
-            raise ConflictError(f"exec {started.id} was started already")
-        started.is_started = True
-        wanted, is_detached = started.request, body.flag("Detach")
+        if instance.is_started:
+            raise ConflictError(f"exec {instance.id} was started already")
+        instance.is_started = True
+        options, is_detached = instance.request, body.flag("Detach")
         try:
-            program = await started.local.execute(started.task.id, wanted.spec)
+            program = await instance.local.execute(instance.task.id, options.spec)
         except TaskRuntimeError as error:
-            started.code = _NOT_FOUND if "not found" in str(error) else _CANNOT_RUN
+            instance.code = _NOT_FOUND if "not found" in str(error) else _CANNOT_RUN
             message = f"OCI runtime exec failed: {error}"
             if is_detached:
                 raise InvalidArgumentError(message) from error
-            return await say(request, f"{message}\r\n", is_raw=wanted.spec.has_tty)
-        started.program, started.pid = program, program.pid
+            return await send_error_output(request, f"{message}\r\n", is_raw=options.spec.has_tty)
+        instance.program, instance.pid = program, program.pid
         try:
-            rows, columns = max(wanted.size, read_size(body))
+            rows, columns = max(options.size, read_size(body))
             if rows and columns:
                 program.resize(rows, columns)
 
-            async def ended() -> None:
-                started.code, started.program = await program.wait(), None
+            async def wait_for_exit() -> None:
+                instance.code, instance.program = await program.wait(), None
 
             if is_detached:
-                response = await _leave_alone(request, program)
-                await ended()
+                response = await _run_detached(request, program)
+                await wait_for_exit()
                 return response
-            return await converse(request, program, is_raw=wanted.spec.has_tty, ended=ended)
+            return await attach_streams(
+                request, program, is_raw=options.spec.has_tty, wait_for_exit=wait_for_exit
+            )
         finally:
             await program.close()
-            started.program = None
-            if started.code is None:  # its client has gone
-                started.code = _KILLED
+            instance.program = None
+            if instance.code is None:  # its client has gone
+                instance.code = _KILLED
 
     async def resize(self, request: web.Request) -> web.Response:
         """Set the size of a command's terminal."""
         program = self._find(request).program
         if program is None:
             raise ConflictError(f"exec {request.match_info['id']} does not run")
-        program.resize(*read_window(request))
+        program.resize(*read_terminal_size(request))
         return web.Response(status=200)
 
     async def inspect(self, request: web.Request) -> web.Response:
         """Answer with how a command is, or how it ended."""
-        return answer(_view(self._find(request)))
+        return json_response(_view(self._find(request)))
 
-    def _find(self, request: web.Request) -> _Started:
+    def _find(self, request: web.Request) -> _ExecInstance:
         exec_id = request.match_info["id"]
-        found = self._known.get(exec_id)
+        found = self._instances.get(exec_id)
         if found is None:
             raise NotFoundError(f"No such exec instance: {exec_id}")
         return found
 
-    def _make_room(self) -> None:
-        if len(self._known) >= EXECS_MAX:
-            idle = next((e for e in self._known.values() if e.program is None), None)
+    def _evict_if_full(self) -> None:
+        if len(self._instances) >= EXECS_MAX:
+            idle = next((e for e in self._instances.values() if e.program is None), None)
             if idle is None:
                 raise UnavailableError(f"{EXECS_MAX} commands run in containers already: end some")
-            del self._known[idle.id]
+            del self._instances[idle.id]
 
 
 def exec_id_prefix(node: str) -> str:
@@ -147,13 +149,13 @@ def exec_id_prefix(node: str) -> str:
     return sha256(node.encode()).hexdigest()[:16]
 
 
-def read_window(request: web.Request) -> tuple[int, int]:
+def read_terminal_size(request: web.Request) -> tuple[int, int]:
     """Return the rows and columns of a client's terminal."""
     rows, columns = query_integer(request, "h"), query_integer(request, "w")
     return max(0, min(rows, TERMINAL_SIZE_MAX)), max(0, min(columns, TERMINAL_SIZE_MAX))
 
 
-async def _leave_alone(request: web.Request, program: Exec) -> web.StreamResponse:
+async def _run_detached(request: web.Request, program: Exec) -> web.StreamResponse:
     """Answer, and read what nobody wants to see until the command ends."""
     response = web.Response(status=200)
     response.force_close()  # this connection would answer nothing else for long
@@ -165,25 +167,25 @@ async def _leave_alone(request: web.Request, program: Exec) -> web.StreamRespons
     return response
 
 
-def _view(started: _Started) -> Json:
-    wanted = started.request
-    entry_point, *arguments = wanted.spec.command
+def _view(instance: _ExecInstance) -> Json:
+    options = instance.request
+    entry_point, *arguments = options.spec.command
     return {
-        "ID": started.id,
-        "Running": started.program is not None,
-        "ExitCode": started.code,
+        "ID": instance.id,
+        "Running": instance.program is not None,
+        "ExitCode": instance.code,
         "ProcessConfig": {
-            "tty": wanted.spec.has_tty,
+            "tty": options.spec.has_tty,
             "entrypoint": entry_point,
             "arguments": arguments,
             "privileged": False,
-            "user": wanted.spec.user,
+            "user": options.spec.user,
         },
-        "OpenStdin": wanted.spec.has_input,
-        "OpenStderr": wanted.has_errors,
-        "OpenStdout": wanted.has_output,
+        "OpenStdin": options.spec.has_input,
+        "OpenStderr": options.has_errors,
+        "OpenStdout": options.has_output,
         "CanRemove": False,
-        "ContainerID": container_id(started.task.id),
+        "ContainerID": container_id(instance.task.id),
         "DetachKeys": "",
-        "Pid": started.pid,
+        "Pid": instance.pid,
     }

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, cast
 from aiohttp import web
 
 from cluster.aio.task_group import TaskGroup
-from cluster.api.http.streaming import pieces_of, stream
+from cluster.api.http.streaming import read_chunks, stream
 from cluster.api.swarm.logs import content_type
 from cluster.model.logs import LogStream
 from cluster.runtime.base import Streams
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 READ_BYTES_MAX = 64 * 1024
 """Input that is taken from a client before the program has read it."""
-GONE_CHECK_PERIOD_S = 1.0
+DISCONNECT_CHECK_PERIOD_S = 1.0
 """How soon a client that went away is noticed while its program is silent."""
 LAST_OUTPUT_S = 1.0
 """For output that is still on its way when a program has ended."""
@@ -42,14 +42,14 @@ HEAD_PAUSE_S = 0.02
 Docker starts the program in that time."""
 HEAD_PAUSES_MAX = 100
 """How often that pause is repeated for a client that has not read the headers yet."""
-_NUMBERS = {LogStream.STDOUT: 1, LogStream.STDERR: 2}
+_STREAM_TYPES = {LogStream.STDOUT: 1, LogStream.STDERR: 2}
 
 
-class _EndedError(Exception):
+class _SessionClosedError(Exception):
     """Ends the conversation."""
 
 
-class _Upgraded(asyncio.StreamReaderProtocol):
+class _UpgradedProtocol(asyncio.StreamReaderProtocol):
     """A connection after its upgrade; who served it before still hears of its end."""
 
     def __init__(self, reader: asyncio.StreamReader, before: asyncio.BaseProtocol) -> None:
@@ -62,7 +62,7 @@ class _Upgraded(asyncio.StreamReaderProtocol):
         self._before.connection_lost(exc)
 
 
-class _Early:
+class _BufferedInputParser:
     """Takes what the HTTP server has read of a connection already."""
 
     def __init__(self, reader: asyncio.StreamReader) -> None:
@@ -77,7 +77,7 @@ class _Early:
         """Do nothing: who took the connection over has heard of its end."""
 
 
-class _OutputTime:
+class _OutputGracePeriod:
     """Gives the output of an ended program `LAST_OUTPUT_S`, and more while its client is slow."""
 
     def __init__(self) -> None:
@@ -85,15 +85,15 @@ class _OutputTime:
         self._was_slow = False
         self._writing = asyncio.Lock()
 
-    async def write(self, writer: asyncio.StreamWriter, piece: bytes) -> None:
+    async def write(self, writer: asyncio.StreamWriter, chunk: bytes) -> None:
         async with self._writing:
-            writer.write(piece)
-            self._written_bytes += len(piece)
+            writer.write(chunk)
+            self._written_bytes += len(chunk)
             is_slow = writer.transport.get_write_buffer_size() > 0
             await writer.drain()
             self._was_slow |= is_slow
 
-    async def run_out(self) -> None:
+    async def wait_until_expired(self) -> None:
         self._written_bytes, self._was_slow = 0, True
         while self._was_slow and self._written_bytes < LAST_OUTPUT_BYTES_MAX:
             self._was_slow = False
@@ -104,15 +104,15 @@ class _OutputTime:
 
 def output_frame(source: LogStream, data: bytes) -> bytes:
     """Return a piece of output as clients tell streams apart."""
-    return bytes((_NUMBERS[source], 0, 0, 0)) + len(data).to_bytes(4) + data
+    return bytes((_STREAM_TYPES[source], 0, 0, 0)) + len(data).to_bytes(4) + data
 
 
-async def converse(
+async def attach_streams(
     request: web.Request,
     program: Streams,
     *,
     is_raw: bool,
-    ended: Callable[[], Awaitable[None]],
+    wait_for_exit: Callable[[], Awaitable[None]],
 ) -> web.StreamResponse:
     """Connect a client with a program until the program has ended, or the client goes.
 
@@ -121,41 +121,41 @@ async def converse(
     """
 
     async def output() -> AsyncIterator[bytes]:
-        async with aclosing(program.output()) as pieces:
-            async for source, data in pieces:
+        async with aclosing(program.output()) as chunks:
+            async for source, data in chunks:
                 yield data if is_raw else output_frame(source, data)
 
     async def output_to_end() -> AsyncIterator[bytes]:
-        async for piece in output():
-            yield piece
-        await ended()
+        async for chunk in output():
+            yield chunk
+        await wait_for_exit()
 
     kind = content_type(request, is_raw=is_raw)
     if not is_upgrade(request):
         await program.close_input()
         return await stream(request, kind, output_to_end())
-    has_ended, output_time = asyncio.Event(), _OutputTime()
+    has_exited, grace_period = asyncio.Event(), _OutputGracePeriod()
 
     async def watch() -> None:
-        await ended()
-        has_ended.set()
-        await output_time.run_out()
-        raise _EndedError
+        await wait_for_exit()
+        has_exited.set()
+        await grace_period.wait_until_expired()
+        raise _SessionClosedError
 
     async with _upgraded(request, kind) as (response, reader, writer):
         try:
             async with TaskGroup() as group:
                 watching = [
-                    group.create_task(_raise_when_gone(writer)),
+                    group.create_task(_raise_on_disconnect(writer)),
                     group.create_task(_pass_input(reader, program)),
                     group.create_task(watch()),
                 ]
-                async for piece in output():
-                    await output_time.write(writer, piece)
-                await has_ended.wait()
+                async for chunk in output():
+                    await grace_period.write(writer, chunk)
+                await has_exited.wait()
                 for task in watching:
                     task.cancel()
-        except* (_EndedError, ConnectionError):
+        except* (_SessionClosedError, ConnectionError):
             pass
     return response
 
@@ -170,7 +170,7 @@ async def pass_through(
 
     async def pass_input(reader: asyncio.StreamReader) -> None:
         with suppress(OSError):  # the peer reads no more; its output still counts
-            async for data in pieces_of(reader):
+            async for data in read_chunks(reader):
                 peer.write(data)
                 await peer.drain()
             peer.write_eof()
@@ -179,20 +179,20 @@ async def pass_through(
         try:
             async with TaskGroup() as group:
                 watching = [
-                    group.create_task(_raise_when_gone(writer)),
+                    group.create_task(_raise_on_disconnect(writer)),
                     group.create_task(pass_input(reader)),
                 ]
-                async for piece in output:
-                    writer.write(piece)
+                async for chunk in output:
+                    writer.write(chunk)
                     await writer.drain()
                 for task in watching:
                     task.cancel()
-        except* (_EndedError, ConnectionError):
+        except* (_SessionClosedError, ConnectionError):
             pass
     return response
 
 
-async def say(request: web.Request, text: str, *, is_raw: bool) -> web.StreamResponse:
+async def send_error_output(request: web.Request, text: str, *, is_raw: bool) -> web.StreamResponse:
     """Answer a client that wants to converse with one message, on stderr."""
     kind = content_type(request, is_raw=is_raw)
     data = text.encode() if is_raw else output_frame(LogStream.STDERR, text.encode())
@@ -221,8 +221,8 @@ async def _upgraded(
     if transport is None:
         raise ConnectionResetError
     reader = asyncio.StreamReader(READ_BYTES_MAX)
-    request.protocol.set_parser(cast("WebSocketReader", _Early(reader)))
-    protocol = _Upgraded(reader, transport.get_protocol())
+    request.protocol.set_parser(cast("WebSocketReader", _BufferedInputParser(reader)))
+    protocol = _UpgradedProtocol(reader, transport.get_protocol())
     transport.set_protocol(protocol)
     protocol.connection_made(transport)
     transport.resume_reading()
@@ -250,17 +250,17 @@ def _has_unread_output(writer: asyncio.StreamWriter) -> bool:
 
 async def _pass_input(reader: asyncio.StreamReader, program: Streams) -> None:
     """Give a program what its client types."""
-    async for data in pieces_of(reader):
+    async for data in read_chunks(reader):
         await program.write(data)
     await program.close_input()
 
 
-async def _raise_when_gone(writer: asyncio.StreamWriter) -> None:
+async def _raise_on_disconnect(writer: asyncio.StreamWriter) -> None:
     """Notice a client that has gone, also one that had shut its half down before."""
     poll = select.poll()
     while not writer.is_closing():  # then its socket has no descriptor any more
         poll.register(writer.get_extra_info("socket").fileno(), 0)
         if any(event & select.POLLHUP for _, event in poll.poll(0)):
             break
-        await asyncio.sleep(GONE_CHECK_PERIOD_S)
-    raise _EndedError
+        await asyncio.sleep(DISCONNECT_CHECK_PERIOD_S)
+    raise _SessionClosedError

@@ -18,7 +18,7 @@ from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import read_moment_untrusted
 from cluster.api.docker_json.image import created_at, history_view, image_summaries, image_view
 from cluster.api.http.filters import Filters, read_filters_untrusted
-from cluster.api.http.request import Route, answer, query_flag
+from cluster.api.http.request import Route, json_response, query_flag
 from cluster.images.gc import GarbageCollector, Removed
 from cluster.images.inventory import StoredImage, find
 from cluster.images.reference import Reference, parse_reference
@@ -55,7 +55,7 @@ class ImageRoutes:
             [created_at(find(images, name)) for name in filters.values(key)]
             for key in ("before", "since")
         )
-        is_wanted = {
+        is_listed = {
             image.id: _matches(image, filters, self._backend.now())
             and (dangling is None or dangling is not bool(image.tags))
             and all(created_at(image) < at for at in older)
@@ -63,20 +63,20 @@ class ImageRoutes:
             for image in images
         }
         summaries = await summarize(self._backend.images, images)
-        return answer([it for it in summaries if is_wanted[str(it["Id"])]])
+        return json_response([it for it in summaries if is_listed[str(it["Id"])]])
 
     async def inspect(self, request: web.Request) -> web.Response:
         """Answer with one image."""
-        return answer(image_view(await self._find(request)))
+        return json_response(image_view(await self._find(request)))
 
     async def history(self, request: web.Request) -> web.Response:
         """Answer how an image was made."""
-        return answer(history_view(await self._find(request)))
+        return json_response(history_view(await self._find(request)))
 
     async def tag(self, request: web.Request) -> web.Response:
         """Give an image one more name."""
         image = await self._find(request)
-        name = name_of(request.query.get("repo", ""), request.query.get("tag", ""))
+        name = image_reference(request.query.get("repo", ""), request.query.get("tag", ""))
         if name.digest:
             raise InvalidArgumentError("refusing to create a tag with a digest reference")
         await self._backend.images.tag(image, name)
@@ -86,7 +86,7 @@ class ImageRoutes:
         """Remove a name, and the image with its last one."""
         collector, name = GarbageCollector(self._backend.images), request.match_info["name"]
         is_forced = query_flag(request, "force")
-        return answer(
+        return json_response(
             _removed_view(await asyncio.to_thread(collector.remove, name, is_forced=is_forced))
         )
 
@@ -96,13 +96,13 @@ class ImageRoutes:
         is_all = filters.flag("dangling") is False
         now = self._backend.now()
 
-        def may_go(image: StoredImage) -> bool:
+        def is_prunable(image: StoredImage) -> bool:
             labels = dict(image.description.config.labels)
-            is_asked = (is_all or not image.tags) and filters.prunes(labels)
-            return is_asked and _matches(image, filters, now)
+            is_selected = (is_all or not image.tags) and filters.prunes(labels)
+            return is_selected and _matches(image, filters, now)
 
-        removed = await asyncio.to_thread(GarbageCollector(self._backend.images).prune, may_go)
-        return answer(
+        removed = await asyncio.to_thread(GarbageCollector(self._backend.images).prune, is_prunable)
+        return json_response(
             {
                 "ImagesDeleted": _removed_view(removed) or None,
                 "SpaceReclaimed": removed.freed_bytes,
@@ -122,7 +122,7 @@ async def summarize(store: ImageStore, images: Sequence[StoredImage]) -> Sequenc
     return list(image_summaries(images, Counter(use.image.id for use in uses)).values())
 
 
-def name_of(repository: str, tag: str) -> Reference:
+def image_reference(repository: str, tag: str) -> Reference:
     """Return the name that a repository and a tag or digest make, as clients send them.
 
     Raises:

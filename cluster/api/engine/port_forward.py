@@ -19,7 +19,7 @@ from cluster.api.engine.containers import find_container
 from cluster.api.engine.hijack import is_upgrade, pass_through
 from cluster.api.engine.stats import first_pid
 from cluster.api.http.request import DRY_RUN, Route, query_flag, query_integer
-from cluster.api.http.streaming import pieces_of
+from cluster.api.http.streaming import read_chunks
 from cluster.model.errors import ConflictError, InvalidArgumentError
 from cluster.model.task import task_name
 from dataplane.kernel.netns import run_in_namespace
@@ -56,7 +56,7 @@ class PortForwardRoutes:
         reader, writer = await asyncio.open_connection(sock=connection)
         try:
             return await pass_through(
-                request, "application/octet-stream", pieces_of(reader), writer
+                request, "application/octet-stream", read_chunks(reader), writer
             )
         finally:
             writer.transport.abort()

@@ -11,7 +11,7 @@ from aiohttp import web
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.local_node import LocalNode
 from cluster.api.docker_json.fields import Json
-from cluster.api.engine.images import name_of
+from cluster.api.engine.images import image_reference
 from cluster.api.http.request import Route
 from cluster.api.http.streaming import stream
 from cluster.api.swarm.registries import refusal_of, registry_auth
@@ -43,7 +43,7 @@ class PullRoutes:
         if "fromSrc" in query:
             raise UnimplementedError("'docker import' is not offered: push the image to a registry")
         source = query.get("fromImage", "")
-        name = name_of(source, query.get("tag", ""))
+        name = image_reference(source, query.get("tag", ""))
         if not query.get("tag") and ":" not in source.rpartition("/")[2]:
             raise UnimplementedError("'docker pull --all-tags' is not offered: name a tag")
         self._check_platform(query.get("platform", ""))
@@ -64,7 +64,7 @@ class PullRoutes:
         )
 
     def _check_platform(self, platform: str) -> None:
-        own = f"linux/{go_architecture(self._backend.facts().architecture)}"
+        own = f"linux/{go_architecture(self._backend.engine_info().architecture)}"
         if platform and platform != own and not platform.startswith(f"{own}/"):
             raise UnimplementedError(f"this node runs images of {own}, not of {platform}")
 
@@ -72,11 +72,11 @@ class PullRoutes:
         images = self._backend.images
         before = images.find(str(name))
 
-        def tell(progress: Progress) -> None:
+        def on_progress(progress: Progress) -> None:
             lines.put_nowait(_progress_line(progress, name))
 
         try:
-            image = await images.pull(name, auth, tell)
+            image = await images.pull(name, auth, on_progress)
         except ImageError as failure:
             lines.put_nowait(failure)
             return

@@ -16,7 +16,7 @@ from cluster.api.docker_json.container import ContainerState, container_state
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import timestamp
 from cluster.api.engine.containers import find_container
-from cluster.api.http.request import Route, answer, query_flag
+from cluster.api.http.request import Route, json_response, query_flag
 from cluster.api.http.streaming import stream
 from cluster.model.errors import ConflictError, InvalidArgumentError
 from cluster.model.task import Task, container_id, task_name
@@ -49,7 +49,9 @@ class StatsRoutes:
             raise ConflictError(f"container {container_id(task.id)} is not running")
         found = await asyncio.to_thread(processes_of, local.runtime.pid(task.id))
         now = self._backend.now()
-        return answer({"Titles": _TITLES, "Processes": [_row(process, now) for process in found]})
+        return json_response(
+            {"Titles": _TITLES, "Processes": [_row(process, now) for process in found]}
+        )
 
     async def stats(self, request: web.Request) -> web.StreamResponse:
         """Answer with what a container uses, again and again unless `stream` is off."""
@@ -57,7 +59,7 @@ class StatsRoutes:
         is_stream = query_flag(request, "stream") or "stream" not in request.query
         samples = self._samples(local, task, is_stream=is_stream)
         if query_flag(request, "one-shot") or container_state(task) is not ContainerState.RUNNING:
-            return answer(await anext(samples))
+            return json_response(await anext(samples))
         await anext(samples)  # whoever wants a rate needs two
         views = (msgspec.json.encode(sample) + b"\n" async for sample in samples)
         return await stream(request, "application/json", views)
@@ -66,26 +68,26 @@ class StatsRoutes:
         self, local: LocalTasks, task: Task, *, is_stream: bool
     ) -> AsyncIterator[Json]:
         """Yield a sample, and a second one; with `is_stream` go on until the container ends."""
-        memory_max = task.spec.limits.memory_bytes or self._backend.facts().memory_bytes
+        memory_max = task.spec.limits.memory_bytes or self._backend.engine_info().memory_bytes
         earlier: Json = {}
         count = 0
         while pid := local.runtime.pid(task.id):
             usage = await asyncio.to_thread(usage_of, pid)
             read_at = timestamp(self._backend.now())
-            processor = _processor(usage, machine_s(), self._backend.facts().cpus)
+            cpu_stats = _cpu_stats(usage, machine_s(), self._backend.engine_info().cpus)
             yield {
                 "id": container_id(task.id),
                 "name": f"/{task_name(task)}",
                 "read": read_at,
                 "preread": earlier.get("read", timestamp(0)),
-                "cpu_stats": processor,
+                "cpu_stats": cpu_stats,
                 "precpu_stats": earlier.get("cpu_stats", {}),
                 **_view(usage, memory_max),
             }
             count += 1
             if count > 1 and not is_stream:
                 return
-            earlier = {"read": read_at, "cpu_stats": processor}
+            earlier = {"read": read_at, "cpu_stats": cpu_stats}
             await asyncio.sleep(SAMPLE_PERIOD_S)
         if not count:
             yield {"id": container_id(task.id), "name": f"/{task_name(task)}", "read": timestamp(0)}
@@ -99,15 +101,15 @@ async def first_pid(local: LocalTasks, task: Task) -> int:
     return min(found, key=lambda process: process.started_at).pid
 
 
-def _processor(usage: Usage, machine: float, processors: int) -> Json:
+def _cpu_stats(usage: Usage, host_cpu_s: float, cpus: int) -> Json:
     return {
         "cpu_usage": {
             "total_usage": int((usage.user_s + usage.system_s) * 1e9),
             "usage_in_usermode": int(usage.user_s * 1e9),
             "usage_in_kernelmode": int(usage.system_s * 1e9),
         },
-        "system_cpu_usage": int(machine * 1e9),
-        "online_cpus": processors,
+        "system_cpu_usage": int(host_cpu_s * 1e9),
+        "online_cpus": cpus,
     }
 
 

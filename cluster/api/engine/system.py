@@ -14,7 +14,7 @@ from cluster.api.docker_json.cluster import cluster_view, membership_view
 from cluster.api.docker_json.container import ContainerState, container_state
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import timestamp
-from cluster.api.http.request import API_VERSION, API_VERSION_MIN, Route, answer
+from cluster.api.http.request import API_VERSION, API_VERSION_MIN, Route, json_response
 from cluster.api.swarm.tls_info import wanted_tls_info
 from cluster.model.node import Feature, Role, go_architecture
 
@@ -71,7 +71,7 @@ class SystemRoutes:
 
     async def version(self, _request: web.Request) -> web.Response:
         """Tell the versions, in Docker's form."""
-        facts = self._backend.facts()
+        facts = self._backend.engine_info()
         architecture = go_architecture(facts.architecture)
         details: Json = {
             "ApiVersion": API_VERSION,
@@ -82,7 +82,7 @@ class SystemRoutes:
             "Experimental": "false",
             **_BUILD,
         }
-        return answer(
+        return json_response(
             {
                 "Platform": {"Name": "hivewire"},
                 "Components": [{"Name": "Engine", "Version": facts.version, "Details": details}],
@@ -98,7 +98,7 @@ class SystemRoutes:
 
     async def info(self, _request: web.Request) -> web.Response:
         """Tell what this node is; never waits for a quorum."""
-        facts = self._backend.facts()
+        facts = self._backend.engine_info()
         labels = [f"{name}={value}" for name, value in facts.labels.items()]
         warnings = list(await self._backend.warnings())
         swarm = self._swarm()
@@ -108,9 +108,9 @@ class SystemRoutes:
         has_root = Feature.CLEAR_NETWORKS in facts.features
         runtime = "crun" if Feature.IMAGES in facts.features else "process"
         images = await asyncio.to_thread(self._backend.images.stored)
-        return answer(
+        return json_response(
             {
-                **_same_everywhere(),
+                **_constant_info(),
                 **self._containers(),
                 "Images": len(images),
                 "Runtimes": {runtime: {"path": runtime}},
@@ -165,7 +165,7 @@ class SystemRoutes:
         return view
 
 
-def _same_everywhere() -> Json:
+def _constant_info() -> Json:
     """Return what clients read of an engine, and what is the same of every node."""
     return {
         "Driver": "process",

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from aiohttp import web
 
-from cluster.api.http.request import Handler, Route, answer
+from cluster.api.http.request import Handler, Route, json_response
 from cluster.model.errors import NotFoundError, UnimplementedError
 
 _MISSING = (("/plugins/{id:.+}/json", 'plugin "{}" not found'),)
 _EMPTY = ("/plugins",)
 _BUILD = "build images with `podman build` or `buildah`, which also push them to a registry"
 _ARCHIVE = "`skopeo copy` moves images between archives and registries"
-_REFUSED = (
+_UNSUPPORTED = (
     ("POST", "/build", "build", _BUILD),
     ("POST", "/commit", "commit", _BUILD),
     ("POST", "/images/{name:.+}/push", "push", _BUILD),
@@ -32,31 +32,31 @@ class UnsupportedRoutes:
     def routes(self) -> list[Route]:
         """Return the calls that this object answers."""
         routes = [Route("GET", path, self.empty_list) for path in _EMPTY]
-        routes += [Route("GET", path, _missing(text)) for path, text in _MISSING]
+        routes += [Route("GET", path, _not_found_handler(text)) for path, text in _MISSING]
         routes += [
-            Route(method, path, _refused(f"`docker {verb}` is not offered: {instead}"))
-            for method, path, verb, instead in _REFUSED
+            Route(method, path, _unsupported_handler(f"`docker {verb}` is not offered: {instead}"))
+            for method, path, verb, instead in _UNSUPPORTED
         ]
         routes.append(Route("POST", "/build/prune", self.nothing_pruned))
         return routes
 
     async def empty_list(self, _request: web.Request) -> web.Response:
         """Answer that there is none."""
-        return answer([])
+        return json_response([])
 
     async def nothing_pruned(self, _request: web.Request) -> web.Response:
         """Answer that there was no build cache: `docker system prune` empties that as well."""
-        return answer({"CachesDeleted": [], "SpaceReclaimed": 0})
+        return json_response({"CachesDeleted": [], "SpaceReclaimed": 0})
 
 
-def _refused(text: str) -> Handler:
+def _unsupported_handler(text: str) -> Handler:
     async def handler(_request: web.Request) -> web.Response:
         raise UnimplementedError(text)
 
     return handler
 
 
-def _missing(text: str) -> Handler:
+def _not_found_handler(text: str) -> Handler:
     async def handler(request: web.Request) -> web.Response:
         raise NotFoundError(text.format(request.match_info["id"]))
 

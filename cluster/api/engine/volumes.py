@@ -13,7 +13,13 @@ from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.formats import timestamp
 from cluster.api.http.filters import read_filters_untrusted
-from cluster.api.http.request import Route, answer, client_version, query_flag, read_body_untrusted
+from cluster.api.http.request import (
+    Route,
+    client_version,
+    json_response,
+    query_flag,
+    read_body_untrusted,
+)
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
 from cluster.model.errors import (
     ClusterError,
@@ -61,12 +67,12 @@ class VolumeRoutes:
             and filters.labels("label", volume.labels)
             and (dangling is None or dangling is not await self._is_used(volume))
         ]
-        return answer({"Volumes": found, "Warnings": None})
+        return json_response({"Volumes": found, "Warnings": None})
 
     async def inspect(self, request: web.Request) -> web.Response:
         """Answer with one volume."""
         volume = await self._backend.volumes.find(request.match_info["id"])
-        return answer(volume_view(self._backend.volumes, volume))
+        return json_response(volume_view(self._backend.volumes, volume))
 
     async def create(self, request: web.Request) -> web.Response:
         """Make a volume; one that there is stays as it is."""
@@ -79,7 +85,7 @@ class VolumeRoutes:
         volume = await self._backend.volumes.create(
             body.text("Name"), body.text_map("Labels"), body.text_map("DriverOpts")
         )
-        return answer(volume_view(self._backend.volumes, volume), 201)
+        return json_response(volume_view(self._backend.volumes, volume), 201)
 
     async def delete(self, request: web.Request) -> web.Response:
         """Delete a volume that no task or service needs; `offline` skips asking the managers."""
@@ -94,17 +100,17 @@ class VolumeRoutes:
         """Delete the volumes that no task has: those without a name, or all."""
         filters = read_filters_untrusted(request.query.get("filters", ""), _PRUNE_FILTERS)
         is_all = filters.flag("all") or client_version(request) < _NAMED_KEPT_SINCE
-        wanted = [
+        candidates = [
             volume
             for volume in await self._backend.volumes.volumes()
             if (is_all or ANONYMOUS in volume.labels) and filters.prunes(volume.labels)
         ]
-        return answer(await self._delete_unused(wanted))
+        return json_response(await self._delete_unused(candidates))
 
-    async def _delete_unused(self, wanted: Sequence[Volume]) -> Json:
+    async def _delete_unused(self, candidates: Sequence[Volume]) -> Json:
         deleted: list[str] = []
         reclaimed = 0
-        for volume in wanted:
+        for volume in candidates:
             size = await self._backend.volumes.size_bytes(volume.name)
             try:
                 await self._remove(volume.name)
@@ -116,8 +122,8 @@ class VolumeRoutes:
 
     async def _remove(self, name: str, *, is_offline: bool = False) -> None:
         backend = self._backend
-        is_alone = is_offline or backend.membership().state is LocalState.INACTIVE
-        if is_alone or not (await self._permit(name)).is_stale:
+        skips_managers = is_offline or backend.membership().state is LocalState.INACTIVE
+        if skips_managers or not (await self._permit(name)).is_stale:
             await backend.volumes.remove(name)
             return
         # The tasks that the move stopped remain in the service's history.

@@ -16,7 +16,7 @@ from dataclasses import replace
 
 from aiohttp import web
 
-from cluster.api.http.forwarding import READABLE, without_private
+from cluster.api.http.forwarding import READABLE, redact_private_fields
 from cluster.api.http.request import Route
 from cluster.model.errors import ForbiddenError
 from cluster.model.user import UserRole
@@ -48,7 +48,7 @@ def is_read_only(request: web.Request) -> bool:
 
 def authorized(route: Route) -> Route:
     """Return `route`, answered only as far as the caller's role allows."""
-    redacted = without_private(route.handler)
+    redacted = redact_private_fields(route.handler)
 
     async def handler(request: web.Request) -> web.StreamResponse:
         user = request.headers.get(USER_HEADER, "")

@@ -18,13 +18,13 @@ from cluster.model.errors import InvalidArgumentError
 class Filters:
     """A checked set of filters."""
 
-    def __init__(self, wanted: Mapping[str, tuple[str, ...]]) -> None:
-        self._wanted = wanted
+    def __init__(self, selected: Mapping[str, tuple[str, ...]]) -> None:
+        self._values_by_key = selected
         self._patterns: dict[str, Pattern] = {}
 
     def values(self, key: str) -> tuple[str, ...]:
         """Return what the client gave for a key."""
-        return self._wanted.get(key, ())
+        return self._values_by_key.get(key, ())
 
     def exact(self, key: str, *candidates: str) -> bool:
         """Return whether a candidate is among the key's values, or the key is not filtered by."""
@@ -49,13 +49,13 @@ class Filters:
         for value in self.values(key):
             if value not in self._patterns:
                 self._patterns[value] = Pattern(value)
-        found = (self._patterns[v].is_in(c) for v in self.values(key) for c in candidates)
+        found = (self._patterns[v].matches(c) for v in self.values(key) for c in candidates)
         return not self.values(key) or any(found)
 
     def labels(self, key: str, labels: Mapping[str, str]) -> bool:
         """Return whether the labels have every `name` or `name=value` that was given."""
-        for wanted in self.values(key):
-            name, equals, value = wanted.partition("=")
+        for selected in self.values(key):
+            name, equals, value = selected.partition("=")
             if name not in labels or (equals and labels[name] != value):
                 return False
         return True
@@ -96,12 +96,12 @@ def read_filters_untrusted(text: str, allowed: frozenset[str]) -> Filters:
     value = as_object(decoded)
     if value is None:
         raise InvalidArgumentError("invalid filter: an object is expected")
-    wanted: dict[str, tuple[str, ...]] = {}
+    selected: dict[str, tuple[str, ...]] = {}
     for key, item in value.items():
         if key not in allowed:
             raise InvalidArgumentError(f"invalid filter '{key}'")
-        wanted[key] = _values(key, item)
-    return Filters(wanted)
+        selected[key] = _values(key, item)
+    return Filters(selected)
 
 
 def _values(key: str, item: object) -> tuple[str, ...]:

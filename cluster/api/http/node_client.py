@@ -49,8 +49,8 @@ class NodeCall:
         try:
             with suppress(ConnectionError):  # its answer says why, or the lack of one
                 await self._write(h11.Request(method=method, target=target, headers=fields))
-                while body is not None and (piece := await anext(body, b"")):
-                    await self._write(h11.Data(piece))
+                while body is not None and (chunk := await anext(body, b"")):
+                    await self._write(h11.Data(chunk))
                 await self._write(h11.EndOfMessage())
         except (h11.LocalProtocolError, UnicodeError) as error:
             raise InvalidArgumentError(f"the request cannot be passed on: {error}") from error
@@ -95,7 +95,7 @@ class NodeCall:
 
 
 @asynccontextmanager
-async def calling(backend: RemoteNodes, node: NodeId) -> AsyncGenerator[NodeCall]:
+async def open_node_call(backend: RemoteNodes, node: NodeId) -> AsyncGenerator[NodeCall]:
     """Lend an exchange with a node. Raises ClusterError, see `RemoteNodes.connect_node`."""
     reader, writer = await asyncio.open_unix_connection(sock=await backend.connect_node(node))
     try:

@@ -52,7 +52,7 @@ class Pattern:
             raise self._refusal()
         self._start = whole(0)
 
-    def is_in(self, text: str) -> bool:
+    def matches(self, text: str) -> bool:
         """Return whether a part of `text` matches."""
         reached: set[int] = set()
         for position in range(len(text) + 1):

@@ -55,16 +55,16 @@ class Route:
     handler: Handler
 
 
-def answer(value: object, status: int = 200) -> web.Response:
+def json_response(value: object, status: int = 200) -> web.Response:
     """Return a JSON response."""
     return web.Response(
         body=msgspec.json.encode(value), status=status, content_type="application/json"
     )
 
 
-def refusal(status: int, message: str) -> web.Response:
+def error_response(status: int, message: str) -> web.Response:
     """Return an error in Docker's form."""
-    return answer({"message": message}, status)
+    return json_response({"message": message}, status)
 
 
 async def read_body_untrusted(request: web.Request) -> Json:
@@ -175,7 +175,7 @@ async def fresh_snapshot(backend: ClusterStore) -> Snapshot:
         NotAllowed: this node is no manager. Unavailable: there is no leader.
     """
     if backend.membership().state is LocalState.PENDING:
-        await backend.settled()
+        await backend.wait_until_ready()
     require_manager(backend.membership())
     try:
         return await backend.fresh_snapshot()

@@ -14,22 +14,22 @@ from cluster.model.errors import ClusterError, UnavailableError
 
 logger = logging.getLogger(__name__)
 
-GONE_CHECK_PERIOD_S = 1.0
+DISCONNECT_CHECK_PERIOD_S = 1.0
 """How soon a client that went away is noticed while there is nothing to write to it."""
-PIECE_BYTES_MAX = 64 * 1024
+CHUNK_BYTES_MAX = 64 * 1024
 LINE_BYTES_MAX = 1024 * 1024
 _T = TypeVar("_T")
 Write = Callable[[bytes], Awaitable[None]]
 
 
-class _ClientGoneError(ConnectionResetError):
+class _ClientDisconnectedError(ConnectionResetError):
     """Ends the writing."""
 
 
 async def stream(
     request: web.Request,
     content_type: str,
-    pieces: AsyncIterator[bytes],
+    chunks: AsyncIterator[bytes],
     *,
     status: int = 200,
     headers: Mapping[str, str] | None = None,
@@ -37,8 +37,8 @@ async def stream(
     """Write the pieces as they come and return the finished response."""
 
     async def run(write: Write) -> None:
-        async for piece in pieces:
-            await write(piece)
+        async for chunk in chunks:
+            await write(chunk)
 
     fields = {"Content-Type": content_type, **(headers or {})}
     return await stream_written(request, fields, run, status=status)
@@ -56,7 +56,7 @@ async def stream_written(
     try:
         await response.prepare(request)
         async with TaskGroup() as group:
-            watcher = group.create_task(_raise_when_gone(request))
+            watcher = group.create_task(_raise_on_disconnect(request))
             await run(response.write)
             watcher.cancel()
             await response.write_eof()
@@ -68,19 +68,19 @@ async def stream_written(
     return response
 
 
-async def pieces_of(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
+async def read_chunks(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
     """Yield what a reader gets, until its end."""
-    while piece := await reader.read(PIECE_BYTES_MAX):
-        yield piece
+    while chunk := await reader.read(CHUNK_BYTES_MAX):
+        yield chunk
 
 
-async def cut_off_on_error(
-    request: web.Request, pieces: AsyncIterator[bytes]
+async def abort_on_error(
+    request: web.Request, chunks: AsyncIterator[bytes]
 ) -> AsyncIterator[bytes]:
     """Yield the pieces; if they fail, close the connection, so that half does not look whole."""
     try:
-        async for piece in pieces:
-            yield piece
+        async for chunk in chunks:
+            yield chunk
     except ClusterError:
         if request.transport is not None:
             request.transport.close()
@@ -91,7 +91,7 @@ async def while_connected(request: web.Request, work: Awaitable[_T]) -> _T:
     """Return the result of `work`; raises ConnectionResetError if the client goes before."""
     try:
         async with TaskGroup() as group:
-            watcher = group.create_task(_raise_when_gone(request))
+            watcher = group.create_task(_raise_on_disconnect(request))
             result = await work
             watcher.cancel()
     except ExceptionGroup as errors:
@@ -99,15 +99,15 @@ async def while_connected(request: web.Request, work: Awaitable[_T]) -> _T:
     return result
 
 
-async def lines(pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+async def lines(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     """Yield the lines of a stream, without their ends.
 
     Raises:
         Unavailable: a line that does not end.
     """
     rest = bytearray()
-    async for piece in pieces:
-        *ends, unfinished = piece.split(b"\n")
+    async for chunk in chunks:
+        *ends, unfinished = chunk.split(b"\n")
         for end in ends:
             yield bytes(rest) + end
             rest.clear()
@@ -116,8 +116,8 @@ async def lines(pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
             raise UnavailableError(f"a line of more than {LINE_BYTES_MAX} bytes")
 
 
-async def _raise_when_gone(request: web.Request) -> None:
+async def _raise_on_disconnect(request: web.Request) -> None:
     while True:
         if request.transport is None or request.transport.is_closing():
-            raise _ClientGoneError
-        await asyncio.sleep(GONE_CHECK_PERIOD_S)
+            raise _ClientDisconnectedError
+        await asyncio.sleep(DISCONNECT_CHECK_PERIOD_S)

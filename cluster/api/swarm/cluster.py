@@ -21,9 +21,9 @@ from cluster.api.docker_json.fields import Fields
 from cluster.api.http.errors import ALREADY_IN_SWARM, NOT_PART_OF_SWARM, NodeRoleError
 from cluster.api.http.request import (
     Route,
-    answer,
     check_version,
     fresh_snapshot,
+    json_response,
     query_flag,
     query_version,
     read_body_untrusted,
@@ -70,7 +70,7 @@ class SwarmRoutes:
         # `info` leaves the default pool out; this call, as Swarm answers it, does not.
         pools = list(cluster.address_pool)
         tokens = tokens_view(cluster.join_tokens)
-        return answer({**view, "DefaultAddrPool": pools, "JoinTokens": tokens})
+        return json_response({**view, "DefaultAddrPool": pools, "JoinTokens": tokens})
 
     async def init(self, request: web.Request) -> web.Response:
         """Make a new cluster."""
@@ -78,7 +78,7 @@ class SwarmRoutes:
         if not wish.is_forced:
             self._require_outside()
         try:
-            return answer(await self._backend.swarm_init(wish))
+            return json_response(await self._backend.swarm_init(wish))
         except FailedPreconditionError as error:
             raise NodeRoleError(str(error)) from None
 
@@ -154,7 +154,7 @@ class SwarmRoutes:
     async def unlock_key(self, _request: web.Request) -> web.Response:
         """Answer with what opens a manager after a restart; empty: nothing is locked."""
         key = require_cluster(await fresh_snapshot(self._backend)).unlock_key
-        return answer({"UnlockKey": format_unlock_key(key) if key else ""})
+        return json_response({"UnlockKey": format_unlock_key(key) if key else ""})
 
     async def unlock(self, request: web.Request) -> web.Response:
         """Open a manager that was locked when it started."""

@@ -19,8 +19,8 @@ from cluster.api.http.lookup import find_network
 from cluster.api.http.request import (
     DRY_RUN,
     Route,
-    answer,
     fresh_snapshot,
+    json_response,
     query_flag,
     read_body_untrusted,
     require_manager,
@@ -88,13 +88,13 @@ class NetworkRoutes:
                     if _matches(network, snapshot, filters)
                 ),
             )
-        return answer(views)
+        return json_response(views)
 
     async def inspect(self, request: web.Request) -> web.Response:
         """Answer with one network."""
         name = request.match_info["id"]
         if name in set(NodeNetwork):
-            return answer(node_network_view(NodeNetwork(name)))
+            return json_response(node_network_view(NodeNetwork(name)))
         if not self._backend.membership().is_manager:
             raise NotFoundError(f"network {name} not found")
         snapshot = await fresh_snapshot(self._backend)
@@ -103,7 +103,7 @@ class NetworkRoutes:
             raise NotFoundError(f"network {name} not found")
         verbose = query_flag(request, "verbose")
         tunnels = await self._backend.tunnels() if verbose and network.spec.is_encrypted else None
-        return answer(
+        return json_response(
             network_view(network, snapshot, detail=True, verbose=verbose, tunnels=tunnels)
         )
 
@@ -118,7 +118,7 @@ class NetworkRoutes:
         spec = _as_encrypted_as_all(read_network_spec(body), snapshot)
         _check_network(spec, snapshot)
         if query_flag(request, DRY_RUN):
-            return answer({"Warning": network_warning(spec)})
+            return json_response({"Warning": network_warning(spec)})
         now = self._backend.now()
         network = Network(
             id=NetworkId(new_id(self._backend.rng)),
@@ -126,7 +126,7 @@ class NetworkRoutes:
             meta=Meta(created_at=now, updated_at=now),
         )
         await self._backend.propose([PutNetwork(network, expect=ABSENT)])
-        return answer({"Id": network.id, "Warning": network_warning(spec)}, 201)
+        return json_response({"Id": network.id, "Warning": network_warning(spec)}, 201)
 
     async def delete(self, request: web.Request) -> web.Response:
         """Delete a network that nothing uses; waits for tasks that are just being stopped.
@@ -153,7 +153,7 @@ class NetworkRoutes:
         if filters.values("until") or filters.values("label!"):
             raise UnimplementedError("network prune: only the label filter is offered")
         if not self._backend.membership().is_manager:
-            return answer({"NetworksDeleted": None})
+            return json_response({"NetworksDeleted": None})
         snapshot = await fresh_snapshot(self._backend)
         wanted = [
             network
@@ -162,7 +162,7 @@ class NetworkRoutes:
         ]
         await self._wait_for_ending_tasks([network.id for network in wanted])
         deleted = [n.spec.name for n in wanted if await self._delete_if_unused(n.id)]
-        return answer({"NetworksDeleted": deleted or None})
+        return json_response({"NetworksDeleted": deleted or None})
 
     async def _delete_if_unused(self, network_id: NetworkId) -> bool:
         try:

@@ -14,9 +14,9 @@ from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.lookup import find_node
 from cluster.api.http.request import (
     Route,
-    answer,
     check_version,
     fresh_snapshot,
+    json_response,
     query_flag,
     query_version,
     read_body_untrusted,
@@ -60,7 +60,7 @@ class NodeRoutes:
         snapshot = await fresh_snapshot(self._backend)
         cluster = require_cluster(snapshot)
         raft = self._backend.raft_view()
-        return answer(
+        return json_response(
             self._barrier.map(
                 lambda node: node_view(node, raft, node_tls_info(cluster, node.description)),
                 (node for _, node in sorted(snapshot.nodes.items()) if _matches(node, filters)),
@@ -72,7 +72,7 @@ class NodeRoutes:
         snapshot = await fresh_snapshot(self._backend)
         node = find_node(snapshot, request.match_info["id"])
         tls = node_tls_info(require_cluster(snapshot), node.description)
-        return answer(node_view(node, self._backend.raft_view(), tls))
+        return json_response(node_view(node, self._backend.raft_view(), tls))
 
     async def update(self, request: web.Request) -> web.Response:
         """Change labels, availability or role."""
@@ -104,7 +104,7 @@ class NodeRoutes:
         )
         for warning in warnings:  # the Docker CLI ignores the response body
             logger.warning("node drained: node=%s advice=%s", node.id, warning)
-        return answer({"Warnings": warnings}) if warnings else web.Response()
+        return json_response({"Warnings": warnings}) if warnings else web.Response()
 
     async def delete(self, request: web.Request) -> web.Response:
         """Remove a node that is down (with `force`: any worker, or a dead manager)."""
@@ -128,7 +128,7 @@ class NodeRoutes:
         )
         for warning in warnings:  # the Docker CLI ignores the response body
             logger.warning("node removed: node=%s advice=%s", node.id, warning)
-        return answer({"Warnings": warnings}) if warnings else web.Response()
+        return json_response({"Warnings": warnings}) if warnings else web.Response()
 
 
 def _with_restore_guard(new: NodeSpec, old: NodeSpec) -> NodeSpec:

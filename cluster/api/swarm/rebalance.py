@@ -10,8 +10,8 @@ from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.http.lookup import find_service
 from cluster.api.http.request import (
     DRY_RUN,
-    answer,
     fresh_snapshot,
+    json_response,
     query_flag,
     require_same_release,
 )
@@ -50,7 +50,7 @@ async def start_rebalance(backend: ClusterStore, request: web.Request) -> web.Re
         for task in sorted((snapshot.tasks[it] for it in targets), key=lambda it: it.slot)
         if task.node
     ]
-    return answer({"Moves": moves, "Timeout": int(timeout_s * 1e9)})
+    return json_response({"Moves": moves, "Timeout": int(timeout_s * 1e9)})
 
 
 def _problem(service: Service) -> str | None:

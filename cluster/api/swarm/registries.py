@@ -12,7 +12,7 @@ from cluster.api.backend.local_node import LocalNode
 from cluster.api.docker_json.container_spec import read_image
 from cluster.api.docker_json.fields import Fields
 from cluster.api.http.errors import UnauthorizedError
-from cluster.api.http.request import Route, answer, read_body_untrusted
+from cluster.api.http.request import Route, json_response, read_body_untrusted
 from cluster.images.image import (
     AccessDeniedError,
     ImageError,
@@ -58,7 +58,7 @@ class RegistryRoutes:
             offer = await self._backend.images.registry.offer(reference, registry_auth(request))
         except ImageError as failure:
             raise refusal_of(failure) from failure
-        return answer(
+        return json_response(
             {
                 "Descriptor": {
                     "mediaType": offer.media_type,
@@ -87,7 +87,7 @@ class RegistryRoutes:
             raise UnauthorizedError(str(failure)) from failure
         except ImageError as failure:
             raise UnavailableError(str(failure)) from failure
-        return answer({"Status": "Login Succeeded", "IdentityToken": ""})
+        return json_response({"Status": "Login Succeeded", "IdentityToken": ""})
 
     async def search(self, _request: web.Request) -> web.Response:
         """Refuse to search."""

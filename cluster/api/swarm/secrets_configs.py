@@ -23,9 +23,9 @@ from cluster.api.http.lookup import find_file
 from cluster.api.http.request import (
     DRY_RUN,
     Route,
-    answer,
     check_version,
     fresh_snapshot,
+    json_response,
     query_flag,
     query_version,
     read_body_untrusted,
@@ -72,11 +72,13 @@ class SecretConfigRoutes:
         filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
         files = (await fresh_snapshot(self._backend)).files.values()
         wanted = [file for file in files if file.kind is self._kind and _matches(file, filters)]
-        return answer([file_view(file) for file in sorted(wanted, key=lambda file: file.name)])
+        return json_response(
+            [file_view(file) for file in sorted(wanted, key=lambda file: file.name)]
+        )
 
     async def inspect(self, request: web.Request) -> web.Response:
         """Answer with one: a config with its data, a secret without."""
-        return answer(file_view(await self._find(request)))
+        return json_response(file_view(await self._find(request)))
 
     async def create(self, request: web.Request) -> web.Response:
         """Create one."""
@@ -88,9 +90,9 @@ class SecretConfigRoutes:
         if file.name not in secrets_by_name(snapshot):  # a duplicate is rejected as a conflict
             check_new_secret(file, snapshot, self._backend.now())
         if query_flag(request, DRY_RUN):
-            return answer({})
+            return json_response({})
         await commit_file(self._backend, snapshot, file, [PutFile(file)])
-        return answer({"ID": file.id}, 201)
+        return json_response({"ID": file.id}, 201)
 
     async def update(self, request: web.Request) -> web.Response:
         """Change the labels; Docker's clients may send the rest again."""
@@ -103,7 +105,7 @@ class SecretConfigRoutes:
                 "rpc error: code = InvalidArgument desc = only updates to Labels are allowed"
             )
         if query_flag(request, DRY_RUN):
-            return answer({})
+            return json_response({})
         change = RelabelFile(
             file.id, file.name, spec.labels, self._backend.now(), file.replaced, expect=version
         )
@@ -169,7 +171,7 @@ def _check_current(file: SecretOrConfig) -> None:
 
 
 def _replaced(file: SecretOrConfig, services: Sequence[Service]) -> web.Response:
-    return answer({"ID": file.id, "Services": [service.id for service in services]})
+    return json_response({"ID": file.id, "Services": [service.id for service in services]})
 
 
 def _matches(file: SecretOrConfig, filters: Filters) -> bool:

@@ -22,9 +22,9 @@ from cluster.api.http.lookup import find_network, find_service
 from cluster.api.http.request import (
     DRY_RUN,
     Route,
-    answer,
     check_version,
     fresh_snapshot,
+    json_response,
     query_flag,
     query_version,
     read_body_untrusted,
@@ -84,7 +84,7 @@ class ServiceRoutes:
         filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
         snapshot = await fresh_snapshot(self._backend)
         statuses = service_statuses(snapshot) if query_flag(request, "status") else {}
-        return answer(
+        return json_response(
             self._barrier.map(
                 lambda service: service_view(service, snapshot, status=statuses.get(service.id)),
                 (
@@ -100,7 +100,7 @@ class ServiceRoutes:
         insert_defaults = query_flag(request, "insertDefaults")
         snapshot = await fresh_snapshot(self._backend)
         service = find_service(snapshot, request.match_info["id"])
-        return answer(service_view(service, snapshot, insert_defaults=insert_defaults))
+        return json_response(service_view(service, snapshot, insert_defaults=insert_defaults))
 
     async def create(self, request: web.Request) -> web.Response:
         """Create a service."""
@@ -120,8 +120,9 @@ class ServiceRoutes:
         now = self._backend.now()
         service = Service(id=service_id, spec=spec, meta=Meta(created_at=now, updated_at=now))
         await commit_service(self._backend, snapshot, PutService(service, expect=ABSENT))
-        return answer(
-            {"ID": service_id, "Warnings": _warnings(spec, snapshot, self._backend.facts())}, 201
+        return json_response(
+            {"ID": service_id, "Warnings": _warnings(spec, snapshot, self._backend.engine_info())},
+            201,
         )
 
     async def update(self, request: web.Request) -> web.Response:
@@ -150,12 +151,12 @@ class ServiceRoutes:
         if is_rehearsal:
             return self._rehearsed(spec, snapshot)
         await commit_service(self._backend, snapshot, change)
-        return answer({"Warnings": _warnings(spec, snapshot, self._backend.facts())})
+        return json_response({"Warnings": _warnings(spec, snapshot, self._backend.engine_info())})
 
     def _rehearsed(self, spec: ServiceSpec, snapshot: Snapshot) -> web.Response:
         """Answer with the spec as it would be stored, and its warnings; nothing was changed."""
-        warnings = _warnings(spec, snapshot, self._backend.facts())
-        return answer({"Spec": spec_view(spec), "Warnings": warnings})
+        warnings = _warnings(spec, snapshot, self._backend.engine_info())
+        return json_response({"Spec": spec_view(spec), "Warnings": warnings})
 
     async def delete(self, request: web.Request) -> web.Response:
         """Delete a service; its tasks are then stopped."""

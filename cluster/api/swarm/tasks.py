@@ -15,7 +15,7 @@ from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.docker_json.task import TaskViews, desired_state, state_name, task_view
 from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.lookup import find_node, find_service, find_task
-from cluster.api.http.request import Route, answer, fresh_snapshot
+from cluster.api.http.request import Route, fresh_snapshot, json_response
 from cluster.control.slots import is_outdated
 from cluster.model.errors import InvalidArgumentError, NotFoundError
 from cluster.model.ids import NodeId, ServiceId
@@ -59,7 +59,7 @@ class TaskRoutes:
     async def inspect(self, request: web.Request) -> web.Response:
         """Answer with one task."""
         snapshot = await fresh_snapshot(self._backend)
-        return answer(task_view(find_task(snapshot, request.match_info["id"]), snapshot))
+        return json_response(task_view(find_task(snapshot, request.match_info["id"]), snapshot))
 
 
 async def list_tasks(snapshot: Snapshot, filters: Filters) -> web.Response:
@@ -72,7 +72,7 @@ async def list_tasks(snapshot: Snapshot, filters: Filters) -> web.Response:
             encoded.append(msgspec.Raw(msgspec.json.encode(views.of(task))))
         if count % TASKS_PER_TURN == 0:
             await asyncio.sleep(0)
-    return answer(encoded)
+    return json_response(encoded)
 
 
 def _selected(snapshot: Snapshot, filters: Filters) -> Iterable[Task]:

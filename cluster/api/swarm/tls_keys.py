@@ -7,7 +7,7 @@ from dataclasses import replace
 from aiohttp import web
 
 from cluster.api.backend.cluster_store import ClusterStore
-from cluster.api.http.request import Route, answer, fresh_snapshot
+from cluster.api.http.request import Route, fresh_snapshot, json_response
 from cluster.control.certificates.tls_nodes import terminates_tls
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.https import Https
@@ -38,7 +38,7 @@ class TlsKeyRoutes:
                 await self._backend.propose([PutCertificate(due, expect=current.meta.version)])
         sites = _sites(snapshot)
         names = sorted(name for site in sites if site.is_automatic for name in site.names)
-        return answer({"Names": names, "Warnings": _secret_warnings(sites)})
+        return json_response({"Names": names, "Warnings": _secret_warnings(sites)})
 
 
 def check_tls_node_remains(before: Snapshot, after: Snapshot) -> None:

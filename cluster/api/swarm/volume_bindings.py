@@ -6,7 +6,7 @@ from aiohttp import web
 
 from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.docker_json.fields import Json
-from cluster.api.http.request import Route, answer, fresh_snapshot, require_same_release
+from cluster.api.http.request import Route, fresh_snapshot, json_response, require_same_release
 from cluster.control.replacement import down_node
 from cluster.control.slots import is_live
 from cluster.model.errors import FailedPreconditionError, NotFoundError
@@ -46,7 +46,7 @@ class VolumeBindingRoutes:
     async def list(self, _: web.Request) -> web.Response:
         """Return all bindings."""
         snapshot = await fresh_snapshot(self._backend)
-        return answer([_view(snapshot, binding) for binding in all_bindings(snapshot)])
+        return json_response([_view(snapshot, binding) for binding in all_bindings(snapshot)])
 
     async def list_stale(self, _: web.Request) -> web.Response:
         """Return the copies that moves have left behind."""
@@ -57,7 +57,7 @@ class VolumeBindingRoutes:
             for node in nodes
             if node in snapshot.nodes
         ]
-        return answer(copies)
+        return json_response(copies)
 
     async def release(self, request: web.Request) -> web.Response:
         """Release the bindings that match the query parameters `volume` and `node` (an ID)."""

@@ -15,7 +15,7 @@ from cluster.api.backend.cluster_store import RaftView, Reachability
 from cluster.api.backend.interfaces import Backend
 from cluster.api.docker_json.run_spec import validate_container
 from cluster.api.engine.events import EventRoutes
-from cluster.api.server import make_reading_app
+from cluster.api.server import make_worker_app
 from cluster.ca.certificates import PeerIdentity
 from cluster.ca.tls import TlsContexts
 from cluster.consensus.bootstrap import Bootstrap, InitialState, Join
@@ -171,7 +171,7 @@ class Manager:
             clock=clock,
             propose=self.proposer.propose,
             validate_container=validate_container,
-            api=make_reading_app(backend, self._events),
+            api=make_worker_app(backend, self._events),
         )
         self._port = ControlPort(
             context=contexts.server,

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from cluster.api.backend.exposition import Family, Metric, collect
+from cluster.api.backend.exposition import Metric, MetricFamily, collect
 from cluster.api.backend.local_node import LocalTunnels
 from cluster.node.manager.runner import ManagerStats
 from cluster.node.member.agent import AgentStats
@@ -42,7 +42,7 @@ def families(
     agent: AgentStats | None,
     manager: ManagerStats | None,
     tunnels: LocalTunnels | None = None,
-) -> list[Family]:
+) -> list[MetricFamily]:
     """Return all metrics of which there are values."""
     found = collect(PROCESS, process)
     if agent is not None:

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from cluster.api.backend.exposition import Kind, Metric
+from cluster.api.backend.exposition import Metric, MetricKind
 from cluster.model.conditions import Condition
 from cluster.node.member.conditions import ConditionStats
 
 CONDITIONS: tuple[Metric[ConditionStats], ...] = (
     Metric(
-        Kind.GAUGE,
+        MetricKind.GAUGE,
         "hivewire_node_condition",
         "1 while this node reports `DiskPressure`, `ConntrackPressure` or `NeighborPressure`.",
         lambda s: {it.value: int(it in s.conditions) for it in Condition},
         ("condition",),
     ),
     Metric(
-        Kind.GAUGE,
+        MetricKind.GAUGE,
         "hivewire_node_resource_used",
         "Use of `disk_bytes` and `disk_inodes` on the data root's file system, reserved blocks "
         "included, and of `conntrack_entries` and `neighbor_entries`.",
@@ -23,7 +23,7 @@ CONDITIONS: tuple[Metric[ConditionStats], ...] = (
         ("resource",),
     ),
     Metric(
-        Kind.GAUGE,
+        MetricKind.GAUGE,
         "hivewire_node_resource_limit",
         "Limit of each of these resources. An unlimited resource has neither series.",
         lambda s: {it.resource.value: it.limit for it in s.samples if it.limit},

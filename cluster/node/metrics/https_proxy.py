@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 
-from cluster.api.backend.exposition import Kind, Metric
+from cluster.api.backend.exposition import Metric, MetricKind
 from cluster.node.member.https_proxy import ProxyStats
 from dataplane.ingress.messages import RouteStats
 
@@ -50,28 +50,28 @@ def _expiries(stats: ProxyStats) -> dict[str, float]:
 
 EDGE: tuple[Metric[ProxyStats], ...] = (
     Metric(
-        Kind.COUNTER,
+        MetricKind.COUNTER,
         "hivewire_edge_connections_total",
         "Clients' connections that were admitted; no name: to port 80, and sent to https.",
         lambda s: _by_name(s, lambda route: route.connections),
         ("name",),
     ),
     Metric(
-        Kind.COUNTER,
+        MetricKind.COUNTER,
         "hivewire_edge_requests_total",
         "Requests of HTTP/1.1; HTTP/2 and other protocols pass uncounted.",
         lambda s: _by_name(s, lambda route: route.requests),
         ("name",),
     ),
     Metric(
-        Kind.COUNTER,
+        MetricKind.COUNTER,
         "hivewire_edge_failures_total",
         "Clients that were not served, or not at once; no name: they asked for none that is known.",
         _failures,
         ("name", "reason"),
     ),
     Metric(
-        Kind.GAUGE,
+        MetricKind.GAUGE,
         "hivewire_edge_certificate_expiry_timestamp_seconds",
         "When the certificate ends that this node serves a name with, as Unix time.",
         _expiries,

@@ -7,7 +7,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from cluster.api.backend.exposition import Kind, Metric
+from cluster.api.backend.exposition import Metric, MetricKind
 from cluster.model.version import VERSION
 
 _PROC = Path("/proc")
@@ -47,32 +47,32 @@ def _booted_at() -> int:
 
 PROCESS: tuple[Metric[ProcessStats], ...] = (
     Metric(
-        Kind.INFO,
+        MetricKind.INFO,
         "hivewire_build_info",
         "The daemon's version.",
         lambda _: {VERSION: 1},
         ("version",),
     ),
     Metric(
-        Kind.COUNTER,
+        MetricKind.COUNTER,
         "process_cpu_seconds_total",
         "Processor time that the daemon has used; its tasks' is not in it.",
         lambda s: s.cpu_s,
     ),
     Metric(
-        Kind.GAUGE,
+        MetricKind.GAUGE,
         "process_resident_memory_bytes",
         "Memory of the daemon that is resident.",
         lambda s: s.resident_bytes,
     ),
     Metric(
-        Kind.GAUGE,
+        MetricKind.GAUGE,
         "process_start_time_seconds",
         "When the daemon started, as Unix time.",
         lambda s: s.started_at,
     ),
     Metric(
-        Kind.GAUGE,
+        MetricKind.GAUGE,
         "process_open_fds",
         "Files and sockets that the daemon has open.",
         lambda s: s.open_files,

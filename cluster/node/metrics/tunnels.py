@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from itertools import islice
 
-from cluster.api.backend.exposition import Kind, Metric
+from cluster.api.backend.exposition import Metric, MetricKind
 from cluster.api.backend.local_node import LocalTunnels
 from dataplane.driver import Tunnel
 
@@ -30,7 +30,7 @@ def _each(
 
 TUNNELS: tuple[Metric[LocalTunnels], ...] = (
     Metric(
-        Kind.GAUGE,
+        MetricKind.GAUGE,
         "hivewire_tunnel_nodes",
         "Nodes that share an encrypted network with this one: answered, or silent (no handshake "
         "with them, ever: UDP port 7947 is blocked, or their daemon has just got new keys).",
@@ -41,34 +41,34 @@ TUNNELS: tuple[Metric[LocalTunnels], ...] = (
         ("state",),
     ),
     Metric(
-        Kind.GAUGE,
+        MetricKind.GAUGE,
         "hivewire_tunnel_last_handshake_timestamp_seconds",
         "When this node and another last agreed on keys, as Unix time; 0: never.",
         _each(lambda tunnel: round(tunnel.handshake_at or 0)),
         _LABELS,
     ),
     Metric(
-        Kind.COUNTER,
+        MetricKind.COUNTER,
         "hivewire_tunnel_received_bytes_total",
         "Bytes that came through the tunnel from a node, with WireGuard's headers.",
         _each(lambda tunnel: tunnel.received_bytes),
         _LABELS,
     ),
     Metric(
-        Kind.COUNTER,
+        MetricKind.COUNTER,
         "hivewire_tunnel_sent_bytes_total",
         "Bytes sent to a node through its tunnel, with WireGuard's headers and handshakes.",
         _each(lambda tunnel: tunnel.sent_bytes),
         _LABELS,
     ),
     Metric(
-        Kind.GAUGE,
+        MetricKind.GAUGE,
         "hivewire_tunnel_by_kernel",
         "1 where the kernel encrypts, 0 where a process of hivewire does: much slower.",
         lambda s: int(s.is_kernel),
     ),
     Metric(
-        Kind.COUNTER,
+        MetricKind.COUNTER,
         "hivewire_tunnel_dropped_total",
         "Packets and datagrams that this process dropped, by reason; the kernel tells of none.",
         lambda s: dict(s.dropped),

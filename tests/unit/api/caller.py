@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 from aiohttp.test_utils import TestClient, TestServer
 
-from cluster.api.admin.metrics import Requests
+from cluster.api.admin.metrics import RequestStats
 from cluster.api.engine.events import EventRoutes
 from cluster.api.server import make_app
 from tests.fakes.backend import MemoryBackend
@@ -71,7 +71,7 @@ class Caller:
 async def serving(backend: MemoryBackend) -> AsyncGenerator[Caller]:
     """Serve a node's API on the loopback interface."""
     events = EventRoutes(backend)
-    async with TestClient(TestServer(make_app(backend, events, Requests()))) as client:
+    async with TestClient(TestServer(make_app(backend, events, RequestStats()))) as client:
         yield Caller(client, events)
 
 

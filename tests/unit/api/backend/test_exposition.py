@@ -12,12 +12,14 @@ from prometheus_client.metrics_core import Metric as Parsed
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_open
 from prometheus_client.parser import text_string_to_metric_families as parse_text
 
-from cluster.api.backend.exposition import Histogram, Kind, Metric, Values, collect, render
+from cluster.api.backend.exposition import Histogram, Metric, MetricKind, Values, collect, render
 
 Samples = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 
 
-def metric(kind: Kind, name: str, values: Values, *labels: str, about: str = "It.") -> Metric[None]:
+def metric(
+    kind: MetricKind, name: str, values: Values, *labels: str, about: str = "It."
+) -> Metric[None]:
     return Metric(kind, name, about, lambda _: values, labels)
 
 
@@ -29,7 +31,7 @@ def both(*metrics: Metric[None]) -> Samples:
     """Return what both parsers make of the metrics: the same."""
     families = collect(metrics, None)
     text = samples(parse_text(render(families)))
-    assert samples(parse_open(render(families, is_open=True))) == text
+    assert samples(parse_open(render(families, is_openmetrics=True))) == text
     return text
 
 
@@ -37,10 +39,12 @@ def test_text_format() -> None:
     lags = Histogram((0.1, 1.0), (2, 0, 1), 7.5)
     families = collect(
         [
-            metric(Kind.COUNTER, "x_sent_bytes_total", 12),
-            metric(Kind.GAUGE, "x_members", {"alive": 3, "dead": 0}, "state", about='A "b"\\\n.'),
-            metric(Kind.HISTOGRAM, "x_lag_seconds", {"a": lags}, "path"),
-            metric(Kind.INFO, "x_build_info", {"1.0": 1}, "version"),
+            metric(MetricKind.COUNTER, "x_sent_bytes_total", 12),
+            metric(
+                MetricKind.GAUGE, "x_members", {"alive": 3, "dead": 0}, "state", about='A "b"\\\n.'
+            ),
+            metric(MetricKind.HISTOGRAM, "x_lag_seconds", {"a": lags}, "path"),
+            metric(MetricKind.INFO, "x_build_info", {"1.0": 1}, "version"),
         ],
         None,
     )
@@ -70,13 +74,13 @@ x_build_info{version="1.0"} 1
 def test_open_metrics_differ_in_names_quotes_and_end() -> None:
     families = collect(
         [
-            metric(Kind.COUNTER, "x_bytes_total", 12, about='A "b".'),
-            metric(Kind.INFO, "x_build_info", {"1.0": 1}, "version"),
+            metric(MetricKind.COUNTER, "x_bytes_total", 12, about='A "b".'),
+            metric(MetricKind.INFO, "x_build_info", {"1.0": 1}, "version"),
         ],
         None,
     )
     assert (
-        render(families, is_open=True)
+        render(families, is_openmetrics=True)
         == r"""# HELP x_bytes A \"b\".
 # TYPE x_bytes counter
 x_bytes_total 12
@@ -93,7 +97,7 @@ _texts = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\r
 
 @given(_texts, st.dictionaries(_texts, st.floats(min_value=0) | st.integers(0, 2**53), max_size=4))
 def test_whatever_is_said_comes_back(about: str, values: dict[str, float]) -> None:
-    assert both(metric(Kind.GAUGE, "x", values, "a", about=about)) == {
+    assert both(metric(MetricKind.GAUGE, "x", values, "a", about=about)) == {
         ("x", (("a", key),)): float(value) for key, value in values.items()
     }
 
@@ -101,7 +105,7 @@ def test_whatever_is_said_comes_back(about: str, values: dict[str, float]) -> No
 @given(st.lists(st.integers(0, 1000), min_size=4, max_size=4), st.floats(0, 1e6))
 def test_histograms_are_cumulative(counts: list[int], total: float) -> None:
     value = Histogram((0.5, 1.0, 10.0), tuple(counts), total)
-    found = both(metric(Kind.HISTOGRAM, "x", value))
+    found = both(metric(MetricKind.HISTOGRAM, "x", value))
     assert found["x_count", ()] == sum(counts) == found["x_bucket", (("le", "+Inf"),)]
     assert found["x_bucket", (("le", "1.0"),)] == counts[0] + counts[1]
     assert found["x_sum", ()] == total
@@ -109,16 +113,16 @@ def test_histograms_are_cumulative(counts: list[int], total: float) -> None:
 
 @pytest.mark.parametrize("value", [math.inf, -math.inf, 0.1, 1e300])
 def test_special_numbers(value: float) -> None:
-    assert both(metric(Kind.GAUGE, "x", value)) == {("x", ()): value}
+    assert both(metric(MetricKind.GAUGE, "x", value)) == {("x", ()): value}
 
 
 def test_not_a_number() -> None:
-    assert "\nx NaN\n" in render(collect([metric(Kind.GAUGE, "x", math.nan)], None))
+    assert "\nx NaN\n" in render(collect([metric(MetricKind.GAUGE, "x", math.nan)], None))
 
 
 def test_several_labels() -> None:
     values = {("GET", "200"): 5, ("POST", "404"): 1}
-    assert both(metric(Kind.COUNTER, "x_total", values, "method", "code")) == {
+    assert both(metric(MetricKind.COUNTER, "x_total", values, "method", "code")) == {
         ("x_total", (("code", "200"), ("method", "GET"))): 5,
         ("x_total", (("code", "404"), ("method", "POST"))): 1,
     }
@@ -127,10 +131,10 @@ def test_several_labels() -> None:
 @pytest.mark.parametrize(
     ("kind", "name"),
     [
-        (Kind.COUNTER, "x"), (Kind.GAUGE, "x_total"), (Kind.GAUGE, "x_info"), (Kind.INFO, "x"),
-        (Kind.GAUGE, "1x"), (Kind.GAUGE, "X"), (Kind.GAUGE, "x-y"), (Kind.GAUGE, ""),
+        (MetricKind.COUNTER, "x"), (MetricKind.GAUGE, "x_total"), (MetricKind.GAUGE, "x_info"), (MetricKind.INFO, "x"),
+        (MetricKind.GAUGE, "1x"), (MetricKind.GAUGE, "X"), (MetricKind.GAUGE, "x-y"), (MetricKind.GAUGE, ""),
     ],
 )  # fmt: skip
-def test_names_follow_the_conventions(kind: Kind, name: str) -> None:
+def test_names_follow_the_conventions(kind: MetricKind, name: str) -> None:
     with pytest.raises(ValueError, match="is no name"):
         metric(kind, name, 0)

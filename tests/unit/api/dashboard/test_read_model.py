@@ -14,7 +14,7 @@ from cluster.api.dashboard import timeline
 from cluster.api.dashboard.merge import service_tables
 from cluster.api.dashboard.reports import Replica, ServiceReport, Traffic
 from cluster.api.dashboard.rows import BalancerRow, EventRow, ServiceRow, changes
-from cluster.api.dashboard.sampling import Owners, Totals, rates, traffic_by_service
+from cluster.api.dashboard.sampling import CounterOwners, Totals, rates, traffic_by_service
 from cluster.api.dashboard.state import RECENT_S, ServiceRows, task_rows
 from cluster.api.dashboard.worker_snapshot import worker_snapshot
 from cluster.model.assignment import Assignment, ClusterInfo
@@ -145,7 +145,7 @@ def test_rates_survive_resets_and_missed_readings() -> None:
         ("connections", "missed", "net/vip"): 10**9,
         ("sent", "missed", "net"): 10**9,
     }
-    owners = Owners({"t1": "web", "missed": "web"}, {"net/vip": "db"})
+    owners = CounterOwners({"t1": "web", "missed": "web"}, {"net/vip": "db"})
     assert traffic_by_service(rates(before, after, 2), owners) == {
         "web": Traffic(received_bytes=10, sent_bytes=100, networks={"net": 110}, calls={"db": 3}),
         "db": Traffic(connections=3),

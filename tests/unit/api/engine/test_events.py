@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import msgspec
 
-from cluster.api.engine.event_diff import FILTERS, events_between, is_wanted
+from cluster.api.engine.event_diff import FILTERS, events_between, matches_filters
 from cluster.api.http.filters import read_filters_untrusted
 from cluster.model.node import NodeState
 from cluster.state.changes import SetNodeState
@@ -58,7 +58,7 @@ async def test_filters(api: Caller, backend: MemoryBackend) -> None:
         ('{"event":["create","remove"]}', True), ('{"label":["a=b"]}', True),
         ('{"label":["a=c"]}', False), ('{"container":["web"]}', False),
     ):  # fmt: skip
-        assert is_wanted(event, read_filters_untrusted(text, FILTERS)) is wanted, text
+        assert matches_filters(event, read_filters_untrusted(text, FILTERS)) is wanted, text
 
 
 async def test_stream(api: Caller, backend: MemoryBackend) -> None:

@@ -81,11 +81,11 @@ async def test_a_question_goes_on_when_the_manager_begins_anew(
         backend.set_membership(replace(ready, state=LocalState.PENDING))
         raise UnavailableError("consensus has stopped on this manager")
 
-    async def settled() -> None:
+    async def wait_until_ready() -> None:
         backend.set_membership(ready)
 
     monkeypatch.setattr(backend, "fresh_snapshot", cut_off)
-    monkeypatch.setattr(backend, "settled", settled)
+    monkeypatch.setattr(backend, "wait_until_ready", wait_until_ready)
     assert len(await api.get("/nodes")) == 1
 
 

@@ -12,8 +12,8 @@ from aiohttp.test_utils import TestClient, TestServer
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.node_context import LocalState, ManagerPeer, Membership
 from cluster.api.engine.events import EventRoutes
-from cluster.api.http.forwarding import QUESTIONS_MAX
-from cluster.api.server import make_reading_app
+from cluster.api.http.forwarding import FORWARDED_REQUESTS_MAX
+from cluster.api.server import make_worker_app
 from cluster.dispatch.connections import API_CONNECTIONS_MAX
 from cluster.model.ids import NodeId
 from tests.fakes.backend import MemoryBackend
@@ -37,7 +37,7 @@ async def worker(
     del api
     events = EventRoutes(backend)
     async with (
-        TestClient(TestServer(make_reading_app(backend, events))) as below.managers,
+        TestClient(TestServer(make_worker_app(backend, events))) as below.managers,
         serving(below) as caller,
         TaskGroup() as group,
     ):
@@ -106,4 +106,4 @@ async def test_events_of_the_cluster_reach_those_who_listen_at_a_worker(
 
 
 def test_a_worker_never_pushes_out_its_own_session() -> None:
-    assert QUESTIONS_MAX + 1 <= API_CONNECTIONS_MAX
+    assert FORWARDED_REQUESTS_MAX + 1 <= API_CONNECTIONS_MAX

@@ -34,7 +34,7 @@ from cluster.model.errors import InvalidArgumentError
     ],
 )
 def test_finds_what_a_pattern_says(pattern: str, name: str, *, is_found: bool) -> None:
-    assert Pattern(pattern).is_in(name) is is_found
+    assert Pattern(pattern).matches(name) is is_found
 
 
 def test_agrees_with_python() -> None:
@@ -57,7 +57,7 @@ def test_agrees_with_python() -> None:
         pattern = some(3)
         text = "".join(rng.choices("ab.", k=rng.randrange(6)))
         expected = re.search(pattern.replace("$", r"\Z"), text) is not None
-        assert Pattern(pattern).is_in(text) is expected, (pattern, text)
+        assert Pattern(pattern).matches(text) is expected, (pattern, text)
 
 
 @pytest.mark.parametrize(
@@ -73,7 +73,7 @@ def test_agrees_with_python() -> None:
 )
 def test_no_pattern_keeps_a_daemon_busy(pattern: str) -> None:
     started_at = time.process_time()
-    Pattern(pattern).is_in("a" * 200 + "!")
+    Pattern(pattern).matches("a" * 200 + "!")
     assert time.process_time() - started_at < 1
 
 

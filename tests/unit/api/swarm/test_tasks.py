@@ -8,7 +8,7 @@ import pytest
 
 from cluster.api.docker_json.task import task_view
 from cluster.api.http.filters import Filters
-from cluster.api.http.request import answer
+from cluster.api.http.request import json_response
 from cluster.api.swarm.tasks import list_tasks
 from cluster.model.ids import TaskId
 from cluster.model.task import TaskState, TaskStatus, container_id
@@ -126,4 +126,4 @@ async def test_a_node_s_tasks_include_those_that_wait_for_it(
     views = [task_view(each, snapshot) for i, each in sorted(snapshot.tasks.items()) if i != "x"]
     for services in ((), (web, "web")):
         found = await list_tasks(snapshot, Filters({"node": ("n1",), "service": services}))
-        assert found.body == answer(views).body
+        assert found.body == json_response(views).body

@@ -29,7 +29,7 @@ SPEC = ServiceSpec(
 
 
 def test_nodes_where_a_program_has_the_published_port_are_named() -> None:
-    (told,) = capability_warnings(SPEC, Snapshot(nodes=NODES), MemoryBackend().facts())
+    (told,) = capability_warnings(SPEC, Snapshot(nodes=NODES), MemoryBackend().engine_info())
     assert told.startswith("port 22/tcp is in use on m1 (sshd), w1: ")
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.api.admin.metrics import Requests
+from cluster.api.admin.metrics import RequestStats
 from cluster.api.engine.events import EventRoutes
 from cluster.api.http.access import READ_ONLY, ROLE_HEADER
 from cluster.api.http.request import API_VERSION
@@ -85,7 +85,7 @@ async def test_a_reader_follows_the_live_page(site: Site) -> None:
 
 
 async def test_a_reader_is_refused_every_other_call_whatever_role_he_claims(site: Site) -> None:
-    routes = make_app(site.backend, EventRoutes(site.backend), Requests()).router.routes()
+    routes = make_app(site.backend, EventRoutes(site.backend), RequestStats()).router.routes()
     calls = {
         (it.method.replace("*", "POST"), it.resource.canonical) for it in routes if it.resource
     }

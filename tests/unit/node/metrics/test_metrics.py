@@ -15,7 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families as parse_tex
 from cluster.agent.plan_loop import PlanStats
 from cluster.agent.worker import WorkerStats
 from cluster.api.admin.metrics import API
-from cluster.api.backend.exposition import Family, Kind, collect, render
+from cluster.api.backend.exposition import MetricFamily, MetricKind, collect, render
 from cluster.api.backend.local_node import LocalTunnels
 from cluster.consensus.core import CoreStats
 from cluster.consensus.network.transport import MeshStats
@@ -67,7 +67,7 @@ class Filler:
         return kind(**given)
 
 
-def everything(fill: Filler) -> list[Family]:
+def everything(fill: Filler) -> list[MetricFamily]:
     agent = AgentStats(
         session=fill.fill(ClientStats, manager=NodeId("m"), last_error=""),
         driver=fill.fill(DriverStats),
@@ -115,7 +115,7 @@ def everything(fill: Filler) -> list[Family]:
     return families(fill.fill(ProcessStats), agent, manager, tunnels)
 
 
-def values(found: list[Family]) -> Mapping[str, float]:
+def values(found: list[MetricFamily]) -> Mapping[str, float]:
     return {
         f"{s.name}{sorted(s.labels.items()) or ''}": s.value
         for family in parse_text(render(found))
@@ -198,7 +198,7 @@ def test_names_are_unique_and_units_are_base_units() -> None:
     assert len(set(names)) == len(names)
     assert not [n for n in names if n.endswith(("_ms", "_milliseconds", "_kb", "_count", "_sum"))]
     kinds = {metric.kind for _, metrics in SUBJECTS for metric in metrics}
-    assert kinds == set(Kind)
+    assert kinds == set(MetricKind)
 
 
 def test_documentation_lists_every_metric() -> None:

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from cluster.api.backend.exposition import Kind, collect
+from cluster.api.backend.exposition import MetricKind, collect
 from cluster.compose.reader import read_yaml
 from cluster.node.metrics.manager import CLUSTER
 from tests.prerequisites import program, requires
@@ -54,7 +54,7 @@ def test_every_query_of_the_dashboard_parses(tmp_path: Path) -> None:
 
 def test_every_metric_and_label_exists() -> None:
     labels = {
-        metric.name + ("_bucket" if metric.kind is Kind.HISTOGRAM else ""): metric.labels
+        metric.name + ("_bucket" if metric.kind is MetricKind.HISTOGRAM else ""): metric.labels
         for _, metrics in SUBJECTS
         for metric in metrics
     }
