@@ -315,9 +315,9 @@ class PlanLoop:
                     self._wanted,
                     self._decide,
                     self._apply,
-                    next_look_s=lambda _: self._retry_s() if self._incomplete else None,
+                    next_wakeup_s=lambda _: self._retry_s() if self._incomplete else None,
                     retry_after_s=RETRY_AFTER_S,
-                    rest_s=lambda: min(self._last_apply_ms / 1e3, REST_S_MAX),
+                    cooldown_s=lambda: min(self._last_apply_ms / 1e3, REST_S_MAX),
                 )
             )
 

@@ -29,27 +29,27 @@ class Connection(asyncio.Protocol):
         """
         self.transport: asyncio.Transport | None = None
         """None before the handshake, and after the end."""
-        self.has_spoken = False
+        self.has_received_data = False
         self.deadline: asyncio.TimerHandle | None = None
         self._accepted = accepted
         self._choose = choose
-        self._place: tuple[ConnectionLimit[Connection], str] | None = None
+        self._slot: tuple[ConnectionLimit[Connection], str] | None = None
         self._protocol = asyncio.Protocol()
 
-    def take_place(self, limit: ConnectionLimit[Connection], holder: str) -> None:
+    def acquire_slot(self, limit: ConnectionLimit[Connection], holder: str) -> None:
         """Count this connection there and nowhere else; another one may have to end for it."""
-        self.leave_place()
-        self._place = limit, holder
+        self.release_slot()
+        self._slot = limit, holder
         surplus = limit.add(holder, self)
         if surplus is not None:
             surplus.end()
 
-    def leave_place(self) -> None:
+    def release_slot(self) -> None:
         """Count it no more."""
-        if self._place is not None:
-            limit, holder = self._place
+        if self._slot is not None:
+            limit, holder = self._slot
             limit.remove(holder, self)
-            self._place = None
+            self._slot = None
 
     def end(self) -> None:
         """Close it at once."""
@@ -74,7 +74,7 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """See `asyncio.Protocol`."""
-        self.has_spoken = True
+        self.has_received_data = True
         self._protocol.data_received(data)
 
     def eof_received(self) -> bool | None:
@@ -92,19 +92,19 @@ class Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """See `asyncio.Protocol`."""
         self.transport = None
-        self.leave_place()
+        self.release_slot()
         if self.deadline is not None:
             self.deadline.cancel()
         self._protocol.connection_lost(exc)
 
 
-async def wait_until_hung_up(unix: socket.socket) -> None:
+async def wait_for_shutdown(unix: socket.socket) -> None:
     """Return when a unix stream socket is shut down in both directions; reads nothing of it."""
-    loop, hung_up = asyncio.get_running_loop(), asyncio.Event()
+    loop, is_shut_down = asyncio.get_running_loop(), asyncio.Event()
     with select.epoll() as poll:
         poll.register(unix, select.EPOLLHUP)
-        loop.add_reader(poll, hung_up.set)
+        loop.add_reader(poll, is_shut_down.set)
         try:
-            await hung_up.wait()
+            await is_shut_down.wait()
         finally:
             loop.remove_reader(poll)

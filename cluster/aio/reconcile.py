@@ -38,9 +38,9 @@ async def reconcile(
     decide: Callable[[View], Sequence[Action]],
     perform: Callable[[Sequence[Action]], Awaitable[object]],
     *,
-    next_look_s: Callable[[View], float | None] = _never,
+    next_wakeup_s: Callable[[View], float | None] = _never,
     retry_after_s: float = RETRY_AFTER_S,
-    rest_s: Callable[[], float] = lambda: 0.0,
+    cooldown_s: Callable[[], float] = lambda: 0.0,
 ) -> None:
     """Run the loop `name` until cancelled.
 
@@ -53,8 +53,10 @@ async def reconcile(
         actions = decide(view)
         done = await _perform(name, actions, perform)
         if actions:
-            await asyncio.sleep(rest_s())
-        wait_s = min(RESYNC_AFTER_S, next_look_s(view) or RESYNC_AFTER_S) if done else retry_after_s
+            await asyncio.sleep(cooldown_s())
+        wait_s = (
+            min(RESYNC_AFTER_S, next_wakeup_s(view) or RESYNC_AFTER_S) if done else retry_after_s
+        )
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
                 await changed.wait()

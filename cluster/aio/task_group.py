@@ -34,12 +34,12 @@ class TaskGroup(asyncio.TaskGroup):
         tb: TracebackType | None,
     ) -> None:
         """See `asyncio.TaskGroup`."""
-        was_taken_back = self._has_cancelled()
+        was_uncancelled = self._has_cancelled()
         try:
             await super().__aexit__(et, exc, tb)
         except BaseExceptionGroup:
             if _IS_NEEDED:
-                if self._has_cancelled() and not was_taken_back:
+                if self._has_cancelled() and not was_uncancelled:
                     self._task.uncancel()
                 if self._task.cancelling() > self._cancelling:
                     # Somebody else wants it to end: let it hear that where it waits next.

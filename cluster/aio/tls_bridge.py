@@ -12,7 +12,7 @@ import socket
 import ssl
 from contextlib import suppress
 
-from cluster.aio.connection import wait_until_hung_up
+from cluster.aio.connection import wait_for_shutdown
 from cluster.aio.task_group import TaskGroup
 
 READ_BYTES_MAX = 64 * 1024
@@ -21,7 +21,7 @@ LINGER_S = 5.0
 
 
 class TlsBridge:
-    """One connection: `shake_hands`, then `bridge`. The caller closes both sockets."""
+    """One connection: `handshake`, then `bridge`. The caller closes both sockets."""
 
     def __init__(self, tcp: socket.socket, context: ssl.SSLContext, host: str | None) -> None:
         """host: the name that the server must prove; None: this side is the server."""
@@ -32,7 +32,7 @@ class TlsBridge:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, host is None, host)
 
-    async def shake_hands(self) -> bytes:
+    async def handshake(self) -> bytes:
         """Return the peer's certificate (DER). Raises OSError."""
         while True:
             try:
@@ -52,7 +52,7 @@ class TlsBridge:
                 decrypting = group.create_task(self._decrypt(plain))
                 await asyncio.sleep(0)  # lets it take what came with the handshake, see `_read_all`
                 await self._encrypt(plain)
-                await wait_until_hung_up(plain)
+                await wait_for_shutdown(plain)
                 self._tcp.shutdown(socket.SHUT_WR)
                 await asyncio.wait_for(decrypting, LINGER_S)
         except* OSError:

@@ -208,7 +208,7 @@ def _limited(
     limit = ConnectionLimit[Connection](connections_max)
 
     def choose(connection: Connection, transport: asyncio.Transport) -> asyncio.Protocol | None:
-        connection.take_place(limit, holder_of(transport))
+        connection.acquire_slot(limit, holder_of(transport))
         return None if runner.server is None else runner.server()  # none: it is closing
 
     return lambda: Connection(choose)

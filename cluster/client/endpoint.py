@@ -132,7 +132,7 @@ def _bridged(tcp: socket.socket, context: ssl.SSLContext, host: str) -> socket.s
 
     tls = TlsBridge(tcp, context, host)
     try:
-        asyncio.run(asyncio.wait_for(tls.shake_hands(), CONNECT_S))
+        asyncio.run(asyncio.wait_for(tls.handshake(), CONNECT_S))
     except OSError:
         tcp.close()
         raise

@@ -115,21 +115,21 @@ class ConnectionSlots:
             self._nodes, self._hosts = nodes, frozenset(n.address for n in nodes.values())
         is_member = host in self._hosts
         limit = self._member_handshakes if is_member else self._other_handshakes
-        connection.take_place(limit, host)
+        connection.acquire_slot(limit, host)
 
     def seat_raft(self, connection: Connection, manager: NodeId) -> None:
         """Count a connection that speaks Raft."""
-        connection.take_place(self._raft, manager)
+        connection.acquire_slot(self._raft, manager)
 
     def seat(self, connection: Connection, host: str) -> None:
         """Count a connection that speaks HTTP."""
         node = self.member(connection)
         if node is None:
-            connection.take_place(self._strangers, host)
+            connection.acquire_slot(self._strangers, host)
         elif node.spec.role is Role.MANAGER:
-            connection.take_place(self._managers, node.id)
+            connection.acquire_slot(self._managers, node.id)
         else:
-            connection.take_place(self._workers, node.id)
+            connection.acquire_slot(self._workers, node.id)
 
     def member(self, connection: Connection) -> Node | None:
         """Return the current member whose valid certificate the peer has shown, if it has."""

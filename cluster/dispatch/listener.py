@@ -170,7 +170,7 @@ class ControlPort:
             error.__traceback__ = None
         finally:
             if connection.transport is None:
-                connection.leave_place()
+                connection.release_slot()
 
     def _choose(
         self, host: str, connection: Connection, transport: asyncio.Transport
@@ -202,7 +202,7 @@ class ControlPort:
 
     def _review(self, connection: Connection, host: str) -> None:
         """End a connection that is nobody's who belongs here, or that has asked for nothing."""
-        if connection.has_spoken and self._places.member(connection) is not None:
+        if connection.has_received_data and self._places.member(connection) is not None:
             self._places.seat(connection, host)  # it may have been a stranger's until now
         else:
             connection.end()

@@ -15,7 +15,7 @@ import logging
 import socket
 from contextlib import suppress
 
-from cluster.aio.connection import wait_until_hung_up
+from cluster.aio.connection import wait_for_shutdown
 from cluster.aio.task_group import TaskGroup
 from cluster.dispatch.channel import Channel, ChannelClosedError, CloseCode, first_of
 from cluster.dispatch.messages import MalformedMessageError
@@ -40,7 +40,7 @@ async def splice(channel: Channel, local: socket.socket, *, is_client: bool) -> 
             copying = (copier.send(), copier.receive_untrusted(), copier.deliver())
             tasks = [group.create_task(work) for work in copying]
             if is_client:
-                await wait_until_hung_up(local)
+                await wait_for_shutdown(local)
                 for task in tasks:
                     task.cancel()
     except* (ChannelClosedError, MalformedMessageError, OSError) as errors:

@@ -27,13 +27,13 @@ _OTHER_PLATFORM = "no image found in"
 
 def explain(error: str, reference: Reference) -> ImageError:
     """Return the failure that skopeo's last words stand for."""
-    text = _registrys_words(error)
+    text = _registry_message(error)
     lowered = text.lower()
     if any(word in lowered for word in _UNKNOWN):
         return ImageNotFoundError(f"manifest for {reference.familiar()} not found: {text}")
-    is_stranger = any(word in lowered for word in _UNAUTHORIZED)
-    if is_stranger or _DENIED in lowered:
-        return (LoginRequiredError if is_stranger else AccessDeniedError)(
+    is_unauthorized = any(word in lowered for word in _UNAUTHORIZED)
+    if is_unauthorized or _DENIED in lowered:
+        return (LoginRequiredError if is_unauthorized else AccessDeniedError)(
             f"pull access denied for {reference.familiar_name}, repository does not exist or may "
             f"require 'docker login': {text}"
         )
@@ -44,12 +44,12 @@ def explain(error: str, reference: Reference) -> ImageError:
 
 def explain_login(error: str, domain: str) -> ImageError:
     """Return the failure that skopeo's last words stand for after a login."""
-    text = _registrys_words(error)
+    text = _registry_message(error)
     is_refused = any(word in text.lower() for word in (*_UNAUTHORIZED, _DENIED))
     return (LoginRequiredError if is_refused else ImageError)(f"login to {domain} failed: {text}")
 
 
-def _registrys_words(error: str) -> str:
+def _registry_message(error: str) -> str:
     fatal = _FATAL.findall(error)
     text = fatal[-1] if fatal else (error.splitlines() or ["skopeo has failed"])[-1]
     text = re.sub(r"\\(.)", r"\1", text)

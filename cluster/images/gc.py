@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from cluster.images.image import ImageError
-from cluster.images.inventory import FULL, StoredImage, expired, find
-from cluster.images.locks import locked_soon
+from cluster.images.inventory import DISK_FULL_RATIO, StoredImage, expired, find
+from cluster.images.locks import try_locked
 from cluster.images.reference import Reference
 from cluster.images.removal import names_to_remove
 from cluster.images.store import LOCK, ImageStore
@@ -31,7 +31,7 @@ WAIT_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
-class Removed:
+class RemovalResult:
     """What went."""
 
     names: tuple[str, ...] = ()
@@ -63,13 +63,13 @@ class GarbageCollector:
                 names = " ".join(removed.names)
                 logger.info("images removed: freed_bytes=%d names=%s", removed.freed_bytes, names)
 
-    def collect(self, now: float) -> Removed:
+    def collect(self, now: float) -> RemovalResult:
         """Remove the images that no task has used for long, and left-over files.
 
         now: Unix time, seconds.
         """
         if not self._store.directory.is_dir():
-            return Removed()
+            return RemovalResult()
         images = self._store.stored()
         used = self._used()
         for image in images:
@@ -77,55 +77,55 @@ class GarbageCollector:
                 self._store.catalog.touch(image.names[0].reference)
         return self._remove_all(expired(images, used, now, self._disk_used()))
 
-    def remove(self, name: str, *, is_forced: bool) -> Removed:
+    def remove(self, name: str, *, is_forced: bool) -> RemovalResult:
         """Remove a name of an image, and the image with its last one: `docker rmi`.
 
         Raises:
             NotFound: there is none. Conflict: tasks need it, or it has other names.
         """
         image = find(self._store.stored(), name)
-        tasks = [use.task for use in self._store.uses.current() if use.image.id == image.id]
+        tasks = [lease.task for lease in self._store.leases.current() if lease.image.id == image.id]
         return self._remove(names_to_remove(image, name, tasks, is_forced=is_forced), [image])
 
-    def prune(self, may_go: Callable[[StoredImage], bool]) -> Removed:
-        """Remove all images that no task needs and `may_go` lets go."""
+    def prune(self, predicate: Callable[[StoredImage], bool]) -> RemovalResult:
+        """Remove all images that no task needs and `predicate` lets go."""
         used = self._used()
         images = self._store.stored()
-        return self._remove_all([it for it in images if it.id not in used and may_go(it)])
+        return self._remove_all([it for it in images if it.id not in used and predicate(it)])
 
     def _used(self) -> set[str]:
         """Return the ids of the images that tasks need."""
-        return {use.image.id for use in self._store.uses.current()}
+        return {lease.image.id for lease in self._store.leases.current()}
 
-    def _remove_all(self, images: Sequence[StoredImage]) -> Removed:
+    def _remove_all(self, images: Sequence[StoredImage]) -> RemovalResult:
         return self._remove(
             [it for image in images for it in (*image.tags, *image.digests)], images
         )
 
-    def _remove(self, names: Iterable[Reference], images: Sequence[StoredImage]) -> Removed:
+    def _remove(self, names: Iterable[Reference], images: Sequence[StoredImage]) -> RemovalResult:
         names = tuple(names)
         for name in names:
             self._store.catalog.remove(name)
         freed = self._sweep() if self._store.directory.is_dir() else 0
         used = self._used()
         gone = [it.id for it in images if {*it.tags, *it.digests} <= {*names} and it.id not in used]
-        return Removed(tuple(name.familiar() for name in names), tuple(gone), freed)
+        return RemovalResult(tuple(name.familiar() for name in names), tuple(gone), freed)
 
     def _sweep(self) -> int:
         """Delete all files that no name and no task needs; return how many bytes they had."""
         store = self._store
-        with locked_soon(store.directory / LOCK, WAIT_S) as is_alone:
-            if not is_alone:
+        with try_locked(store.directory / LOCK, WAIT_S) as is_locked:
+            if not is_locked:
                 return 0
-            store.uses.forget_ended()
-            in_use = (path for use in store.uses.current() for path in use.image.layers)
+            store.leases.remove_stale()
+            in_use = (path for lease in store.leases.current() for path in lease.image.layers)
             layers = {path.rpartition("/")[2] for path in in_use}
             blobs = set[str]()
-            has_room = self._disk_used() <= FULL
+            has_space = self._disk_used() <= DISK_FULL_RATIO
             for entry, _ in store.catalog.entries():
                 try:
                     layers.update(store.layers_of(store.describe(entry)))
-                    with_layers = has_room or store.image(entry) is None  # to unpack it again
+                    with_layers = has_space or store.image(entry) is None  # to unpack it again
                     blobs.update(store.blobs_of(entry, with_layers=with_layers))
                 except (ImageError, FileNotFoundError):
                     store.catalog.remove(entry.reference)  # it is damaged: the next pull mends it
@@ -136,14 +136,14 @@ class GarbageCollector:
 
     def _remove_interrupted_pulls(self) -> bool:
         """Delete what interrupted pulls have left; return whether no pull is under way."""
-        is_quiet = True
+        is_idle = True
         for lock in (self._store.directory / "pulls").glob("*.lock"):
-            with locked_soon(lock) as is_alone:
-                if is_alone:
+            with try_locked(lock) as is_locked:
+                if is_locked:
                     remove_tree(lock.with_suffix(""), ignore_errors=True)
                     lock.unlink()
-                is_quiet &= is_alone
-        return is_quiet
+                is_idle &= is_locked
+        return is_idle
 
     def _remove_blobs(self, needed: set[str]) -> int:
         """Delete the other blobs; a pull that begins just now fetches again what it misses."""

@@ -8,7 +8,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from cluster.images.catalog import Entry
-from cluster.images.manifest import Description
+from cluster.images.manifest import ImageDescription
 from cluster.images.reference import Reference, parse_reference
 from cluster.model.errors import InvalidArgumentError, NotFoundError
 
@@ -16,7 +16,7 @@ KEEP_S = 7 * 86400.0
 """How long an image stays after the last task that used it."""
 KEEP_WHEN_FULL_S = 3600.0
 """The same on a disk that is nearly full: a service may be just about to start again."""
-FULL = 0.85
+DISK_FULL_RATIO = 0.85
 """Part of a disk's space in use that makes it nearly full."""
 _ALGORITHM = "sha256:"
 
@@ -37,7 +37,7 @@ class StoredImage:
     """Digest of its configuration, `sha256:…`."""
     names: tuple[Entry, ...]
     """Those with a tag and those with a digest."""
-    description: Description
+    description: ImageDescription
     layers: tuple[Layer, ...]
     """Lowest first."""
     used_at: float
@@ -102,5 +102,5 @@ def expired(
 
     used: ids of those that tasks need. now: Unix time, seconds. disk_used: part of the disk.
     """
-    keep_s = KEEP_WHEN_FULL_S if disk_used > FULL else KEEP_S
+    keep_s = KEEP_WHEN_FULL_S if disk_used > DISK_FULL_RATIO else KEEP_S
     return [it for it in images if it.id not in used and it.used_at < now - keep_s]

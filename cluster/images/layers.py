@@ -27,7 +27,7 @@ UNPACK_TIMEOUT_S = 3600.0
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class LayerSource:
     """The archive that an image supplies for a layer."""
 
     blob: str
@@ -83,7 +83,7 @@ class Layers:
             return verified == blob.encode() and self.has(chain)
         return False
 
-    async def add(self, chain: str, below: Sequence[str], source: Source) -> None:
+    async def add(self, chain: str, below: Sequence[str], source: LayerSource) -> None:
         """Verify a layer's archive, and unpack it unless the layer is here.
 
         An image that merely claims the diff ID of an existing layer must not get its files.
@@ -100,7 +100,7 @@ class Layers:
             if self.is_verified(chain, source.blob):
                 return
             fresh = self._directory / f"{chain}.new"
-            await asyncio.to_thread(_renew, fresh)
+            await asyncio.to_thread(_recreate, fresh)
             try:
                 if self.has(chain):
                     await _run_unpacker("verify", source, fresh, (), lock)
@@ -116,7 +116,7 @@ class Layers:
 
 
 async def _run_unpacker(
-    verb: str, source: Source, fresh: Path, below: Sequence[str], lock: int
+    verb: str, source: LayerSource, fresh: Path, below: Sequence[str], lock: int
 ) -> bytes:
     """Run `unpack.main` and return its output."""
     arguments = (verb, str(fresh), ":".join(below), source.diff_id, str(lock))
@@ -136,11 +136,11 @@ async def _run_unpacker(
             process.kill()
             await process.wait()
     if process.returncode != 0:
-        said = (error.decode(errors="replace").strip().splitlines() or ["killed"])[-1]
-        raise ImageError(f"a layer cannot be unpacked: {said}")
+        stderr = (error.decode(errors="replace").strip().splitlines() or ["killed"])[-1]
+        raise ImageError(f"a layer cannot be unpacked: {stderr}")
     return output
 
 
-def _renew(fresh: Path) -> None:
+def _recreate(fresh: Path) -> None:
     remove_tree(fresh, ignore_errors=True)
     fresh.mkdir(mode=0o700)

@@ -41,7 +41,7 @@ class ImageLeases:
         found = ((link.name, _read(link)) for link in self._links())
         return [ImageLease(task, image) for task, image in found if image is not None]
 
-    def forget_ended(self) -> None:
+    def remove_stale(self) -> None:
         """Delete the links of tasks that need no image any more; nobody may `add` meanwhile."""
         for link in self._links():
             if not link.exists():

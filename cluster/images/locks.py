@@ -34,7 +34,7 @@ async def locked(path: Path, *, is_shared: bool = False) -> AsyncGenerator[int]:
 
 
 @contextmanager
-def locked_soon(path: Path, timeout_s: float = 0.0) -> Generator[bool]:
+def try_locked(path: Path, timeout_s: float = 0.0) -> Generator[bool]:
     """Hold the lock at `path`, for a thread; False: somebody else still has it after `timeout_s`.
 
     Who holds it may delete the file.

@@ -136,7 +136,7 @@ class ManifestOrIndex:
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class HistoryEntry:
     """One step of how an image was made."""
 
     created: str
@@ -147,7 +147,7 @@ class Step:
 
 
 @dataclass(frozen=True, slots=True)
-class Description:
+class ImageDescription:
     """What an image's configuration says."""
 
     diff_ids: tuple[str, ...]
@@ -158,7 +158,7 @@ class Description:
     created: str
     """RFC 3339; empty: unknown."""
     author: str
-    history: tuple[Step, ...]
+    history: tuple[HistoryEntry, ...]
 
 
 def read_manifest_untrusted(content: bytes) -> Manifest:
@@ -178,7 +178,7 @@ def read_manifest_untrusted(content: bytes) -> Manifest:
     return Manifest(digests[0], digests[1:], has_zstd)
 
 
-def read_description_untrusted(content: bytes) -> Description:
+def read_description_untrusted(content: bytes) -> ImageDescription:
     """Return what an image's configuration says.
 
     Raises:
@@ -188,7 +188,7 @@ def read_description_untrusted(content: bytes) -> Description:
     _check_layers(found.rootfs.diff_ids)
     if not all(map(_DIGEST.fullmatch, found.rootfs.diff_ids)):
         raise ImageError("the image's configuration has digests that are none of sha256")
-    return Description(
+    return ImageDescription(
         diff_ids=tuple(found.rootfs.diff_ids),
         config=_config(found.config or _Config()),
         architecture=found.architecture,
@@ -196,13 +196,13 @@ def read_description_untrusted(content: bytes) -> Description:
         created=found.created or "",
         author=found.author,
         history=tuple(
-            Step(it.created, it.created_by, it.comment, it.empty_layer)
+            HistoryEntry(it.created, it.created_by, it.comment, it.empty_layer)
             for it in found.history or ()
         ),
     )
 
 
-def read_offer_untrusted(content: bytes) -> ManifestOrIndex:
+def read_manifest_or_index_untrusted(content: bytes) -> ManifestOrIndex:
     """Return what a manifest or an index says of itself.
 
     Raises:

@@ -26,10 +26,10 @@ from cluster.images.manifest import (
     MANIFEST_BYTES_MAX,
     ManifestOrIndex,
     read_description_untrusted,
-    read_offer_untrusted,
+    read_manifest_or_index_untrusted,
 )
 from cluster.images.reference import Reference, registry_domain
-from cluster.images.skopeo import Call, OnLine, Runner
+from cluster.images.skopeo import OnLine, Runner, SkopeoCall
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.service import Platform
 
@@ -83,19 +83,19 @@ class Registry:
         """
         return await self._inspect(reference, auth, "--raw")
 
-    async def offer(self, reference: Reference, auth: str = "") -> ManifestOrIndex:
+    async def describe(self, reference: Reference, auth: str = "") -> ManifestOrIndex:
         """Return what the registry has for `reference` now, platforms included.
 
         Raises:
             ImageFailure: it has nothing, or does not answer.
         """
-        offer = read_offer_untrusted(await self.inspect(reference, auth))
-        if offer.is_index:
-            return offer
-        pinned = replace(reference, tag="", digest=offer.digest)
+        found = read_manifest_or_index_untrusted(await self.inspect(reference, auth))
+        if found.is_index:
+            return found
+        pinned = replace(reference, tag="", digest=found.digest)
         config = await self._inspect(pinned, auth, "--raw", "--config")
         image = read_description_untrusted(config)
-        return replace(offer, platforms=(Platform(image.os, image.architecture),))
+        return replace(found, platforms=(Platform(image.os, image.architecture),))
 
     async def digest(self, reference: Reference, auth: str = "") -> str:
         """Return what the tag of `reference` leads to now; raises as `inspect`."""
@@ -132,7 +132,7 @@ class Registry:
             if copying := _COPYING.match(line):
                 on_layer(copying[1])
 
-        call = Call("copy", arguments, _authfile(reference.domain, auth))
+        call = SkopeoCall("copy", arguments, _authfile(reference.domain, auth))
         await self._perform(call, reference, read, lock)
 
     async def login(self, domain: str, credentials: Credentials) -> None:
@@ -149,7 +149,7 @@ class Registry:
             "--password-stdin",
         ]
         options += ["--tls-verify=false"] if Reference(domain, "").is_local else []
-        call = Call("login", [*options, domain], input=credentials.password.encode())
+        call = SkopeoCall("login", [*options, domain], input=credentials.password.encode())
         try:
             async with asyncio.timeout(ANSWER_TIMEOUT_S):
                 outcome = await self._run(call, _ignore, None)
@@ -167,19 +167,19 @@ class Registry:
             ImageFailure: there is something wrong with a layer.
         """
         options = ["--dest-decompress", f"--src-shared-blob-dir={blobs}"]
-        call = Call("copy", [*options, f"oci:{layout}", f"dir:{target}"])
+        call = SkopeoCall("copy", [*options, f"oci:{layout}", f"dir:{target}"])
         await self._perform(call, Reference("", ""), _ignore, None)
 
     async def _inspect(self, reference: Reference, auth: str, *options: str) -> bytes:
         options += ("--tls-verify=false",) if reference.is_local else ()
         arguments = [*options, f"docker://{reference.pinned}"]
-        call = Call("inspect", arguments, _authfile(reference.domain, auth))
-        content = await self._ask(call, reference)
+        call = SkopeoCall("inspect", arguments, _authfile(reference.domain, auth))
+        content = await self._query(call, reference)
         if len(content) > MANIFEST_BYTES_MAX:
             raise ImageError(f"the manifest of {reference.familiar()} is too large")
         return content
 
-    async def _ask(self, call: Call, reference: Reference) -> bytes:
+    async def _query(self, call: SkopeoCall, reference: Reference) -> bytes:
         try:
             async with asyncio.timeout(ANSWER_TIMEOUT_S):
                 return await self._perform(call, reference, _ignore, None)
@@ -187,7 +187,7 @@ class Registry:
             raise ImageError(f"{reference.domain} did not answer in time") from None
 
     async def _perform(
-        self, call: Call, reference: Reference, on_line: OnLine, lock: int | None
+        self, call: SkopeoCall, reference: Reference, on_line: OnLine, lock: int | None
     ) -> bytes:
         outcome = await self._run(call, on_line, lock)
         if outcome.code != 0:

@@ -19,7 +19,7 @@ import msgspec
 from cluster.aio.task_group import TaskGroup
 from cluster.images import skopeo
 from cluster.images.image import ImageError
-from cluster.images.skopeo import OUTPUT_BYTES_MAX, VERBS, Call, OnLine, Outcome
+from cluster.images.skopeo import OUTPUT_BYTES_MAX, VERBS, OnLine, SkopeoCall, SkopeoResult
 
 T = TypeVar("T")
 
@@ -29,11 +29,11 @@ _LENGTH_BYTES = 4
 _MESSAGE_BYTES_MAX = 2 * OUTPUT_BYTES_MAX
 
 
-class _Answer(msgspec.Struct, omit_defaults=True):
+class _RelayResponse(msgspec.Struct, omit_defaults=True):
     """A line of output, or the end: how the run ended, or why there was none."""
 
     line: str = ""
-    outcome: Outcome | None = None
+    outcome: SkopeoResult | None = None
     failure: str = ""
 
 
@@ -44,7 +44,7 @@ class Relay:
         """Call at `path`."""
         self._path = path
 
-    async def __call__(self, call: Call, on_line: OnLine, lock: int | None) -> Outcome:
+    async def __call__(self, call: SkopeoCall, on_line: OnLine, lock: int | None) -> SkopeoResult:
         """See `skopeo.Runner`."""
         del lock  # if this daemon is killed, the connection ends, and with it skopeo
         try:
@@ -56,7 +56,7 @@ class Relay:
         try:
             _send(writer, call)
             while True:
-                answer = await _receive(reader, _Answer)
+                answer = await _receive(reader, _RelayResponse)
                 if answer.failure:
                     raise ImageError(answer.failure)
                 if answer.outcome is not None:
@@ -71,7 +71,7 @@ class Relay:
 @asynccontextmanager
 async def serve(path: Path) -> AsyncGenerator[None]:
     """Run skopeo for whoever may open the socket `path`, while the context lasts."""
-    server = await asyncio.start_unix_server(_answer, sock=_listening_socket(path))
+    server = await asyncio.start_unix_server(_handle_connection, sock=_listening_socket(path))
     try:
         yield
     finally:
@@ -86,37 +86,37 @@ def _listening_socket(path: Path) -> socket.socket:
     return listener
 
 
-async def _answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _handle_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     try:
         async with asyncio.timeout(CALL_TIMEOUT_S):
-            call = await _receive(reader, Call)
+            call = await _receive(reader, SkopeoCall)
         if call.verb in VERBS:
-            await _run_while_heard(call, reader, writer)
+            await _run_until_disconnect(call, reader, writer)
         else:
-            _send(writer, _Answer(failure=f"skopeo {call.verb} is not offered"))
+            _send(writer, _RelayResponse(failure=f"skopeo {call.verb} is not offered"))
     except (EOFError, OSError, TimeoutError, msgspec.MsgspecError):
         pass  # there is nobody to answer
     finally:
         writer.close()
 
 
-async def _run_while_heard(
-    call: Call, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+async def _run_until_disconnect(
+    call: SkopeoCall, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
 ) -> None:
     async with TaskGroup() as group:
         running = group.create_task(_run(call, writer))
-        hanging_up = group.create_task(reader.read(1))
-        await asyncio.wait((running, hanging_up), return_when=asyncio.FIRST_COMPLETED)
+        disconnected = group.create_task(reader.read(1))
+        await asyncio.wait((running, disconnected), return_when=asyncio.FIRST_COMPLETED)
         running.cancel()
-        hanging_up.cancel()
+        disconnected.cancel()
 
 
-async def _run(call: Call, writer: asyncio.StreamWriter) -> None:
+async def _run(call: SkopeoCall, writer: asyncio.StreamWriter) -> None:
     try:
-        outcome = await skopeo.run(call, lambda line: _send(writer, _Answer(line=line)))
-        _send(writer, _Answer(outcome=outcome))
+        outcome = await skopeo.run(call, lambda line: _send(writer, _RelayResponse(line=line)))
+        _send(writer, _RelayResponse(outcome=outcome))
     except ImageError as error:
-        _send(writer, _Answer(failure=str(error)))
+        _send(writer, _RelayResponse(failure=str(error)))
     with contextlib.suppress(OSError):
         await writer.drain()
 

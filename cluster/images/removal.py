@@ -17,7 +17,7 @@ _ID_CHARS = 12
 
 
 def names_to_remove(
-    image: StoredImage, asked: str, tasks: Sequence[str], *, is_forced: bool
+    image: StoredImage, requested: str, tasks: Sequence[str], *, is_forced: bool
 ) -> tuple[Reference, ...]:
     """Return the names that go.
 
@@ -27,7 +27,7 @@ def names_to_remove(
     Raises:
         Conflict: it is in use, or has other names.
     """
-    named = _named(image, asked)
+    named = _named(image, requested)
     shown = image.id.partition(":")[2][:_ID_CHARS]
     if named is None:
         if tasks:
@@ -43,7 +43,7 @@ def names_to_remove(
         return (*image.tags, *image.digests)
     if tasks and not is_forced and _has_one_name(image):
         raise ConflictError(
-            f'conflict: unable to remove repository reference "{asked}" (must force) - container '
+            f'conflict: unable to remove repository reference "{requested}" (must force) - container '
             f"{tasks[0][:_ID_CHARS]} is using its referenced image {shown}"
         )
     if any(tag.repository == named.repository for tag in image.tags if tag != named):
@@ -53,10 +53,10 @@ def names_to_remove(
     return (named, *same)
 
 
-def _named(image: StoredImage, asked: str) -> Reference | None:
+def _named(image: StoredImage, requested: str) -> Reference | None:
     """Return the name that was asked for; None: it was the id."""
     try:
-        reference = parse_reference(asked).pinned
+        reference = parse_reference(requested).pinned
     except InvalidArgumentError:
         return None
     return reference if reference in (*image.tags, *image.digests) else None

@@ -27,7 +27,7 @@ ERROR_CHARS_MAX = 4096
 MISSING = "images need skopeo: install the package `skopeo`"
 
 
-class Call(msgspec.Struct):
+class SkopeoCall(msgspec.Struct):
     """One run of skopeo."""
 
     verb: str
@@ -37,7 +37,7 @@ class Call(msgspec.Struct):
     input: bytes = b""
 
 
-class Outcome(msgspec.Struct):
+class SkopeoResult(msgspec.Struct):
     """What a run came to."""
 
     code: int
@@ -52,7 +52,7 @@ OnLine = Callable[[str], object]
 class Runner(Protocol):
     """Runs skopeo somewhere."""
 
-    async def __call__(self, call: Call, on_line: OnLine, lock: int | None) -> Outcome:
+    async def __call__(self, call: SkopeoCall, on_line: OnLine, lock: int | None) -> SkopeoResult:
         """Return what a run came to; cancelled, it is killed.
 
         on_line: is told each line of output as it comes. lock: a descriptor that skopeo keeps open
@@ -64,7 +64,7 @@ class Runner(Protocol):
         ...
 
 
-async def run(call: Call, on_line: OnLine, lock: int | None = None) -> Outcome:
+async def run(call: SkopeoCall, on_line: OnLine, lock: int | None = None) -> SkopeoResult:
     """Run skopeo as a child of this process: see `Runner`."""
     # Versions before 1.10 do not read this variable by themselves.
     named = os.environ.get(REGISTRIES_CONF)
@@ -83,14 +83,16 @@ async def run(call: Call, on_line: OnLine, lock: int | None = None) -> Outcome:
         except FileNotFoundError:
             raise ImageError(MISSING) from None
         try:
-            return await _talk(process, call, on_line)
+            return await _communicate(process, call, on_line)
         finally:
             if process.returncode is None:
                 process.kill()
                 await process.wait()
 
 
-async def _talk(process: asyncio.subprocess.Process, call: Call, on_line: OnLine) -> Outcome:
+async def _communicate(
+    process: asyncio.subprocess.Process, call: SkopeoCall, on_line: OnLine
+) -> SkopeoResult:
     if process.stdin is None or process.stdout is None or process.stderr is None:
         raise RuntimeError("skopeo was started without pipes")
     process.stdin.write(call.input)
@@ -103,7 +105,7 @@ async def _talk(process: asyncio.subprocess.Process, call: Call, on_line: OnLine
         size += len(line)
         on_line(line.decode(errors="replace").rstrip("\n"))
     error = (await process.stderr.read()).decode(errors="replace").strip()
-    return Outcome(await process.wait(), b"".join(lines), error[-ERROR_CHARS_MAX:])
+    return SkopeoResult(await process.wait(), b"".join(lines), error[-ERROR_CHARS_MAX:])
 
 
 @contextmanager

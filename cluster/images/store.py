@@ -31,12 +31,12 @@ from cluster.aio.task_group import TaskGroup, causes
 from cluster.images.catalog import Catalog, Entry
 from cluster.images.image import Image, ImageError, OnProgress, Progress
 from cluster.images.inventory import Layer, StoredImage
-from cluster.images.layers import Layers, Source
+from cluster.images.layers import Layers, LayerSource
 from cluster.images.leases import ImageLeases
 from cluster.images.locks import locked
 from cluster.images.manifest import (
     MANIFEST_BYTES_MAX,
-    Description,
+    ImageDescription,
     chains,
     layout_index,
     legacy_chains,
@@ -79,7 +79,7 @@ class ImageStore:
         self.registry = registry or Registry()
         self.catalog = Catalog(directory / "names")
         self.layers = Layers(directory / "layers")
-        self.uses = ImageLeases(directory / "uses")
+        self.leases = ImageLeases(directory / "uses")
         self._pulls = asyncio.Semaphore(PULLS_MAX)
 
     def find(self, reference: str) -> Image | None:
@@ -125,7 +125,7 @@ class ImageStore:
                 found.append(StoredImage(image, tuple(names), description, sizes, used_at[image]))
         return sorted(found, key=lambda image: image.description.created, reverse=True)
 
-    def layers_of(self, description: Description) -> tuple[str, ...]:
+    def layers_of(self, description: ImageDescription) -> tuple[str, ...]:
         """Return the layers that an image occupies: its legacy ones until it is unpacked again."""
         layers = chains(description.diff_ids)
         return layers if all(map(self.layers.has, layers)) else legacy_chains(description.diff_ids)
@@ -157,14 +157,14 @@ class ImageStore:
 
     async def tag(self, image: StoredImage, name: Reference) -> None:
         """Give an image one more name, with a tag."""
-        await self._remember(msgspec.structs.replace(image.names[0], name=str(name)))
+        await self._save_name(msgspec.structs.replace(image.names[0], name=str(name)))
 
-    async def _remember(self, entry: Entry) -> None:
+    async def _save_name(self, entry: Entry) -> None:
         """Let a name lead to an image; daemons that write the same one take turns."""
         async with locked(self.directory / _NAMES_LOCK):
             self.catalog.add(entry)
 
-    def describe(self, entry: Entry) -> Description:
+    def describe(self, entry: Entry) -> ImageDescription:
         """Return what an image's configuration says.
 
         Raises:
@@ -190,18 +190,18 @@ class ImageStore:
             ImageFailure: it cannot be had.
         """
         try:
-            wanted = parse_reference(reference)
+            requested = parse_reference(reference)
         except InvalidArgumentError as error:
             raise ImageError(f"{reference!r}: {error}") from None
         found = await self.restore(reference, on_progress)
-        if found is None or not (wanted.digest or is_restart):
+        if found is None or not (requested.digest or is_restart):
             try:
-                found = await self.pull(wanted, auth, on_progress)
+                found = await self.pull(requested, auth, on_progress)
             except ImageError as error:
                 if found is None:
                     raise
                 logger.warning("image=%s is the one that is here: %s", reference, error)
-        self.catalog.touch(wanted)
+        self.catalog.touch(requested)
         return found
 
     async def hold(self, task: str, image: Image, record: Path) -> None:
@@ -211,12 +211,12 @@ class ImageStore:
             ImageFailure: it was deleted since `ensure`.
         """
         async with locked(self.directory / LOCK, is_shared=True):
-            self.uses.add(task, record)
+            self.leases.add(task, record)
             if not all(map(os.path.isdir, image.layers)):
                 raise ImageError("the image was removed while the task was prepared")
 
     async def pull(
-        self, wanted: Reference, auth: str = "", on_progress: OnProgress = _ignore
+        self, requested: Reference, auth: str = "", on_progress: OnProgress = _ignore
     ) -> Image:
         """Return the image that the registry has for a name now, and remember the name.
 
@@ -224,28 +224,28 @@ class ImageStore:
             ImageFailure: it cannot be had, or not be kept.
         """
         try:
-            return await self._pull(wanted, auth, on_progress)
+            return await self._pull(requested, auth, on_progress)
         except OSError as error:
-            why = f"{wanted.familiar()} cannot be kept here: {error}"
-            raise ImageError(why) from error
+            reason = f"{requested.familiar()} cannot be kept here: {error}"
+            raise ImageError(reason) from error
 
-    async def _pull(self, wanted: Reference, auth: str, on_progress: OnProgress) -> Image:
+    async def _pull(self, requested: Reference, auth: str, on_progress: OnProgress) -> Image:
         for name in ("blobs", "names", "layers", "pulls"):
             (self.directory / name).mkdir(mode=0o700, parents=True, exist_ok=True)
-        digest = wanted.digest or await self.registry.digest(wanted, auth)
-        pinned = replace(wanted, tag="", digest=digest)
+        digest = requested.digest or await self.registry.digest(requested, auth)
+        pinned = replace(requested, tag="", digest=digest)
         async with locked(self.directory / "pulls" / f"{_key(pinned)}.lock") as lock:
             entry = self.catalog.find(pinned)
             if entry is None or self.image(entry) is None:
                 async with self._pulls:
                     entry = await self._pull_pinned(pinned, auth, on_progress, lock)
-        if wanted.tag and (not wanted.digest or self.catalog.find(wanted.tagged) is None):
-            entry = msgspec.structs.replace(entry, name=str(wanted.tagged))
-            if self.catalog.find(wanted.tagged) != entry:
-                await self._remember(entry)
+        if requested.tag and (not requested.digest or self.catalog.find(requested.tagged) is None):
+            entry = msgspec.structs.replace(entry, name=str(requested.tagged))
+            if self.catalog.find(requested.tagged) != entry:
+                await self._save_name(entry)
         found = self.image(entry)
         if found is None:
-            raise ImageError(f"{wanted.familiar()} was removed while it was pulled")
+            raise ImageError(f"{requested.familiar()} was removed while it was pulled")
         return found
 
     async def _pull_pinned(
@@ -263,7 +263,7 @@ class ImageStore:
                     # skopeo does not synchronize manifests, and the name must not outlast them.
                     await asyncio.to_thread(syscalls.sync_file_system, str(self.directory))
                     entry = Entry(str(pinned), pinned.digest, manifest, config)
-                    await self._remember(entry)
+                    await self._save_name(entry)
                     return entry
             except FileNotFoundError:
                 if attempt == ATTEMPTS:
@@ -276,16 +276,16 @@ class ImageStore:
         self, pinned: Reference, layout: Path, auth: str, on_progress: OnProgress, lock: int
     ) -> None:
         """Bring the blobs, for as long as there is progress."""
-        coming: list[str] = []
+        downloading: list[str] = []
 
         def begin(digest: str) -> None:
-            coming.append(digest)
+            downloading.append(digest)
             on_progress(Progress("Pulling fs layer", digest))
 
         blobs = self.directory / "blobs"
         on_progress(Progress("Pulling"))
         copy = self.registry.copy(pinned, layout, blobs, auth=auth, on_layer=begin, lock=lock)
-        await self._supervise(copy, lambda: _received(layout, blobs, coming), on_progress)
+        await self._supervise(copy, lambda: _received(layout, blobs, downloading), on_progress)
 
     async def _supervise(
         self, copy: Coroutine[None, None, None], written: Callable[[], int], on_progress: OnProgress
@@ -320,7 +320,7 @@ class ImageStore:
         archives = list(map(self.blob, manifest.layers))
         if manifest.has_zstd and not all(is_verified):
             archives = await self._decompress(digest, layout)
-        for number, source in enumerate(map(Source, manifest.layers, archives, diff_ids)):
+        for number, source in enumerate(map(LayerSource, manifest.layers, archives, diff_ids)):
             if not is_verified[number]:
                 on_progress(Progress("Extracting", source.blob))
                 await self.layers.add(names[number], names[:number][::-1], source)
@@ -380,9 +380,9 @@ async def _watch(
             raise ImageError(f"the registry has sent nothing for {STALLED_S:.0f} s")
 
 
-def _received(layout: Path, blobs: Path, coming: list[str]) -> int:
+def _received(layout: Path, blobs: Path, downloading: list[str]) -> int:
     """Return how many bytes of the layers are here."""
-    paths = [*layout.glob("*-put-blob*"), *(blobs / it.replace(":", "/") for it in coming)]
+    paths = [*layout.glob("*-put-blob*"), *(blobs / it.replace(":", "/") for it in downloading)]
     size = 0
     for path in paths:
         with contextlib.suppress(FileNotFoundError):

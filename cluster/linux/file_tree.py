@@ -41,7 +41,7 @@ class Entry(NamedTuple):
     """Whether this is the second visit to a directory, after its contents."""
 
 
-class Usage(NamedTuple):
+class TreeUsage(NamedTuple):
     """The size of a tree. A file with several hard links counts once."""
 
     size_bytes: int
@@ -97,7 +97,7 @@ def walk(path: StrPath, on_error: Callable[[OSError], object]) -> Generator[Entr
             level.close()
 
 
-def measure_tree(directory: StrPath) -> Usage:
+def measure_tree(directory: StrPath) -> TreeUsage:
     """Return the size of a directory, without unreadable entries and the mounts below it."""
     size_bytes = blocks = inodes = 0
     linked: set[tuple[int, int]] = set()
@@ -111,7 +111,7 @@ def measure_tree(directory: StrPath) -> Usage:
                 linked.add((status.st_dev, status.st_ino))
         blocks += status.st_blocks
         inodes += 1
-    return Usage(size_bytes, blocks * _BLOCK_BYTES, inodes)
+    return TreeUsage(size_bytes, blocks * _BLOCK_BYTES, inodes)
 
 
 def remove_tree(path: StrPath, *, ignore_errors: bool = False) -> None:

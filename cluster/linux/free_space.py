@@ -9,14 +9,14 @@ SPARE_BYTES_MIN = 256 * 1024 * 1024
 SPARE_INODES_MIN = 4096
 
 
-def check_space(path: str | os.PathLike[str], wanted_bytes: int = 0) -> None:
-    """Check that the file system of `path` keeps its spare room after `wanted_bytes` more.
+def check_space(path: str | os.PathLike[str], needed_bytes: int = 0) -> None:
+    """Check that the file system of `path` keeps its spare room after `needed_bytes` more.
 
     Raises:
         OSError: ENOSPC if too few bytes or inodes would remain.
     """
     disk = os.statvfs(path)
-    if disk.f_bavail * disk.f_frsize < wanted_bytes + SPARE_BYTES_MIN:
+    if disk.f_bavail * disk.f_frsize < needed_bytes + SPARE_BYTES_MIN:
         raise OSError(errno.ENOSPC, "no space left on device")
     if disk.f_files and disk.f_favail < SPARE_INODES_MIN:  # Btrfs reports no inode counts
         raise OSError(errno.ENOSPC, "no inodes left on device")

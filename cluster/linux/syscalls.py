@@ -187,16 +187,16 @@ def mount_copy(descriptor: int, target: str, *, is_recursive: bool) -> None:
     flags = _OPEN_TREE_CLONE | _AT_EMPTY_PATH | os.O_CLOEXEC
     if is_recursive:
         flags |= _AT_RECURSIVE
-    place_mount(_call(target, _OPEN_TREE, descriptor, b"", flags), target)
+    attach_mount(_call(target, _OPEN_TREE, descriptor, b"", flags), target)
 
 
 def copy_mount(path: str) -> int:
-    """Return a descriptor of a new mount of what is at `path`; `place_mount` puts it somewhere."""
+    """Return a descriptor of a new mount of what is at `path`; `attach_mount` puts it somewhere."""
     flags = _OPEN_TREE_CLONE | os.O_CLOEXEC
     return _call(path, _OPEN_TREE, _AT_FDCWD, os.fsencode(path), flags)
 
 
-def place_mount(copy: int, target: str) -> None:
+def attach_mount(copy: int, target: str) -> None:
     """Put a new mount on `target`, perhaps in another namespace; closes its descriptor."""
     try:
         _call(
@@ -254,7 +254,7 @@ def set_capabilities(mask: int) -> None:
     _check(_libc.capset(header, data), "capset")
 
 
-def is_clock_synchronised() -> bool:
+def is_clock_synchronized() -> bool:
     """Return whether some program keeps the machine's clock right, as it tells the kernel."""
     return int(_libc.adjtimex(ctypes.create_string_buffer(_TIMEX_BYTES))) != _TIME_ERROR
 
@@ -265,7 +265,7 @@ def join_new_session_keyring() -> None:
     _call("keyctl", keyctl, _KEYCTL_JOIN_SESSION_KEYRING, None)
 
 
-def filter_calls(program: bytes) -> None:
+def load_seccomp_filter(program: bytes) -> None:
     """Let `program` decide on every system call from now on; privileges must not be regainable.
 
     program: struct sock_filter, 8 bytes an instruction (see `seccomp.compile_filter`).

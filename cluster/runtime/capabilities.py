@@ -28,7 +28,7 @@ Podman has it, less NET_RAW, which lets a task take over its neighbours' address
 ALL = "ALL"
 
 
-def held_by(options: ContainerOptions) -> Sequence[str]:
+def granted_capabilities(options: ContainerOptions) -> Sequence[str]:
     """Return what a task's root may do, in the order of `NAMES`."""
     added, dropped = options.capabilities_added, options.capabilities_dropped
     held = frozenset(NAMES) if ALL in added else DEFAULT

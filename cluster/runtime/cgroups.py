@@ -169,11 +169,11 @@ def _detect_unified(mount_point: Path, own_groups: Path) -> Cgroups | None:  # n
     for root in (mount_point, mount_point / "unified"):
         controllers = root / "cgroup.controllers"
         if controllers.exists() and set(CONTROLLERS) <= set(controllers.read_text().split()):
-            wanted = " ".join(f"+{controller}" for controller in CONTROLLERS)
-            (root / "cgroup.subtree_control").write_text(wanted)
+            requested = " ".join(f"+{controller}" for controller in CONTROLLERS)
+            (root / "cgroup.subtree_control").write_text(requested)
             parent = root / PARENT
             parent.mkdir(exist_ok=True)
-            (parent / "cgroup.subtree_control").write_text(wanted)
+            (parent / "cgroup.subtree_control").write_text(requested)
             return Cgroups(2, (parent,))
     return None
 
@@ -198,10 +198,10 @@ def _make_group(group: Path) -> None:
             (group / file).write_text((group.parent / file).read_text())
 
 
-def _own_v1_groups(mount_point: Path, own_groups: Path, wanted: Sequence[str]) -> Iterator[Path]:
+def _own_v1_groups(mount_point: Path, own_groups: Path, requested: Sequence[str]) -> Iterator[Path]:
     for line in own_groups.read_text().splitlines():
         _, controllers, own = line.split(":", 2)
-        for controller in set(wanted) & set(controllers.split(",")):
+        for controller in set(requested) & set(controllers.split(",")):
             # In a container, the path is relative to a root that may not be the mounted one.
             bases = [mount_point / controller / own.strip("/"), mount_point / controller]
             yield from [base for base in bases if (base / "cgroup.procs").exists()][:1]

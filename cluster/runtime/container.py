@@ -24,7 +24,7 @@ from cluster.images.image import Image, ImageError, OnProgress
 from cluster.linux.atomic_file import write_private
 from cluster.runtime import oci, prepare
 from cluster.runtime.base import ExecSpec, RunSpec, TaskRuntimeError
-from cluster.runtime.id_map import why_not
+from cluster.runtime.id_map import unmapped_user_error
 from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.rootfs import is_kernel_path
 from cluster.runtime.shim.users import User
@@ -41,7 +41,7 @@ ENDED_IMAGE = "ended-image"
 """What `IMAGE` is called once the task has ended: the image may go, people still see what ran."""
 
 
-class Images(Protocol):
+class ImageProvider(Protocol):
     """Where images come from (`cluster.images`)."""
 
     async def ensure(
@@ -68,11 +68,11 @@ class Images(Protocol):
 class ContainerDriver:
     """Knows how to run images of registries."""
 
-    def __init__(self, images: Images | None) -> None:
+    def __init__(self, images: ImageProvider | None) -> None:
         self._images = images
 
     async def prepare(
-        self, execution: RunSpec, directory: Path, tell: Callable[[str], None]
+        self, execution: RunSpec, directory: Path, on_progress: Callable[[str], None]
     ) -> None:
         """See `supervised.TaskDriver`; pulls the image."""
         if self._images is None:
@@ -82,7 +82,7 @@ class ContainerDriver:
             image = await self._images.ensure(
                 execution.image,
                 execution.registry_auth,
-                lambda progress: tell(f"pulling {execution.image}: {progress}"),
+                lambda progress: on_progress(f"pulling {execution.image}: {progress}"),
                 is_restart=execution.is_restart,
             )
             if not oci.arguments(execution, image.config):
@@ -118,12 +118,12 @@ class ContainerDriver:
         volumes = tuple(path for path in image.config.volumes if not is_kernel_path(path))
         return ImageFiles(image.layers, volumes)
 
-    def launch(self, execution: RunSpec, directory: Path, sandbox: Path | None) -> ShimConfig:
+    def shim_config(self, execution: RunSpec, directory: Path, sandbox: Path | None) -> ShimConfig:
         """See `supervised.TaskDriver`."""
         image = image_of(directory)
         if image is None:
             raise TaskRuntimeError(f"task {execution.task_id} was not prepared")
-        mounts = prepare.kept_mounts(directory)
+        mounts = prepare.load_mounts(directory)
         configuration = oci.configuration(
             execution,
             image.config,
@@ -139,21 +139,21 @@ class ContainerDriver:
             layers=image.layers,
             console=prepare.console(execution),
             log_bytes_max=prepare.log_bytes_max(execution),
-            mounts=prepare.launched(mounts),
-            files=prepare.launched_files(execution),
+            mounts=prepare.shim_mounts(mounts),
+            files=prepare.shim_files(execution),
             arguments=_runtime(),
             environment=(("PATH", os.environ.get("PATH", os.defpath)),),
             container=msgspec.json.encode(configuration),
         )
 
-    def enter(self, execution: RunSpec, directory: Path, spec: ExecSpec) -> ShimConfig:
+    def exec_config(self, execution: RunSpec, directory: Path, spec: ExecSpec) -> ShimConfig:
         """See `supervised.TaskDriver`."""
         image = image_of(directory)
         if image is None:
             raise TaskRuntimeError(f"task {execution.task_id} was not prepared")
         user = _user(execution, image, directory)
         config = oci.configuration(execution, image.config, user, directory=directory, sandbox=None)
-        return oci.to_exec_launch(config, spec, execution, image.config)
+        return oci.to_exec_config(config, spec, execution, image.config)
 
 
 def image_of(directory: Path, record: str = IMAGE) -> Image | None:
@@ -184,6 +184,6 @@ def _init() -> str:
 def _user(execution: RunSpec, image: Image, directory: Path) -> User:
     name = execution.user or image.config.user
     found = prepare.pinned_user(directory, image.layers, name, execution.options.groups)
-    if why := why_not(found.uid) or why_not(found.gid):
-        raise TaskRuntimeError(why)
+    if reason := unmapped_user_error(found.uid) or unmapped_user_error(found.gid):
+        raise TaskRuntimeError(reason)
     return found

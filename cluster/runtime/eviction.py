@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from cluster.linux.file_tree import Usage, measure_tree, remove_tree
+from cluster.linux.file_tree import TreeUsage, measure_tree, remove_tree
 from cluster.model.conditions import Resource, Sample
 from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.oci import ETC_FILES
@@ -133,22 +133,22 @@ def remove_layer(task_directory: Path) -> None:
         remove_tree(task_directory / name)
 
 
-def _measure_layer(task_directory: Path) -> Usage:
+def _measure_layer(task_directory: Path) -> TreeUsage:
     size_bytes, allocated_bytes, inodes = measure_tree(task_directory / LAYER)
     for name in ETC_FILES:
         with suppress(OSError):
             status = (task_directory / name).stat()
             size_bytes += status.st_size
             allocated_bytes += status.st_blocks * _STAT_BLOCK_BYTES
-    return Usage(size_bytes, allocated_bytes, inodes)
+    return TreeUsage(size_bytes, allocated_bytes, inodes)
 
 
-def _measure_layers(directory: Path) -> dict[str, Usage]:
+def _measure_layers(directory: Path) -> dict[str, TreeUsage]:
     return {task.name: _measure_layer(task) for task in directory.iterdir()}
 
 
 def _choose(
-    space: Pressure, inodes: Pressure, layers: Mapping[str, Usage]
+    space: Pressure, inodes: Pressure, layers: Mapping[str, TreeUsage]
 ) -> tuple[str, str] | None:
     """Return the task to evict and its error message."""
     if task := space.choose_victim({t: usage.allocated_bytes for t, usage in layers.items()}):

@@ -21,7 +21,7 @@ START_TIMEOUT_S = 30.0
 """From the request to its exec; it takes milliseconds."""
 
 
-class CommandStreams:
+class ExecStreams:
     """Both ends of a command's standard streams: pipes, or one terminal."""
 
     def __init__(self, *, has_tty: bool, has_input: bool) -> None:
@@ -47,7 +47,7 @@ class CommandStreams:
             self.terminal = terminal.receive(self._channel)
             self.ours = [os.dup(self.terminal), os.dup(self.terminal)]
 
-    def let_go(self) -> None:
+    def close_child_ends(self) -> None:
         """Close what the command has now: else its outputs would never end."""
         _close(self.theirs)
 
@@ -91,11 +91,11 @@ class _Output(asyncio.Protocol):
         self._written.put_nowait(None)
 
 
-class Command:
+class ExecProcess:
     """See `base.Exec`."""
 
     def __init__(
-        self, streams: CommandStreams, control: tuple[asyncio.StreamReader, asyncio.StreamWriter]
+        self, streams: ExecStreams, control: tuple[asyncio.StreamReader, asyncio.StreamWriter]
     ) -> None:
         """Take over the streams; control: the connection to who waits for the command."""
         self.pid = 0
@@ -126,16 +126,16 @@ class Command:
     async def _open(self) -> None:
         loop = asyncio.get_running_loop()
         self._streams.receive_terminal()
-        (keyboard, *outputs), self._streams.ours = self._streams.ours, []
+        (stdin_fd, *outputs), self._streams.ours = self._streams.ours, []
         for stream, descriptor in zip((LogStream.STDOUT, LogStream.STDERR), outputs, strict=False):
             transport, _ = await loop.connect_read_pipe(
                 partial(_Output, stream, self._written), os.fdopen(descriptor, "rb", buffering=0)
             )
             self._outputs.append(transport)
-        if keyboard >= 0:
+        if stdin_fd >= 0:
             pipe, protocol = await loop.connect_write_pipe(
                 lambda: asyncio.StreamReaderProtocol(asyncio.StreamReader()),
-                os.fdopen(keyboard, "wb", buffering=0),
+                os.fdopen(stdin_fd, "wb", buffering=0),
             )
             self._input = asyncio.StreamWriter(pipe, protocol, None, loop)
 

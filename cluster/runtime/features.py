@@ -11,7 +11,7 @@ from cluster.runtime.container import RUNTIME
 from cluster.runtime.id_map import has_user
 from dataplane.kernel.encryption import can_seal
 
-_ORDINARY_USER = 1000
+_UNPRIVILEGED_UID = 1000
 
 
 def missing_programs() -> list[str]:
@@ -30,7 +30,7 @@ def find_features(cgroups: Cgroups, *, is_rootless: bool) -> frozenset[Feature]:
     """
     found = {
         Feature.LIMITS: cgroups.version != 0,
-        Feature.USERS: has_user(_ORDINARY_USER),
+        Feature.USERS: has_user(_UNPRIVILEGED_UID),
         Feature.IMAGES: not missing_programs(),
         Feature.ENCRYPTION: can_seal(),
         Feature.CLEAR_NETWORKS: not is_rootless,

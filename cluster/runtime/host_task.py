@@ -14,7 +14,7 @@ from cluster.images.image import ImageConfig
 from cluster.model.container import HOST_IMAGE
 from cluster.runtime import oci, prepare
 from cluster.runtime.base import ExecSpec, RunSpec
-from cluster.runtime.shim.config import MACHINE, ShimConfig
+from cluster.runtime.shim.config import HOST_ROOT, ShimConfig
 from cluster.runtime.shim.layers import is_in_user_namespace
 from cluster.runtime.shim.users import User
 from cluster.volumes.mounts import ImageFiles
@@ -35,7 +35,7 @@ class HostTaskDriver:
         self,
         execution: RunSpec,
         directory: Path,  # noqa: ARG002
-        tell: Callable[[str], None],  # noqa: ARG002
+        on_progress: Callable[[str], None],  # noqa: ARG002
     ) -> None:
         """See `supervised.TaskDriver`."""
         prepare.check(execution, self._hidden)
@@ -46,27 +46,27 @@ class HostTaskDriver:
         user = _user(execution, directory)
         return ImageFiles((root,) if root else (), owner=(user.uid, user.gid))
 
-    def launch(self, execution: RunSpec, directory: Path, sandbox: Path | None) -> ShimConfig:
+    def shim_config(self, execution: RunSpec, directory: Path, sandbox: Path | None) -> ShimConfig:
         """See `supervised.TaskDriver`."""
-        root = prepare.image_root(execution.image) or MACHINE
-        changes_root = root == MACHINE and self._is_host_writable
-        launch = oci.to_launch(_configuration(execution, directory, sandbox))
+        root = prepare.image_root(execution.image) or HOST_ROOT
+        changes_root = root == HOST_ROOT and self._is_host_writable
+        launch = oci.to_shim_config(_configuration(execution, directory, sandbox))
         launch.directory = str(directory)
         launch.sandbox = str(sandbox) if sandbox else ""
         launch.root = root
         launch.layer = "" if changes_root else str(directory / prepare.LAYER)
         launch.hidden, launch.shared = self._hidden, self._shared
         launch.homes = _rootless_homes()
-        launch.mounts = prepare.launched(prepare.kept_mounts(directory))
-        launch.files = prepare.launched_files(execution)
+        launch.mounts = prepare.shim_mounts(prepare.load_mounts(directory))
+        launch.files = prepare.shim_files(execution)
         launch.console = prepare.console(execution)
         launch.log_bytes_max = prepare.log_bytes_max(execution)
         return launch
 
-    def enter(self, execution: RunSpec, directory: Path, spec: ExecSpec) -> ShimConfig:
+    def exec_config(self, execution: RunSpec, directory: Path, spec: ExecSpec) -> ShimConfig:
         """See `supervised.TaskDriver`."""
         config = _configuration(execution, directory, None)
-        return oci.to_exec_launch(config, spec, execution, ImageConfig())
+        return oci.to_exec_config(config, spec, execution, ImageConfig())
 
 
 def _rootless_homes() -> tuple[str, ...]:
@@ -87,5 +87,5 @@ def _configuration(execution: RunSpec, directory: Path, sandbox: Path | None) ->
 
 
 def _user(execution: RunSpec, directory: Path) -> User:
-    root = MACHINE if execution.image == HOST_IMAGE else execution.image
+    root = HOST_ROOT if execution.image == HOST_IMAGE else execution.image
     return prepare.pinned_user(directory, [root], prepare.user(execution), execution.options.groups)

@@ -8,7 +8,7 @@ _ID_MAP = Path("/proc/self/uid_map")
 _GID_MAP = Path("/proc/self/gid_map")
 
 
-def is_machines_root() -> bool:
+def is_host_root() -> bool:
     """Whether root here is the machine's root, and not an ordinary user of it."""
     return _id_ranges()[0][:2] == (0, 0)
 
@@ -23,14 +23,14 @@ def has_group(gid: int) -> bool:
     return any(first <= gid < first + count for first, _, count in _id_ranges(_GID_MAP))
 
 
-def why_not(uid: int) -> str:
+def unmapped_user_error(uid: int) -> str:
     """Return why no task can run as user `uid` here, for people; empty: it can."""
     if has_user(uid):
         return ""
     return f"this node has no user {uid}: install the package uidmap there, and reboot"
 
 
-def last_user() -> int:
+def max_uid() -> int:
     """Return the highest number of a user, and of a group."""
     return max(first + count - 1 for first, _, count in _id_ranges())
 

@@ -18,10 +18,10 @@ from pathlib import Path
 
 from cluster.linux import syscalls
 from cluster.runtime.base import TaskRuntimeError
-from cluster.runtime.exec_client import Command, CommandStreams
+from cluster.runtime.exec_client import ExecProcess, ExecStreams
 from cluster.runtime.shim import terminal
 from cluster.runtime.shim.config import ShimConfig, encode
-from cluster.runtime.shim.main import STARTED, has_hung_up
+from cluster.runtime.shim.main import STARTED, is_disconnected
 
 LAUNCHES_MAX = 8
 """Starts under way at once; more would only compete for the processor."""
@@ -43,7 +43,7 @@ class Launcher:
     def __init__(self) -> None:
         self._control: socket.socket | None = None
         self._pid = 0
-        self._turns = asyncio.Semaphore(LAUNCHES_MAX)
+        self._launch_slots = asyncio.Semaphore(LAUNCHES_MAX)
 
     async def launch(self, launch: ShimConfig) -> None:
         """Start a task; return when its command runs.
@@ -52,36 +52,36 @@ class Launcher:
             RuntimeFailure: it does not, and nothing of it is left running.
         """
         request = encode(launch)
-        async with self._turns:
+        async with self._launch_slots:
             zygote = self._running_zygote()
-            answer = await _ask(zygote, request)
-            if not answer and _is_abandoned(zygote):
-                self._bury(zygote)
-                answer = await _ask(self._running_zygote(), request)
+            answer = await _request_start(zygote, request)
+            if not answer and _is_closed(zygote):
+                self._reap_zygote(zygote)
+                answer = await _request_start(self._running_zygote(), request)
         if answer != STARTED:
             raise TaskRuntimeError(answer.decode(errors="replace") or "the task's supervisor died")
 
-    async def enter(self, launch: ShimConfig, supervisor: int, *, has_input: bool) -> Command:
+    async def enter(self, launch: ShimConfig, shim: int, *, has_input: bool) -> ExecProcess:
         """Start a further command in the task of a supervisor, given by its pidfd.
 
         Raises:
             RuntimeFailure: it does not run.
         """
-        async with self._turns:
+        async with self._launch_slots:
             zygote = self._running_zygote()
-            if _is_abandoned(zygote):
-                self._bury(zygote)
+            if _is_closed(zygote):
+                self._reap_zygote(zygote)
                 zygote = self._running_zygote()
             has_tty = launch.console == terminal.TERMINAL
-            streams = CommandStreams(has_tty=has_tty, has_input=has_input)
+            streams = ExecStreams(has_tty=has_tty, has_input=has_input)
             try:
-                ours = _hand_over(zygote, supervisor, *streams.theirs)
+                ours = _request_fork(zygote, shim, *streams.theirs)
             except OSError:
                 streams.close()
                 raise
-        streams.let_go()
+        streams.close_child_ends()
         connection = await asyncio.open_connection(sock=ours)
-        command = Command(streams, connection)
+        command = ExecProcess(streams, connection)
         try:
             connection[1].write(encode(launch))
             await command.start()
@@ -100,7 +100,7 @@ class Launcher:
         if self._control is not None:
             self._control.close()
             self._control = None
-            await wait_for_end(syscalls.pidfd_open(self._pid))
+            await wait_for_exit(syscalls.pidfd_open(self._pid))
 
     def _running_zygote(self) -> socket.socket:
         if self._control is None:
@@ -117,7 +117,7 @@ class Launcher:
                 )
         return self._control
 
-    def _bury(self, zygote: socket.socket) -> None:
+    def _reap_zygote(self, zygote: socket.socket) -> None:
         """Reap a dead zygote, unless another launch did so."""
         if self._control is zygote:
             zygote.close()
@@ -125,7 +125,7 @@ class Launcher:
             os.waitpid(self._pid, 0)
 
 
-async def wait_for_end(pidfd: int) -> None:
+async def wait_for_exit(pidfd: int) -> None:
     """Wait until the process of `pidfd` has ended, reap it if it is our child, close `pidfd`."""
     loop = asyncio.get_running_loop()
     ended = asyncio.Event()
@@ -143,19 +143,19 @@ def _reap(pidfd: int) -> None:
         os.waitid(syscalls.P_PIDFD, pidfd, os.WEXITED | os.WNOHANG)
 
 
-async def _ask(zygote: socket.socket, request: bytes) -> bytes:
+async def _request_start(zygote: socket.socket, request: bytes) -> bytes:
     """Return a new supervisor's answer to `request`; empty: it or the zygote died."""
     try:
-        ours = _hand_over(zygote)
+        ours = _request_fork(zygote)
         async with asyncio.timeout(START_TIMEOUT_S):
-            return await _converse(ours, request)
+            return await _exchange(ours, request)
     except TimeoutError:
         raise TaskRuntimeError(f"the task did not start in {START_TIMEOUT_S:g} s") from None
     except ConnectionError:
         return b""
 
 
-def _hand_over(zygote: socket.socket, *descriptors: int) -> socket.socket:
+def _request_fork(zygote: socket.socket, *descriptors: int) -> socket.socket:
     """Have the zygote fork for us, and return the socket to who was forked."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
     ours.setblocking(False)
@@ -168,12 +168,12 @@ def _hand_over(zygote: socket.socket, *descriptors: int) -> socket.socket:
     return ours
 
 
-def _is_abandoned(zygote: socket.socket) -> bool:
+def _is_closed(zygote: socket.socket) -> bool:
     """Whether nobody is at the other end any more, dead or about to be, or we closed our own."""
-    return zygote.fileno() < 0 or has_hung_up(zygote)
+    return zygote.fileno() < 0 or is_disconnected(zygote)
 
 
-async def _converse(ours: socket.socket, request: bytes) -> bytes:
+async def _exchange(ours: socket.socket, request: bytes) -> bytes:
     """Send `request` and return everything that is answered; hangs up in any case."""
     reader, writer = await asyncio.open_connection(sock=ours, limit=_ANSWER_BYTES_MAX)
     try:

@@ -1,7 +1,7 @@
 """Builds the OCI configuration of a task: the only definition of its process settings.
 
 crun reads the configuration of a container. `host` tasks, directory tasks and exec do not use crun;
-`to_launch` and `to_exec_launch` translate the same configuration for `isolation`.
+`to_shim_config` and `to_exec_config` translate the same configuration for `isolation`.
 
 Source: opencontainers/runtime-spec, config.md and config-linux.md; the defaults are Docker's
 (moby, oci/defaults.go).
@@ -17,16 +17,16 @@ from typing import Any
 from cluster.images.image import ImageConfig
 from cluster.runtime import prepare, ulimits
 from cluster.runtime.base import ExecSpec, RunSpec
-from cluster.runtime.capabilities import held_by, mask_of
-from cluster.runtime.id_map import last_user
+from cluster.runtime.capabilities import granted_capabilities, mask_of
+from cluster.runtime.id_map import max_uid
 from cluster.runtime.seccomp import compile_filter, oci_profile
 from cluster.runtime.shim import terminal
-from cluster.runtime.shim.binds import FOLLOWS, HARMLESS_DEVICES
+from cluster.runtime.shim.binds import RSLAVE, SAFE_DEVICES
 from cluster.runtime.shim.bundle import BUNDLE, CGROUPS, FILES, MOUNTS
 from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.environment import CGROUP_ROOT, has_unified_cgroups
 from cluster.runtime.shim.rootfs import DEFAULT_PATH, is_kernel_path
-from cluster.runtime.shim.secret_mounts import SECRETS, SECRETS_PLACE, place
+from cluster.runtime.shim.secret_mounts import SECRETS, SECRETS_SUBDIRECTORY, staged_path
 from cluster.runtime.shim.users import ID_MAX, User
 from cluster.volumes.plan import MountPoint
 
@@ -36,7 +36,7 @@ INIT = "/sbin/docker-init"
 """Where a container sees its init, as in Docker."""
 ETC_FILES = ("resolv.conf", "hosts", "hostname")
 """Files of the task's directory that are bound into /etc."""
-_QUIET = ("nosuid", "noexec", "nodev")
+_RESTRICTED_OPTIONS = ("nosuid", "noexec", "nodev")
 _MASKED = (
     "/proc/acpi",
     "/proc/asound",
@@ -99,20 +99,20 @@ def configuration(
         # Kernel file systems come last, to cover any mount that a symlink has redirected there.
         "mounts": sorted(all_mounts, key=lambda mount: is_kernel_path(mount["destination"])),
         "linux": {
-            "rootfsPropagation": FOLLOWS if _follows(mounts) else "rprivate",
+            "rootfsPropagation": RSLAVE if _has_rslave(mounts) else "rprivate",
             "namespaces": [
                 *({"type": kind} for kind in ("pid", "ipc", "uts", "mount", "cgroup")),
                 *([network] if sandbox else ()),
             ],
             "sysctl": {**(_sysctls() if sandbox else {}), **dict(options.sysctls)},
-            "seccomp": oci_profile(held_by(options)),
+            "seccomp": oci_profile(granted_capabilities(options)),
             "maskedPaths": _MASKED,
             "readonlyPaths": _READ_ONLY,
         },
     }
 
 
-def to_launch(config: Json) -> ShimConfig:
+def to_shim_config(config: Json) -> ShimConfig:
     """Return the process settings of a configuration. The caller adds the file system."""
     process, linux = config["process"], config["linux"]
     user, capabilities = process["user"], process["capabilities"]["bounding"]
@@ -134,7 +134,7 @@ def to_launch(config: Json) -> ShimConfig:
     )
 
 
-def to_exec_launch(
+def to_exec_config(
     config: Json, spec: ExecSpec, execution: RunSpec, image: ImageConfig
 ) -> ShimConfig:
     """Return the process settings of a task with the overrides of an exec.
@@ -145,7 +145,7 @@ def to_exec_launch(
         execution: The task. Its additional groups and explicit HOME apply to every user.
         image: Configuration of the task's image, which can also set HOME.
     """
-    launch = to_launch(config)
+    launch = to_shim_config(config)
     if spec.user:
         launch.user, launch.groups = spec.user, execution.options.groups
         if "HOME" not in dict((*image.environment, *execution.environment)):
@@ -169,7 +169,7 @@ def _sysctls() -> dict[str, str]:
     """Return settings of the container's own network: every user may take port 80, and ping."""
     return {
         "net.ipv4.ip_unprivileged_port_start": "0",
-        "net.ipv4.ping_group_range": f"0 {min(last_user(), ID_MAX)}",
+        "net.ipv4.ping_group_range": f"0 {min(max_uid(), ID_MAX)}",
     }
 
 
@@ -182,7 +182,7 @@ def _process(execution: RunSpec, image: ImageConfig, user: User, *, has_init: bo
         **dict(execution.environment),
     }
     options = execution.options
-    capabilities = held_by(options)
+    capabilities = granted_capabilities(options)
     held = capabilities if user.uid == 0 else ()
     return {
         "terminal": options.has_tty,
@@ -212,15 +212,15 @@ def _mounts(directory: Path) -> list[Json]:
         if (directory / name).exists()
     ]
     return [
-        _mount("/proc", "proc", "proc", *_QUIET),
+        _mount("/proc", "proc", "proc", *_RESTRICTED_OPTIONS),
         _mount("/dev", "tmpfs", "tmpfs", "nosuid", "strictatime", "mode=755", "size=65536k"),
         _mount(
             "/dev/pts", "devpts", "devpts", "nosuid", "noexec", "newinstance", "ptmxmode=0666",
             "mode=0620",
         ),
-        _mount("/dev/shm", "tmpfs", "shm", *_QUIET, "mode=1777", "size=67108864"),  # noqa: S108
-        _mount("/dev/mqueue", "mqueue", "mqueue", *_QUIET),
-        _mount("/sys", "sysfs", "sysfs", *_QUIET, "ro"),
+        _mount("/dev/shm", "tmpfs", "shm", *_RESTRICTED_OPTIONS, "mode=1777", "size=67108864"),  # noqa: S108
+        _mount("/dev/mqueue", "mqueue", "mqueue", *_RESTRICTED_OPTIONS),
+        _mount("/sys", "sysfs", "sysfs", *_RESTRICTED_OPTIONS, "ro"),
         _cgroup_mount(directory),
         *etc,
     ]  # fmt: skip
@@ -228,9 +228,9 @@ def _mounts(directory: Path) -> list[Json]:
 
 def _cgroup_mount(directory: Path) -> Json:
     if has_unified_cgroups():
-        return _mount(CGROUP_ROOT, "cgroup", "cgroup", *_QUIET, "ro")
+        return _mount(CGROUP_ROOT, "cgroup", "cgroup", *_RESTRICTED_OPTIONS, "ro")
     staged = f"{directory}/{BUNDLE}/{CGROUPS}"
-    return _mount(CGROUP_ROOT, "bind", staged, "rbind", "rprivate", *_QUIET, "ro")
+    return _mount(CGROUP_ROOT, "bind", staged, "rbind", "rprivate", *_RESTRICTED_OPTIONS, "ro")
 
 
 def _without(mounts: Sequence[MountPoint], defaults: list[Json]) -> list[Json]:
@@ -240,32 +240,32 @@ def _without(mounts: Sequence[MountPoint], defaults: list[Json]) -> list[Json]:
 
 
 def _own_mount(directory: Path, number: int, mount: MountPoint) -> Json:
-    options = ["rbind", FOLLOWS if FOLLOWS in mount.options else "rprivate"]
+    options = ["rbind", RSLAVE if RSLAVE in mount.options else "rprivate"]
     # crun gives the mount new flags; what is mounted below it keeps those that the bundle gave it.
     if not mount.source:
-        options += _QUIET
-    elif mount.source not in HARMLESS_DEVICES:
+        options += _RESTRICTED_OPTIONS
+    elif mount.source not in SAFE_DEVICES:
         options.append("nodev")
-    if "ro" in mount.options or mount.source in HARMLESS_DEVICES:
+    if "ro" in mount.options or mount.source in SAFE_DEVICES:
         options.append("ro")
     return _mount(mount.target, "bind", f"{directory}/{BUNDLE}/{MOUNTS}/{number}", *options)
 
 
 def _file_mounts(directory: Path, paths: Sequence[str]) -> list[Json]:
     """Return the mounts of secrets and configs; all that is below /run/secrets is one."""
-    places = {path: place(path, number) for number, path in enumerate(paths)}
+    places = {path: staged_path(path, number) for number, path in enumerate(paths)}
     mounts = {path: kept for path, kept in places.items() if not path.startswith(f"{SECRETS}/")}
     if len(mounts) < len(places):
-        mounts[SECRETS] = SECRETS_PLACE
-    options = ("bind", "rprivate", "ro", *_QUIET)
+        mounts[SECRETS] = SECRETS_SUBDIRECTORY
+    options = ("bind", "rprivate", "ro", *_RESTRICTED_OPTIONS)
     return [
         _mount(path, "bind", f"{directory}/{BUNDLE}/{FILES}/{kept}", *options)
         for path, kept in mounts.items()
     ]
 
 
-def _follows(mounts: Sequence[MountPoint]) -> bool:
-    return any(FOLLOWS in mount.options for mount in mounts)
+def _has_rslave(mounts: Sequence[MountPoint]) -> bool:
+    return any(RSLAVE in mount.options for mount in mounts)
 
 
 def _mount(target: str, kind: str, source: str, *options: str) -> Json:

@@ -16,7 +16,7 @@ import msgspec
 
 from cluster.model.container import HOST_IMAGE
 from cluster.runtime.base import RunSpec, TaskRuntimeError
-from cluster.runtime.id_map import has_group, has_user, is_machines_root
+from cluster.runtime.id_map import has_group, has_user, is_host_root
 from cluster.runtime.shim import rootfs, terminal
 from cluster.runtime.shim.config import Mounts, TaskFiles
 from cluster.runtime.shim.users import User, find_user
@@ -47,7 +47,7 @@ def check(execution: RunSpec, hidden: Sequence[str]) -> None:
     """
     root = image_root(execution.image)
     if root:
-        _check_is_apart(Path(root), hidden)
+        _check_no_overlap(Path(root), hidden)
     if not execution.arguments:
         raise TaskRuntimeError("No command specified")
     check_groups([root or "/"], execution.options.groups)
@@ -77,7 +77,7 @@ def image_root(image: str) -> str:
     return str(path.resolve())
 
 
-def _check_is_apart(image: Path, hidden: Sequence[str]) -> None:
+def _check_no_overlap(image: Path, hidden: Sequence[str]) -> None:
     """Refuse an image that shares files with what is hidden, under whatever names."""
     for path in map(Path, hidden):
         if _is_in(path, image) or _is_in(image, path):
@@ -97,7 +97,7 @@ def user(execution: RunSpec) -> str:
     """Return who runs the task, as `RunSpec.user` says it; empty: the daemon's user."""
     if execution.user or execution.image != HOST_IMAGE:
         return execution.user
-    return f"{_NOBODY}:{_NOBODY}" if is_machines_root() and has_user(_NOBODY) else ""
+    return f"{_NOBODY}:{_NOBODY}" if is_host_root() and has_user(_NOBODY) else ""
 
 
 def check_groups(layers: Sequence[str], groups: Sequence[str]) -> None:
@@ -181,25 +181,25 @@ def etc_files(execution: RunSpec) -> dict[str, str]:
     return files
 
 
-def keep_mounts(directory: Path, mounts: Sequence[MountPoint]) -> None:
+def save_mounts(directory: Path, mounts: Sequence[MountPoint]) -> None:
     """Write down, until the start, what the task whose directory it is mounts, in order."""
     (directory / _MOUNTS).write_bytes(msgspec.json.encode(mounts))
 
 
-def kept_mounts(directory: Path) -> Sequence[MountPoint]:
-    """Return what `keep_mounts` has written down."""
+def load_mounts(directory: Path) -> Sequence[MountPoint]:
+    """Return what `save_mounts` has written down."""
     try:
         return msgspec.json.decode((directory / _MOUNTS).read_bytes(), type=list[MountPoint])
     except FileNotFoundError:
         return ()
 
 
-def launched(mounts: Sequence[MountPoint]) -> Mounts:
+def shim_mounts(mounts: Sequence[MountPoint]) -> Mounts:
     """Return mounts as `Launch` has them."""
     return tuple((it.target, it.source, ",".join(it.options), *it.hidden) for it in mounts)
 
 
-def launched_files(execution: RunSpec) -> TaskFiles:
+def shim_files(execution: RunSpec) -> TaskFiles:
     """Return secrets and configs as `Launch` has them."""
     return tuple((f.path, f.content, f.uid, f.gid, f.mode) for f in execution.files)
 

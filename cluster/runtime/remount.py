@@ -56,4 +56,4 @@ def main(pid: str, source: str, target: str) -> None:
     if stat.S_IFMT(os.lstat(name).st_mode) != stat.S_IFMT(os.fstat(copy).st_mode):
         raise ValueError(f"invalid mount point {target!r}: expected a socket")
     syscalls.unmount(name, syscalls.MNT_DETACH | syscalls.UMOUNT_NOFOLLOW)
-    syscalls.place_mount(copy, name)
+    syscalls.attach_mount(copy, name)

@@ -51,7 +51,7 @@ class Traffic:
 
 
 @dataclass(frozen=True, slots=True)
-class Usage:
+class TaskUsage:
     """What a task uses, and has used since its start."""
 
     user_s: float
@@ -62,27 +62,27 @@ class Usage:
     traffic: Mapping[str, Traffic]
 
 
-def processes_of(supervisor: int) -> Sequence[Process]:
-    """Return the processes of the task whose supervisor is `supervisor`, by pid."""
+def processes_of(shim: int) -> Sequence[Process]:
+    """Return the processes of the task whose supervisor is `shim`, by pid."""
     children, namespaces = _read_tree()
-    own = namespaces.get(supervisor)
+    own = namespaces.get(shim)
     if own is None:
         return []
-    below = [supervisor]
+    below = [shim]
     for pid in below:  # grows meanwhile
         below += children.get(pid, [])
     containers = {namespaces[pid] for pid in below} - {own}
-    wanted = containers or {own}
-    found = (_read(pid) for pid, space in sorted(namespaces.items()) if space in wanted)
-    return [process for process in found if process and process.pid != supervisor]
+    requested = containers or {own}
+    found = (_read(pid) for pid, space in sorted(namespaces.items()) if space in requested)
+    return [process for process in found if process and process.pid != shim]
 
 
-def usage_of(supervisor: int) -> Usage:
-    """Return what the task whose supervisor is `supervisor` uses."""
-    found = processes_of(supervisor)
-    ended = _read(supervisor, own_time=False)
+def usage_of(shim: int) -> TaskUsage:
+    """Return what the task whose supervisor is `shim` uses."""
+    found = processes_of(shim)
+    ended = _read(shim, own_time=False)
     counted = [*found, *([ended] if ended else [])]
-    return Usage(
+    return TaskUsage(
         user_s=sum(process.user_s for process in counted),
         system_s=sum(process.system_s for process in counted),
         memory_bytes=sum(_memory_bytes(process.pid) for process in found),
@@ -91,7 +91,7 @@ def usage_of(supervisor: int) -> Usage:
     )
 
 
-def machine_s() -> float:
+def host_cpu_s() -> float:
     """Return the time that all processors of this machine have been there, idle or not."""
     times = psutil.cpu_times()
     return sum(times) - times.guest - times.guest_nice  # also included in `user` and `nice`

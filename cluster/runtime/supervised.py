@@ -52,15 +52,15 @@ from cluster.runtime.base import (
     TaskRuntimeError,
     ignore,
 )
-from cluster.runtime.capabilities import held_by
+from cluster.runtime.capabilities import granted_capabilities
 from cluster.runtime.cgroups import Cgroups
-from cluster.runtime.container import ENDED_IMAGE, IMAGE, ContainerDriver, Images, image_of
+from cluster.runtime.container import ENDED_IMAGE, IMAGE, ContainerDriver, ImageProvider, image_of
 from cluster.runtime.host_task import HostTaskDriver
-from cluster.runtime.launcher import Launcher, wait_for_end
+from cluster.runtime.launcher import Launcher, wait_for_exit
 from cluster.runtime.logs import read_logs
 from cluster.runtime.remount import remount
 from cluster.runtime.shim import console
-from cluster.runtime.shim import main as supervisor
+from cluster.runtime.shim import main as shim
 from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.layers import is_in_user_namespace
 from cluster.runtime.stats import processes_of
@@ -82,7 +82,7 @@ class TaskDriver(Protocol):
     """Knows how to run some images."""
 
     async def prepare(
-        self, execution: RunSpec, directory: Path, tell: Callable[[str], None]
+        self, execution: RunSpec, directory: Path, on_progress: Callable[[str], None]
     ) -> None:
         """Check what can be checked before the start, and have everything here that it needs.
 
@@ -97,7 +97,7 @@ class TaskDriver(Protocol):
         """Return what the mounts of a prepared task take from its image."""
         ...
 
-    def launch(self, execution: RunSpec, directory: Path, sandbox: Path | None) -> ShimConfig:
+    def shim_config(self, execution: RunSpec, directory: Path, sandbox: Path | None) -> ShimConfig:
         """Return what the supervisor is told, but for its groups; may take a while.
 
         Raises:
@@ -105,7 +105,7 @@ class TaskDriver(Protocol):
         """
         ...
 
-    def enter(self, execution: RunSpec, directory: Path, spec: ExecSpec) -> ShimConfig:
+    def exec_config(self, execution: RunSpec, directory: Path, spec: ExecSpec) -> ShimConfig:
         """Return the process settings of an exec, derived from the task's OCI configuration.
 
         Raises:
@@ -121,7 +121,7 @@ class SupervisedRuntime:
         self,
         directory: Path,
         *,
-        images: Images | None = None,
+        images: ImageProvider | None = None,
         mounts: TaskMounts | None = None,
         hidden: Sequence[Path] = (),
         shared: Sequence[Path] = (),
@@ -172,17 +172,19 @@ class SupervisedRuntime:
         self._threads.shutdown(wait=False, cancel_futures=True)
         await self._launcher.close()
 
-    async def prepare(self, execution: RunSpec, tell: Callable[[str], None] = ignore) -> None:
+    async def prepare(
+        self, execution: RunSpec, on_progress: Callable[[str], None] = ignore
+    ) -> None:
         """See `Runtime.prepare`."""
         directory = self._task_directory(execution.task_id)
-        if (directory / supervisor.ALIVE).exists():
+        if (directory / shim.ALIVE).exists():
             return
         prepare.signal_number(execution.stop_signal)
         self._check_device_access(execution)
         try:
             directory.mkdir(mode=0o700, exist_ok=True)
             restart.permit(directory)
-            await self._kind_of(execution).prepare(execution, directory, tell)
+            await self._driver_for(execution).prepare(execution, directory, on_progress)
             await self._prepare_mounts(execution, directory)
         except (ClusterError, OSError, TaskRuntimeError) as error:
             await self._release_mounts(execution.task_id)
@@ -203,7 +205,7 @@ class SupervisedRuntime:
                 await self._prepare_mounts(replace(execution, is_standby=False), directory)
             except (ClusterError, OSError) as error:
                 raise TaskRuntimeError(f"failed to prepare mounts: {error}") from error
-        if not (directory / supervisor.ALIVE).exists():
+        if not (directory / shim.ALIVE).exists():
             self._launching.add(execution.task_id)
             try:
                 await self._launch(execution, directory, sandbox)
@@ -212,34 +214,34 @@ class SupervisedRuntime:
                 raise
             except TaskRuntimeError:
                 self._abandon(directory)
-                await self._remove_groups(execution.task_id)
+                await self._remove_cgroups(execution.task_id)
                 raise
             finally:
                 self._launching.discard(execution.task_id)
-        return supervisor_pid(directory)
+        return shim_pid(directory)
 
     async def renew_socket(self, execution: RunSpec) -> None:
         """See `Runtime.renew_socket`."""
         targets = [mount.target for mount in execution.mounts if is_engine_socket(mount)]
         if not targets or self._mounts is None:
             return
-        supervisor = self.pid(execution.task_id)
-        processes = await self._in_thread(partial(processes_of, supervisor))
+        shim = self.pid(execution.task_id)
+        processes = await self._in_thread(partial(processes_of, shim))
         for target in targets if processes else ():
-            if trouble := await remount(processes[0].pid, self._mounts.socket, target):
-                raise TaskRuntimeError(f"{target} leads to an earlier daemon: {trouble}")
+            if failure := await remount(processes[0].pid, self._mounts.socket, target):
+                raise TaskRuntimeError(f"{target} leads to an earlier daemon: {failure}")
 
     def pid(self, task_id: str) -> int:
         """See `Runtime.pid`; it is the supervisor's."""
-        return supervisor_pid(self._task_directory(task_id))
+        return shim_pid(self._task_directory(task_id))
 
     async def wait(self, task_id: str) -> Exit:
         """See `Runtime.wait`."""
         directory = self._task_directory(task_id)
-        if not (directory / supervisor.ALIVE).exists():
+        if not (directory / shim.ALIVE).exists():
             raise TaskRuntimeError(f"task {task_id} was not started")
-        while (pidfd := _open_supervisor(directory)) is not None:
-            await wait_for_end(pidfd)
+        while (pidfd := _open_shim(directory)) is not None:
+            await wait_for_exit(pidfd)
         with contextlib.suppress(FileNotFoundError):
             (directory / IMAGE).rename(directory / ENDED_IMAGE)
         return self._exit(task_id)
@@ -249,8 +251,8 @@ class SupervisedRuntime:
         directory = self._task_directory(task_id)
         image = image_of(directory)
         number = prepare.signal_number(signal or (image.config.stop_signal if image else ""))
-        if not await _ends_after(directory, number, grace_s) and not await _ends_after(
-            directory, supervisor.KILL_ALL, KILL_TIMEOUT_S
+        if not await _signal_and_wait(directory, number, grace_s) and not await _signal_and_wait(
+            directory, shim.KILL_ALL, KILL_TIMEOUT_S
         ):
             self._kill(directory)
             await self.wait(task_id)
@@ -258,25 +260,25 @@ class SupervisedRuntime:
     def send_signal(self, task_id: str, signal: str) -> None:
         """See `Runtime.send_signal`."""
         number = prepare.signal_number(signal)
-        if (pidfd := _open_supervisor(self._task_directory(task_id))) is not None:
+        if (pidfd := _open_shim(self._task_directory(task_id))) is not None:
             _send_signal(pidfd, number)
             os.close(pidfd)
 
     async def execute(self, execution: RunSpec, spec: ExecSpec) -> Exec:
         """See `Runtime.execute`."""
         directory = self._task_directory(execution.task_id)
-        supervisor = _open_supervisor(directory)
-        if supervisor is None:
+        shim = _open_shim(directory)
+        if shim is None:
             raise TaskRuntimeError(f"container {execution.task_id} is not running")
         try:
-            launch = self._kind_of(execution).enter(execution, directory, spec)
+            launch = self._driver_for(execution).exec_config(execution, directory, spec)
             launch.directory = str(directory)
             launch.cgroups = self._cgroups.members_files(execution.task_id)
-            return await self._launcher.enter(launch, supervisor, has_input=spec.has_input)
+            return await self._launcher.enter(launch, shim, has_input=spec.has_input)
         except OSError as error:
             raise TaskRuntimeError(f"cannot enter the task: {error}") from error
         finally:
-            os.close(supervisor)
+            os.close(shim)
 
     def announce_client(self, task_id: str) -> None:
         """See `Runtime.announce_client`."""
@@ -298,7 +300,7 @@ class SupervisedRuntime:
         try:
             if is_container_image(execution.image):
                 await self._containers.hold_again(task_id, directory)
-            await self._remove_groups(task_id)
+            await self._remove_cgroups(task_id)
             async with self._layer_lock:
                 self._reclaimed.discard(task_id)
                 await asyncio.to_thread(restart.clear, directory)
@@ -316,7 +318,7 @@ class SupervisedRuntime:
     async def remove(self, task_id: str) -> None:
         """See `Runtime.remove`."""
         await self.stop(task_id, signal="SIGKILL", grace_s=KILL_TIMEOUT_S)
-        await self._remove_groups(task_id)
+        await self._remove_cgroups(task_id)
         await self._release_mounts(task_id)
         await asyncio.to_thread(remove_tree, self._task_directory(task_id))
         self._evictions.pop(task_id, None)
@@ -351,20 +353,22 @@ class SupervisedRuntime:
 
     def _check_device_access(self, execution: RunSpec) -> None:
         """Reject a task that could create a device node in its /dev and open it."""
-        can_create = "CAP_MKNOD" in held_by(execution.options) and not is_in_user_namespace()
+        can_create = (
+            "CAP_MKNOD" in granted_capabilities(execution.options) and not is_in_user_namespace()
+        )
         if can_create and self._cgroups.device_parent is None:
             raise TaskRuntimeError(
                 "failed to grant CAP_MKNOD: this node cannot create device cgroups; "
                 "drop the capability, or make /sys/fs/cgroup writable for the daemon"
             )
 
-    def _kind_of(self, execution: RunSpec) -> TaskDriver:
+    def _driver_for(self, execution: RunSpec) -> TaskDriver:
         return self._containers if is_container_image(execution.image) else self._processes
 
     async def _in_thread(self, function: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._threads, function)
 
-    async def _remove_groups(self, task_id: str) -> None:
+    async def _remove_cgroups(self, task_id: str) -> None:
         await self._in_thread(partial(self._cgroups.remove, task_id))
 
     async def _prepare_mounts(self, execution: RunSpec, directory: Path) -> None:
@@ -374,14 +378,14 @@ class SupervisedRuntime:
             path.chmod(0o644)  # every user of the task reads it; the directory keeps it ours
         if self._mounts is None:
             return
-        task_id, files = execution.task_id, self._kind_of(execution).files(execution, directory)
+        task_id, files = execution.task_id, self._driver_for(execution).files(execution, directory)
         if execution.is_standby:  # a missing bind source should still reject it
             others = [it for it in execution.mounts if it.kind is not MountKind.VOLUME]
             await self._mounts.prepare(task_id, others, ImageFiles())
             self._standbys.add(task_id)
             return
         if mounts := await self._mounts.prepare(task_id, execution.mounts, files):
-            prepare.keep_mounts(directory, mounts)
+            prepare.save_mounts(directory, mounts)
         self._standbys.discard(task_id)
 
     async def _release_mounts(self, task_id: str) -> None:
@@ -397,7 +401,9 @@ class SupervisedRuntime:
         make = partial(self._cgroups.create, execution.task_id, **limits)
         try:
             await self._in_thread(make)
-            describe = partial(self._kind_of(execution).launch, execution, directory, sandbox)
+            describe = partial(
+                self._driver_for(execution).shim_config, execution, directory, sandbox
+            )
             launch = await self._in_thread(describe)
             launch.cgroups = self._cgroups.members_files(execution.task_id)
             await self._launcher.launch(launch)
@@ -419,7 +425,7 @@ class SupervisedRuntime:
                 # A supervisor that is starting creates its lock file before it locks it.
                 if task_id in self._reclaimed or task_id in self._launching:
                     continue
-                if not (directory / supervisor.ALIVE).exists() or supervisor_pid(directory):
+                if not (directory / shim.ALIVE).exists() or shim_pid(directory):
                     continue
                 self._reclaimed.add(task_id)
                 logger.info("deleting the layer of an ended task: task=%s", task_id)
@@ -429,7 +435,7 @@ class SupervisedRuntime:
         if reason := self._evictions.get(task_id):
             return Exit(128 + signal.SIGKILL, reason)
         try:
-            text = (self._task_directory(task_id) / supervisor.EXIT).read_text()
+            text = (self._task_directory(task_id) / shim.EXIT).read_text()
         except FileNotFoundError:
             return Exit(128 + signal.SIGKILL, "the task was killed together with its supervisor")
         if self._cgroups.is_out_of_memory(task_id):
@@ -439,25 +445,25 @@ class SupervisedRuntime:
     def _abandon(self, directory: Path) -> None:
         """Undo a start that did not succeed, but for its groups."""
         self._kill(directory)
-        (directory / supervisor.ALIVE).unlink(missing_ok=True)
+        (directory / shim.ALIVE).unlink(missing_ok=True)
 
     def _kill(self, directory: Path) -> None:
         """Kill a supervisor, and with it, by the kernel, everything of its task."""
-        if (pidfd := _open_supervisor(directory)) is not None:
+        if (pidfd := _open_shim(directory)) is not None:
             with contextlib.suppress(ProcessLookupError):
                 syscalls.pidfd_send_signal(pidfd, signal.SIGKILL)
             os.close(pidfd)
 
 
-async def _ends_after(directory: Path, number: int, timeout_s: float) -> bool:
+async def _signal_and_wait(directory: Path, number: int, timeout_s: float) -> bool:
     """Send a signal to a task, if it runs, and return whether it ended within `timeout_s`."""
-    pidfd = _open_supervisor(directory)
+    pidfd = _open_shim(directory)
     if pidfd is None:
         return True
     _send_signal(pidfd, number)
     try:
         async with asyncio.timeout(timeout_s):
-            await wait_for_end(pidfd)
+            await wait_for_exit(pidfd)
     except TimeoutError:
         return False
     return True
@@ -467,30 +473,30 @@ def _send_signal(pidfd: int, number: int) -> None:
     """Send a signal to a task: what would kill the supervisor is said in another way."""
     with contextlib.suppress(ProcessLookupError):
         is_kill = number == signal.SIGKILL
-        syscalls.pidfd_send_signal(pidfd, supervisor.KILL_ALL if is_kill else number)
+        syscalls.pidfd_send_signal(pidfd, shim.KILL_ALL if is_kill else number)
 
 
 def _has_ended(directory: Path) -> bool:
-    return not (directory / supervisor.ALIVE).exists() or not supervisor_pid(directory)
+    return not (directory / shim.ALIVE).exists() or not shim_pid(directory)
 
 
-def _open_supervisor(directory: Path) -> int | None:
+def _open_shim(directory: Path) -> int | None:
     """Return a pidfd of the task's supervisor; None: the task does not run."""
-    while pid := supervisor_pid(directory):
+    while pid := shim_pid(directory):
         try:
             pidfd = syscalls.pidfd_open(pid)
         except ProcessLookupError:
             continue  # it ended in between and gave up its lock
-        if supervisor_pid(directory) == pid:
+        if shim_pid(directory) == pid:
             return pidfd  # it held the lock before and after: the pid cannot have changed hands
         os.close(pidfd)
     return None
 
 
-def supervisor_pid(directory: Path) -> int:
+def shim_pid(directory: Path) -> int:
     """Return the pid of the process that holds the task's lock; 0: nobody does."""
     try:
-        file = os.open(directory / supervisor.ALIVE, os.O_RDWR | os.O_CLOEXEC)
+        file = os.open(directory / shim.ALIVE, os.O_RDWR | os.O_CLOEXEC)
     except FileNotFoundError:
         return 0
     try:

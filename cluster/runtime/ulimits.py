@@ -15,7 +15,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from cluster.model.container import Ulimit
-from cluster.runtime.id_map import is_machines_root
+from cluster.runtime.id_map import is_host_root
 
 logger = logging.getLogger(__name__)
 
@@ -28,24 +28,24 @@ def allowed(limits: Iterable[Ulimit]) -> Sequence[Ulimit]:
     """Return `limits` with none above what can be had here; lower ones are said in the log."""
     found: list[Ulimit] = []
     for limit in limits:
-        _, most = resource.getrlimit(getattr(resource, f"RLIMIT_{limit.name.upper()}"))
-        if most == resource.RLIM_INFINITY or 0 <= limit.hard <= most or _may_raise():
+        _, hard_limit = resource.getrlimit(getattr(resource, f"RLIMIT_{limit.name.upper()}"))
+        if hard_limit == resource.RLIM_INFINITY or 0 <= limit.hard <= hard_limit or _may_raise():
             found.append(limit)
             continue
-        _warn_once(limit.name, most, limit.hard)
-        soft = most if limit.soft < 0 else min(limit.soft, most)
-        found.append(replace(limit, soft=soft, hard=most))
+        _warn_once(limit.name, hard_limit, limit.hard)
+        soft = hard_limit if limit.soft < 0 else min(limit.soft, hard_limit)
+        found.append(replace(limit, soft=soft, hard=hard_limit))
     return found
 
 
 @lru_cache(maxsize=_WARNINGS_MAX)
-def _warn_once(name: str, most: int, wanted: int) -> None:
+def _warn_once(name: str, hard_limit: int, requested: int) -> None:
     """Log a lowered limit only once: every health check applies it again."""
-    logger.warning("ulimit %s: this node allows %d, not %d", name, most, wanted)
+    logger.warning("ulimit %s: this node allows %d, not %d", name, hard_limit, requested)
 
 
 def _may_raise() -> bool:
     status = dict(
         line.split(":\t", 1) for line in _STATUS.read_text().splitlines() if ":\t" in line
     )
-    return is_machines_root() and bool(int(status["CapEff"], 16) >> _CAP_SYS_RESOURCE & 1)
+    return is_host_root() and bool(int(status["CapEff"], 16) >> _CAP_SYS_RESOURCE & 1)

@@ -143,20 +143,20 @@ class Catalog:
         self.find(name)
         if users := [task for task in self.users(name) if task not in ended]:
             raise ConflictError(f"remove {name}: volume is in use - [{', '.join(users)}]")
-        self._forget([name])
+        self._move_to_trash([name])
         for task in self.users(name):
             self._uses[task] = [use for use in self._uses[task] if use.volume != name]
         with suppress(OSError):  # a full disk must not prevent the deletion that frees it
             self.save()
 
-    def attach(self, task: str, wanted: Sequence[VolumeRequest]) -> dict[str, Volume]:
+    def attach(self, task: str, requested: Sequence[VolumeRequest]) -> dict[str, Volume]:
         """Return a volume for each target, and keep them all until `release`.
 
         The same task gets the same volumes when it asks again.
         """
         self._load()
         held = {use.target: use for use in self._uses.get(task, ())}
-        uses = [self._use(one, held.get(one.target)) for one in wanted]
+        uses = [self._use(one, held.get(one.target)) for one in requested]
         if uses != self._uses.get(task, []):
             self._uses[task] = uses
             self.save()
@@ -170,7 +170,7 @@ class Catalog:
             return ()
         idle = [use for use in uses if not self.users(use.volume)]
         own = {use.volume for use in idle if use.is_own}
-        self._forget(sorted(own))
+        self._move_to_trash(sorted(own))
         self.save()
         return [use.volume for use in idle if use.volume not in own]
 
@@ -225,23 +225,27 @@ class Catalog:
         sync_directory(final.parent)
         sync_directory(staged.parent)
 
-    def _use(self, wanted: VolumeRequest, held: VolumeRef | None) -> VolumeRef:
-        if held is not None and wanted.name in ("", held.volume) and held.volume in self._volumes:
+    def _use(self, requested: VolumeRequest, held: VolumeRef | None) -> VolumeRef:
+        if (
+            held is not None
+            and requested.name in ("", held.volume)
+            and held.volume in self._volumes
+        ):
             return held
-        return VolumeRef(wanted.target, self._added(wanted).name, is_own=not wanted.name)
+        return VolumeRef(requested.target, self._added(requested).name, is_own=not requested.name)
 
-    def _added(self, wanted: VolumeRequest) -> Volume:
-        labels = dict(wanted.labels)
-        if wanted.name:
-            check_name(wanted.name)
+    def _added(self, requested: VolumeRequest) -> Volume:
+        labels = dict(requested.labels)
+        if requested.name:
+            check_name(requested.name)
         else:
             labels[ANONYMOUS] = ""
-        name = wanted.name or secrets.token_hex(_NAME_BYTES)
+        name = requested.name or secrets.token_hex(_NAME_BYTES)
         if name not in self._volumes:
-            self._volumes[name] = Volume(name, self._now(), labels, dict(wanted.options))
+            self._volumes[name] = Volume(name, self._now(), labels, dict(requested.options))
         return self._volumes[name]
 
-    def _forget(self, names: Sequence[str]) -> None:
+    def _move_to_trash(self, names: Sequence[str]) -> None:
         for name in names:
             self._deleted.mkdir(mode=0o700, exist_ok=True)
             (self._directories / name).rename(self._deleted / secrets.token_hex(_NAME_BYTES))

@@ -17,7 +17,7 @@ async def run(*arguments: str, timeout_s: float, environment: dict[str, str] | N
     )
     try:
         async with asyncio.timeout(timeout_s):
-            _, said = await process.communicate()
+            _, stderr = await process.communicate()
     except TimeoutError:
         return f"{arguments[0]} did not end within {timeout_s:g} s"
     finally:
@@ -26,5 +26,5 @@ async def run(*arguments: str, timeout_s: float, environment: dict[str, str] | N
                 process.kill()
     if process.returncode == 0:
         return ""
-    words = said.decode(errors="replace").strip()
+    words = stderr.decode(errors="replace").strip()
     return words.partition("\n")[0] or f"{arguments[0]} failed ({process.returncode})"

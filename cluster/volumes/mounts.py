@@ -20,9 +20,9 @@ from msgspec.structs import replace
 from cluster.model.container import Mount, MountKind, is_engine_socket
 from cluster.model.errors import ForbiddenError, NotFoundError
 from cluster.volumes.catalog import VolumeRequest
-from cluster.volumes.path_aliases import is_in, names_of
+from cluster.volumes.path_aliases import aliases_of, is_in
 from cluster.volumes.plan import MountPoint, plan, with_volumes_of
-from cluster.volumes.store import Attached, VolumeStore
+from cluster.volumes.store import AttachedVolume, VolumeStore
 
 DOCKER_ROOT = Path("/var/lib/docker")
 _SHOWN = ("volumes", "containers")
@@ -66,8 +66,8 @@ class TaskMounts:
         mounts = with_volumes_of(image.volumes, mounts)
         if not mounts:
             return ()
-        wanted = [_wanted(mount) for mount in mounts if mount.kind is MountKind.VOLUME]
-        volumes = await self._store.attach(task, wanted) if wanted else {}
+        requested = [_volume_request(mount) for mount in mounts if mount.kind is MountKind.VOLUME]
+        volumes = await self._store.attach(task, requested) if requested else {}
         points = await asyncio.to_thread(partial(self._plan, mounts, volumes))
         for mount in mounts:  # after all that can be refused
             if mount.kind is MountKind.VOLUME and not mount.is_not_copied:
@@ -83,9 +83,9 @@ class TaskMounts:
         await self._store.release(task)
 
     def _plan(
-        self, mounts: Sequence[Mount], volumes: Mapping[str, Attached]
+        self, mounts: Sequence[Mount], volumes: Mapping[str, AttachedVolume]
     ) -> tuple[MountPoint, ...]:
-        private = self._names_of_private()
+        private = self._private_aliases()
         sources = {target: str(volume.path) for target, volume in volumes.items()}
         found = [_as_bind(mount, volumes.get(mount.target)) for mount in mounts]
         for mount in found:
@@ -93,11 +93,11 @@ class TaskMounts:
                 sources[mount.target] = self._source(mount, private)
         return plan(found, sources, private)
 
-    def _names_of_private(self) -> list[str]:
+    def _private_aliases(self) -> list[str]:
         """Return what no task may see, under all its names."""
         mountinfo = _MOUNTINFO.read_text(errors="surrogateescape")
         names = {
-            name for path in self._private for name in names_of(str(path.resolve()), mountinfo)
+            name for path in self._private for name in aliases_of(str(path.resolve()), mountinfo)
         }
         return sorted(
             name for name in names if not any(is_in(name, other) for other in names - {name})
@@ -111,14 +111,14 @@ class TaskMounts:
         """
         if is_engine_socket(mount):
             return str(self.socket.resolve())
-        wanted = Path(normpath(mount.source))
+        requested = Path(normpath(mount.source))
         docker_root = self._store.docker_root
-        if wanted.is_relative_to(DOCKER_ROOT):
+        if requested.is_relative_to(DOCKER_ROOT):
             docker_root.mkdir(mode=0o700, parents=True, exist_ok=True)
             for name in _SHOWN:
                 (docker_root / name).mkdir(mode=0o711, parents=True, exist_ok=True)
-            wanted = docker_root / wanted.relative_to(DOCKER_ROOT)
-        source = wanted.resolve()
+            requested = docker_root / requested.relative_to(DOCKER_ROOT)
+        source = requested.resolve()
         is_private = any(is_in(str(source), path) for path in private)
         if is_private and not source.is_relative_to(docker_root):
             raise ForbiddenError(f"{mount.source} cannot be mounted: it is the node's own")
@@ -132,11 +132,11 @@ class TaskMounts:
         return str(source)
 
 
-def _wanted(mount: Mount) -> VolumeRequest:
+def _volume_request(mount: Mount) -> VolumeRequest:
     return VolumeRequest(mount.target, mount.source, dict(mount.labels), dict(mount.driver_options))
 
 
-def _as_bind(mount: Mount, volume: Attached | None) -> Mount:
+def _as_bind(mount: Mount, volume: AttachedVolume | None) -> Mount:
     """Return a volume that is a directory of the machine as what it is; other mounts unchanged."""
     if volume is None or not volume.is_bound:
         return mount

@@ -17,7 +17,7 @@ class _Mount(NamedTuple):
     point: str
 
 
-def names_of(path: str, mountinfo: str) -> list[str]:
+def aliases_of(path: str, mountinfo: str) -> list[str]:
     """Return every path where `path`, or a part of it, is to be seen; itself first.
 
     path: absolute, without links. mountinfo: /proc/self/mountinfo, see proc(5). Paths that a later

@@ -36,7 +36,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class Attached:
+class AttachedVolume:
     """A volume that a task has."""
 
     name: str
@@ -52,7 +52,7 @@ class VolumeStore:
 
     def __init__(self, data_root: Path, now: Callable[[], float]) -> None:
         """Use the node's state directory; nothing is made there before it is needed."""
-        self._catalogue = Catalog(data_root.resolve(), now)
+        self._catalog = Catalog(data_root.resolve(), now)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="volumes")
         self._busy: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         """Held by who mounts or fills a volume."""
@@ -60,23 +60,23 @@ class VolumeStore:
     @property
     def docker_root(self) -> Path:
         """Return what stands for /var/lib/docker."""
-        return self._catalogue.docker_root
+        return self._catalog.docker_root
 
     def mount_point(self, volume: Volume) -> Path:
         """Return where a volume's files are on this machine."""
-        return self._catalogue.data(volume.name)
+        return self._catalog.data(volume.name)
 
     async def volumes(self) -> Sequence[Volume]:
         """Return all volumes, by name."""
-        return await self._do(self._catalogue.volumes)
+        return await self._in_thread(self._catalog.volumes)
 
     async def find(self, name: str) -> Volume:
         """Return a volume. Raise NotFound: there is none."""
-        return await self._do(partial(self._catalogue.find, name))
+        return await self._in_thread(partial(self._catalog.find, name))
 
     async def users(self, name: str) -> Sequence[str]:
         """Return the ids of the tasks that have a volume, ended ones included."""
-        return await self._do(partial(self._catalogue.users, name))
+        return await self._in_thread(partial(self._catalog.users, name))
 
     async def create(
         self, name: str, labels: Mapping[str, str], options: Mapping[str, str]
@@ -87,31 +87,31 @@ class VolumeStore:
             Invalid, Unimplemented: a name or options that no volume can have.
         """
         backing(options)
-        return await self._do(partial(self._catalogue.create, name, labels, options))
+        return await self._in_thread(partial(self._catalog.create, name, labels, options))
 
     async def remove(self, name: str, ended: Collection[str] = ()) -> None:
         """Delete a volume and its files. Raise NotFound; Conflict: a task not in `ended` has it."""
-        await self._do(partial(self._catalogue.remove, name, ended))
+        await self._in_thread(partial(self._catalog.remove, name, ended))
         await self._delete_files()
-        await self._do(self._catalogue.save)  # in case the disk was full until now
+        await self._in_thread(self._catalog.save)  # in case the disk was full until now
 
     @asynccontextmanager
     async def staging(self, move: str, size_bytes: int) -> AsyncGenerator[None]:
         """Accept incoming copies for a move; on exit, delete those that were not installed."""
         try:
-            await self._do(partial(self._catalogue.open_staging, move, size_bytes))
+            await self._in_thread(partial(self._catalog.open_staging, move, size_bytes))
             yield
         finally:
-            await self._do(partial(self._catalogue.close_staging, move))
+            await self._in_thread(partial(self._catalog.close_staging, move))
             await self.delete_leftovers()
 
     async def staged(self, move: str, name: str) -> Path:
         """See `Catalog.staged`."""
-        return await self._do(partial(self._catalogue.staged, move, name))
+        return await self._in_thread(partial(self._catalog.staged, move, name))
 
     async def install(self, move: str, volume: Volume) -> None:
         """See `Catalog.install`."""
-        await self._do(partial(self._catalogue.install, move, volume))
+        await self._in_thread(partial(self._catalog.install, move, volume))
 
     async def delete_leftovers(self) -> None:
         """Delete the files of interrupted moves and removals, as far as possible."""
@@ -120,9 +120,11 @@ class VolumeStore:
 
     async def size_bytes(self, name: str) -> int:
         """Return how much a volume's files hold."""
-        return (await asyncio.to_thread(measure_tree, self._catalogue.data(name))).size_bytes
+        return (await asyncio.to_thread(measure_tree, self._catalog.data(name))).size_bytes
 
-    async def attach(self, task: str, wanted: Sequence[VolumeRequest]) -> dict[str, Attached]:
+    async def attach(
+        self, task: str, requested: Sequence[VolumeRequest]
+    ) -> dict[str, AttachedVolume]:
         """Return a volume for each target, with its files in their place.
 
         They stay until `release`. The same task gets the same ones when it asks again.
@@ -130,15 +132,15 @@ class VolumeStore:
         Raises:
             ClusterError: a volume cannot be had, with the words that the user reads.
         """
-        volumes = await self._do(partial(self._catalogue.attach, task, wanted))
-        attached: dict[str, Attached] = {}
+        volumes = await self._in_thread(partial(self._catalog.attach, task, requested))
+        attached: dict[str, AttachedVolume] = {}
         for target, volume in volumes.items():
-            async with self._busy_with(volume.name):
+            async with self._lock_for(volume.name):
                 attached[target] = await self._mounted(volume)
         return attached
 
     async def fill(
-        self, volume: Attached, target: str, layers: Sequence[str], owner: tuple[int, int]
+        self, volume: AttachedVolume, target: str, layers: Sequence[str], owner: tuple[int, int]
     ) -> None:
         """Bring into an empty volume what an image has at `target`.
 
@@ -151,7 +153,7 @@ class VolumeStore:
         Raises:
             FailedPrecondition: it cannot be copied.
         """
-        async with self._busy_with(volume.name):
+        async with self._lock_for(volume.name):
             is_being_filled = (await self.find(volume.name)).is_being_filled
             if not is_being_filled and any(volume.path.iterdir()):
                 return
@@ -160,18 +162,18 @@ class VolumeStore:
             elif not volume.is_bound:  # else the directory is somebody's
                 os.chown(volume.path, *owner)
 
-    async def abandon_fill(self, volume: Attached) -> None:
+    async def abandon_fill(self, volume: AttachedVolume) -> None:
         """Give up an interrupted copy before a task writes: a retry would overwrite its data."""
-        async with self._busy_with(volume.name):
+        async with self._lock_for(volume.name):
             if (await self.find(volume.name)).is_being_filled:
-                note = partial(self._catalogue.set_being_filled, is_being_filled=False)
-                await self._do(partial(note, volume.name))
+                note = partial(self._catalog.set_being_filled, is_being_filled=False)
+                await self._in_thread(partial(note, volume.name))
 
     async def release(self, task: str) -> None:
         """Take a task's volumes from it, and delete those that it had for itself."""
-        for name in await self._do(partial(self._catalogue.release, task)):
-            async with self._busy_with(name):
-                data = self._catalogue.data(name)
+        for name in await self._in_thread(partial(self._catalog.release, task)):
+            async with self._lock_for(name):
+                data = self._catalog.data(name)
                 if data.is_mount() and not await self.users(name):
                     await run("umount", "--lazy", str(data), timeout_s=MOUNT_TIMEOUT_S)
         await self._delete_files()
@@ -180,44 +182,44 @@ class VolumeStore:
         """Let go of the thread."""
         self._thread.shutdown(wait=False)
 
-    async def _do(self, function: Callable[[], T]) -> T:
+    async def _in_thread(self, function: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, function)
 
-    def _busy_with(self, name: str) -> asyncio.Lock:
+    def _lock_for(self, name: str) -> asyncio.Lock:
         return self._busy.setdefault(name, asyncio.Lock())
 
-    async def _mounted(self, volume: Volume) -> Attached:
+    async def _mounted(self, volume: Volume) -> AttachedVolume:
         """Return a volume after mounting it, if it is a file system."""
-        data = self._catalogue.data(volume.name)
+        data = self._catalog.data(volume.name)
         source = backing(volume.options)
         if isinstance(source, BoundDirectory):
             if not await asyncio.to_thread(os.path.isdir, source.path):
                 raise FailedPreconditionError(
                     f"failed to mount local volume {volume.name}: {source.path} is no directory"
                 )
-            return Attached(volume.name, Path(source.path), True, source.is_read_only)
+            return AttachedVolume(volume.name, Path(source.path), True, source.is_read_only)
         if source is not None and not data.is_mount():
-            trouble = await _mount(source, data)
-            if trouble:
+            failure = await _mount(source, data)
+            if failure:
                 raise FailedPreconditionError(
-                    f"failed to mount local volume {volume.name}: {trouble}"
+                    f"failed to mount local volume {volume.name}: {failure}"
                 )
-        return Attached(volume.name, data)
+        return AttachedVolume(volume.name, data)
 
-    async def _copy(self, volume: Attached, target: str, layers: Sequence[str]) -> None:
-        note = partial(self._catalogue.set_being_filled, volume.name)
-        await self._do(partial(note, is_being_filled=True))
+    async def _copy(self, volume: AttachedVolume, target: str, layers: Sequence[str]) -> None:
+        note = partial(self._catalog.set_being_filled, volume.name)
+        await self._in_thread(partial(note, is_being_filled=True))
         command = helper_command("cluster.volumes.copier", target, str(volume.path), *layers)
-        trouble = await run(*command, timeout_s=COPY_TIMEOUT_S, environment={})
-        if not trouble or not any(volume.path.iterdir()):
-            await self._do(partial(note, is_being_filled=False))
-        if trouble:
+        failure = await run(*command, timeout_s=COPY_TIMEOUT_S, environment={})
+        if not failure or not any(volume.path.iterdir()):
+            await self._in_thread(partial(note, is_being_filled=False))
+        if failure:
             raise FailedPreconditionError(
-                f"cannot copy {target} of the image to volume {volume.name}: {trouble}"
+                f"cannot copy {target} of the image to volume {volume.name}: {failure}"
             )
 
     async def _delete_files(self) -> None:
-        for path in await self._do(self._catalogue.deleted):
+        for path in await self._in_thread(self._catalog.deleted):
             await asyncio.to_thread(remove_tree, path, ignore_errors=True)
 
 

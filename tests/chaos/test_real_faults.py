@@ -27,7 +27,7 @@ import pytest
 
 from cluster.local.client import Api, Load
 from cluster.local.layout import Layout, LocalNode
-from cluster.runtime.supervised import supervisor_pid
+from cluster.runtime.supervised import shim_pid
 from tests.chaos import watch
 from tests.chaos.allocations import Allocations
 from tests.chaos.clocks import settable_clocks
@@ -118,9 +118,7 @@ class World:
     def tasks(self) -> dict[str, set[str]]:
         """Return the ids of the tasks that run on each node, whatever its daemon thinks."""
         return {
-            node.name: {
-                path.name for path in self.layout.tasks(node).iterdir() if supervisor_pid(path)
-            }
+            node.name: {path.name for path in self.layout.tasks(node).iterdir() if shim_pid(path)}
             for node in self.layout.nodes
         }
 

@@ -81,7 +81,7 @@ class MemoryRuntime:
     async def prepare(
         self,
         execution: RunSpec,
-        tell: Callable[[str], None] = ignore,  # noqa: ARG002
+        on_progress: Callable[[str], None] = ignore,  # noqa: ARG002
     ) -> None:
         """See `Runtime.prepare`."""
         if self._images is not None and execution.image not in self._images:

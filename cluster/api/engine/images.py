@@ -19,7 +19,7 @@ from cluster.api.docker_json.formats import read_moment_untrusted
 from cluster.api.docker_json.image import created_at, history_view, image_summaries, image_view
 from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.request import Route, json_response, query_flag
-from cluster.images.gc import GarbageCollector, Removed
+from cluster.images.gc import GarbageCollector, RemovalResult
 from cluster.images.inventory import StoredImage, find
 from cluster.images.reference import Reference, parse_reference
 from cluster.images.store import ImageStore
@@ -118,7 +118,7 @@ class ImageRoutes:
 
 async def summarize(store: ImageStore, images: Sequence[StoredImage]) -> Sequence[Json]:
     """Return what lists show of images."""
-    uses = await asyncio.to_thread(store.uses.current)
+    uses = await asyncio.to_thread(store.leases.current)
     return list(image_summaries(images, Counter(use.image.id for use in uses)).values())
 
 
@@ -134,7 +134,7 @@ def image_reference(repository: str, tag: str) -> Reference:
     return parse_reference(f"{named.repository}{'@' if ':' in tag else ':'}{tag}")
 
 
-def _removed_view(removed: Removed) -> list[Json]:
+def _removed_view(removed: RemovalResult) -> list[Json]:
     untagged: list[Json] = [{"Untagged": name} for name in removed.names]
     return untagged + [{"Deleted": image} for image in removed.ids]
 

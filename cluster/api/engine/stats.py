@@ -20,7 +20,7 @@ from cluster.api.http.request import Route, json_response, query_flag
 from cluster.api.http.streaming import stream
 from cluster.model.errors import ConflictError, InvalidArgumentError
 from cluster.model.task import Task, container_id, task_name
-from cluster.runtime.stats import Process, Usage, machine_s, processes_of, usage_of
+from cluster.runtime.stats import Process, TaskUsage, host_cpu_s, processes_of, usage_of
 
 SAMPLE_PERIOD_S = 1.0
 _TITLES = ["UID", "PID", "PPID", "C", "STIME", "TTY", "TIME", "CMD"]
@@ -74,7 +74,7 @@ class StatsRoutes:
         while pid := local.runtime.pid(task.id):
             usage = await asyncio.to_thread(usage_of, pid)
             read_at = timestamp(self._backend.now())
-            cpu_stats = _cpu_stats(usage, machine_s(), self._backend.engine_info().cpus)
+            cpu_stats = _cpu_stats(usage, host_cpu_s(), self._backend.engine_info().cpus)
             yield {
                 "id": container_id(task.id),
                 "name": f"/{task_name(task)}",
@@ -101,7 +101,7 @@ async def first_pid(local: LocalTasks, task: Task) -> int:
     return min(found, key=lambda process: process.started_at).pid
 
 
-def _cpu_stats(usage: Usage, host_cpu_s: float, cpus: int) -> Json:
+def _cpu_stats(usage: TaskUsage, host_cpu_s: float, cpus: int) -> Json:
     return {
         "cpu_usage": {
             "total_usage": int((usage.user_s + usage.system_s) * 1e9),
@@ -113,7 +113,7 @@ def _cpu_stats(usage: Usage, host_cpu_s: float, cpus: int) -> Json:
     }
 
 
-def _view(usage: Usage, memory_max: int) -> Json:
+def _view(usage: TaskUsage, memory_max: int) -> Json:
     return {
         "num_procs": 0,
         "pids_stats": {"current": usage.processes},

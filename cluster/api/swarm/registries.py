@@ -55,7 +55,7 @@ class RegistryRoutes:
             raise NotFoundError(f"{name} is no image in a registry: its tasks run as processes")
         reference = parse_reference(name)
         try:
-            offer = await self._backend.images.registry.offer(reference, registry_auth(request))
+            offer = await self._backend.images.registry.describe(reference, registry_auth(request))
         except ImageError as failure:
             raise refusal_of(failure) from failure
         return json_response(

@@ -111,7 +111,7 @@ def _check_all(*, is_rootless: bool) -> Iterator[tuple[str, Severity, str]]:
     else:
         text = "tasks have no limits for memory and processors: the daemon may make no cgroups"
         yield "limits", Severity.WARNING, text
-    if syscalls.is_clock_synchronised():
+    if syscalls.is_clock_synchronized():
         yield "clock", Severity.OK, "is kept right"
     else:
         text = (

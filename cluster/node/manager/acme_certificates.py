@@ -71,9 +71,9 @@ class AcmeCertificates:
                     self._replica.snapshot,
                     self._decide,
                     lambda actions: self._perform(http, actions),
-                    next_look_s=lambda seen: control.next_wakeup(seen, self._clock()),
+                    next_wakeup_s=lambda seen: control.next_wakeup(seen, self._clock()),
                     retry_after_s=control.RETRY_S,
-                    rest_s=lambda: control.POLL_S,
+                    cooldown_s=lambda: control.POLL_S,
                 )
 
     def _decide(self, snapshot: Snapshot) -> Sequence[AcmeCertificate | DeleteCertificate]:

@@ -88,7 +88,7 @@ class Leader:
                         self._replica.snapshot,
                         lambda snapshot: tasks.decide(snapshot, self._clock()),
                         self._commit_tasks,
-                        next_look_s=lambda snapshot: tasks.next_wakeup(snapshot, self._clock()),
+                        next_wakeup_s=lambda snapshot: tasks.next_wakeup(snapshot, self._clock()),
                     )
                 )
                 group.create_task(
@@ -98,8 +98,8 @@ class Leader:
                         self._replica.snapshot,
                         decide_liveness,
                         self._proposer.propose,
-                        next_look_s=lambda _: LIVENESS_PERIOD_S,
-                        rest_s=lambda: LIVENESS_REST_S,
+                        next_wakeup_s=lambda _: LIVENESS_PERIOD_S,
+                        cooldown_s=lambda: LIVENESS_REST_S,
                     )
                 )
                 group.create_task(
@@ -118,7 +118,7 @@ class Leader:
                         self._replica.snapshot,
                         lambda snapshot: leases.expire(snapshot, monotonic()),
                         self._proposer.propose,
-                        next_look_s=lambda it: LIVENESS_PERIOD_S if it.moves else None,
+                        next_wakeup_s=lambda it: LIVENESS_PERIOD_S if it.moves else None,
                     )
                 )
 

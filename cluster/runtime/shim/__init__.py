@@ -2,7 +2,7 @@
 
 Modules:
     binds: Mounts what a task asks for: volumes, directories of the machine, memory.
-    bundle: Starts a container: mounts its file system, then runs crun. Lean: see `launch`.
+    bundle: Starts a container: mounts its file system, then runs crun. Lean: see `config`.
     config: A task's launch parameters for its supervisor, and their encoding on the launcher's
         socket.
     console: Those who are attached to a task: they see what it writes, and type what it reads.

@@ -1,7 +1,7 @@
 """Mounts what a task asks for: volumes, directories of the machine, memory.
 
 Used by `mounts` (processes) and `bundle` (containers) in the task's own mount namespace. Lean: see
-`launch`; hence os.path and not pathlib.
+`config`; hence os.path and not pathlib.
 
 Each mount is first made at a place of its own, and from there bound to where the task sees it. So
 it is complete, and the node's own files are covered in it, before the task can look at it.
@@ -19,12 +19,12 @@ import stat
 from cluster.linux import syscalls
 from cluster.linux.syscalls import MS_PRIVATE, MS_REC
 from cluster.runtime.shim.config import Mounts
-from cluster.runtime.shim.layers import QUIET, bind_device, hide
+from cluster.runtime.shim.layers import RESTRICTED_FLAGS, bind_device, hide
 
-FOLLOWS = "rslave"
+RSLAVE = "rslave"
 """Option: what the machine mounts later appears, too."""
 _DEVICES = "/dev"
-HARMLESS_DEVICES = tuple(
+SAFE_DEVICES = tuple(
     f"{_DEVICES}/{name}" for name in ("null", "zero", "full", "random", "urandom", "tty")
 )
 """Those of the machine that every task may open."""
@@ -45,8 +45,8 @@ def stage(mounts: Mounts, directory: str) -> list[str]:
         else:
             os.makedirs(place, exist_ok=True)
             data = ",".join(option for option in options if option != "ro")
-            syscalls.mount("tmpfs", place, "tmpfs", QUIET, data)
-        if "ro" in options or source in HARMLESS_DEVICES:
+            syscalls.mount("tmpfs", place, "tmpfs", RESTRICTED_FLAGS, data)
+        if "ro" in options or source in SAFE_DEVICES:
             syscalls.make_read_only(place)
         places.append(place)
     return places
@@ -59,14 +59,14 @@ def _bind(source: str, place: str, options: list[str], hidden: list[str]) -> Non
         syscalls.mount_copy(opened, place, is_recursive="rbind" in options)
     finally:
         os.close(opened)
-    if FOLLOWS not in options:
+    if RSLAVE not in options:
         syscalls.mount("none", place, "", MS_REC | MS_PRIVATE)
     for path in hidden:
         hide(place + path)
-    if source not in HARMLESS_DEVICES:
+    if source not in SAFE_DEVICES:
         syscalls.make_nodev(place)
     if source == _DEVICES:
-        for device in filter(os.path.exists, HARMLESS_DEVICES):
+        for device in filter(os.path.exists, SAFE_DEVICES):
             bind_device(device, place + device.removeprefix(source))
 
 

@@ -1,6 +1,6 @@
-"""Starts a container: mounts its file system, then runs crun. Lean: see `launch`.
+"""Starts a container: mounts its file system, then runs crun. Lean: see `config`.
 
-Driven by `supervisor`, once. What is mounted here is in a mount namespace of the supervisor's, so
+Driven by `shim`, once. What is mounted here is in a mount namespace of the supervisor's, so
 whatever dies, nothing stays mounted. crun ends once the command runs; that then belongs to the
 supervisor, as the first process of the pid namespace that both are in, and has a pid namespace of
 its own below.
@@ -30,7 +30,7 @@ from cluster.runtime.shim.environment import (
     has_unified_cgroups,
     stage_cgroups,
 )
-from cluster.runtime.shim.layers import QUIET, mount_image
+from cluster.runtime.shim.layers import RESTRICTED_FLAGS, mount_image
 from cluster.runtime.shim.rootfs import KERNEL_DIRECTORIES, StartError, resolve_mount_target
 
 BUNDLE = "bundle"
@@ -46,29 +46,29 @@ CGROUPS = "cgroups"
 _REASON_BYTES_MAX = 4096
 
 
-def start(launch: ShimConfig, source: int, output: int, errors: int) -> tuple[int, bytes]:
+def start(config: ShimConfig, source: int, output: int, errors: int) -> tuple[int, bytes]:
     """Return the container's pid and why it did not start, one of which is empty.
 
     source, output, errors: become the command's standard streams. With a terminal, its other end is
     sent to the socket `source`.
     """
-    bundle = f"{launch.directory}/{BUNDLE}"
+    bundle = f"{config.directory}/{BUNDLE}"
     try:
-        groups = [os.open(path, os.O_WRONLY | os.O_CLOEXEC) for path in launch.cgroups]
-        _mount(launch, bundle)
+        groups = [os.open(path, os.O_WRONLY | os.O_CLOEXEC) for path in config.cgroups]
+        _mount(config, bundle)
     except OSError as error:
         return 0, f"{error.filename}: {error.strerror}".encode()
     except StartError as error:
         return 0, str(error).encode()
     log = f"{bundle}/log"
-    terminals = _listen(bundle) if launch.console == terminal.TERMINAL else None
-    crun = [*launch.arguments, "--root", f"{bundle}/state", "--log", log]
-    name, environment = os.path.basename(launch.directory), dict(launch.environment)
+    terminals = _listen(bundle) if config.console == terminal.TERMINAL else None
+    crun = [*config.arguments, "--root", f"{bundle}/state", "--log", log]
+    name, environment = os.path.basename(config.directory), dict(config.environment)
     create = [
         *crun, "create", "--pid-file", f"{bundle}/pid", "--bundle", bundle,
         *(("--console-socket", f"{bundle}/{_TERMINALS}") if terminals else ()), name,
     ]  # fmt: skip
-    is_created = _in_child(lambda: _become(create, environment, groups, (source, output, errors)))
+    is_created = _in_child(lambda: _exec(create, environment, groups, (source, output, errors)))
     for group in groups:
         os.close(group)
     if not is_created:
@@ -77,10 +77,10 @@ def start(launch: ShimConfig, source: int, output: int, errors: int) -> tuple[in
         pid = int(file.read())
     if failure := _secure_root(pid, bundle):
         return 0, failure
-    if not _in_child(lambda: _become([*crun, "start", name], environment, [], ())):
+    if not _in_child(lambda: _exec([*crun, "start", name], environment, [], ())):
         return 0, _reason(log)
     if terminals:
-        _pass_on(terminals, source)
+        _forward_terminal(terminals, source)
     return pid, b""
 
 
@@ -112,7 +112,7 @@ def _restrict_mounts(pid: int) -> None:
     syscalls.setns(os.open(f"/proc/{pid}/ns/mnt", os.O_RDONLY), CLONE_NEWNS)
     syscalls.make_nodev("/", is_recursive=False)
     # In a user namespace, crun binds the host's device files instead of creating new ones.
-    for device in filter(os.path.ismount, binds.HARMLESS_DEVICES):
+    for device in filter(os.path.ismount, binds.SAFE_DEVICES):
         syscalls.make_read_only(device)
 
 
@@ -126,7 +126,7 @@ def _listen(bundle: str) -> socket.socket:
     return listener
 
 
-def _pass_on(terminals: socket.socket, receiver: int) -> None:
+def _forward_terminal(terminals: socket.socket, receiver: int) -> None:
     """Send the terminal that crun has sent."""
     connection, _ = terminals.accept()
     ours = terminal.receive(connection)
@@ -137,12 +137,12 @@ def _pass_on(terminals: socket.socket, receiver: int) -> None:
     terminals.close()
 
 
-def _become(
+def _exec(
     arguments: list[str], environment: dict[str, str], groups: list[int], streams: tuple[int, ...]
 ) -> None:
     """Join the task's groups and run crun; its standard streams become the container's."""
     signal.set_wakeup_fd(-1)
-    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # see `supervisor`
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # see `shim`
     signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
@@ -158,10 +158,10 @@ def _reason(log: str) -> bytes:
             lines = file.read(_REASON_BYTES_MAX).strip().splitlines()
     except OSError:
         lines = []
-    return in_runcs_words(lines[-1]) if lines else b"the container did not start"
+    return to_runc_message(lines[-1]) if lines else b"the container did not start"
 
 
-def in_runcs_words(reason: bytes) -> bytes:
+def to_runc_message(reason: bytes) -> bytes:
     """Return why crun could not run a command as runc says it: Docker's clients go by these words.
 
     They end with 127 for a command that is not there, and with 126 for one that may not run.
@@ -178,31 +178,31 @@ def in_runcs_words(reason: bytes) -> bytes:
     return reason
 
 
-def _mount(launch: ShimConfig, bundle: str) -> None:
+def _mount(config: ShimConfig, bundle: str) -> None:
     syscalls.unshare(CLONE_NEWNS | CLONE_NEWCGROUP)
     syscalls.mount("none", "/", "", MS_REC | MS_SLAVE)  # what the machine unmounts goes here, too
-    syscalls.mount("proc", "/proc", "proc", QUIET)  # crun looks pids up
+    syscalls.mount("proc", "/proc", "proc", RESTRICTED_FLAGS)  # crun looks pids up
     os.makedirs(bundle, exist_ok=True)
-    syscalls.mount("tmpfs", bundle, "tmpfs", QUIET, "mode=0700")
+    syscalls.mount("tmpfs", bundle, "tmpfs", RESTRICTED_FLAGS, "mode=0700")
     if not has_unified_cgroups():
-        stage_cgroups(launch.cgroups, f"{bundle}/{CGROUPS}")
+        stage_cgroups(config.cgroups, f"{bundle}/{CGROUPS}")
         # crun refuses machines that have both versions; it is told to leave groups alone anyway.
         with contextlib.suppress(OSError):  # in a user namespace it stays, below the new one
             syscalls.unmount(CGROUP_ROOT, MNT_DETACH)
-        syscalls.mount("cgroup2", CGROUP_ROOT, "cgroup2", QUIET)
+        syscalls.mount("cgroup2", CGROUP_ROOT, "cgroup2", RESTRICTED_FLAGS)
     with open(f"{bundle}/config.json", "wb") as file:
-        file.write(launch.container)
-    binds.stage(launch.mounts, f"{bundle}/{MOUNTS}")
-    if launch.files:
-        secret_mounts.keep(launch.files, f"{bundle}/{FILES}")
+        file.write(config.container)
+    binds.stage(config.mounts, f"{bundle}/{MOUNTS}")
+    if config.files:
+        secret_mounts.stage(config.files, f"{bundle}/{FILES}")
     root = f"{bundle}/rootfs"
     os.makedirs(root)
-    if not mount_image(launch.layers, root, launch.layer):
-        raise OSError(0, "its file system cannot hold a container's changes", launch.layer)
+    if not mount_image(config.layers, root, config.layer):
+        raise OSError(0, "its file system cannot hold a container's changes", config.layer)
     _replace_kernel_directories(root)
-    with_mtab = all(target != MTAB for target, *_ in (*launch.mounts, *launch.files))
+    with_mtab = all(target != MTAB for target, *_ in (*config.mounts, *config.files))
     _in_child(lambda: create_docker_files(root, with_mtab=with_mtab))
-    for target, *_ in launch.mounts:
+    for target, *_ in config.mounts:
         resolve_mount_target(root, target)
 
 

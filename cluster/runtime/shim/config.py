@@ -5,7 +5,7 @@ in every task's memory. That is why `ShimConfig` is a plain class (dataclasses p
 encoding is `marshal` (json pulls in re). It travels between two processes of
 the same node and version, so it carries no version of its own.
 
-Invariant: `decode(encode(launch))` equals `launch` field by field. Secrets pass only here: never
+Invariant: `decode(encode(config))` equals `config` field by field. Secrets pass only here: never
 through arguments, the environment or the disk.
 """
 
@@ -22,9 +22,9 @@ Mounts = tuple[tuple[str, ...], ...]
 
 HEADER = struct.Struct("<I")
 """Length of everything that follows."""
-LAUNCH_BYTES_MAX = 64 * 1024 * 1024
+CONFIG_BYTES_MAX = 64 * 1024 * 1024
 """More than all secrets and arguments of any task: a bug, not a task."""
-MACHINE = "/"
+HOST_ROOT = "/"
 """As `ShimConfig.root`: the machine's own files."""
 
 
@@ -67,7 +67,7 @@ class ShimConfig:
         *,
         directory: str = "",
         sandbox: str = "",
-        root: str = MACHINE,
+        root: str = HOST_ROOT,
         layer: str = "",
         working_directory: str = "",
         hostname: str = "",
@@ -159,9 +159,9 @@ class ShimConfig:
         self.read_only_paths = read_only_paths
 
 
-def encode(launch: ShimConfig) -> bytes:
-    """Return `launch` with its length in front."""
-    body = marshal.dumps({name: getattr(launch, name) for name in ShimConfig.__slots__})
+def encode(config: ShimConfig) -> bytes:
+    """Return `config` with its length in front."""
+    body = marshal.dumps({name: getattr(config, name) for name in ShimConfig.__slots__})
     return HEADER.pack(len(body)) + body
 
 

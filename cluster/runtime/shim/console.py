@@ -3,7 +3,7 @@
 The supervisor of a task with a terminal or an open input, or whose client was announced, has a
 console: a unix socket in the task's directory, which it serves from its own poll loop. The daemon
 connects for each client (`attachment`).
-The first who watches also gets what the task wrote before, the last `UNSEEN_BYTES_MAX` of it: a
+The first who watches also gets what the task wrote before, the last `BACKLOG_BYTES_MAX` of it: a
 prompt, for example. Who was announced gets all: the task's output waits for him. Input of several
 clients is mixed.
 
@@ -35,10 +35,10 @@ DATA_BYTES_MAX = 64 * 1024
 CLIENTS_MAX = 8
 PENDING_BYTES_MAX = 64 * 1024
 """Input that the task has not read; then clients are read from no more."""
-UNSEEN_BYTES_MAX = 64 * 1024
+BACKLOG_BYTES_MAX = 64 * 1024
 FIRST_CLIENT_S = 10.0
 """How long a task's output waits for a client that was announced."""
-FAREWELL_S = 5.0
+FLUSH_TIMEOUT_S = 5.0
 """For each client to read the last output of a task that has ended."""
 TERMINAL_SIZE = struct.Struct("<HH")
 """Rows and columns."""
@@ -68,7 +68,7 @@ class Console:
         directory: str,
         poll: select.poll,
         *,
-        keyboard: int,
+        stdin_fd: int,
         has_terminal: bool,
         is_awaited: bool = False,
     ) -> None:
@@ -78,13 +78,13 @@ class Console:
         is_awaited: a client was announced.
         """
         self._poll = poll
-        self._keyboard = keyboard
+        self._stdin_fd = stdin_fd
         self._has_terminal = has_terminal
-        self._typed = b""
+        self._pending_input = b""
         self._is_ending = False
         """Nobody will type any more."""
         self._clients: dict[int, _Client] = {}
-        self._unseen = b""
+        self._backlog = b""
         self._first_until = time.monotonic() + FIRST_CLIENT_S if is_awaited else 0.0
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
         self._listener.setblocking(False)
@@ -116,8 +116,8 @@ class Console:
         """Do what is to be done at one of the descriptors that were registered here."""
         if descriptor == self._listener.fileno():
             self._accept()
-        elif descriptor == self._keyboard:
-            self._type()
+        elif descriptor == self._stdin_fd:
+            self._flush_input()
         elif descriptor in self._clients:
             client = self._clients[descriptor]
             if events & select.POLLOUT:
@@ -126,21 +126,21 @@ class Console:
                 self._receive(client)
             elif events & (select.POLLHUP | select.POLLERR):
                 self._drop(client)
-        self._look_again()
+        self._update_poll()
 
-    def show(self, stream: int, data: bytes) -> None:
+    def broadcast(self, stream: int, data: bytes) -> None:
         """Send what the task wrote to everybody who is here, or keep it for the first who comes."""
         message = HEADER.pack(stream, len(data)) + data
         watching = [client for client in self._clients.values() if client.is_watching]
         if not watching:
-            kept = self._unseen + message
-            while len(kept) > UNSEEN_BYTES_MAX:
+            kept = self._backlog + message
+            while len(kept) > BACKLOG_BYTES_MAX:
                 kept = kept[HEADER.size + HEADER.unpack_from(kept)[1] :]
-            self._unseen = kept
+            self._backlog = kept
         for client in watching:
             client.unsent += message
             self._send(client)
-        self._look_again()
+        self._update_poll()
 
     def close(self) -> None:
         """Let everybody go who has seen everything, or does not look."""
@@ -148,14 +148,14 @@ class Console:
         for client in list(self._clients.values()):
             self._receive(client)  # it may have asked to see the output just now
         for client in self._clients.values():
-            client.connection.settimeout(FAREWELL_S)
+            client.connection.settimeout(FLUSH_TIMEOUT_S)
             with contextlib.suppress(OSError):
                 client.connection.sendall(client.unsent)
             client.connection.close()
         self._listener.close()
-        if self._keyboard >= 0:
-            os.close(self._keyboard)
-            self._keyboard = -1
+        if self._stdin_fd >= 0:
+            os.close(self._stdin_fd)
+            self._stdin_fd = -1
 
     def _accept(self) -> None:
         with contextlib.suppress(OSError):
@@ -204,47 +204,49 @@ class Console:
             if kind == WATCH:
                 client.is_watching = True
                 self._first_until = 0.0
-                client.unsent += self._unseen
-                self._unseen = b""
+                client.unsent += self._backlog
+                self._backlog = b""
                 self._send(client)
             else:
-                self._obey(kind, message)
+                self._handle_message(kind, message)
 
-    def _obey(self, kind: int, message: bytes) -> None:
-        if self._keyboard < 0:
+    def _handle_message(self, kind: int, message: bytes) -> None:
+        if self._stdin_fd < 0:
             return
         if kind == INPUT:
-            self._typed += message
-            self._type()
+            self._pending_input += message
+            self._flush_input()
         elif kind == INPUT_END and not self._has_terminal:  # in a terminal, ^D is typed
             self._is_ending = True
-            self._type()
+            self._flush_input()
         elif kind == SIZE and self._has_terminal and len(message) == TERMINAL_SIZE.size:
             with contextlib.suppress(OSError):
-                terminal.resize(self._keyboard, *TERMINAL_SIZE.unpack(message))
+                terminal.resize(self._stdin_fd, *TERMINAL_SIZE.unpack(message))
 
-    def _type(self) -> None:
+    def _flush_input(self) -> None:
         """Give the task what it takes of its input, and then the end of it."""
         try:
-            if self._typed:
-                self._typed = self._typed[os.write(self._keyboard, self._typed) :]
+            if self._pending_input:
+                self._pending_input = self._pending_input[
+                    os.write(self._stdin_fd, self._pending_input) :
+                ]
         except BlockingIOError:
             pass
         except OSError:  # it reads no more
-            self._typed, self._is_ending = b"", True
-        if self._is_ending and not self._typed:
-            self._poll_for(self._keyboard, 0)
-            os.close(self._keyboard)
-            self._keyboard = -1
+            self._pending_input, self._is_ending = b"", True
+        if self._is_ending and not self._pending_input:
+            self._poll_for(self._stdin_fd, 0)
+            os.close(self._stdin_fd)
+            self._stdin_fd = -1
 
-    def _look_again(self) -> None:
+    def _update_poll(self) -> None:
         """Wait for what there is to do, and for nothing else."""
-        has_room = len(self._typed) < PENDING_BYTES_MAX
+        has_capacity = len(self._pending_input) < PENDING_BYTES_MAX
         for descriptor, client in self._clients.items():
             events = select.POLLOUT if client.unsent else 0
-            self._poll_for(descriptor, events | (select.POLLIN if has_room else 0))
-        if self._keyboard >= 0:
-            self._poll_for(self._keyboard, select.POLLOUT if self._typed else 0)
+            self._poll_for(descriptor, events | (select.POLLIN if has_capacity else 0))
+        if self._stdin_fd >= 0:
+            self._poll_for(self._stdin_fd, select.POLLOUT if self._pending_input else 0)
 
     def _poll_for(self, descriptor: int, events: int) -> None:
         """Register a descriptor for these events; 0: for none, not even its end."""

@@ -1,6 +1,6 @@
 """Provides the files by which programs detect a container and its resource limits.
 
-Used by `bundle`, in the supervisor's mount namespace. Lean: see `launch`.
+Used by `bundle`, in the supervisor's mount namespace. Lean: see `config`.
 Source: moby, daemon/initlayer.
 """
 # ruff: noqa: PTH102, PTH103, PTH108, PTH110, PTH120, PTH211
@@ -12,7 +12,7 @@ import os
 
 from cluster.linux import syscalls
 from cluster.linux.confinement import FILE_CAPABILITIES, confine, image_root
-from cluster.runtime.shim.layers import QUIET, mount_read_only
+from cluster.runtime.shim.layers import RESTRICTED_FLAGS, mount_read_only
 
 CGROUP_ROOT = "/sys/fs/cgroup"
 MTAB = "/etc/mtab"
@@ -35,7 +35,7 @@ def stage_cgroups(member_files: tuple[str, ...], target: str) -> None:
     if unified := [group for group in groups if os.path.exists(f"{group}/memory.max")]:
         mount_read_only(unified[0], target)
         return
-    syscalls.mount("tmpfs", target, "tmpfs", QUIET, "mode=0755,size=4k")
+    syscalls.mount("tmpfs", target, "tmpfs", RESTRICTED_FLAGS, "mode=0755,size=4k")
     for group in groups:
         hierarchy = os.path.relpath(group, CGROUP_ROOT).partition("/")[0]
         os.mkdir(f"{target}/{hierarchy}")

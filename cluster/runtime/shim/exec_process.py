@@ -2,7 +2,7 @@
 
 `zygote` forks one of these for each command; `commands` is the daemon's side. It reads a `ShimConfig`
 from the daemon's socket and answers with the command's pid, or why there is none, and in the end
-with the exit code, a line each. Lean: see `launch`.
+with the exit code, a line each. Lean: see `config`.
 
 Invariants: the command ends when the daemon hangs up; it has no more privileges than the task.
 """
@@ -38,20 +38,20 @@ _NAMESPACES = (
 )
 
 
-def run(launch: ShimConfig, daemon: socket.socket, supervisor: int, streams: Sequence[int]) -> int:
-    """Run the command of `launch` to its end and return this process's exit code."""
+def run(config: ShimConfig, daemon: socket.socket, shim: int, streams: Sequence[int]) -> int:
+    """Run the command of `config` to its end and return this process's exit code."""
     syscalls.set_undumpable()  # the task will see a process that still has our memory
     try:
-        isolation.adjust_oom_score(launch)
-        groups = [os.open(path, os.O_WRONLY | os.O_CLOEXEC) for path in launch.cgroups]
-        syscalls.setns(_first_process(launch.directory, supervisor), _NAMESPACES)
+        isolation.adjust_oom_score(config)
+        groups = [os.open(path, os.O_WRONLY | os.O_CLOEXEC) for path in config.cgroups]
+        syscalls.setns(_first_process(config.directory, shim), _NAMESPACES)
     except (OSError, ValueError) as error:
         daemon.sendall(f"cannot enter the task: {error}\n".encode())
         return 1
     failure, failed = os.pipe2(os.O_CLOEXEC)
     command = os.fork()
     if command == 0:
-        isolation.enter(launch, failed, lambda _: _prepare_command(groups, streams))
+        isolation.enter(config, failed, lambda _: _prepare_command(groups, streams))
     for descriptor in (*groups, *streams, failed):
         os.close(descriptor)
     with open(failure, "rb") as reader:
@@ -72,11 +72,11 @@ def run(launch: ShimConfig, daemon: socket.socket, supervisor: int, streams: Seq
     return 0
 
 
-def _first_process(directory: str, supervisor: int) -> int:
+def _first_process(directory: str, shim: int) -> int:
     """Return a pidfd of what the supervisor started, whose pid only its own namespace knows."""
     with open(f"{directory}/{ALIVE}", encoding="ascii") as file:
         pid = int(file.read())
-    syscalls.setns(supervisor, CLONE_NEWPID)
+    syscalls.setns(shim, CLONE_NEWPID)
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     helper = os.fork()
     if helper == 0:

@@ -1,6 +1,6 @@
 """Shows a task of image `host` the machine's programs, and hides people's files.
 
-Used by `mounts`, in the task's own mount namespace. Lean: see `launch`.
+Used by `mounts`, in the task's own mount namespace. Lean: see `config`.
 
 The root file system, and other disks where programs are kept, appear behind a private layer; where
 the kernel refuses that (in a user namespace), read-only. People's own directories and those of
@@ -23,7 +23,7 @@ from cluster.runtime.shim.rootfs import resolve
 
 SCRATCH = ("/tmp", "/var/tmp")  # noqa: S108
 """The task's own, as large as the disk."""
-OWN = ("/home", "/media", "/mnt", "/root", "/run")
+TMPFS_DIRECTORIES = ("/home", "/media", "/mnt", "/root", "/run")
 """The task's own, in memory: people's files, and the sockets of the machine's daemons."""
 _SECRETS = (
     "/etc/gshadow",
@@ -42,47 +42,49 @@ _SECRETS = (
 """What lets people into the machine, and other engines' containers with their secrets."""
 _PROGRAMS = ("/etc/", "/gnu/", "/nix/", "/opt/", "/snap/", "/srv/", "/usr/", "/var/")
 """Where a disk of its own holds programs and what belongs to them."""
-_UNSEEN = tuple(f"{path}/" for path in ("/dev", "/proc", "/sys", *SCRATCH, *OWN, *_SECRETS))
+_REPLACED = tuple(
+    f"{path}/" for path in ("/dev", "/proc", "/sys", *SCRATCH, *TMPFS_DIRECTORIES, *_SECRETS)
+)
 """Where it does not matter what is mounted: the task sees something else there."""
 _MOUNTS = "/proc/self/mountinfo"
 
 
-def mount_machine(launch: ShimConfig, root: str) -> None:
+def mount_host(config: ShimConfig, root: str) -> None:
     """Mount the machine on directory `root` as the task may see it."""
-    if not launch.layer:
+    if not config.layer:
         syscalls.mount("/", root, "", MS_BIND | MS_REC)
     else:
-        _mount_disks(launch, root)
-        for path in (*OWN, *launch.homes):
+        _mount_disks(config, root)
+        for path in (*TMPFS_DIRECTORIES, *config.homes):
             target = resolve(root, path)
             if os.path.isdir(target):
                 syscalls.mount("tmpfs", target, "tmpfs", MS_NOSUID | MS_NODEV, "mode=0755,size=64m")
-        _mount_scratch(launch.layer, root)
-        for path in filter(os.path.isdir, launch.shared):
+        _mount_scratch(config.layer, root)
+        for path in filter(os.path.isdir, config.shared):
             target = resolve(root, path)
             os.makedirs(target, exist_ok=True)
             layers.mount_read_only(path, target)
     syscalls.make_nodev(root)  # first: hidden files are /dev/null, and must stay readable
-    hide(launch, root)
+    hide(config, root)
 
 
-def hide(launch: ShimConfig, root: str) -> None:
+def hide(config: ShimConfig, root: str) -> None:
     """Hide what lets people into the machine, and what the node keeps for itself."""
-    for path in (*launch.hidden, *(_SECRETS if launch.layer else ())):
+    for path in (*config.hidden, *(_SECRETS if config.layer else ())):
         layers.hide(resolve(root, path))
 
 
-def _mount_disks(launch: ShimConfig, root: str) -> None:
+def _mount_disks(config: ShimConfig, root: str) -> None:
     with open(_MOUNTS, encoding="utf-8", errors="surrogateescape") as file:
-        with_programs, others = other_disks(file.read(), launch.hidden)
-    if not layers.mount_layered("/", root, launch.layer):
+        with_programs, others = other_disks(file.read(), config.hidden)
+    if not layers.mount_layered("/", root, config.layer):
         layers.mount_read_only("/", root)
         for path in others:
             if os.path.isdir(root + path):
-                layers.cover(root + path, tuple(root + shared for shared in launch.shared))
+                layers.cover(root + path, tuple(root + shared for shared in config.shared))
         return
     for number, path in enumerate(with_programs):
-        layer = f"{launch.layer}/disks/{number}"
+        layer = f"{config.layer}/disks/{number}"
         if os.path.isdir(path) and layers.mount_layered(path, root + path, layer):
             continue
         if os.path.exists(root + path):
@@ -95,7 +97,7 @@ def other_disks(mountinfo: str, hidden: tuple[str, ...]) -> tuple[list[str], lis
     Those that a task would not see, in `hidden` for one, are left out.
     mountinfo: /proc/self/mountinfo, see proc(5).
     """
-    unseen = (*_UNSEEN, *(f"{path}/" for path in hidden))
+    unseen = (*_REPLACED, *(f"{path}/" for path in hidden))
     with_programs: dict[str, None] = {}
     others: dict[str, None] = {}
     for line in mountinfo.splitlines():

@@ -1,6 +1,6 @@
 """Directories that a task sees and cannot change: behind a layer of its own, or read-only.
 
-Used by `mounts`, `machine` and `bundle`, in the task's own mount namespace. Lean: see `launch`.
+Used by `mounts`, `machine` and `bundle`, in the task's own mount namespace. Lean: see `config`.
 """
 # ruff: noqa: PTH101, PTH103, PTH110, PTH112
 
@@ -12,7 +12,7 @@ import os
 from cluster.linux import syscalls
 from cluster.linux.syscalls import MS_BIND, MS_NODEV, MS_NOEXEC, MS_NOSUID, MS_REC
 
-QUIET = MS_NOSUID | MS_NODEV | MS_NOEXEC
+RESTRICTED_FLAGS = MS_NOSUID | MS_NODEV | MS_NOEXEC
 """For what holds neither programs nor devices."""
 _USER_NAMESPACE = "/proc/self/ns/user"
 _FIRST_USER_NAMESPACE = 0xEFFFFFFD
@@ -101,7 +101,7 @@ def cover(directory: str, mount_points: tuple[str, ...] = ()) -> None:
         directory: Absolute path.
         mount_points: Absolute paths of directories. Those outside of `directory` are ignored.
     """
-    syscalls.mount("tmpfs", directory, "tmpfs", QUIET, "size=4k,mode=0555")
+    syscalls.mount("tmpfs", directory, "tmpfs", RESTRICTED_FLAGS, "size=4k,mode=0555")
     for path in mount_points:
         if path.startswith(f"{directory}/"):
             os.makedirs(path, exist_ok=True)

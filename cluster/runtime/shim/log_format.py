@@ -1,6 +1,6 @@
 """A task's output on disk: records in two files of bounded size.
 
-The supervisor appends with `LogWriter`; `cluster.runtime.logs` reads. Lean: see `launch`.
+The supervisor appends with `LogWriter`; `cluster.runtime.logs` reads. Lean: see `config`.
 
 A record is a header (length, Unix time in ns, stream) and one line, or a piece of a line longer
 than `LINE_BYTES_MAX`. A record that was cut short by a crash ends its file.

@@ -5,7 +5,7 @@ process would ignore them), reaps orphans and records how the command ended. It 
 machine's own network namespace, and of a process also in its mount namespace; only the command is
 confined.
 
-Driven by `supervise`, which `zygote` calls in a fork. Lean: see `launch`; hence os.path and not
+Driven by `supervise`, which `zygote` calls in a fork. Lean: see `config`; hence os.path and not
 pathlib. All that the daemon learns of a task after its start is in the task's directory.
 
 Invariants:
@@ -50,8 +50,8 @@ _OWN_FAULTS = {signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL}
 _UNCATCHABLE = {signal.SIGKILL, signal.SIGSTOP}
 
 
-def supervise(launch: ShimConfig, daemon: socket.socket) -> int:
-    """Run the task of `launch` to its end and return this process's exit code.
+def supervise(config: ShimConfig, daemon: socket.socket) -> int:
+    """Run the task of `config` to its end and return this process's exit code.
 
     `daemon` gets one answer, when the command runs or could not be started.
     """
@@ -59,7 +59,7 @@ def supervise(launch: ShimConfig, daemon: socket.socket) -> int:
         raise RuntimeError(
             "in the end it kills all that it can reach: it must be a namespace's first"
         )
-    directory = launch.directory
+    directory = config.directory
     syscalls.set_name(f"hw-{os.path.basename(directory)}")
     syscalls.set_undumpable()
     flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
@@ -69,26 +69,26 @@ def supervise(launch: ShimConfig, daemon: socket.socket) -> int:
     except OSError:
         daemon.sendall(b"the task is running already")
         return 1
-    if has_hung_up(daemon):
+    if is_disconnected(daemon):
         os.unlink(f"{directory}/{ALIVE}")
         return 1
     wake = _catch_signals()
-    command, streams, failure = _start(launch)
+    command, streams, failure = _start(config)
     if failure:
         os.unlink(f"{directory}/{ALIVE}")
         daemon.sendall(failure)
         return 1
-    supervision = _Supervision(command, streams, wake, launch)
+    supervision = _Supervision(command, streams, wake, config)
     os.write(alive, b"%d" % command)
     with contextlib.suppress(OSError):  # a daemon that died meanwhile will adopt the task
         daemon.sendall(STARTED)
     daemon.close()
-    launch.files = ()
+    config.files = ()
     supervision.run()
     return 0
 
 
-def has_hung_up(peer: socket.socket) -> bool:
+def is_disconnected(peer: socket.socket) -> bool:
     """Return whether nobody is at the other end any more; takes nothing of what was sent."""
     try:
         return not peer.recv(1, socket.MSG_DONTWAIT | socket.MSG_PEEK)
@@ -103,55 +103,55 @@ def _catch_signals() -> int:
     wake, noted = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     signal.set_wakeup_fd(noted, warn_on_full_buffer=False)
     for number in signal.valid_signals() - _OWN_FAULTS - _UNCATCHABLE:
-        signal.signal(number, _note)
+        signal.signal(number, _handle_nothing)
     return wake
 
 
-def _note(number: int, frame: object) -> None:
+def _handle_nothing(number: int, frame: object) -> None:
     """Do nothing: a handler has to exist for the byte to be written."""
 
 
 class _Streams:
     """Our ends of a command's standard streams."""
 
-    def __init__(self, outputs: dict[int, int], keyboard: int = -1, *, has_terminal: bool) -> None:
+    def __init__(self, outputs: dict[int, int], stdin_fd: int = -1, *, has_terminal: bool) -> None:
         self.outputs = outputs
         """The descriptors that it writes to, and which stream each is."""
-        self.keyboard = keyboard
+        self.stdin_fd = stdin_fd
         """What it reads from; -1: nothing."""
         self.has_terminal = has_terminal
 
 
-def _start(launch: ShimConfig) -> tuple[int, _Streams, bytes]:
+def _start(config: ShimConfig) -> tuple[int, _Streams, bytes]:
     """Return the command's pid, its streams, and why it failed to start."""
-    start = bundle.start if launch.container else _start_process
+    start = bundle.start if config.container else _start_process
     stdout, stdout_in = os.pipe2(os.O_CLOEXEC)
     stderr, stderr_in = os.pipe2(os.O_CLOEXEC)
     channel, theirs = socket.socketpair()
-    source, keyboard = os.pipe2(os.O_CLOEXEC)
-    has_terminal = launch.console == terminal.TERMINAL
+    source, stdin_fd = os.pipe2(os.O_CLOEXEC)
+    has_terminal = config.console == terminal.TERMINAL
     if has_terminal:
         os.dup2(theirs.fileno(), source, inheritable=False)
-    elif launch.console != terminal.INPUT:
+    elif config.console != terminal.INPUT:
         null = os.open("/dev/null", os.O_RDONLY | os.O_CLOEXEC)
         os.dup2(null, source, inheritable=False)
         os.close(null)
-    command, reason = start(launch, source, stdout_in, stderr_in)
+    command, reason = start(config, source, stdout_in, stderr_in)
     for descriptor in (source, stdout_in, stderr_in):
         os.close(descriptor)
     theirs.close()
     streams = _Streams(
         {stdout: log_format.STDOUT, stderr: log_format.STDERR}, has_terminal=has_terminal
     )
-    if launch.console == terminal.INPUT:
-        streams.keyboard = keyboard
-        os.set_blocking(keyboard, False)
+    if config.console == terminal.INPUT:
+        streams.stdin_fd = stdin_fd
+        os.set_blocking(stdin_fd, False)
     else:
-        os.close(keyboard)
+        os.close(stdin_fd)
     if has_terminal and not reason:
         ours = terminal.receive(channel)
         streams.outputs = {ours: log_format.STDOUT}
-        streams.keyboard = os.dup(ours)
+        streams.stdin_fd = os.dup(ours)
         os.close(stdout)
         os.close(stderr)
     channel.close()
@@ -160,7 +160,7 @@ def _start(launch: ShimConfig) -> tuple[int, _Streams, bytes]:
     return command, streams, reason
 
 
-def _start_process(launch: ShimConfig, source: int, output: int, errors: int) -> tuple[int, bytes]:
+def _start_process(config: ShimConfig, source: int, output: int, errors: int) -> tuple[int, bytes]:
     failure, failed = os.pipe2(os.O_CLOEXEC)
     command = os.fork()
     if command == 0:
@@ -170,7 +170,7 @@ def _start_process(launch: ShimConfig, source: int, output: int, errors: int) ->
         os.dup2(source, 0)
         os.dup2(output, 1)
         os.dup2(errors, 2)
-        isolation.run(launch, failed)
+        isolation.run(config, failed)
     os.close(failed)
     with open(failure, "rb") as reader:
         return command, reader.read()  # ends when exec closes the other end
@@ -179,24 +179,24 @@ def _start_process(launch: ShimConfig, source: int, output: int, errors: int) ->
 class _Supervision:
     """A running command, its pipes and its log."""
 
-    def __init__(self, command: int, streams: _Streams, wake: int, launch: ShimConfig) -> None:
-        directory = launch.directory
+    def __init__(self, command: int, streams: _Streams, wake: int, config: ShimConfig) -> None:
+        directory = config.directory
         self._command = command
         self._outputs = streams.outputs
         self._open_outputs = set(streams.outputs)
         self._wake = wake
         self._directory = directory
-        self._log = LogWriter(directory, log_format.file_bytes_max(launch.log_bytes_max))
+        self._log = LogWriter(directory, log_format.file_bytes_max(config.log_bytes_max))
         self._poll = select.poll()
         for descriptor in (wake, *self._outputs):
             self._poll.register(descriptor, select.POLLIN)
         self._console: Console | None = None
         is_awaited = os.path.exists(f"{directory}/{AWAITED}")  # noqa: PTH110
-        if streams.keyboard >= 0 or is_awaited:
+        if streams.stdin_fd >= 0 or is_awaited:
             self._console = Console(
                 directory,
                 self._poll,
-                keyboard=streams.keyboard,
+                stdin_fd=streams.stdin_fd,
                 has_terminal=streams.has_terminal,
                 is_awaited=is_awaited,
             )
@@ -216,7 +216,7 @@ class _Supervision:
         with contextlib.suppress(ChildProcessError):
             while True:
                 os.wait()
-        self._read_the_rest()
+        self._drain_outputs()
         self._log.close(time.time_ns())
         if self._console is not None:
             self._console.close()
@@ -232,7 +232,7 @@ class _Supervision:
             self._open_outputs.discard(descriptor)
             self._poll.unregister(descriptor)
 
-    def _read_the_rest(self) -> None:
+    def _drain_outputs(self) -> None:
         """Keep what the command wrote last, once a client is here that was announced."""
         if self._console is not None:
             for descriptor in (self._wake, *self._open_outputs):
@@ -279,7 +279,7 @@ class _Supervision:
             return False
         self._log.write(self._outputs[descriptor], data, time.time_ns())
         if self._console is not None and data:
-            self._console.show(self._outputs[descriptor], data)
+            self._console.broadcast(self._outputs[descriptor], data)
         return bool(data)
 
 

@@ -1,6 +1,6 @@
 """Mounts files and directories in a task's root, and makes what they are mounted on if it lacks it.
 
-Used by `mounts`, in the task's own mount namespace. Lean: see `launch`; hence os.path and not
+Used by `mounts`, in the task's own mount namespace. Lean: see `config`; hence os.path and not
 pathlib.
 
 Invariants: the machine's file system gets none, nor does an image but where the kernel refuses a
@@ -17,9 +17,9 @@ from collections.abc import Generator
 
 from cluster.linux import syscalls
 from cluster.linux.syscalls import MS_BIND, MS_REC
-from cluster.runtime.shim.config import MACHINE, ShimConfig
+from cluster.runtime.shim.config import HOST_ROOT, ShimConfig
 from cluster.runtime.shim.host_rootfs import hide
-from cluster.runtime.shim.layers import QUIET, mount_layered
+from cluster.runtime.shim.layers import RESTRICTED_FLAGS, mount_layered
 from cluster.runtime.shim.rootfs import StartError, resolve_mount_target
 
 
@@ -52,9 +52,9 @@ def create_file(path: str) -> None:
 class MountPoints:
     """The mount points in one task's root."""
 
-    def __init__(self, launch: ShimConfig, root: str) -> None:
+    def __init__(self, config: ShimConfig, root: str) -> None:
         """root: where the root is put together."""
-        self._launch = launch
+        self._launch = config
         self._root = root
         self._own: list[str] = []
         """Directories of the task's own, whatever else the root is."""
@@ -111,14 +111,14 @@ class MountPoints:
         cover = f"{self._launch.directory}/cover"
         if not os.path.ismount(cover):
             os.makedirs(cover, exist_ok=True)
-            syscalls.mount("tmpfs", cover, "tmpfs", QUIET, "mode=0755,size=4m")
+            syscalls.mount("tmpfs", cover, "tmpfs", RESTRICTED_FLAGS, "mode=0755,size=4m")
         below = [path for path in self._bound if path.startswith(f"{directory}/")]
         opened = [syscalls.open_without_links(path) for path in below]
         if not mount_layered(directory, directory, f"{cover}/{len(self._own)}"):
             text = "lacks a file that the task needs, and no layer fits on it"
             raise StartError(f"{directory.removeprefix(self._root) or '/'} {text}")
         self.add_own(directory)
-        if self._launch.root == MACHINE:
+        if self._launch.root == HOST_ROOT:
             hide(self._launch, self._root)  # a layer shows what is below other mounts
         for path, descriptor in zip(below, opened, strict=True):
             syscalls.mount_copy(descriptor, path, is_recursive=True)

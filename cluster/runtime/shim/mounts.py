@@ -1,7 +1,7 @@
 """Mounts a task's file systems: its root, /proc, /dev, /sys, and single files.
 
 Driven once, by the task's own process in a fresh mount namespace, before it drops its
-privileges. Lean: see `launch`; hence os.path and not pathlib.
+privileges. Lean: see `config`; hence os.path and not pathlib.
 
 The root is put together on a directory of the task's and entered last, so that sources and targets
 are both plain paths of the machine.
@@ -28,10 +28,10 @@ from cluster.linux.syscalls import (
     MS_SLAVE,
 )
 from cluster.runtime.shim import binds, secret_mounts
-from cluster.runtime.shim.config import MACHINE, ShimConfig
-from cluster.runtime.shim.host_rootfs import mount_machine
+from cluster.runtime.shim.config import HOST_ROOT, ShimConfig
+from cluster.runtime.shim.host_rootfs import mount_host
 from cluster.runtime.shim.layers import (
-    QUIET,
+    RESTRICTED_FLAGS,
     bind_device,
     hide,
     mount_layered,
@@ -55,31 +55,31 @@ _DEVICE_LINKS = (
 )
 
 
-def build(launch: ShimConfig) -> None:
+def build(config: ShimConfig) -> None:
     """Turn the fresh mount namespace of this process into the one of the task."""
     syscalls.mount("none", "/", "", MS_REC | MS_SLAVE)
-    staged = binds.stage(launch.mounts, f"{launch.directory}/mounts")
-    root = f"{launch.directory}/{ROOT_MOUNT_POINT}"
+    staged = binds.stage(config.mounts, f"{config.directory}/mounts")
+    root = f"{config.directory}/{ROOT_MOUNT_POINT}"
     os.makedirs(root, exist_ok=True)
-    if launch.root == MACHINE:
-        mount_machine(launch, root)
-    elif not mount_layered(launch.root, root, launch.layer):
-        syscalls.mount(launch.root, root, "", MS_BIND | MS_REC)
+    if config.root == HOST_ROOT:
+        mount_host(config, root)
+    elif not mount_layered(config.root, root, config.layer):
+        syscalls.mount(config.root, root, "", MS_BIND | MS_REC)
         syscalls.make_nodev(root)
     syscalls.mount("none", root, "", MS_REC | MS_PRIVATE)
     _mount_proc(root)
-    for path in launch.read_only_paths:
+    for path in config.read_only_paths:
         _make_read_only(root + path)
     _mount_devices(root)
     _mount_sys(root)
-    for path in launch.masked_paths:
+    for path in config.masked_paths:
         hide(root + path)
-    mount_points = MountPoints(launch, root)
-    for place, (target, *_) in zip(staged, launch.mounts, strict=True):
+    mount_points = MountPoints(config, root)
+    for place, (target, *_) in zip(staged, config.mounts, strict=True):
         mount_points.bind(place, target)
-    _bind_etc(launch, root, mount_points)
-    if launch.files:
-        _bind_files(launch, root, mount_points)
+    _bind_etc(config, root, mount_points)
+    if config.files:
+        _bind_files(config, root, mount_points)
     _enter_root(root)
 
 
@@ -99,7 +99,7 @@ def _enter_root(root: str) -> None:
 
 def _mount_proc(root: str) -> None:
     target = _directory(root, "/proc")
-    if not try_mount("proc", target, "proc", QUIET):
+    if not try_mount("proc", target, "proc", RESTRICTED_FLAGS):
         # Another container's masks on /proc forbid a fresh one in a user namespace: the pids
         # that the task sees there are the machine's.
         syscalls.mount("/proc", target, "", MS_BIND | MS_REC)
@@ -110,13 +110,13 @@ def _mount_devices(root: str) -> None:
     devices = _directory(root, "/dev")
     flags = MS_NOSUID | MS_NOEXEC
     syscalls.mount("tmpfs", devices, "tmpfs", flags, "mode=0755,size=64k")
-    for device in filter(os.path.exists, binds.HARMLESS_DEVICES):
+    for device in filter(os.path.exists, binds.SAFE_DEVICES):
         create_file(root + device)
         bind_device(device, root + device)
     for name, target in _DEVICE_LINKS:
         os.symlink(target, f"{devices}/{name}")
     os.mkdir(f"{devices}/shm")
-    syscalls.mount("shm", f"{devices}/shm", "tmpfs", QUIET, "mode=1777,size=64m")
+    syscalls.mount("shm", f"{devices}/shm", "tmpfs", RESTRICTED_FLAGS, "mode=1777,size=64m")
     os.mkdir(f"{devices}/pts")
     options = "newinstance,ptmxmode=0666,mode=0620"
     try_mount("devpts", f"{devices}/pts", "devpts", flags, options)
@@ -125,19 +125,19 @@ def _mount_devices(root: str) -> None:
 def _mount_sys(root: str) -> None:
     """Show the devices of the task's own network namespace, read-only."""
     target = _directory(root, "/sys")
-    if try_mount("sysfs", target, "sysfs", QUIET | MS_RDONLY):
+    if try_mount("sysfs", target, "sysfs", RESTRICTED_FLAGS | MS_RDONLY):
         return
     # Not ours to mount: the namespace belongs to another user namespace.
     if try_mount("/sys", target, "", MS_BIND | MS_REC):
         syscalls.make_read_only(target)
 
 
-def _bind_etc(launch: ShimConfig, root: str, mount_points: MountPoints) -> None:
-    taken = [target for target, *_ in launch.mounts]
+def _bind_etc(config: ShimConfig, root: str, mount_points: MountPoints) -> None:
+    taken = [target for target, *_ in config.mounts]
     for name in ETC_FILES:
         if f"/etc/{name}" in taken:
             continue
-        source, path = f"{launch.directory}/{name}", f"/etc/{name}"
+        source, path = f"{config.directory}/{name}", f"/etc/{name}"
         if os.path.exists(source):
             if not os.path.exists(resolve(root, path)):
                 _make_etc_file(mount_points, name)
@@ -154,12 +154,12 @@ def _make_etc_file(mount_points: MountPoints, name: str) -> None:
     create_file(f"{etc}/{name}")
 
 
-def _bind_files(launch: ShimConfig, root: str, mount_points: MountPoints) -> None:
+def _bind_files(config: ShimConfig, root: str, mount_points: MountPoints) -> None:
     secrets = ""
-    if any(path.startswith(f"{SECRETS}/") for path, *_ in launch.files):
+    if any(path.startswith(f"{SECRETS}/") for path, *_ in config.files):
         secrets = _mount_secrets(root, mount_points)
-    kept = secret_mounts.keep(launch.files, f"{launch.directory}/files")
-    for source, (path, *_) in zip(kept, launch.files, strict=True):
+    kept = secret_mounts.stage(config.files, f"{config.directory}/files")
+    for source, (path, *_) in zip(kept, config.files, strict=True):
         mount_points.bind(source, path)
     if secrets:
         syscalls.make_read_only(secrets)
@@ -175,7 +175,7 @@ def _mount_secrets(root: str, mount_points: MountPoints) -> str:
     except OSError:
         target = mount_points.directory(SECRETS)
     with pinned(target) as directory:
-        syscalls.mount("tmpfs", directory, "tmpfs", QUIET, "mode=0755,size=1m")
+        syscalls.mount("tmpfs", directory, "tmpfs", RESTRICTED_FLAGS, "mode=0755,size=1m")
     mount_points.add_own(target)
     return target
 

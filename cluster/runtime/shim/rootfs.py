@@ -1,7 +1,7 @@
 """Paths and programs inside a task's root file system, seen from outside of it.
 
 Used on both sides: `prepare` refuses what cannot run, the task's own process finds what to run.
-Lean: see `launch`; hence os.path and not pathlib.
+Lean: see `config`; hence os.path and not pathlib.
 
 Invariant: a symbolic link in the root file system never leads out of it. Nothing here holds
 against someone who changes the directory at the same time; it is used before the task runs.

@@ -1,7 +1,7 @@
 """Resolves a task's user and groups from /etc/passwd and /etc/group, which are untrusted input.
 
 Runs in the daemon on image layers, and during exec on files that the task can change at any time.
-Lean: see `launch`.
+Lean: see `config`.
 
 Invariants: a number is never looked up as a name (CVE-2016-3697); every ID is in 0..`ID_MAX`
 (CVE-2024-40635); only regular files inside the root are read, without blocking, and only up to
@@ -69,17 +69,17 @@ def resolve_user(passwd_file: str, group_file: str, user: str, groups: Sequence[
 
 def _find_account(passwd_file: str, name: str) -> tuple[str, User]:
     """Return the login name, which is empty for an unlisted ID, and the account."""
-    wanted = _parse_id(name)
+    requested = _parse_id(name)
     for login, _, uid, gid, _, home in _entries(passwd_file, _PASSWD_FIELDS):
         if (
             _is_id(uid)
             and _is_id(gid)
-            and (login == name if wanted is None else int(uid) == wanted)
+            and (login == name if requested is None else int(uid) == requested)
         ):
             return login, User(int(uid), int(gid), [], home or "/")
-    if wanted is None:
+    if requested is None:
         raise StartError(f"unable to find user {name}: no matching entries in passwd file")
-    return "", User(wanted, 0, [], "/")
+    return "", User(requested, 0, [], "/")
 
 
 def _find_group(gids: dict[str, int], group: str) -> int:

@@ -8,7 +8,7 @@ zygote and sends it one end of a socket pair per task; the supervisor reads its 
 socket and answers on it. The zygote itself never reads one, so that no task inherits the secrets
 of another. It ends with the daemon; the supervisors do not.
 
-Lean: see `launch`.
+Lean: see `config`.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ import socket
 from cluster.linux import syscalls
 from cluster.linux.confinement import disable_code_loading
 from cluster.runtime.shim import exec_process
-from cluster.runtime.shim import main as supervisor
-from cluster.runtime.shim.config import HEADER, LAUNCH_BYTES_MAX, ShimConfig, decode
+from cluster.runtime.shim import main as shim
+from cluster.runtime.shim.config import CONFIG_BYTES_MAX, HEADER, ShimConfig, decode
 
 FILES_OPEN = 65_536
 """Default soft RLIMIT_NOFILE of tasks, capped by the daemon's hard limit. Databases ask for about
@@ -40,17 +40,17 @@ def main(arguments: list[str], command_line: list[str]) -> None:
     (CVE-2019-5736 of runc). Through a read-only mount nobody can.
     """
     if len(arguments) == 1:
-        machine = os.open("/proc/self/ns/mnt", os.O_RDONLY)
-        os.set_inheritable(machine, True)
+        host_namespace = os.open("/proc/self/ns/mnt", os.O_RDONLY)
+        os.set_inheritable(host_namespace, True)
         program = os.readlink("/proc/self/exe")  # noqa: PTH115  (lean)
         syscalls.unshare(syscalls.CLONE_NEWNS)
         syscalls.mount("none", "/", "", syscalls.MS_REC | syscalls.MS_PRIVATE)
         syscalls.mount(program, program, "", syscalls.MS_BIND)
         syscalls.make_read_only(program)
-        os.execv(program, [*command_line, str(machine)])  # noqa: S606
-    machine = int(arguments[1])
-    syscalls.setns(machine, syscalls.CLONE_NEWNS)
-    os.close(machine)
+        os.execv(program, [*command_line, str(host_namespace)])  # noqa: S606
+    host_namespace = int(arguments[1])
+    syscalls.setns(host_namespace, syscalls.CLONE_NEWNS)
+    os.close(host_namespace)
     serve(socket.socket(fileno=0))
 
 
@@ -60,8 +60,8 @@ def serve(control: socket.socket) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is the daemon's
     os.chdir("/")
     os.closerange(3, resource.getrlimit(resource.RLIMIT_NOFILE)[0])  # what the daemon let through
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (min(FILES_OPEN, most), most))
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(FILES_OPEN, hard_limit), hard_limit))
     for module in _LAZY_IMPORTS:
         __import__(module)
     disable_code_loading()  # our children enter the roots of tasks with all capabilities
@@ -78,38 +78,38 @@ def serve(control: socket.socket) -> None:
             control.close()
             if len(descriptors) == exec_process.DESCRIPTORS:
                 _enter_task(*descriptors)
-            _become_supervisor(descriptors[0])
+            _become_shim(descriptors[0])
         for descriptor in descriptors:
             os.close(descriptor)
 
 
-def _become_supervisor(descriptor: int) -> None:
+def _become_shim(descriptor: int) -> None:
     """Run a supervisor that talks to the daemon on socket `descriptor`; never returns."""
     code = 1
     try:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         os.setsid()
         with socket.socket(fileno=descriptor) as daemon:
-            launch = _receive(daemon)
+            config = _receive(daemon)
             _discard_standard_streams()
-            code = _run_in_pid_namespace(launch, daemon)
+            code = _run_in_pid_namespace(config, daemon)
     finally:
         os._exit(code)
 
 
-def _enter_task(descriptor: int, supervisor: int, *streams: int) -> None:
+def _enter_task(descriptor: int, shim: int, *streams: int) -> None:
     """Run a further command in a task; never returns."""
     code = 1
     try:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         _discard_standard_streams()
         with socket.socket(fileno=descriptor) as daemon:
-            code = exec_process.run(_receive(daemon), daemon, supervisor, streams)
+            code = exec_process.run(_receive(daemon), daemon, shim, streams)
     finally:
         os._exit(code)
 
 
-def _run_in_pid_namespace(launch: ShimConfig, daemon: socket.socket) -> int:
+def _run_in_pid_namespace(config: ShimConfig, daemon: socket.socket) -> int:
     try:
         syscalls.unshare(syscalls.CLONE_NEWPID)
     except OSError as error:
@@ -118,12 +118,12 @@ def _run_in_pid_namespace(launch: ShimConfig, daemon: socket.socket) -> int:
         return 1
     if os.fork():
         return 0  # our child is pid 1 of the new namespace; we stay in the old one
-    return supervisor.supervise(launch, daemon)
+    return shim.supervise(config, daemon)
 
 
 def _receive(daemon: socket.socket) -> ShimConfig:
     (length,) = HEADER.unpack(_receive_exactly(daemon, HEADER.size))
-    if length > LAUNCH_BYTES_MAX:
+    if length > CONFIG_BYTES_MAX:
         raise ValueError(f"a launch of {length} bytes is a bug")
     return decode(_receive_exactly(daemon, length))
 

@@ -982,11 +982,13 @@ async def test_a_task_waits_no_longer_for_others_that_are_not_there(tmp_path: Pa
 class PullingRuntime(MemoryRuntime):
     """Says every 0.1 s how a pull of 5 s gets on."""
 
-    async def prepare(self, execution: RunSpec, tell: Callable[[str], None] = ignore) -> None:
+    async def prepare(
+        self, execution: RunSpec, on_progress: Callable[[str], None] = ignore
+    ) -> None:
         for number in range(50):
-            tell(f"{number} MB")
+            on_progress(f"{number} MB")
             await asyncio.sleep(0.1)
-        await super().prepare(execution, tell)
+        await super().prepare(execution, on_progress)
 
 
 @virtual

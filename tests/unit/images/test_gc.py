@@ -39,8 +39,8 @@ def is_whole(image: Image) -> bool:
 
 def files(store: ImageStore) -> set[str]:
     """Return what the store holds of images: layers, blobs, names, pulls."""
-    found = (path for folder in ("layers", "blobs/sha256", "names", "pulls", "uses")
-             for path in (store.directory / folder).glob("*"))  # fmt: skip
+    found = (path for directory in ("layers", "blobs/sha256", "names", "pulls", "uses")
+             for path in (store.directory / directory).glob("*"))  # fmt: skip
     return {str(path.relative_to(store.directory)) for path in found}
 
 

@@ -13,8 +13,8 @@ from cluster.images.image import ImageError
 from cluster.images.manifest import (
     MANIFEST_BYTES_MAX,
     read_description_untrusted,
+    read_manifest_or_index_untrusted,
     read_manifest_untrusted,
-    read_offer_untrusted,
 )
 from cluster.images.reference import parse_reference
 
@@ -70,7 +70,7 @@ def test_invalid_manifest_is_rejected(change: dict[str, object]) -> None:
 def test_parsers_raise_only_their_documented_error(fields: dict[str, object]) -> None:
     with suppress(ImageError):
         read_description_untrusted(configuration(fields))
-    for parse in (read_manifest_untrusted, read_offer_untrusted):
+    for parse in (read_manifest_untrusted, read_manifest_or_index_untrusted):
         with suppress(ImageError):
             parse(json.dumps({**MANIFEST, **fields}).encode())
 

@@ -16,13 +16,13 @@ from cluster.images.inventory import (
     shared_bytes,
     total_bytes,
 )
-from cluster.images.manifest import Description
+from cluster.images.manifest import ImageDescription
 from cluster.images.removal import names_to_remove
 from cluster.model.errors import ConflictError, InvalidArgumentError, NotFoundError
 
 NGINX, REDIS = "sha256:" + "ab" * 32, "sha256:" + "ac" * 32
 PINNED = "docker.io/library/nginx@sha256:" + "1" * 64
-NOTHING = Description((), ImageConfig(), "amd64", "linux", "", "", ())
+NOTHING = ImageDescription((), ImageConfig(), "amd64", "linux", "", "", ())
 
 
 def image(
@@ -47,8 +47,8 @@ TWO_NAMES = image(NGINX, "docker.io/library/nginx:1", "example.com/web:1", PINNE
         (TWO_NAMES, "example.com/web:1", ["example.com/web:1"]),
     ],
 )
-def test_names_that_go(stored: StoredImage, asked: str, removed: list[str]) -> None:
-    names = names_to_remove(stored, asked, (), is_forced=False)
+def test_names_that_go(stored: StoredImage, requested: str, removed: list[str]) -> None:
+    names = names_to_remove(stored, requested, (), is_forced=False)
     assert [name.familiar() for name in names] == removed
 
 

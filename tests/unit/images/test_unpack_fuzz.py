@@ -13,7 +13,7 @@ from hypothesis import event, given, settings
 from hypothesis import strategies as st
 
 from cluster.images.image import ImageError
-from cluster.images.layers import Layers, Source
+from cluster.images.layers import Layers, LayerSource
 from cluster.linux.file_tree import walk
 from tests.registry.packing import Blob, Entry, archive, symlink
 
@@ -40,7 +40,7 @@ def unpack(store: Path, name: str, below: list[str], content: bytes) -> None:
     digest = Blob(content).digest
     with tempfile.NamedTemporaryFile(buffering=0, dir=store.parent) as file:
         file.write(content)
-        asyncio.run(Layers(store).add(name, below, Source(digest, Path(file.name), digest)))
+        asyncio.run(Layers(store).add(name, below, LayerSource(digest, Path(file.name), digest)))
 
 
 def changes(*tops: Path) -> list[tuple[str, int]]:

@@ -23,8 +23,10 @@ class _ContainerRuntime(SupervisedRuntime):
     A container's first process ignores the signals that it does not handle.
     """
 
-    async def prepare(self, execution: RunSpec, tell: Callable[[str], None] = ignore) -> None:
-        await super().prepare(_contained(execution), tell)
+    async def prepare(
+        self, execution: RunSpec, on_progress: Callable[[str], None] = ignore
+    ) -> None:
+        await super().prepare(_contained(execution), on_progress)
 
     async def reset(self, execution: RunSpec) -> None:
         await super().reset(_contained(execution))

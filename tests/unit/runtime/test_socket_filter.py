@@ -15,7 +15,7 @@ from cluster.runtime.seccomp import LIBRARY, compile_filter
 number = ctypes.CDLL(LIBRARY).seccomp_syscall_resolve_name(b"socket")
 libc = ctypes.CDLL(None, use_errno=True)
 syscalls.set_no_new_privileges()
-syscalls.filter_calls(compile_filter(()))
+syscalls.load_seccomp_filter(compile_filter(()))
 for family in map(int, sys.argv[1:]):
     result = libc.syscall(*map(ctypes.c_long, (number, family, socket.SOCK_SEQPACKET, 0)))
     print(ctypes.get_errno() if result < 0 else 0)

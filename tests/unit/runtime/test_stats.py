@@ -6,7 +6,7 @@ import os
 import subprocess
 import sys
 
-from cluster.runtime.stats import machine_s, processes_of, usage_of
+from cluster.runtime.stats import host_cpu_s, processes_of, usage_of
 
 
 def test_processes_and_their_usage() -> None:
@@ -19,7 +19,7 @@ def test_processes_and_their_usage() -> None:
             usage = usage_of(os.getpid())
             assert usage.processes >= 1
             assert usage.memory_bytes > 0
-            assert 0 <= usage.user_s < machine_s()
+            assert 0 <= usage.user_s < host_cpu_s()
         finally:
             child.kill()
 

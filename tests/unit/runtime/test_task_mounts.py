@@ -126,19 +126,21 @@ async def test_a_volume_outlives_its_tasks(node: Node) -> None:
 
 
 async def test_what_a_task_sees_of_the_machine(node: Node, tmp_path: Path) -> None:
-    folder = tmp_path / "folder"
-    (folder / "sub").mkdir(parents=True)
-    (folder / "file").write_text("the machine's\n")
-    assert await node.run("cat /x/file; echo new > /x/new", bind(folder, "/x")) == "the machine's\n"
-    assert (folder / "new").read_text() == "new\n"
-    read_only = bind(folder, "/x", is_read_only=True)
+    directory = tmp_path / "folder"
+    (directory / "sub").mkdir(parents=True)
+    (directory / "file").write_text("the machine's\n")
+    assert (
+        await node.run("cat /x/file; echo new > /x/new", bind(directory, "/x")) == "the machine's\n"
+    )
+    assert (directory / "new").read_text() == "new\n"
+    read_only = bind(directory, "/x", is_read_only=True)
     assert "Read-only" in await node.run("echo new 2>&1 > /x/new", read_only)
-    file = bind(folder / "file", "/etc/deep/file", is_read_only=True)
-    nested = bind(folder, "/x"), volume("db", "/x/sub")
+    file = bind(directory / "file", "/etc/deep/file", is_read_only=True)
+    nested = bind(directory, "/x"), volume("db", "/x/sub")
     assert await node.run("cat /etc/deep/file; echo > /x/sub/new", file, *nested) == (
         "the machine's\n"
     )
-    assert list((folder / "sub").iterdir()) == []
+    assert list((directory / "sub").iterdir()) == []
     assert (node.volumes.docker_root / "volumes/db/_data/new").exists()
 
 
@@ -269,12 +271,12 @@ async def test_what_is_mounted_later(node: Node, shared: Path, propagation: str)
 @pytest.fixture
 def shared(tmp_path: Path) -> Iterator[Path]:
     """Return a directory from where mounts spread, as from all of them where systemd runs."""
-    folder = tmp_path / "folder"
-    folder.mkdir()
-    syscalls.mount("tmpfs", str(folder), "tmpfs", 0)
-    syscalls.mount("none", str(folder), "", MS_SHARED)
-    yield folder
-    syscalls.unmount(str(folder), MNT_DETACH)
+    directory = tmp_path / "folder"
+    directory.mkdir()
+    syscalls.mount("tmpfs", str(directory), "tmpfs", 0)
+    syscalls.mount("none", str(directory), "", MS_SHARED)
+    yield directory
+    syscalls.unmount(str(directory), MNT_DETACH)
 
 
 async def test_deeply_nested_task_directory_is_removed(tmp_path: Path) -> None:

@@ -15,9 +15,9 @@ def test_nobody_gets_more_than_the_machine_lets_us_give(monkeypatch: pytest.Monk
         return 1024, 4096
 
     monkeypatch.setattr(resource, "getrlimit", getrlimit)
-    wanted = [Ulimit("memlock", -1, -1), Ulimit("nofile", 10, 5000), Ulimit("nproc", 10, 20)]
+    requested = [Ulimit("memlock", -1, -1), Ulimit("nofile", 10, 5000), Ulimit("nproc", 10, 20)]
     monkeypatch.setattr(ulimits, "_may_raise", lambda: False)
     given = [Ulimit("memlock", 4096, 4096), Ulimit("nofile", 10, 4096), Ulimit("nproc", 10, 20)]
-    assert ulimits.allowed(wanted) == given
+    assert ulimits.allowed(requested) == given
     monkeypatch.setattr(ulimits, "_may_raise", lambda: True)
-    assert ulimits.allowed(wanted) == wanted
+    assert ulimits.allowed(requested) == requested

@@ -16,44 +16,44 @@ CHURN = """
 import sys
 from pathlib import Path
 from cluster.volumes.catalog import Catalog
-catalogue = Catalog(Path(sys.argv[1]), lambda: 1.0)
+catalog = Catalog(Path(sys.argv[1]), lambda: 1.0)
 for number in range(10**6):
     name = f"volume-{number}"
-    catalogue.create(name, {"number": str(number)}, {})
-    (catalogue.data(name) / "file").write_text(str(number))
+    catalog.create(name, {"number": str(number)}, {})
+    (catalog.data(name) / "file").write_text(str(number))
     print(f"+{number}", flush=True)
     if number % 2:
-        catalogue.remove(name)
+        catalog.remove(name)
         print(f"-{number}", flush=True)
 """
 
 
-def open_catalogue(root: Path) -> Catalog:
+def open_catalog(root: Path) -> Catalog:
     return Catalog(root, lambda: 1.0)
 
 
 def test_volumes_are_found_again(tmp_path: Path) -> None:
-    first = open_catalogue(tmp_path)
+    first = open_catalog(tmp_path)
     assert first.volumes() == []
     made = first.create("db", {"a": "b"}, {"type": "tmpfs", "device": "tmpfs"})
     assert first.create("db", {"other": "label"}, {}) == made
     assert first.data("db").is_dir()
-    assert open_catalogue(tmp_path).find("db") == made
+    assert open_catalog(tmp_path).find("db") == made
     first.remove("db")
-    assert open_catalogue(tmp_path).volumes() == []
+    assert open_catalog(tmp_path).volumes() == []
     with pytest.raises(NotFoundError, match="get db: no such volume"):
         first.remove("db")
     assert len(first.deleted()) == 1
 
 
 def test_a_task_keeps_its_volumes(tmp_path: Path) -> None:
-    first = open_catalogue(tmp_path)
-    wanted = [VolumeRequest("/data", "db"), VolumeRequest("/log")]
-    held = first.attach("task1", wanted)
+    first = open_catalog(tmp_path)
+    requested = [VolumeRequest("/data", "db"), VolumeRequest("/log")]
+    held = first.attach("task1", requested)
     assert list(held["/log"].labels) == [ANONYMOUS]
-    again = open_catalogue(tmp_path)
-    assert again.attach("task1", wanted) == held
-    assert again.attach("task2", wanted)["/log"] != held["/log"]
+    again = open_catalog(tmp_path)
+    assert again.attach("task1", requested) == held
+    assert again.attach("task2", requested)["/log"] != held["/log"]
     with pytest.raises(ConflictError, match=r"remove db: volume is in use - \[task1, task2\]"):
         again.remove("db")
     assert again.release("task1") == []
@@ -64,18 +64,18 @@ def test_a_task_keeps_its_volumes(tmp_path: Path) -> None:
 
 
 def test_a_named_volume_without_a_name_outlives_its_tasks(tmp_path: Path) -> None:
-    catalogue = open_catalogue(tmp_path)
-    name = catalogue.create("", {}, {}).name
-    catalogue.attach("task", [VolumeRequest("/data", name)])
-    catalogue.release("task")
-    assert catalogue.find(name).labels == {ANONYMOUS: ""}
+    catalog = open_catalog(tmp_path)
+    name = catalog.create("", {}, {}).name
+    catalog.attach("task", [VolumeRequest("/data", name)])
+    catalog.release("task")
+    assert catalog.find(name).labels == {ANONYMOUS: ""}
 
 
 def test_directories_that_somebody_brings_are_volumes(tmp_path: Path) -> None:
-    data = open_catalogue(tmp_path).data("from-docker")
+    data = open_catalog(tmp_path).data("from-docker")
     data.mkdir(parents=True)
     (data / "file").touch()
-    assert [volume.name for volume in open_catalogue(tmp_path).volumes()] == ["from-docker"]
+    assert [volume.name for volume in open_catalog(tmp_path).volumes()] == ["from-docker"]
 
 
 def test_whatever_was_done_survives_a_kill(tmp_path: Path) -> None:
@@ -88,10 +88,10 @@ def test_whatever_was_done_survives_a_kill(tmp_path: Path) -> None:
         lines += process.stdout.readlines()
     made = {line[1:].strip() for line in lines if line.startswith("+")}
     removed = {line[1:].strip() for line in lines if line.startswith("-")}
-    catalogue = open_catalogue(tmp_path)
-    found = {volume.labels["number"]: volume for volume in catalogue.volumes()}
+    catalog = open_catalog(tmp_path)
+    found = {volume.labels["number"]: volume for volume in catalog.volumes()}
     under_way = str(max(map(int, made)) + 1), str(max(map(int, made)))
     assert made - removed - set(under_way) <= found.keys() <= made - removed | set(under_way)
     for number, volume in found.items():
         if number in made:
-            assert (catalogue.data(volume.name) / "file").read_text() == number
+            assert (catalog.data(volume.name) / "file").read_text() == number

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.volumes.path_aliases import names_of
+from cluster.volumes.path_aliases import aliases_of
 
 ROOT = "22 1 8:1 / / rw shared:1 - ext4 /dev/sda1 rw"
 VAR = "23 22 8:2 / /var rw - ext4 /dev/sda2 rw"
@@ -26,4 +26,4 @@ VAR = "23 22 8:2 / /var rw - ext4 /dev/sda2 rw"
 def test_every_mount_that_shows_a_directory_gives_it_a_name(
     mounts: list[str], expected: list[str]
 ) -> None:
-    assert names_of("/var/lib/hivewire", "\n".join(mounts)) == ["/var/lib/hivewire", *expected]
+    assert aliases_of("/var/lib/hivewire", "\n".join(mounts)) == ["/var/lib/hivewire", *expected]

@@ -13,7 +13,7 @@ import pytest
 from cluster.linux.confinement import helper_command
 from cluster.model.errors import FailedPreconditionError
 from cluster.volumes.catalog import VolumeRequest
-from cluster.volumes.store import Attached, VolumeStore
+from cluster.volumes.store import AttachedVolume, VolumeStore
 from tests.prerequisites import NAMESPACES, OTHER_USERS, requires
 from tests.unit.trees import nest
 
@@ -43,7 +43,7 @@ def layers(tmp_path: Path) -> list[str]:
     return [str(upper), str(lower)]
 
 
-async def attach(store: VolumeStore, task: str, name: str, **options: str) -> Attached:
+async def attach(store: VolumeStore, task: str, name: str, **options: str) -> AttachedVolume:
     return (await store.attach(task, [VolumeRequest("/v", name, options=options)]))["/v"]
 
 

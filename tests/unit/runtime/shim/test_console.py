@@ -25,9 +25,9 @@ class Supervision:
 
     def __init__(self, directory: Path) -> None:
         self.poll = select.poll()
-        self.heard, keyboard = os.pipe2(os.O_NONBLOCK)
-        self.console = Console(str(directory), self.poll, keyboard=keyboard, has_terminal=False)
-        self.poll.register(self.heard, select.POLLIN)
+        self.task_stdin, stdin_fd = os.pipe2(os.O_NONBLOCK)
+        self.console = Console(str(directory), self.poll, stdin_fd=stdin_fd, has_terminal=False)
+        self.poll.register(self.task_stdin, select.POLLIN)
         self.is_over = False
 
     def run(self) -> None:
@@ -38,14 +38,14 @@ class Supervision:
 
     def close(self) -> None:
         self.console.close()
-        os.close(self.heard)
+        os.close(self.task_stdin)
 
     def step(self, timeout_ms: int = 0) -> None:
         for descriptor, events in self.poll.poll(timeout_ms):
-            if descriptor != self.heard:
+            if descriptor != self.task_stdin:
                 self.console.serve(descriptor, events)
-            elif data := os.read(self.heard, 1000):
-                self.console.show(console.STDOUT, data)
+            elif data := os.read(self.task_stdin, 1000):
+                self.console.broadcast(console.STDOUT, data)
             else:
                 self.is_over = True
 
@@ -81,8 +81,8 @@ async def test_what_is_typed_comes_back(tmp_path: Path) -> None:
 async def test_the_first_client_sees_the_latest_of_what_was_written_before(tmp_path: Path) -> None:
     supervision = Supervision(tmp_path)
     for _ in range(100):
-        supervision.console.show(console.STDOUT, bytes(1000))
-    supervision.console.show(console.STDERR, b"$ ")
+        supervision.console.broadcast(console.STDOUT, bytes(1000))
+    supervision.console.broadcast(console.STDERR, b"$ ")
     with serving(supervision):
         client = await attach(tmp_path)
         seen = [len(data) async for _, data in until(client, b"$ ")]
@@ -100,7 +100,7 @@ def test_a_client_that_does_not_read_holds_the_task_up(tmp_path: Path) -> None:
     supervision.step()
     sent = 0
     for _ in range(10_000):
-        supervision.console.show(console.STDERR, bytes(1000))
+        supervision.console.broadcast(console.STDERR, bytes(1000))
         sent += 1000 + console.HEADER.size
         if supervision.console.is_busy:
             break
