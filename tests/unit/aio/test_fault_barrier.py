@@ -44,8 +44,8 @@ def inject(monkeypatch: pytest.MonkeyPatch, function: str, bad: str = BAD) -> No
     [
         "control.orchestrator._decide_service",
         "control.orchestrator.due_at",
-        "control.allocator._Endpoints.allocate",
-        "control.allocator._allocate_task",
+        "control.ipam.allocator._Endpoints.allocate",
+        "control.ipam.allocator._allocate_task",
         "control.scheduler._choose",
         "control.reaper._needless",
         "state.tasks.TasksDraft.put",
@@ -96,9 +96,9 @@ async def test_session_delivers_tasks_when_one_allocation_fails(
     ("path", "function"),
     [
         ("/tasks", "api.docker_json.task.TaskViews.of"),
-        ("/services", "api.services.service_view"),
-        ("/nodes", "api.nodes.node_view"),
-        ("/networks", "api.networks.network_view"),
+        ("/services", "api.swarm.services.service_view"),
+        ("/nodes", "api.swarm.nodes.node_view"),
+        ("/networks", "api.swarm.networks.network_view"),
     ],
 )
 async def test_list_omits_and_logs_object_that_cannot_be_rendered(
