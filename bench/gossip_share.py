@@ -7,7 +7,7 @@ was forked from a parent that had imported everything, plus what importing `goss
 in an interpreter that has imported what a daemon needs in any case).
 
 What the numbers are not: the cost of tables; nobody publishes anything here. Serf's figures in
-docs/benchmarks.md are of another day and machine.
+docs/reference/benchmarks.md are of another day and machine.
 """
 
 from __future__ import annotations

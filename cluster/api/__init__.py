@@ -7,7 +7,7 @@ validation happens here, once; what is behind trusts the types.
 Modules:
     admin: Administrative routes under `/hivewire`, and `/metrics`.
     backend: The interfaces through which the API reaches its node.
-    dashboard: The live page and its read model, which `hivewire top` shows too (`docs/ui.md`).
+    dashboard: The live page and its read model, which `hivewire top` shows too (`docs/guides/dashboard.md`).
     docker_json: Docker's JSON <-> the model's values (pure).
     engine: Engine API routes that concern one node: containers, images, volumes and events.
     http: HTTP support for all routes: requests, errors, filters, streaming and forwarding.

@@ -1,6 +1,6 @@
 """Volume bindings, and the mounts and labels that make a task stateful (pure).
 
-See `docs/volumes.md` for the rules and `docs/decisions/0023-slots-are-bound-to-their-volumes.md`
+See `docs/guides/volumes.md` for the rules and `docs/decisions/0023-slots-are-bound-to-their-volumes.md`
 for the reasons.
 """
 

@@ -19,7 +19,7 @@ Modules:
     controller: Keeps one edge process on a node, and keeps it up to date.
     datagrams: Passes datagrams between clients and replicas, where the kernel cannot: on a node
         without root.
-    deadlines: Inactivity deadlines of established connections, as listed in `docs/web-names.md`.
+    deadlines: Inactivity deadlines of established connections, as listed in `docs/guides/https.md`.
     http1: Tells a replica who asks, and that it was by https: edits heads of HTTP/1.1 requests
         (pure).
     messages: What the daemon and its edge say to each other: JSON documents (pure).

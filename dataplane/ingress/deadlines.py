@@ -1,4 +1,4 @@
-"""Inactivity deadlines of established connections, as listed in `docs/web-names.md`.
+"""Inactivity deadlines of established connections, as listed in `docs/guides/https.md`.
 
 They are checked by a periodic sweep, so relaying data costs no timer operation. Responses are not
 parsed: a long poll looks like an idle keep-alive connection, and both get the same limit.

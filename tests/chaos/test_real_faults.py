@@ -1,6 +1,6 @@
 """Real daemons under random faults, while clients of all managers read and write.
 
-`docs/chaos.md` lists the faults, the checks and the settings.
+`docs/development/chaos.md` lists the faults, the checks and the settings.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The live page and its read model, which `hivewire top` shows too (`docs/ui.md`).
+"""The live page and its read model, which `hivewire top` shows too (`docs/guides/dashboard.md`).
 
     snapshot (on a worker: worker_snapshot) ──► state ──┐
     each node: sampling ──► reports ──► collector ──► merge ──► overview, detail ──► routes (SSE)

@@ -330,7 +330,7 @@ def _check_no_bound_volumes(daemon: Client, remote: Remote, node: str) -> None:
     if volumes:
         raise remote.failure(
             f"holds the volumes {', '.join(volumes)}. Move them to another node with "
-            "`hivewire volume move` (docs/volumes.md). --force removes the machine and leaves "
+            "`hivewire volume move` (docs/guides/volumes.md). --force removes the machine and leaves "
             "their tasks pending; the data is deleted only with --volumes"
         )
 
