@@ -40,7 +40,7 @@ setup $(SETUP_GROUPS):
 	@$(BIN)/python -m compileall -q cluster gossip dataplane
 
 demo: setup-demo
-	@$(BIN)/python -m tests.registry $(BIN)/python -m cluster.local.demo
+	@$(BIN)/python -m deploy.demo
 
 # Clusters of real daemons mostly wait: three at a time, each with the tests of one file.
 test: setup-test

@@ -27,11 +27,11 @@ import pytest
 from bench.idle import all_pids, daemon_pid, parent_pid
 from bench.report import say, value
 from cluster.images.skopeo import REGISTRIES_CONF
-from cluster.local.client import Api
 from cluster.local.layout import Layout
 from cluster.local.lifecycle import start, stop
 from cluster.model.errors import ClusterError
-from tests.registry.server import running_registry, write_registries_conf
+from deploy.demo.api import Api
+from deploy.demo.registry.server import running_registry, write_registries_conf
 
 ROUND_S = 15.0
 """Minimum duration of a round, which keeps CPU use low."""

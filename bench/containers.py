@@ -22,12 +22,12 @@ from bench.orchestration import create
 from bench.report import ratio, say, value
 from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.images.store import ImageStore
-from cluster.local.client import Api
 from cluster.local.lifecycle import start, stop
 from cluster.runtime.base import ExecSpec, RunSpec
 from cluster.runtime.stats import usage_of
 from cluster.runtime.supervised import SupervisedRuntime
-from tests.registry.server import running_registry, write_registries_conf
+from deploy.demo.api import Api
+from deploy.demo.registry.server import running_registry, write_registries_conf
 
 ROUNDS = 20
 IMAGE = "alpine"

@@ -18,9 +18,9 @@ from pathlib import Path
 
 from bench.report import say, value
 from cluster.local import whoami
-from cluster.local.client import Api
 from cluster.local.lifecycle import start, stop
 from cluster.model.errors import ClusterError
+from deploy.demo.api import Api
 
 ROUNDS = 3
 SIZES = (10, 30)

@@ -151,7 +151,7 @@ DOCKER = program("docker")
 IMAGES = Prerequisite(
     "images", depends_on=(program("skopeo"), program("busybox"), NAMESPACES, OTHER_USERS)
 )
-"""The test process itself can pull and unpack images from `tests.registry`."""
+"""The test process itself can pull and unpack images from `deploy.demo.registry`."""
 CONTAINERS = Prerequisite(
     "containers", depends_on=(program("crun"), program("tini-static"), NAMESPACES)
 )
@@ -162,4 +162,4 @@ CLUSTER_CONTAINERS = Prerequisite(
     lambda: OTHER_USERS.is_met or succeeds("unshare -Ur --map-auto true")(),
     (LOCAL_CLUSTER, *map(program, ("crun", "tini-static", "skopeo", "busybox"))),
 )
-"""The nodes of a local cluster can pull images from `tests.registry` and run them."""
+"""The nodes of a local cluster can pull images from `deploy.demo.registry` and run them."""

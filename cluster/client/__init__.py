@@ -6,4 +6,6 @@ Modules:
         with TLS.
     errors: Prints a command's error and sets its exit code.
     json_object: Reading what the API answered: paths into JSON, absent is empty (pure).
+    objects: Typed views of Engine API objects, limited to the fields that local clusters read
+        (pure).
 """

@@ -89,20 +89,49 @@ class Client:
         finally:
             connection.close()
 
+    def request(
+        self,
+        method: str,
+        path: str,
+        query: Query | None = None,
+        body: object = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> bytes:
+        """Send a request and return the undecoded response body. See `Client` for the arguments."""
+        with self.stream(path, query, method=method, body=body, headers=headers) as response:
+            return response.read()
+
     def upgrade(self, path: str, query: Query | None = None, body: object = None) -> socket.socket:
-        """Return the connection of a POST that goes on without HTTP; the caller closes it."""
+        """Send a POST request with `Upgrade: tcp` and return the hijacked connection.
+
+        The caller must close the socket. See `Client` for the arguments.
+        """
+        return self._detach("POST", path, query, body, {"Connection": "Upgrade", "Upgrade": "tcp"})
+
+    def subscribe(self, path: str, query: Query | None = None) -> socket.socket:
+        """Send a GET request and return its connection, positioned at the response body.
+
+        This lets an event loop wait for activity on an endless response such as `/events`. The
+        chunked encoding is not removed. The caller must close the socket.
+        """
+        return self._detach("GET", path, query, None, {})
+
+    def _detach(
+        self, method: str, path: str, query: Query | None, body: object, headers: Mapping[str, str]
+    ) -> socket.socket:
+        """Send a request, read the response headers, and return the blocking socket."""
         connection = http.client.HTTPConnection("localhost")
         connection.response_class = _UnbufferedResponse
-        headers = {"Connection": "Upgrade", "Upgrade": "tcp"}
-        with self._endpoint.connect(can_half_close=True) as upgraded:
-            connection.sock = upgraded.dup()
+        with self._endpoint.connect(can_half_close=True) as detached:
+            connection.sock = detached.dup()
+            connection.sock.settimeout(self._timeout_s)
             try:
-                self._send(connection, "POST", path, query, body=body, headers=headers).close()
+                self._send(connection, method, path, query, body=body, headers=headers).close()
             except (http.client.HTTPException, OSError) as error:
                 raise self._broken_off(error) from error
             finally:
                 connection.close()
-            return upgraded.dup()
+            return detached.dup()  # `dup` also restores blocking mode
 
     def _call(
         self,
@@ -112,9 +141,8 @@ class Client:
         body: object = None,
         headers: Mapping[str, str] | None = None,
     ) -> JsonObject:
-        with self.stream(path, query, method=method, body=body, headers=headers) as response:
-            answer = response.read()
-        return decode(answer) if answer else JsonObject(None)
+        content = self.request(method, path, query, body, headers)
+        return decode(content) if content else JsonObject(None)
 
     def _broken_off(self, error: Exception) -> DaemonUnreachableError:
         is_cut = isinstance(error, http.client.IncompleteRead)

@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 from cluster.client.errors import CliError, DaemonUnreachableError
 from cluster.client.json_object import decode
-from cluster.node.storage.config import NodeConfig
+from cluster.linux.default_paths import API_SOCKET_NAME, default_run_root
 
 CA_FILE, CERTIFICATE_FILE, KEY_FILE = "ca.pem", "cert.pem", "key.pem"
 TLS_PORT = 2376
@@ -37,7 +37,7 @@ def choose(host: str, context: str) -> tuple[str, Path | None]:
         host = host or os.environ.get("HIVEWIRE_HOST") or os.environ.get("DOCKER_HOST", "")
     context = context or os.environ.get("DOCKER_CONTEXT") or "default"
     if host or context == "default":
-        return host or f"unix://{NodeConfig().api_socket}", None
+        return host or f"unix://{default_run_root() / API_SOCKET_NAME}", None
     store, key = _docker_directory() / "contexts", sha256(context.encode()).hexdigest()
     try:
         meta = decode((store / "meta" / key / "meta.json").read_bytes())

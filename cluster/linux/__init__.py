@@ -3,6 +3,7 @@
 Modules:
     atomic_file: Small files that nobody else may read, replaced as a whole.
     confinement: Confines the helper processes that work inside the root of an image or a task.
+    default_paths: Default locations of a node's files, shared by the daemon and its clients.
     file_tree: Walks, measures and removes directory trees that an image or a task controls.
     free_space: Keeps images from filling the disk when they are pulled, unpacked or copied into
         volumes.

@@ -8,22 +8,15 @@ made inside through the supervisor, as open sockets.
 
 Modules:
     bootstrap: A local cluster through its daemons' API: forms it, and follows its published ports.
-    client: Asks the nodes of a local cluster from outside, for the demo and the tests. All calls
-        block.
     control: The supervisor's socket: one JSON request a connection, one JSON answer, perhaps with a
         socket.
     daemons: The daemons of a local cluster and what they run in, as its process 1 sees them.
-    demo: `make demo`: a real local cluster, real traffic, and plain words on what it proved.
     forward: The forwarder of a local cluster: published ports on one 127.0.x.y address per node.
     host_network: Reserves one of the host's 127.0.x.0/24 networks for a local cluster.
     layout: Names, addresses and paths of a local cluster (pure but for reading and writing its
         file).
     lifecycle: Starting and ending a local cluster, from outside its namespaces.
-    node_api: A local cluster's daemons, asked through their API: what is read of Docker's objects,
-        and how.
     preflight: Checks that this machine can run a local cluster, before anything is created.
-    probe: The demo's other service: looks a service up by name and calls it, and prints what it
-        saw.
     smoke_test: The trial of a new local cluster: one task, reached through a published port of
         every node.
     supervisor: Process 1 of a local cluster's namespaces: starts all that is in them, and answers

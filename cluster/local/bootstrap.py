@@ -6,11 +6,9 @@ import asyncio
 import contextlib
 from collections.abc import Mapping
 
-import msgspec
-
+from cluster.client.objects import Node, Port, Service, Swarm, Task
 from cluster.local.daemons import LocalCluster
 from cluster.local.layout import LocalNode, last_words
-from cluster.local.node_api import Node, Port, Service, Task, get, request, requested
 from cluster.local.smoke_test import try_out
 from cluster.model import https
 from cluster.model.errors import ClusterError
@@ -23,11 +21,7 @@ JOINS_AT_ONCE = 8
 """All of them at once, on few cores, would make each wait longer than it has patience."""
 PORTS_TIMEOUT_S = 2.0
 PORTS_PAUSE_S_MIN, PORTS_PAUSE_S_MAX = 0.25, 4.0
-EVENTS_PATH = '/events?filters={"type":["service"]}'
-
-
-class _Swarm(msgspec.Struct):
-    tokens: dict[str, str] = msgspec.field(name="JoinTokens")
+_SERVICE_EVENTS = {"filters": {"type": ["service"]}}
 
 
 async def form(cluster: LocalCluster) -> None:
@@ -45,15 +39,10 @@ async def _form(cluster: LocalCluster) -> None:
     first, *others = cluster.layout.nodes
     await asyncio.gather(*(_wait_for_api(cluster, node) for node in cluster.layout.nodes))
     cluster.say(f"{len(cluster.layout.nodes)} daemons answer")
-    await request(
-        cluster,
-        first,
-        "POST",
-        "/swarm/init",
-        {"ListenAddr": "0.0.0.0:2377", "AdvertiseAddr": first.address, "Spec": CLUSTER_SPEC},
-    )
+    init = {"ListenAddr": "0.0.0.0:2377", "AdvertiseAddr": first.address, "Spec": CLUSTER_SPEC}
+    await cluster.call(first, lambda api: api.post("/swarm/init", body=init))
     cluster.say(f"{first.name} made the cluster")
-    tokens = (await get(cluster, first, "/swarm", _Swarm)).tokens
+    tokens = (await cluster.get(first, "/swarm", Swarm)).join_tokens
 
     places = asyncio.Semaphore(JOINS_AT_ONCE)
 
@@ -65,7 +54,7 @@ async def _form(cluster: LocalCluster) -> None:
             "JoinToken": tokens["Manager" if node.is_manager else "Worker"],
         }
         async with places:
-            await request(cluster, node, "POST", "/swarm/join", body)
+            await cluster.call(node, lambda api: api.post("/swarm/join", body=body))
         cluster.say(f"{node.name} joined as a {'manager' if node.is_manager else 'worker'}")
 
     for manager in [n for n in others if n.is_manager]:
@@ -84,14 +73,14 @@ async def _wait_for_api(cluster: LocalCluster, node: LocalNode) -> None:
             why = last_words(cluster.layout, node) or f"see {cluster.layout.log(node)}"
             raise ClusterError(f"the daemon of {node.name} ended: {why}")
         with contextlib.suppress(ClusterError):
-            await request(cluster, node, "GET", "/version")
+            await cluster.call(node, lambda api: api.get("/version"))
             return
         await asyncio.sleep(0.05)
 
 
 async def _wait_until_ready(cluster: LocalCluster, first: LocalNode) -> None:
     while True:
-        nodes = await get(cluster, first, "/nodes", list[Node])
+        nodes = await cluster.get(first, "/nodes", list[Node])
         if [n.status.state for n in nodes].count("ready") == len(cluster.layout.nodes):
             return
         await asyncio.sleep(0.05)
@@ -102,7 +91,7 @@ async def watch_ports(cluster: LocalCluster) -> None:
     while True:
         for node in cluster.layout.nodes:
             if node.is_manager and node.name in cluster.pids and cluster.ready:
-                with contextlib.suppress(ClusterError, TimeoutError):
+                with contextlib.suppress(ClusterError, OSError):
                     await _follow_ports(cluster, node)
         await asyncio.sleep(PORTS_PAUSE_S_MIN)
 
@@ -114,13 +103,16 @@ async def _follow_ports(cluster: LocalCluster, node: LocalNode) -> None:
         ClusterError, TimeoutError: the node does not answer any more.
     """
     pause_s = PORTS_PAUSE_S_MIN
-    async with requested(cluster, node, "GET", EVENTS_PATH) as events:
+    loop = asyncio.get_running_loop()
+    with await cluster.call(
+        node, lambda api: api.subscribe("/events", _SERVICE_EVENTS), PORTS_TIMEOUT_S
+    ) as events:
+        events.setblocking(False)
         while True:
-            async with asyncio.timeout(PORTS_TIMEOUT_S):
-                await _look_at_ports(cluster, node)
+            await _look_at_ports(cluster, node)
             try:
                 async with asyncio.timeout(pause_s):
-                    if not await events.content.readany():
+                    if not await loop.sock_recv(events, 65536):
                         return
             except TimeoutError:
                 pause_s = min(2 * pause_s, PORTS_PAUSE_S_MAX)
@@ -129,10 +121,12 @@ async def _follow_ports(cluster: LocalCluster, node: LocalNode) -> None:
 
 
 async def _look_at_ports(cluster: LocalCluster, node: LocalNode) -> None:
-    cluster.ports = _ingress_ports(await get(cluster, node, "/services", list[Service]))
-    nodes = await get(cluster, node, "/nodes", list[Node])
+    services = await cluster.get(node, "/services", list[Service], PORTS_TIMEOUT_S)
+    cluster.ports = _ingress_ports(services)
+    nodes = await cluster.get(node, "/nodes", list[Node], PORTS_TIMEOUT_S)
     names = {known.id: known.description.hostname for known in nodes}
-    cluster.host_ports = _host_ports(await get(cluster, node, "/tasks", list[Task]), names)
+    tasks = await cluster.get(node, "/tasks", list[Task], PORTS_TIMEOUT_S)
+    cluster.host_ports = _host_ports(tasks, names)
 
 
 def _ingress_ports(services: list[Service]) -> list[tuple[str, int]]:

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 import os
 import signal
 import subprocess
 import sys
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
+import msgspec
+
+from cluster.client.api import Client
+from cluster.client.errors import CliError
 from cluster.local.layout import (
     UNDERLAY_CLIENTS,
     UNDERLAY_GATEWAY,
@@ -20,9 +27,15 @@ from cluster.local.layout import (
     LocalNode,
     profile,
 )
+from cluster.model.errors import ClusterError
 from dataplane.kernel.netns import create_namespace, run_in_namespace, write_sysctl
 
 logger = logging.getLogger(__name__)
+
+API_TIMEOUT_S = 60.0
+"""Default timeout of a request to a daemon. Joining the cluster is the slowest request."""
+
+T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -49,6 +62,33 @@ class LocalCluster:
         """Tell whoever waits for the cluster how far it is."""
         logger.info("%s", text)
         self.progress.append(text)
+
+    async def call(
+        self, node: LocalNode, request: Callable[[Client], T], timeout_s: float = API_TIMEOUT_S
+    ) -> T:
+        """Run a blocking Engine API request in a thread and return its result.
+
+        Args:
+            node: Node whose daemon receives the request.
+            request: Function that makes the request with the given client.
+            timeout_s: Socket timeout. It bounds how long the thread outlives a cancellation.
+
+        Raises:
+            ClusterError: If the daemon is unreachable, or its response is an error or malformed.
+        """
+        client = Client(f"unix://{self.layout.socket(node)}", timeout_s=timeout_s)
+        try:
+            return await asyncio.to_thread(request, client)
+        except (CliError, OSError, ValueError, msgspec.MsgspecError) as error:
+            raise ClusterError(f"{node.name}: {error}") from error
+
+    async def get(
+        self, node: LocalNode, path: str, kind: type[T], timeout_s: float = API_TIMEOUT_S
+    ) -> T:
+        """Send `GET path` to a node and decode the response as `kind`. See `call` for details."""
+        return await self.call(
+            node, lambda api: msgspec.json.decode(api.request("GET", path), type=kind), timeout_s
+        )
 
 
 def make_underlay(cluster: LocalCluster) -> None:

@@ -10,10 +10,10 @@ import asyncio
 import contextlib
 import sys
 
+from cluster.client.objects import Service, Task
 from cluster.local import whoami
 from cluster.local.daemons import LocalCluster
 from cluster.local.layout import LocalNode
-from cluster.local.node_api import Service, Task, get, request
 from cluster.model.errors import ClusterError
 
 NAME = "hivewire-trial"
@@ -45,7 +45,7 @@ async def try_out(cluster: LocalCluster, manager: LocalNode) -> None:
         ClusterError: one did not; with the task's own words, if it has any.
     """
     spec = _spec(is_host_writable=cluster.layout.is_host_writable)
-    await request(cluster, manager, "POST", "/services/create", spec)
+    await cluster.call(manager, lambda api: api.post("/services/create", body=spec))
     missing = list(cluster.layout.nodes)
     try:
         async with asyncio.timeout(TRIAL_TIMEOUT_S):
@@ -57,7 +57,7 @@ async def try_out(cluster: LocalCluster, manager: LocalNode) -> None:
         why = ", ".join(status.error or f"it is {status.state}" for status in tasks)
         nodes = ", ".join(node.name for node in missing)
         raise ClusterError(f"no task can be reached through {nodes}: {why}") from None
-    await request(cluster, manager, "DELETE", f"/services/{NAME}")
+    await cluster.call(manager, lambda api: api.delete(f"/services/{NAME}"))
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(TRIAL_TIMEOUT_S):
             while await _tasks(cluster, manager):  # noqa: ASYNC110  (they are another process's)
@@ -75,7 +75,7 @@ async def _without_way(
     for task in await _tasks(cluster, manager):
         if task.status.state in _ENDED:
             raise ClusterError(f"no task can run here: {task.status.error or task.status.state}")
-    service = await get(cluster, manager, f"/services/{NAME}", Service)
+    service = await cluster.get(manager, f"/services/{NAME}", Service)
     ports = service.endpoint.ports
     if not ports:
         return nodes
@@ -94,4 +94,4 @@ async def _leads_to_a_task(node: LocalNode, port: int) -> bool:
 
 
 async def _tasks(cluster: LocalCluster, manager: LocalNode) -> list[Task]:
-    return await get(cluster, manager, "/tasks", list[Task])
+    return await cluster.get(manager, "/tasks", list[Task])

@@ -13,6 +13,7 @@ import logging
 import signal
 import socket
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import msgspec
@@ -26,6 +27,8 @@ from cluster.model.errors import ClusterError, FailedPreconditionError, InvalidA
 
 REQUEST_BYTES_MAX = 64 * 1024
 CONNECT_TIMEOUT_S = 5.0
+THREADS_MAX = 32
+"""Limit on concurrent blocking calls: Engine API requests and connections to published ports."""
 
 
 def connect_inside(node: LocalNode, request: Request) -> socket.socket:
@@ -144,6 +147,7 @@ async def run(directory: Path) -> None:
     cluster = LocalCluster(load(directory))
     make_underlay(cluster)
     loop = asyncio.get_running_loop()
+    loop.set_default_executor(ThreadPoolExecutor(THREADS_MAX))
     stop = asyncio.Event()
     loop.add_signal_handler(signal.SIGTERM, stop.set)
     loop.add_signal_handler(signal.SIGCHLD, reap, cluster)

@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.registry.packing import Layer, PackedImage, pack
+from deploy.demo.registry.packing import Layer, PackedImage, pack
 
 SEARCH_PATH = "/usr/local/bin:/usr/sbin:/usr/bin"
 _UNUSED_FILES = (

@@ -25,11 +25,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cluster.linux import syscalls
-from cluster.local.client import Api
 from cluster.runtime.cgroups import Cgroups
+from deploy.demo.api import Api
+from deploy.demo.registry.server import Registry, running_registry, write_registries_conf
 from tests.applications.images import Image
 from tests.e2e.lab import short_directory, wait_until
-from tests.registry.server import Registry, running_registry, write_registries_conf
 
 SUBNET = "192.168.77"
 GATEWAY = f"{SUBNET}.1"
@@ -271,7 +271,7 @@ def running_lab(
     """Run a cluster during the block. At its end, print the daemons' logs.
 
     Args:
-        images: Real images to serve. Other names get the small images of `tests.registry`.
+        images: Real images to serve. Other names get the small images of `deploy.demo.registry`.
         managers: Number of nodes named m1, m2, ...
         workers: Number of nodes named w1, w2, ...
         disk_bytes: Size of each node's sparse disk.

@@ -12,8 +12,8 @@ from collections import Counter
 from contextlib import suppress
 from random import Random
 
-from cluster.local.client import Api
 from cluster.model.task import TaskState, is_ended
+from deploy.demo.api import Api
 from tests.chaos.register import NO_ANSWER
 
 OBJECTS_MAX = 4

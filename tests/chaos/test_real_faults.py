@@ -25,9 +25,10 @@ from typing import NamedTuple
 
 import pytest
 
-from cluster.local.client import Api, Load
 from cluster.local.layout import Layout, LocalNode
 from cluster.runtime.supervised import shim_pid
+from deploy.demo.api import Api
+from deploy.demo.traffic import Load
 from tests.chaos import watch
 from tests.chaos.allocations import Allocations
 from tests.chaos.clocks import settable_clocks

@@ -9,9 +9,9 @@ import pytest
 
 from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.local.layout import Layout
+from deploy.demo.registry.server import Registry, running_registry, write_registries_conf
 from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import local_cluster, short_directory
-from tests.registry.server import Registry, running_registry, write_registries_conf
 
 
 @pytest.fixture(scope="module")

@@ -16,11 +16,12 @@ from pathlib import Path
 from typing import TypeVar
 
 from cluster.local import whoami
-from cluster.local.client import Api, ask_web
 from cluster.local.control import Request, ask
 from cluster.local.layout import Layout, LocalNode
 from cluster.local.lifecycle import start, stop
 from cluster.model.errors import ClusterError
+from deploy.demo.api import Api
+from deploy.demo.traffic import fetch_whoami
 
 T = TypeVar("T")
 WAIT_S = 30.0
@@ -95,13 +96,13 @@ def asking(layout: Layout, name: str) -> Generator[None]:
     Begins with the first answer: tasks run before they listen, and until then the port refuses.
     """
     node = layout.node(name)
-    wait_until("the service answers", lambda: ask_web(layout, node, ""))
+    wait_until("the service answers", lambda: fetch_whoami(layout, node, ""))
     has_ended, outages, begun = threading.Event(), list[str](), time.monotonic()
 
     def ask_on() -> None:
         while not has_ended.wait(0.02):
             try:
-                ask_web(layout, node, "")
+                fetch_whoami(layout, node, "")
             except (OSError, ClusterError) as error:
                 outages.append(f"after {time.monotonic() - begun:.2f} s: {error!r}")
 
@@ -134,7 +135,7 @@ def networks(api: Api) -> set[str]:
 
 def answer_at(layout: Layout, node: LocalNode) -> str:
     """Return the id of the task that answers at a node's published port."""
-    return ask_web(layout, node, "").task.rpartition(".")[2]
+    return fetch_whoami(layout, node, "").task.rpartition(".")[2]
 
 
 def wait_until(what: str, condition: Callable[[], T], *, seconds: float = WAIT_S) -> T:

@@ -18,10 +18,10 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local.client import Api
 from cluster.local.control import Request, ask
 from cluster.local.layout import Layout
 from cluster.model.errors import ClusterError
+from deploy.demo.api import Api
 from tests.e2e import lab
 from tests.prerequisites import LOCAL_CLUSTER, NAMESPACES, requires
 

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local.client import Api
 from cluster.local.layout import Layout
+from deploy.demo.api import Api
 from tests.e2e import lab
 from tests.prerequisites import LOCAL_CLUSTER, LOOP_DEVICES, requires
 

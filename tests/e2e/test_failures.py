@@ -11,10 +11,10 @@ from functools import partial
 
 import pytest
 
-from cluster.local.client import Api
 from cluster.local.control import Request, ask
 from cluster.local.layout import Layout
 from cluster.model.errors import ClusterError
+from deploy.demo.api import Api
 from tests.e2e.lab import (
     answer_at,
     create_web,

@@ -9,14 +9,10 @@ import pytest
 from docker import DockerClient, errors
 
 from cluster.local.layout import Layout
+from deploy.demo.registry.server import PASSWORD, USER, Registry
 from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import wait_until
 from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
-from tests.registry.server import (
-    PASSWORD,
-    USER,
-    Registry,
-)
 
 pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.timeout(180)]
 

@@ -17,11 +17,11 @@ import pytest
 
 from cluster.linux.user_namespace import lowest_port, user_namespace
 from cluster.local import whoami
-from cluster.local.client import Api
 from cluster.local.control import Request, ask, ask_with_socket
 from cluster.local.layout import Layout, LocalNode
 from cluster.local.lifecycle import start, stop
 from cluster.model.errors import ClusterError
+from deploy.demo.api import Api
 from tests.e2e.lab import (
     WAIT_S,
     create_web,

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local.client import Api
 from cluster.local.control import Request, ask
 from cluster.local.layout import Layout
+from deploy.demo.api import Api
 from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import (
     api_of,

@@ -9,10 +9,10 @@ from collections.abc import Generator
 import pytest
 
 from cluster.agent.state_file import StateFile
-from cluster.local.client import Api
 from cluster.local.control import Request, ask
 from cluster.local.layout import Layout
 from cluster.model.errors import ClusterError
+from deploy.demo.api import Api
 from tests.e2e import liar
 from tests.e2e.lab import (
     answer_at,

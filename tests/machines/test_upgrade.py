@@ -31,11 +31,12 @@ from click.testing import CliRunner
 
 from cluster.cli.main import main
 from cluster.local import whoami
-from cluster.local.client import PORT, WEB_NAME, Api, fetch
 from cluster.local.control import Request, ask
 from cluster.local.layout import Layout, LocalNode
 from cluster.model.errors import ClusterError
 from cluster.model.version import VERSION
+from deploy.demo.api import Api
+from deploy.demo.traffic import HTTPS_HOSTNAME, PORT, fetch
 from tests import previous_release
 from tests.e2e import lab
 from tests.e2e.networking.test_encryption import encrypted_ingress
@@ -137,10 +138,14 @@ def deploy(layout: Layout, api: Api) -> None:
     encrypted_ingress(api)
     network = {"Name": "safe", "Driver": "overlay", "Options": {"encrypted": ""}}
     api.call("POST", "/networks/create", network)
-    pair = authority().issue(WEB_NAME)
+    pair = authority().issue(HTTPS_HOSTNAME)
     secret = {"Name": "site", "Data": base64.b64encode(pair.chain + pair.key).decode()}
     api.call("POST", "/secrets/create", secret)
-    labels = {"hivewire.https": WEB_NAME, "hivewire.https.port": "80", "hivewire.https.tls": "site"}
+    labels = {
+        "hivewire.https": HTTPS_HOSTNAME,
+        "hivewire.https.port": "80",
+        "hivewire.https.tls": "site",
+    }
     ports = {"Ports": [{"TargetPort": 80, "PublishedPort": PORT}]}
     create(api, "web", [*PYTHON, whoami.__file__, "80"], Labels=labels, EndpointSpec=ports)
 

@@ -10,8 +10,8 @@ import pytest
 
 from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.images.store import ImageStore
+from deploy.demo.registry.server import Registry, running_registry, write_registries_conf
 from tests.prerequisites import NAMESPACES, require
-from tests.registry.server import Registry, running_registry, write_registries_conf
 from tests.throwaway_root import throwaway_root
 
 

@@ -13,7 +13,7 @@ import click
 from cluster.cli.terminal.options import client, format_option
 from cluster.cli.terminal.output import Table, show
 from cluster.client.errors import EXIT_ERROR, DaemonUnreachableError
-from cluster.node.storage.config import default_data_root
+from cluster.linux.default_paths import default_data_root
 
 _HEADERS = {"Verdict": "VERDICT", "Node": "NODE", "Check": "CHECK", "Text": "WHAT WAS FOUND"}
 _TROUBLE = "trouble"

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import socket
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 
+from cluster.linux.default_paths import API_SOCKET_NAME, default_data_root, default_run_root
 from cluster.model.node import GOSSIP_PORT
 
 CONTROL_PORT = 2377
@@ -18,20 +18,6 @@ class Profile(StrEnum):
 
     LAN = "lan"
     LOCAL = "local"
-
-
-def default_data_root() -> Path:
-    """Return where a node's state lives: a system directory for root, else the user's."""
-    if os.geteuid() == 0:
-        return Path("/var/lib/hivewire")
-    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state") / "hivewire"
-
-
-def default_run_root() -> Path:
-    """Return where a node's sockets and namespaces live."""
-    if os.geteuid() == 0:
-        return Path("/run/hivewire")
-    return Path(os.environ.get("XDG_RUNTIME_DIR") or default_data_root() / "run") / "hivewire"
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +74,7 @@ class NodeConfig:
     @property
     def api_socket(self) -> Path:
         """Return the path that the API listens on."""
-        return self.socket_path or self.run_root / "hivewire.sock"
+        return self.socket_path or self.run_root / API_SOCKET_NAME
 
     @property
     def image_root(self) -> Path:

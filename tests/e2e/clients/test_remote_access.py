@@ -15,9 +15,9 @@ from cluster.client.api import Client
 from cluster.client.errors import ApiError
 from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.local.layout import Layout
+from deploy.demo.registry.server import Registry, write_registries_conf
 from tests.e2e import lab
 from tests.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
-from tests.registry.server import Registry, write_registries_conf
 
 pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.timeout(180)]
 CLIENTS = pytest.mark.parametrize("client", ["docker", "hivewire"])

@@ -12,10 +12,10 @@ import pytest
 from cryptography import x509
 
 from cluster.local import whoami
-from cluster.local.client import Api
 from cluster.local.control import Request, ask, ask_with_socket
 from cluster.local.layout import Layout, LocalNode
 from cluster.model.errors import ClusterError
+from deploy.demo.api import Api
 from tests.e2e.lab import leader, local_cluster, short_directory, wait_until
 from tests.e2e.pebble import DIRECTORY, Pebble, running_pebble
 from tests.prerequisites import LOCAL_CLUSTER, program, requires

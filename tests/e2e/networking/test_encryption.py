@@ -8,9 +8,9 @@ from collections.abc import Generator
 
 import pytest
 
-from cluster.local import probe
-from cluster.local.client import Api
 from cluster.local.layout import Layout
+from deploy.demo import probe
+from deploy.demo.api import Api
 from tests.e2e import lab
 from tests.prerequisites import LOCAL_CLUSTER, TUN, requires
 

@@ -12,12 +12,12 @@ from collections.abc import Generator
 import pytest
 
 from cluster.local import control, whoami
-from cluster.local.client import Api
 from cluster.local.control import Request, ask_with_socket
 from cluster.local.layout import UNDERLAY_CLIENTS, Layout, LocalNode
 from cluster.model.errors import ClusterError
 from dataplane.ingress.client import ProxyClient
 from dataplane.sidecar.spawn import connect, kill
+from deploy.demo.api import Api
 from tests.e2e import lab
 from tests.prerequisites import LOCAL_CLUSTER, requires
 from tests.unit.dataplane.ingress.authority import authority

@@ -12,10 +12,10 @@ from collections.abc import Generator
 import pytest
 
 from cluster.agent.state_file import StateFile
-from cluster.local.client import Api
 from cluster.local.control import Request, ask_with_socket
 from cluster.local.layout import Layout, LocalNode
 from cluster.model.errors import ClusterError
+from deploy.demo.api import Api
 from tests.e2e import liar
 from tests.e2e.lab import (
     broken_into,

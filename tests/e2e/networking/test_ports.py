@@ -18,10 +18,10 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local.client import Api
 from cluster.local.control import Request, ask, ask_with_socket
 from cluster.local.layout import UNDERLAY_CLIENTS, Layout
 from cluster.model.cluster import REPLACEMENT_DELAY_S
+from deploy.demo.api import Api
 from tests.e2e import lab
 from tests.prerequisites import LOCAL_CLUSTER, requires
 

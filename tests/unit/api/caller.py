@@ -15,8 +15,8 @@ from aiohttp.test_utils import TestClient, TestServer
 from cluster.api.admin.metrics import RequestStats
 from cluster.api.engine.events import EventRoutes
 from cluster.api.server import make_app
+from deploy.demo.registry.server import PASSWORD, USER
 from tests.fakes.backend import MemoryBackend
-from tests.registry.server import PASSWORD, USER
 
 HOST_IMAGE = "host"
 

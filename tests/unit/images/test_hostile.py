@@ -22,9 +22,18 @@ from cluster.images.gc import GarbageCollector
 from cluster.images.image import Image, ImageError
 from cluster.images.store import ImageStore
 from cluster.linux import syscalls
+from deploy.demo.registry.packing import (
+    Blob,
+    Entry,
+    Layer,
+    archive,
+    directory,
+    layer,
+    pack,
+    symlink,
+)
+from deploy.demo.registry.server import Registry
 from tests.prerequisites import IMAGES, requires
-from tests.registry.packing import Blob, Entry, Layer, archive, directory, layer, pack, symlink
-from tests.registry.server import Registry
 
 pytestmark = [requires(IMAGES), pytest.mark.usefixtures("canary")]
 

@@ -16,9 +16,9 @@ from cluster.images.registry import Registry
 from cluster.images.relay import Relay, serve
 from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.images.store import ImageStore
+from deploy.demo.registry.server import PASSWORD, USER, write_registries_conf
+from deploy.demo.registry.server import Registry as LoopbackRegistry
 from tests.prerequisites import IMAGES, requires
-from tests.registry.server import PASSWORD, USER, write_registries_conf
-from tests.registry.server import Registry as LoopbackRegistry
 from tests.unit.api.caller import auth
 
 pytestmark = requires(IMAGES)

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from cluster.images.image import ImageError
 from cluster.images.layers import Layers, LayerSource
 from cluster.linux.file_tree import walk
-from tests.registry.packing import Blob, Entry, archive, symlink
+from deploy.demo.registry.packing import Blob, Entry, archive, symlink
 
 PARTS = st.sampled_from(["a", "up", "root", "canary", "file", "..", "lower"])
 NAMES = st.sampled_from(["a", "up", "file", "canary/file", ".wh.file", ".wh.a", ".wh..wh..opq"])

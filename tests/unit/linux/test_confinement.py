@@ -18,8 +18,8 @@ import pytest
 from cluster.linux.confinement import helper_command
 from cluster.runtime import archiver
 from cluster.runtime.remount import remount
+from deploy.demo.registry.packing import Blob, Entry, archive
 from tests.prerequisites import USER_NAMESPACES, requires
-from tests.registry.packing import Blob, Entry, archive
 
 pytestmark = pytest.mark.usefixtures("canary")
 

@@ -7,7 +7,6 @@ from contextlib import suppress
 from pathlib import Path
 from unittest.mock import AsyncMock
 
-import aiohttp
 import pytest
 
 from cluster.api.backend.membership import InitRequest
@@ -18,7 +17,7 @@ from cluster.local.layout import make_layout
 from tests.fakes.backend import MemoryBackend
 
 
-async def test_port_watcher_does_not_spin_after_the_http_clients_default_timeout(
+async def test_port_watcher_does_not_spin_after_request_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     layout, backend = make_layout(tmp_path, 1, 0), MemoryBackend()
@@ -30,9 +29,9 @@ async def test_port_watcher_does_not_spin_after_the_http_clients_default_timeout
         await asyncio.sleep(0)
 
     monkeypatch.setattr(bootstrap, "_look_at_ports", looks := AsyncMock(side_effect=look))
-    monkeypatch.setattr(aiohttp.client, "DEFAULT_TIMEOUT", aiohttp.ClientTimeout(total=0.1))
+    monkeypatch.setattr(bootstrap, "PORTS_TIMEOUT_S", 0.1)
     async with serve(backend, layout.socket(manager)):
         with suppress(TimeoutError):
             async with asyncio.timeout(2 * bootstrap.PORTS_PAUSE_S_MIN):
                 await bootstrap.watch_ports(LocalCluster(layout, {manager.name: 1}, ready=True))
-    assert looks.await_count <= 3
+    assert 1 <= looks.await_count <= 3

@@ -12,9 +12,9 @@ from cluster.images.error_messages import explain
 from cluster.images.reference import parse_reference
 from cluster.images.store import ImageStore
 from cluster.model.errors import ForbiddenError, NotFoundError, UnavailableError
+from deploy.demo.registry.server import PASSWORD, USER, Registry
 from tests.fakes.backend import MemoryBackend
 from tests.prerequisites import IMAGES, requires
-from tests.registry.server import PASSWORD, USER, Registry
 from tests.unit.api.caller import ALICE, Caller, call_with
 
 

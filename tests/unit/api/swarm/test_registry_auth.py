@@ -6,8 +6,8 @@ import json
 from typing import Any
 
 from cluster.model.ids import ServiceId
+from deploy.demo.registry.server import PASSWORD, USER
 from tests.fakes.backend import MemoryBackend
-from tests.registry.server import PASSWORD, USER
 from tests.unit.api.caller import ALICE, Caller, auth, call_with, container, service_spec
 
 

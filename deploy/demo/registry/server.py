@@ -11,11 +11,13 @@ import re
 import threading
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager
+from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from typing import cast
 
-from tests.registry.images import image_of
-from tests.registry.packing import Blob, PackedImage
+from deploy.demo.registry.images import image_of
+from deploy.demo.registry.packing import Blob, PackedImage
 
 USER, PASSWORD = "alice", "wonderland"
 PRIVATE = "private/"
@@ -77,8 +79,7 @@ class _Handler(BaseHTTPRequestHandler):
     @property
     def registry(self) -> Registry:
         """Return what this handler answers for."""
-        assert isinstance(self.server, Registry)
-        return self.server
+        return cast("Registry", self.server)
 
     def do_GET(self) -> None:
         """Answer with a manifest, a blob, a token, or that this is a registry."""
@@ -120,7 +121,7 @@ class _Handler(BaseHTTPRequestHandler):
     def _refuse(self, status: int, code: str) -> None:
         text = code.lower().replace("_", " ")
         realm = f'Bearer realm="http://{self.registry.address}/token",service="tests"'
-        ask = {"WWW-Authenticate": realm} if status == 401 else {}
+        ask = {"WWW-Authenticate": realm} if status == HTTPStatus.UNAUTHORIZED else {}
         body = f'{{"errors":[{{"code":"{code}","message":"{text}"}}]}}'.encode()
         self._answer(status, body, "application/json", ask)
 

@@ -27,12 +27,14 @@ from typing import TypeVar
 import msgspec
 
 from cluster.acme.crypto import self_signed
-from cluster.local import probe, whoami
-from cluster.local.client import PORT, WEB_NAME, Answer, Api, Load, ask_web, fetch
+from cluster.local import whoami
 from cluster.local.control import Request, ask
 from cluster.local.layout import UNDERLAY_CLIENTS, Layout, LocalNode
 from cluster.local.lifecycle import start, stop
 from cluster.model.errors import ClusterError
+from deploy.demo import probe
+from deploy.demo.api import Api
+from deploy.demo.traffic import HTTPS_HOSTNAME, PORT, Load, WhoamiResponse, fetch, fetch_whoami
 
 REPLICAS = 3
 SPREAD = 5
@@ -100,10 +102,10 @@ class Demo:
 
     def web_name(self) -> None:
         """Serve by a name with TLS, and ask for it with a client that verifies the certificate."""
-        pair = self_signed(WEB_NAME)
+        pair = self_signed(HTTPS_HOSTNAME)
         secret = {"Name": "site", "Data": base64.b64encode(pair).decode()}
         self._api.call("POST", "/secrets/create", secret)
-        labels = {"hivewire.https": WEB_NAME, "hivewire.https.port": "80",
+        labels = {"hivewire.https": HTTPS_HOSTNAME, "hivewire.https.port": "80",
                   "hivewire.https.tls": "site"}  # fmt: skip
         self._api.update("services", "web", Labels=labels)
         verifying = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -112,7 +114,9 @@ class Demo:
             asked = partial(fetch, self._layout, node, next(self._clients), 443, verifying)
             answered = self._wait_until(f"{node.name} answers with TLS", asked)
             check(b'"task"' in answered, f"{node.name} answers {answered!r}")
-        say(f"https://{WEB_NAME}/ answers through every node, with a certificate that is verified")
+        say(
+            f"https://{HTTPS_HOSTNAME}/ is served by every node with a verified certificate"
+        )
 
     def discovery(self) -> None:
         """Let a task of another service look the first one up and call it."""
@@ -255,8 +259,8 @@ class Demo:
             for node in self._layout.nodes
         )
 
-    def _ask(self, node: LocalNode, *, source: str = "") -> Answer:
-        return ask_web(self._layout, node, source or next(self._clients))
+    def _ask(self, node: LocalNode, *, source: str = "") -> WhoamiResponse:
+        return fetch_whoami(self._layout, node, source or next(self._clients))
 
     def _kill(self, node: LocalNode) -> None:
         ask(self._layout.control_socket, Request(do="kill", node=node.name, tasks=True))
@@ -292,7 +296,7 @@ def _shown(counts: collections.Counter[str]) -> str:
     return ", ".join(f"{task} {count}" for task, count in sorted(counts.items()))
 
 
-def main() -> int:
+def run() -> int:
     """Run the demo and return its exit code."""
     directory = Path(tempfile.mkdtemp(prefix="hivewire-demo-"))
     layout: Layout | None = None
@@ -318,7 +322,3 @@ def main() -> int:
         say("cleaned up")
     say("every claim holds")
     return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

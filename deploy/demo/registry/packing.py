@@ -60,6 +60,7 @@ class Blob:
 
     @property
     def digest(self) -> str:
+        """SHA-256 digest of the content, as `sha256:HEX`."""
         return f"sha256:{hashlib.sha256(self.content).hexdigest()}"
 
     def descriptor(self, **more: object) -> dict[str, Any]:

@@ -20,7 +20,7 @@ import tarfile
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from tests.registry.packing import Entry, Layer, PackedImage, directory, layer, pack, symlink
+from deploy.demo.registry.packing import Entry, Layer, PackedImage, directory, layer, pack, symlink
 
 SHELLS = ("busybox", "alpine", "debian", "ubuntu")
 PORTS = {

@@ -1,0 +1,26 @@
+"""Default locations of a node's files, shared by the daemon and its clients.
+
+Root uses the system directories. Other users follow the XDG Base Directory Specification.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+API_SOCKET_NAME = "hivewire.sock"
+"""File name of the Engine API socket in the run root."""
+
+
+def default_data_root() -> Path:
+    """Return the current user's default directory for a node's persistent state."""
+    if os.geteuid() == 0:
+        return Path("/var/lib/hivewire")
+    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state") / "hivewire"
+
+
+def default_run_root() -> Path:
+    """Return the current user's default directory for a node's sockets and namespaces."""
+    if os.geteuid() == 0:
+        return Path("/run/hivewire")
+    return Path(os.environ.get("XDG_RUNTIME_DIR") or default_data_root() / "run") / "hivewire"
