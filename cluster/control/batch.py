@@ -11,9 +11,10 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from random import Random
 
-from cluster.control import orchestrator, reaper, scheduler, stateful, volume_moves
+from cluster.control import orchestrator, reaper, stateful, volume_moves
 from cluster.control.ipam import allocator
 from cluster.control.ipam.address_usage import UsageIndex
+from cluster.control.scheduler import assign
 from cluster.model.barrier import Barrier, no_barrier
 from cluster.model.ids import ServiceId
 from cluster.state.apply import apply
@@ -49,7 +50,7 @@ def decide_all(
         lambda view: volume_moves.stop_users(view, now, rng),
         lambda view: orchestrator.decide(view, now, rng, services),
         lambda view: allocator.decide(view, now, services, index, barrier),
-        lambda view: scheduler.decide(view, now, barrier),
+        lambda view: assign.decide(view, now, barrier),
         lambda view: reaper.forget(view, services),
     )
     decided: list[Change] = []

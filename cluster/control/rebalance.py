@@ -11,7 +11,7 @@ from collections import Counter, defaultdict
 
 from cluster.control.constraints import label_of
 from cluster.control.moves import is_displaced
-from cluster.control.scheduler import TrialPlacement
+from cluster.control.scheduler.dry_run import TrialPlacement
 from cluster.control.slots import is_live, is_serving, slots_of
 from cluster.control.stateful import follows_volumes
 from cluster.model.ids import NodeId, TaskId

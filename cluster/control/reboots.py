@@ -13,6 +13,7 @@ import math
 
 from cluster.control.constraints import meets
 from cluster.control.rollout import is_updating
+from cluster.model.ids import ServiceId
 from cluster.model.node import Availability, Node, NodeState
 from cluster.model.task import Task, TaskState
 from cluster.model.volume import is_node_bound
@@ -20,24 +21,41 @@ from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 
 
-def replicas_max(snapshot: Snapshot, task: Task, node: Node) -> float:
-    """Return how many replicas of the task's service the node may run now; may be infinite."""
-    service = snapshot.services.get(task.service)
-    if not node.description.has_just_rebooted or service is None or not task.slot:
-        return math.inf
-    # A bound replica cannot go elsewhere, and an update fails if its task stays pending.
-    if is_node_bound(task.spec, service.spec.labels) or is_updating(service):
-        return math.inf
+class RebootShares:
+    """Limits the replicas on recently rebooted nodes during one scheduler pass."""
+
+    def __init__(self, snapshot: Snapshot) -> None:
+        self._snapshot = snapshot
+        self._shares: dict[tuple[ServiceId, tuple[str, ...]], float] = {}
+        """The limit for each service and set of placement constraints."""
+
+    def replicas_max(self, task: Task, node: Node) -> float:
+        """Return how many replicas of the task's service the node may run, or `math.inf`."""
+        service = self._snapshot.services.get(task.service)
+        if not node.description.has_just_rebooted or service is None or not task.slot:
+            return math.inf
+        # A bound replica cannot go elsewhere, and an update fails if its task stays pending.
+        if is_node_bound(task.spec, service.spec.labels) or is_updating(service):
+            return math.inf
+        constraints = task.spec.placement.constraints
+        key = (service.id, constraints)
+        if key not in self._shares:
+            self._shares[key] = _share(self._snapshot, service.spec.replicas, constraints)
+        return self._shares[key]
+
+
+def _share(snapshot: Snapshot, replicas: int, constraints: tuple[str, ...]) -> float:
+    """Return the replicas per eligible node, or `math.inf` if no node is expected to return."""
     eligible = [
         it
         for it in snapshot.nodes.values()
         if it.spec.availability is Availability.ACTIVE
         and (it.state is NodeState.READY or _is_expected_back(snapshot, it))
-        and meets(it, task.spec.placement.constraints)
+        and meets(it, constraints)
     ]
     if not any(_is_expected_back(snapshot, it) for it in eligible):
         return math.inf
-    return math.ceil(service.spec.replicas / len(eligible))
+    return math.ceil(replicas / len(eligible))
 
 
 def _is_expected_back(snapshot: Snapshot, node: Node) -> bool:

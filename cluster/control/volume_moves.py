@@ -10,8 +10,8 @@ from collections.abc import Set as AbstractSet
 from dataclasses import replace
 from random import Random
 
-from cluster.control import scheduler
 from cluster.control.clock import Clock
+from cluster.control.scheduler.dry_run import first_misfit
 from cluster.control.slot_updates import EligibleNodes, SlotUpdates
 from cluster.control.slots import is_live, slot_key, slots_of, stop
 from cluster.model.errors import ConflictError
@@ -115,7 +115,7 @@ def check_move(snapshot: Snapshot, move: VolumeMove, now: float) -> None:
                 f"global service {task.service_name} uses it on node "
                 f"{node_name(snapshot.nodes[move.source])}. Remove that service first"
             )
-    if misfit := scheduler.first_misfit(snapshot, users, move.target, now):
+    if misfit := first_misfit(snapshot, users, move.target, now):
         task, reason = misfit
         raise ConflictError(
             f"{slot_name(task)} cannot run there: {reason}. Update the service or the node first"

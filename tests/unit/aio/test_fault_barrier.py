@@ -46,7 +46,7 @@ def inject(monkeypatch: pytest.MonkeyPatch, function: str, bad: str = BAD) -> No
         "control.orchestrator.due_at",
         "control.ipam.allocator._Endpoints.allocate",
         "control.ipam.allocator._allocate_task",
-        "control.scheduler._choose",
+        "control.scheduler.assign._Scheduler._choose",
         "control.reaper._needless",
         "state.tasks.TasksDraft.put",
     ],

@@ -14,7 +14,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from cluster.control.batch import BATCH_BYTES_MAX, decide_all
-from cluster.control.scheduler import TASKS_PER_NODE_MAX
+from cluster.control.scheduler.filters import TASKS_PER_NODE_MAX
 from cluster.control.slots import is_wanted, slot_key
 from cluster.model.node import Availability, NodeState
 from cluster.model.task import TaskState, TaskStatus, is_ended

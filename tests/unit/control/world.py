@@ -31,9 +31,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from random import Random
 
-from cluster.control import batch, orchestrator, reaper, scheduler
+from cluster.control import batch, orchestrator, reaper
 from cluster.control.incremental import IncrementalBatch
 from cluster.control.ipam import allocator
+from cluster.control.scheduler import assign
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
 from cluster.model.conditions import Condition
 from cluster.model.container import Mount, MountKind
@@ -111,7 +112,7 @@ class World:
             "decide": lambda s: batch.decide_all(s, self.now, self.rng),
             "orchestrate": lambda s: orchestrator.decide(s, self.now, self.rng),
             "allocate": lambda s: allocator.decide(s, self.now),
-            "schedule": lambda s: scheduler.decide(s, self.now),
+            "schedule": lambda s: assign.decide(s, self.now),
             "reap": lambda s: reaper.decide(s, self.now),
         }
         makers = {

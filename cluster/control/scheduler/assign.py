@@ -1,0 +1,137 @@
+"""The scheduler's control loop: assigns each pending task or reports why it cannot run (pure)."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+
+from cluster.control.moves import rebalance_target
+from cluster.control.scheduler.candidates import Candidate, Candidates
+from cluster.control.scheduler.filters import Filters
+from cluster.control.scheduler.ranking import NodeRanking, Rank, eligible_nodes
+from cluster.control.slot_history import avoided_nodes, preferred_nodes
+from cluster.control.stateful import Restriction, StatefulPlacement
+from cluster.model.barrier import Barrier, no_barrier
+from cluster.model.ids import NodeId, ServiceId, TaskId
+from cluster.model.service import PortSpec
+from cluster.model.task import Task, TaskState
+from cluster.state.changes import AssignTask, Change, ReportStatus
+from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS, Group
+
+ASSIGNMENTS_MAX = 1000
+"""Maximum number of assignments per scheduler pass. Remaining tasks wait for the next pass."""
+
+_Profile = tuple[
+    ServiceId, int, TaskId | None, tuple[PortSpec, ...] | None, NodeId | None, tuple[NodeId, ...]
+]
+"""The task attributes that affect scheduling. Tasks with equal profiles are interchangeable."""
+_Key = tuple[_Profile, Restriction | None, frozenset[NodeId]]
+"""Cache key: tasks with the same key fit the same nodes. The set is `Filters.exemptions`."""
+
+
+def decide(snapshot: Snapshot, now: float, barrier: Barrier = no_barrier) -> list[Change]:
+    """Return an assignment for each pending task that fits a node, and an error for the others.
+
+    Args:
+        snapshot: The cluster state.
+        now: Unix time in seconds.
+        barrier: Keeps an exception for one task from affecting the others.
+    """
+    pending = snapshot.tasks.by_node.get(None, NO_TASKS).derive(_pending)
+    if not pending:
+        return []
+    scheduler = _Scheduler(snapshot, now)
+    changes: list[Change] = []
+    unassigned: list[tuple[Task, _Profile]] = []
+    for task, profile in pending:
+        with barrier(task.service), scheduler.candidates.without_predecessor(task):
+            if assignment := scheduler.assign(task, profile):
+                changes += assignment
+            else:
+                unassigned.append((task, profile))
+        if len(changes) >= ASSIGNMENTS_MAX:
+            return changes
+    for task, profile in unassigned:
+        with barrier(task.service), scheduler.candidates.without_predecessor(task):
+            error = scheduler.error_for(task, profile)
+            if task.status.error != error:
+                status = replace(task.status, timestamp=now, error=error)
+                changes.append(ReportStatus(task.id, task.node, status))
+    return changes
+
+
+def _pending(waiting: Group) -> list[tuple[Task, _Profile]]:
+    """Return the tasks that are ready to be scheduled, each with its profile."""
+    return [
+        (task, _profile(task))
+        for task in waiting.values()
+        if task.status.state is TaskState.PENDING and task.desired_state <= TaskState.RUNNING
+    ]
+
+
+def _profile(task: Task) -> _Profile:
+    avoided = avoided_nodes(task)
+    return task.service, task.spec_version, task.standby_for, task.host_ports, task.node, avoided
+
+
+class _Scheduler:
+    """The state of one scheduler pass, which accounts for the assignments made so far."""
+
+    def __init__(self, snapshot: Snapshot, now: float) -> None:
+        self.candidates = Candidates(snapshot, now)
+        self._snapshot = snapshot
+        self._now = now
+        self._filters = Filters(snapshot)
+        self._ranking = NodeRanking(self.candidates, self._filters)
+        self._stateful = StatefulPlacement(snapshot)
+        self._heaps: dict[_Key, list[Rank]] = {}
+        self._errors: dict[_Key, str] = {}
+
+    def assign(self, task: Task, profile: _Profile) -> list[Change]:
+        """Return the task's volume bindings and assignment, or an empty list if no node fits."""
+        restriction = self._restriction(task)
+        first_choice = self._stateful.preference(task, restriction)
+        chosen = self._choose(task, profile, first_choice) if first_choice else None
+        for nodes in preferred_nodes(self._snapshot, task):
+            allowed = nodes if restriction is None else nodes & restriction.nodes
+            chosen = chosen or self._choose(task, profile, Restriction(allowed, ""))
+        chosen = chosen or self._choose(task, profile, restriction)
+        if chosen is None:
+            return []
+        bindings = self._stateful.assign(task, chosen.node)
+        return [*bindings, AssignTask(task.id, chosen.node.id, chosen.add(task), self._now)]
+
+    def error_for(self, task: Task, profile: _Profile) -> str:
+        """Return the "no suitable node" error of a task that could not be assigned."""
+        restriction = self._restriction(task)
+        key = (profile, restriction, self._filters.exemptions(task))
+        if key not in self._errors:
+            self._errors[key] = self._no_suitable_node(task, restriction)
+        return self._errors[key]
+
+    def _restriction(self, task: Task) -> Restriction | None:
+        restriction = self._stateful.restriction(task)
+        if restriction is None and (target := rebalance_target(self._snapshot, task)):
+            return Restriction(frozenset({target}), f"a rebalance chose node {target}")
+        return restriction
+
+    def _choose(
+        self, task: Task, profile: _Profile, restriction: Restriction | None
+    ) -> Candidate | None:
+        key = (profile, restriction, self._filters.exemptions(task))
+        if key not in self._heaps:
+            self._heaps[key] = self._ranking.new_heap(task, restriction)
+        return self._ranking.best_node(task, self._heaps[key])
+
+    def _no_suitable_node(self, task: Task, restriction: Restriction | None) -> str:
+        nodes = sorted(eligible_nodes(task, self.candidates, restriction))
+        rejections = Counter(self._filters.rejection(task, self.candidates.of(it)) for it in nodes)
+        reasons = [
+            text.format(nodes="1 node" if count == 1 else f"{count} nodes")
+            for text, count in rejections.most_common()
+            if text
+        ]
+        if restriction is not None:
+            reasons.insert(0, restriction.reason)
+        return f"no suitable node ({'; '.join(reasons)})" if reasons else "no suitable node"

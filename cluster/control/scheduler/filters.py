@@ -1,0 +1,129 @@
+"""The conditions that a node must meet to receive a task (pure)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from cluster.control.constraints import meets, required_features
+from cluster.control.reboots import RebootShares
+from cluster.control.scheduler.candidates import Candidate, host_port_keys
+from cluster.control.slot_history import slot_nodes
+from cluster.control.stateful import is_bound_to, takes_bound_tasks, volume_nodes
+from cluster.model.conditions import Condition
+from cluster.model.ids import NodeId
+from cluster.model.node import Availability, Feature, can_start_tasks, go_architecture
+from cluster.model.task import Task
+from cluster.state.snapshot import Snapshot
+
+TASKS_PER_NODE_MAX = 250
+"""Task limit per node: each task needs an address in the node's /24 gateway subnet."""
+
+
+class Filters:
+    """The node filters of one scheduler pass, in SwarmKit's order and with its messages."""
+
+    def __init__(self, snapshot: Snapshot) -> None:
+        encrypted = [n for n in snapshot.networks.values() if n.spec.is_encrypted]
+        self._encrypted = {network.id for network in encrypted}
+        self._is_ingress_encrypted = any(network.spec.ingress for network in encrypted)
+        self._snapshot = snapshot
+        self._shares = RebootShares(snapshot)
+        self._full = frozenset(
+            node.id
+            for node in snapshot.nodes.values()
+            if Condition.DISK_PRESSURE in node.description.conditions
+        )
+        self._all: tuple[tuple[Callable[[Task, Candidate], bool], str], ...] = (
+            (partial(_is_available, snapshot), "{nodes} not available for new tasks"),
+            (_has_resources, "insufficient resources on {nodes}"),
+            (_meets_constraints, "scheduling constraints not satisfied on {nodes}"),
+            (_has_platform, "unsupported platform on {nodes}"),
+            (partial(_has_feature, Feature.USERS), "tasks have no choice of `--user` on {nodes}"),
+            (partial(_has_feature, Feature.IMAGES), "crun or skopeo not installed on {nodes}"),
+            (self._has_networks, "networks not supported on {nodes}"),
+            (_has_host_ports, "host-mode port already in use on {nodes}"),
+            (_has_replicas_left, "max replicas per node limit exceed"),
+            (self._has_share_left, "{nodes} waiting for other nodes to reboot"),
+            (_has_gateway_host, "task limit reached on {nodes}"),
+        )
+        if self._full:
+            self._all += ((self._has_disk_space, "disk pressure on {nodes}"),)
+
+    def rejection(self, task: Task, candidate: Candidate) -> str | None:
+        """Return the message of the first filter that the node fails, or None if the task fits.
+
+        The message may contain the placeholder `{nodes}`, which the caller fills in.
+        """
+        return next((text for passes, text in self._all if not passes(task, candidate)), None)
+
+    def exemptions(self, task: Task) -> frozenset[NodeId]:
+        """Return the nodes that may receive the task although they are under disk pressure.
+
+        These are the nodes that have run its slot or that store its volumes.
+        """
+        if not self._full:
+            return self._full
+        own = slot_nodes(self._snapshot, task) | volume_nodes(self._snapshot, task)
+        return self._full.intersection(own)
+
+    def _has_disk_space(self, task: Task, candidate: Candidate) -> bool:
+        return candidate.node.id not in self._full or candidate.node.id in self.exemptions(task)
+
+    def _has_networks(self, task: Task, candidate: Candidate) -> bool:
+        is_encrypted = {attachment.network in self._encrypted for attachment in task.attachments}
+        needed = {
+            Feature.ENCRYPTION if each else Feature.CLEAR_NETWORKS
+            for each in (self._is_ingress_encrypted, *is_encrypted)
+        }
+        return needed <= candidate.node.description.features
+
+    def _has_share_left(self, task: Task, candidate: Candidate) -> bool:
+        return candidate.load.active[task.service] < self._shares.replicas_max(task, candidate.node)
+
+
+def _meets_constraints(task: Task, candidate: Candidate) -> bool:
+    return meets(candidate.node, task.spec.placement.constraints)
+
+
+def _has_host_ports(task: Task, candidate: Candidate) -> bool:
+    return candidate.load.host_ports.isdisjoint(host_port_keys(task))
+
+
+def _is_available(snapshot: Snapshot, task: Task, candidate: Candidate) -> bool:
+    node = candidate.node
+    if node.spec.availability is Availability.ACTIVE:
+        return can_start_tasks(node)
+    return takes_bound_tasks(node) and is_bound_to(snapshot, task, node)
+
+
+def _has_resources(task: Task, candidate: Candidate) -> bool:
+    needed, total, used = task.spec.reservations, candidate.node.description, candidate.load
+    return not (
+        (needed.nano_cpus and needed.nano_cpus > total.nano_cpus - used.nano_cpus)
+        or (needed.memory_bytes and needed.memory_bytes > total.memory_bytes - used.memory_bytes)
+    )
+
+
+def _has_platform(task: Task, candidate: Candidate) -> bool:
+    platforms, node = task.spec.placement.platforms, candidate.node.description
+    architecture = go_architecture(node.architecture)
+    return not platforms or any(
+        p.os.lower() in ("", node.os)
+        and go_architecture(p.architecture.lower()) in ("", architecture)
+        for p in platforms
+    )
+
+
+def _has_feature(feature: Feature, task: Task, candidate: Candidate) -> bool:
+    supported = candidate.node.description.features
+    return feature in supported or feature not in required_features(task.spec)
+
+
+def _has_replicas_left(task: Task, candidate: Candidate) -> bool:
+    limit = task.spec.placement.replicas_max_per_node
+    return not limit or candidate.load.active[task.service] < limit
+
+
+def _has_gateway_host(_: Task, candidate: Candidate) -> bool:
+    return len(candidate.load.gateway_hosts) < TASKS_PER_NODE_MAX + candidate.excludes_predecessor
