@@ -19,7 +19,7 @@ from cluster.control.replacement import down_node
 from cluster.control.slots import Slot, is_serving, serving_since
 from cluster.model.ids import NodeId
 from cluster.model.labels import drain_timeout_s
-from cluster.model.node import Availability, NodeState
+from cluster.model.node import Availability, Node, NodeState
 from cluster.model.service import Service, UpdateOrder
 from cluster.model.task import Task, TaskState
 from cluster.model.volume import is_at_most_one, is_node_bound
@@ -31,18 +31,22 @@ from cluster.state.volumes import can_store_bindings, may_be_running, service_la
 def is_displaced(snapshot: Snapshot, task: Task) -> bool:
     """Return whether a task is on a node that it must leave by the drain timeout."""
     node = snapshot.nodes.get(task.node) if task.node else None
-    if node is None or not may_be_running(task):
-        return False
+    return node is not None and _is_displaced_from(snapshot, task, node)
+
+
+def _is_displaced_from(snapshot: Snapshot, task: Task, node: Node) -> bool:
+    constraints = task.spec.placement.constraints
     is_drained = node.spec.availability is Availability.DRAIN
-    if not is_drained and meets(node, task.spec.placement.constraints):
+    if not is_drained and (not constraints or meets(node, constraints)):
+        return False
+    if not may_be_running(task):
         return False
     return not (task.slot and is_node_bound(task.spec, service_labels(snapshot, task)))
 
 
-def _is_evacuated(snapshot: Snapshot, task: Task) -> bool:
+def _is_evacuated(snapshot: Snapshot, task: Task, node: Node) -> bool:
     """Return whether a replica should leave its node because the machine is shutting down."""
-    node = snapshot.nodes.get(task.node) if task.node else None
-    if node is None or not node.description.is_shutting_down or not may_be_running(task):
+    if not node.description.is_shutting_down or not may_be_running(task):
         return False
     is_movable = bool(task.slot) and not is_node_bound(task.spec, service_labels(snapshot, task))
     return is_movable and can_store_bindings(snapshot)  # a manager of 0.1.0 cannot finish a move
@@ -53,10 +57,7 @@ def must_leave(snapshot: Snapshot, task: Task) -> bool:
     node = snapshot.nodes.get(task.node) if task.node else None
     if node is None:
         return False
-    is_active = node.spec.availability is Availability.ACTIVE
-    if is_active and not node.description.is_shutting_down and not task.spec.placement.constraints:
-        return False
-    return is_displaced(snapshot, task) or _is_evacuated(snapshot, task)
+    return _is_displaced_from(snapshot, task, node) or _is_evacuated(snapshot, task, node)
 
 
 def rebalance_target(snapshot: Snapshot, task: Task) -> NodeId | None:
