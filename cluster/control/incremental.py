@@ -29,7 +29,6 @@ from cluster.model.node import Availability
 from cluster.state.changes import Change
 from cluster.state.snapshot import Snapshot, differing
 from cluster.state.tasks import NO_TASKS
-from cluster.state.volumes import can_store_bindings, is_legacy_manager
 
 TASKS_MAX = 1000
 """About the most tasks of one look, which takes some 15 ms then; others run before the next."""
@@ -126,8 +125,6 @@ def changed_services(before: Snapshot, after: Snapshot) -> dict[ServiceId, None]
     if before.volumes is not after.volumes:
         changed |= dict.fromkeys(volume_readers(after))
     for node in nodes:
-        if is_legacy_manager(before.nodes.get(node)) and can_store_bindings(after):
-            changed |= dict.fromkeys(after.services)
         tasks = after.tasks.by_node.get(node, NO_TASKS)
         changed |= dict.fromkeys(task.service for task in tasks.values())
     for node_id, it in after.nodes.items():

@@ -25,7 +25,7 @@ from cluster.model.task import Task, TaskState
 from cluster.model.volume import is_at_most_one, is_node_bound
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
-from cluster.state.volumes import can_store_bindings, may_be_running, service_labels
+from cluster.state.volumes import may_be_running, service_labels
 
 
 def is_displaced(snapshot: Snapshot, task: Task) -> bool:
@@ -48,8 +48,7 @@ def _is_evacuated(snapshot: Snapshot, task: Task, node: Node) -> bool:
     """Return whether a replica should leave its node because the machine is shutting down."""
     if not node.description.is_shutting_down or not may_be_running(task):
         return False
-    is_movable = bool(task.slot) and not is_node_bound(task.spec, service_labels(snapshot, task))
-    return is_movable and can_store_bindings(snapshot)  # a manager of 0.1.0 cannot finish a move
+    return bool(task.slot) and not is_node_bound(task.spec, service_labels(snapshot, task))
 
 
 def must_leave(snapshot: Snapshot, task: Task) -> bool:
@@ -138,8 +137,7 @@ class Moves:
 
     def _has_timed_out(self, task: Task) -> bool:
         timeout_s = drain_timeout_s(self._service.spec.labels)
-        # A manager of 0.1.0 could become the leader, and cannot finish a move.
-        if task.node is None or not timeout_s or not can_store_bindings(self._snapshot):
+        if task.node is None or not timeout_s:
             return True
         changed_at = self._snapshot.nodes[task.node].meta.updated_at
         return self._clock.is_past(wait_start(changed_at, self._clock.now) + timeout_s)

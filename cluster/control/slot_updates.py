@@ -61,7 +61,7 @@ from cluster.model.task import Task, TaskState, TaskStatus, is_ended, is_interru
 from cluster.model.volume import is_at_most_one
 from cluster.state.changes import Change, PutTask, SetDesiredState
 from cluster.state.snapshot import Snapshot
-from cluster.state.volumes import can_store_bindings, may_be_running
+from cluster.state.volumes import may_be_running
 
 RETRY_S = 5.0
 """Delay before a task that failed to take over is created again, whatever the restart policy."""
@@ -373,18 +373,14 @@ class SlotUpdates:
         """Return the first step from the old spec to the new one."""
         task = slot.newest
         successor = self._successor(slot, task, is_move=False)
-        # A manager of 0.1.0 could become the leader, and would never start a standby.
-        is_supported = not successor.task.standby_for or can_store_bindings(self._snapshot)
         has_started = task.status.state >= TaskState.STARTING
-        return [successor] if is_supported and has_started else self.stop(task)
+        return [successor] if has_started else self.stop(task)
 
     def _evict(self, slot: Slot) -> list[Change]:
         """Stop a task at its drain timeout. Only a job's restart policy can prevent a new task."""
         task = slot.newest
         if self._service.spec.mode.is_job:
             return self.stop(task)
-        if not can_store_bindings(self._snapshot):  # no standby: see `_take`
-            return self._replace(slot)
         return [self._successor(slot, task, is_move=True), *self.stop(task)]
 
     def _successor(self, slot: Slot, old: Task, *, is_move: bool) -> PutTask:

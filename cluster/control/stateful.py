@@ -36,7 +36,7 @@ from cluster.state.changes import Change, PutVolumeBinding
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS, Group
 from cluster.state.volume_moves import locked_nodes
-from cluster.state.volumes import bindings_of, can_store_bindings, may_be_running, service_labels
+from cluster.state.volumes import bindings_of, may_be_running, service_labels
 
 LOCATIONS_SHOWN_MAX = 4
 """Most volume locations in the status of a pending task."""
@@ -53,12 +53,11 @@ class Restriction:
 
 def adopt(snapshot: Snapshot, services: Iterable[ServiceId] | None = None) -> list[Change]:
     """Return the missing bindings of already scheduled tasks, for `services` or else for all."""
-    changes: list[Change] = [
+    return [
         PutVolumeBinding(binding)
         for service in (snapshot.services if services is None else services)
         for binding in _unrecorded_bindings(snapshot, service)
     ]
-    return changes if changes and can_store_bindings(snapshot) else []
 
 
 def takes_bound_tasks(node: Node) -> bool:
@@ -240,7 +239,7 @@ class StatefulPlacement:
         changes: list[Change] = []
         for binding in _bindings_for(self._snapshot, task, node):
             self._added[binding.volume][binding.owner] = binding
-            if _recorded(self._snapshot, binding) != binding and self._can_store:
+            if _recorded(self._snapshot, binding) != binding:
                 changes.append(PutVolumeBinding(binding))
         return changes
 
@@ -352,10 +351,6 @@ class StatefulPlacement:
         for service in sorted(groups.keys() - self._snapshot.services.keys()):
             found |= groups[service].derive(_running_by_slot)
         return found
-
-    @cached_property
-    def _can_store(self) -> bool:
-        return can_store_bindings(self._snapshot)
 
     def _location(self, binding: VolumeBinding) -> str:
         node = self._snapshot.nodes.get(binding.node)

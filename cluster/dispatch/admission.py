@@ -27,10 +27,9 @@ from cluster.model.errors import (
 )
 from cluster.model.ids import NodeId
 from cluster.model.meta import Meta
-from cluster.model.node import Feature, Node, NodeSpec, Role
+from cluster.model.node import Feature, Node, NodeSpec, Role, check_release
 from cluster.state.changes import ABSENT, Change, DescribeNode, PutNode
 from cluster.state.snapshot import Snapshot
-from cluster.state.volumes import check_manager_release
 from cluster.store.replica import Replica
 from dataplane.addressing import GATEWAY_POOL_PREFIX_LENGTH, clash
 from gossip.timers import TokenBuckets
@@ -181,6 +180,7 @@ class Admission:
         authority, cluster = self.authority(), self._cluster()
         role = authority.role_of_token_untrusted(request.token)
         node_id = node_id_of_request_untrusted(request.csr)
+        check_release(request.registration.description)
         check_networks(cluster.gateway_pool, request.registration.description.networks)
         check_ingress(self._replica.snapshot(), request.registration.description.features)
         async with self._one_by_one:
@@ -286,7 +286,6 @@ class Admission:
                 now=self._clock(),
                 choose=self._rng.choice if attempt else min,
             )
-            check_manager_release(snapshot, node)
             try:
                 await self._propose([PutNode(node, expect=ABSENT)])
             except ConflictError as error:

@@ -68,7 +68,7 @@ from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.conditions import Condition
 from cluster.model.errors import ClusterError, FailedPreconditionError, NotFoundError
 from cluster.model.ids import NodeId, new_id
-from cluster.model.node import with_status
+from cluster.model.node import check_release, with_status
 from cluster.model.text import loggable
 from cluster.state.tasks import NO_TASKS
 from cluster.store.replica import Replica
@@ -236,16 +236,10 @@ class SessionServer:
 
         Raises:
             NotFound, ChannelClosed: it has no session here.
-            FailedPrecondition: its release does not know that request.
         """
         session = self._sessions.get(node)
         if session is None or session.told_info is None:  # its first message must be the welcome
             raise NotFoundError(f"node {node} has no session with this manager")
-        if not session.hello.can_dial_back:
-            name = session.hello.registration.description.hostname
-            raise FailedPreconditionError(
-                f"node {name} runs a release too old for this: upgrade it"
-            )
         await session.send(request)
 
     def stats(self) -> ServerStats:
@@ -327,6 +321,10 @@ class SessionServer:
             hello = self._decode(await channel.receive())
         if not isinstance(hello, Hello):
             raise MalformedMessageError("the first message is no hello")
+        try:
+            check_release(hello.registration.description)
+        except FailedPreconditionError as error:
+            raise SessionClosedError(CloseCode.REFUSED, str(error)) from error
         return hello
 
     async def _serve(

@@ -94,7 +94,7 @@ class Assignment:
     """Secrets and configs of the tasks that have not ended, and secrets of names on the web.
     Nodes have them in memory only."""
     directory: Directory = field(default_factory=Directory)
-    """All services on `networks`. Managers of 0.1.0 send none."""
+    """All services on `networks`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from cluster.model.conditions import Condition
+from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import NodeId
 from cluster.model.meta import Meta
 from cluster.model.text import printable
@@ -142,7 +143,7 @@ def sanitized_description(description: NodeDescription) -> NodeDescription:
 def with_status(description: NodeDescription, source: NodeDescription) -> NodeDescription:
     """Return `description` with the fields of `source` that do not change a node's version.
 
-    A manager of 0.1.0 drops these fields, and must arrive at the same version as the others.
+    These fields are transient status. Managers of all releases must compute the same versions.
     """
     return replace(
         description,
@@ -150,6 +151,19 @@ def with_status(description: NodeDescription, source: NodeDescription) -> NodeDe
         has_just_rebooted=source.has_just_rebooted,
         conditions=source.conditions,
     )
+
+
+def check_release(description: NodeDescription) -> None:
+    """Check that a node runs a release that can share a cluster with this one.
+
+    Raises:
+        FailedPreconditionError: If the node runs 0.1 (see `docs/formats.md`).
+    """
+    if description.engine_version.startswith("0.1."):
+        raise FailedPreconditionError(
+            f"node {description.hostname} runs unsupported release {description.engine_version}: "
+            "upgrade it to 0.2 first"
+        )
 
 
 def without_zone(address: str) -> str:

@@ -359,7 +359,7 @@ class Draft:
             return
         match change:
             case c.SetNodeState():
-                # The version stays, as it does on a manager of 0.1.0, which ignores this field.
+                # This field does not change the node's version. Managers of 0.2.0 do the same.
                 if node.absence != change.absence:
                     node = replace(node, absence=change.absence)
                     self._nodes = {**self._nodes, change.id: node}

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from cluster.model.errors import FailedPreconditionError
-from cluster.model.node import Node, Role, node_name
 from cluster.model.task import Task, TaskState, is_ended, is_standalone
 from cluster.model.volume import VolumeBinding, is_at_most_one
 from cluster.state.snapshot import Snapshot
@@ -37,30 +35,3 @@ def may_be_running(task: Task) -> bool:
 def needs_confirmed_stop(snapshot: Snapshot, task: Task) -> bool:
     """Return whether this is an at-most-one task that may still be running."""
     return may_be_running(task) and is_at_most_one(task.spec, service_labels(snapshot, task))
-
-
-def is_legacy_manager(node: Node | None) -> bool:
-    """Return whether this is a manager that would skip any transaction with a binding."""
-    return (
-        node is not None
-        and node.spec.role is Role.MANAGER
-        and node.description.engine_version.startswith("0.1.")
-    )
-
-
-def check_manager_release(snapshot: Snapshot, node: Node) -> None:
-    """Check a node that is about to join or to be promoted.
-
-    Raises:
-        FailedPrecondition: If it would become a manager that loses the existing bindings.
-    """
-    if (snapshot.volumes or snapshot.moves or snapshot.stale_copies) and is_legacy_manager(node):
-        raise FailedPreconditionError(
-            f"failed to make node {node_name(node)} a manager: its release cannot store volume "
-            "bindings. Upgrade it first"
-        )
-
-
-def can_store_bindings(snapshot: Snapshot) -> bool:
-    """Return whether all managers understand bindings (see `docs/formats.md`)."""
-    return not any(map(is_legacy_manager, snapshot.nodes.values()))

@@ -118,7 +118,7 @@ class MemoryBackend:
         return EngineInfo(
             engine_id="engine-1",
             hostname=self._hostname,
-            version="0.1.0",
+            version="1.0.0",
             operating_system="Test OS",
             kernel_version="6.1.0",
             cpus=2,
@@ -397,7 +397,7 @@ def make_node(node_id: NodeId, hostname: str, role: Role, index: int = 1) -> Nod
     return Node(
         node_id,
         NodeSpec(role),
-        NodeDescription(hostname, nano_cpus=2_000_000_000, engine_version="0.1.0"),
+        NodeDescription(hostname, nano_cpus=2_000_000_000, engine_version="1.0.0"),
         index=index,
         address=f"10.9.0.{index}",
         manager_address=f"10.9.0.{index}:2377" if role is Role.MANAGER else "",

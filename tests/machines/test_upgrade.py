@@ -48,9 +48,6 @@ pytestmark = [requires(LOCAL_CLUSTER, TUN), pytest.mark.timeout(600)]
 PAUSE_S = 0.01
 PYTHON = (sys.executable, "-I", "-S")
 """For tasks."""
-RETIRED_EDGE = "TLSV1_ALERT_INTERNAL_ERROR"
-"""A bug of 0.1.0: its edge fails a client that is between connect and hello when it retires.
-Delete this with the next `previous_release`."""
 CALLER = """
 import socket, time
 def call():
@@ -98,11 +95,10 @@ def test_no_request_fails_in_an_upgrade(installed: Path) -> None:
                 upgrade(layout, name)
                 check_control_plane(layout, f"after-{name}")
                 if name == "m2":
-                    check_new_features_wait(lab.api_of(layout, name))
+                    check_features_stay_available(lab.api_of(layout, name))
         calls = api.call("GET", "/services/caller/logs?stdout=1").decode(errors="replace")
         logger.info("from outside: %s; from tasks: %d", dict(outcomes), calls.count("<ok>"))
-        known = {text for text, count in outcomes.items() if RETIRED_EDGE in text and count == 1}
-        assert outcomes.keys() - known == {"port", "https"}, outcomes
+        assert outcomes.keys() == {"port", "https"}, outcomes
         assert "<ok>" in calls
         assert [line for line in calls.splitlines() if "<failed>" in line] == []
         logs = "".join(layout.log(node).read_text() for node in layout.nodes)
@@ -205,9 +201,8 @@ def check_control_plane(layout: Layout, name: str) -> None:
         assert len(lab.api_of(layout, manager).running(name)) == len(layout.nodes)
 
 
-def check_new_features_wait(api: Api) -> None:
-    """Check that settings which 0.1.0 would drop from the state are refused."""
+def check_features_stay_available(api: Api) -> None:
+    """Check that the previous release's features work while the managers' releases differ."""
     for arguments in ("swarm update --cert-renewal-grace 1h", "user add ann --role admin"):
-        refused = CliRunner().invoke(main, ["-H", api.address, *arguments.split()])
-        assert refused.exit_code == 1
-        assert "upgrade" in refused.output
+        result = CliRunner().invoke(main, ["-H", api.address, *arguments.split()])
+        assert result.exit_code == 0, result.output

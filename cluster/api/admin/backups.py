@@ -16,7 +16,6 @@ from cluster.api.http.request import (
     json_response,
     require_cluster,
     require_manager,
-    require_same_release,
 )
 from cluster.model.cluster import BACKUP_KEY_BYTES
 from cluster.state.changes import PutCluster
@@ -55,7 +54,6 @@ class BackupRoutes:
     async def rotate_key(self, request: web.Request) -> web.Response:
         """Replace the backup key, and return the new one."""
         snapshot = await fresh_snapshot(self._backend)
-        require_same_release(snapshot)
         cluster = require_cluster(snapshot)
         changed = replace(cluster, backup_key=self._backend.rng.randbytes(BACKUP_KEY_BYTES))
         await self._backend.propose([PutCluster(changed, expect=cluster.meta.version)])

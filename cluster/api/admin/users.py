@@ -19,7 +19,6 @@ from cluster.api.http.request import (
     json_response,
     read_body_untrusted,
     require_cluster,
-    require_same_release,
 )
 from cluster.ca.errors import CertificateError
 from cluster.model.cluster import Cluster
@@ -64,7 +63,6 @@ class UserRoutes:
         name, role, validity_s = _read_user(body)
         snapshot = await fresh_snapshot(self._backend)
         cluster, now = require_cluster(snapshot), self._backend.now()
-        require_same_release(snapshot)
         if any(user.name == name for user in cluster.users):
             raise ConflictError(
                 f"user {name} exists: for a new certificate, `hivewire user rm` first"

@@ -23,7 +23,7 @@ from cluster.api.admin.volume_client import VolumePeer
 from cluster.api.admin.volume_transfers import EXPORT_PATH, IMAGE_PATH, STAGING_PATH, ImageRequest
 from cluster.api.backend.interfaces import StoreAndRemote
 from cluster.api.http.lookup import find_node
-from cluster.api.http.request import Route, fresh_snapshot, require_same_release
+from cluster.api.http.request import Route, fresh_snapshot
 from cluster.api.http.streaming import Write, stream_written
 from cluster.control.slots import is_live, is_wanted
 from cluster.control.volume_moves import LEASE_S, check_move, volume_group
@@ -74,7 +74,6 @@ class VolumeMoveRoutes:
     async def move(self, request: web.Request) -> web.StreamResponse:
         """Run the move given by the query parameters `volume`, `from` and `to`."""
         snapshot = await fresh_snapshot(self._backend)
-        require_same_release(snapshot)
         name = request.query.get("volume", "")
         check_name(name)
         source, target = (find_node(snapshot, request.query.get(it, "")) for it in ("from", "to"))

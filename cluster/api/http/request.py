@@ -27,13 +27,11 @@ from cluster.api.http.errors import (
 )
 from cluster.model.cluster import Cluster
 from cluster.model.errors import (
-    FailedPreconditionError,
     InvalidArgumentError,
     OutOfSequenceError,
     UnavailableError,
 )
 from cluster.model.meta import Meta
-from cluster.model.node import Role
 from cluster.state.snapshot import Snapshot
 
 API_VERSION = "1.51"
@@ -190,13 +188,3 @@ def require_cluster(snapshot: Snapshot) -> Cluster:
     if snapshot.cluster is None:
         raise UnavailableError("this manager has not caught up with the cluster yet; try again")
     return snapshot.cluster
-
-
-def require_same_release(snapshot: Snapshot) -> None:
-    """Raise FailedPrecondition during an upgrade: older managers would forget a newer field."""
-    managers = [node for node in snapshot.nodes.values() if node.spec.role is Role.MANAGER]
-    releases = sorted({node.description.engine_version for node in managers})
-    if len(releases) > 1:
-        raise FailedPreconditionError(
-            f"the managers run different releases ({', '.join(releases)}): finish the upgrade first"
-        )

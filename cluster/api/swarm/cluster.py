@@ -29,7 +29,6 @@ from cluster.api.http.request import (
     read_body_untrusted,
     require_cluster,
     require_manager,
-    require_same_release,
 )
 from cluster.api.swarm.hostnames import check_acme
 from cluster.api.swarm.tls_info import wanted_tls_info
@@ -113,13 +112,7 @@ class SwarmRoutes:
         check_version(cluster.meta, version)
         spec = read_cluster_spec(body, cluster.spec)
         check_acme(spec, snapshot)
-        if (
-            spec.renewal_grace_s != cluster.spec.renewal_grace_s
-            or spec.replacement_delay_s != cluster.spec.replacement_delay_s
-        ):
-            require_same_release(snapshot)
         if spec.tls_constraints != cluster.spec.tls_constraints:
-            require_same_release(snapshot)
             check_tls_node_remains(snapshot, replace(snapshot, cluster=replace(cluster, spec=spec)))
         tokens = cluster.join_tokens
         if query_flag(request, "rotateWorkerToken"):
@@ -133,7 +126,6 @@ class SwarmRoutes:
                     "the root certificate is being replaced already; a node that is down holds it "
                     "up: wait for it, or remove it by `docker node rm --force`"
                 )
-            require_same_release(snapshot)  # an older manager would lose the backup key
             from cluster.ca.rotation import next_root  # noqa: PLC0415  (needed once in a while)
 
             next_ca = next_root(wish.certificate, wish.key, self._backend.now())

@@ -42,7 +42,6 @@ from cluster.model.node import ENCRYPTION_NEEDS, Feature, NodeState
 from cluster.model.task import Task, TaskState, is_standalone
 from cluster.state.changes import ABSENT, DeleteNetwork, PutNetwork
 from cluster.state.snapshot import Snapshot
-from cluster.state.volumes import is_legacy_manager
 
 ENDING_TASKS_TIMEOUT_S = 20.0
 """Twice the default grace period of a task that is told to stop."""
@@ -214,8 +213,6 @@ def _check_network(spec: NetworkSpec, snapshot: Snapshot) -> None:
 
 def _deletion(snapshot: Snapshot, network_id: NetworkId) -> DeleteNetwork:
     """Return the change that deletes a network in spite of stopping tasks on absent nodes."""
-    if any(map(is_legacy_manager, snapshot.nodes.values())):
-        return DeleteNetwork(network_id)  # it would refuse a change that the others apply
     tasks = (it for it in _attached_tasks(snapshot, network_id) if _is_unreachable(snapshot, it))
     return DeleteNetwork(network_id, tuple(it.id for it in tasks if _is_ending(snapshot, it)))
 

@@ -28,10 +28,17 @@ from cluster.api.swarm.volume_bindings import bound_volume_warnings, check_unfor
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import NodeId
 from cluster.model.labels import VOLUMES_MISSING_LABEL
-from cluster.model.node import Availability, Node, NodeSpec, NodeState, Role, node_name
+from cluster.model.node import (
+    Availability,
+    Node,
+    NodeSpec,
+    NodeState,
+    Role,
+    check_release,
+    node_name,
+)
 from cluster.state.changes import Change, DeleteNode, PutCluster, PutNode
 from cluster.state.snapshot import Snapshot
-from cluster.state.volumes import check_manager_release
 
 logger = logging.getLogger(__name__)
 
@@ -92,7 +99,8 @@ class NodeRoutes:
         if changed.spec.role is not node.spec.role:
             if changed.spec.role is Role.WORKER:
                 check_demotion(snapshot, self._backend.raft_view(), node.id)
-            check_manager_release(snapshot, changed)
+            else:
+                check_release(changed.description)
             cluster = require_cluster(snapshot)
             # Two demotions at once must not end all managers: the second finds another version.
             changes.append(PutCluster(cluster, expect=cluster.meta.version))

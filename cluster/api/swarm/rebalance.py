@@ -13,7 +13,6 @@ from cluster.api.http.request import (
     fresh_snapshot,
     json_response,
     query_flag,
-    require_same_release,
 )
 from cluster.control import rebalance
 from cluster.control.rollout import is_paused, is_updating
@@ -31,7 +30,6 @@ async def start_rebalance(backend: ClusterStore, request: web.Request) -> web.Re
     """Plan a rebalance, start it unless this is a dry run, and return its moves and timeout."""
     snapshot = await fresh_snapshot(backend)
     service = find_service(snapshot, request.match_info["id"])
-    require_same_release(snapshot)
     if problem := _problem(service):
         raise FailedPreconditionError(f"failed to rebalance service {service.spec.name}: {problem}")
     targets = rebalance.plan(snapshot, service, backend.now())

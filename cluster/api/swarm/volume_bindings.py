@@ -6,7 +6,7 @@ from aiohttp import web
 
 from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.docker_json.fields import Json
-from cluster.api.http.request import Route, fresh_snapshot, json_response, require_same_release
+from cluster.api.http.request import Route, fresh_snapshot, json_response
 from cluster.control.replacement import down_node
 from cluster.control.slots import is_live
 from cluster.model.errors import FailedPreconditionError, NotFoundError
@@ -63,7 +63,6 @@ class VolumeBindingRoutes:
         """Release the bindings that match the query parameters `volume` and `node` (an ID)."""
         volume, node = request.query.get("volume", ""), NodeId(request.query.get("node", ""))
         snapshot = await fresh_snapshot(self._backend)
-        require_same_release(snapshot)
         if node in locked_nodes(snapshot, volume):
             raise FailedPreconditionError(f"failed to release volume {volume}: it is being moved")
         is_stale = node in snapshot.stale_copies.get(volume, {})

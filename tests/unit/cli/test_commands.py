@@ -66,7 +66,7 @@ async def test_another_authority_for_certificates_needs_another_agreement(outsid
     assert "https://" in text
 
 
-async def test_backup_key_rotates_on_request_but_not_during_an_upgrade(shell: Shell) -> None:
+async def test_backup_key_rotates_on_request_even_during_an_upgrade(shell: Shell) -> None:
     keys: list[bytes] = []
     for flags in ((), (), ("--rotate",)):
         await shell.run("swarm", "backup-key", *flags)
@@ -76,10 +76,10 @@ async def test_backup_key_rotates_on_request_but_not_during_an_upgrade(shell: Sh
     assert keys[0] == keys[1] != keys[2]
 
     old = make_node(NodeId("m2"), "m2", Role.MANAGER, 2)
-    old = replace(old, description=replace(old.description, engine_version="0.0.1"))
+    old = replace(old, description=replace(old.description, engine_version="0.2.0"))
     await shell.backend.propose([PutNode(old)])
-    for command in ("backup-key", "ca"):
-        assert "finish the upgrade" in await shell.run("swarm", command, "--rotate", code=1)
+    await shell.run("swarm", "backup-key", "--rotate")
+    await shell.run("swarm", "ca", "--rotate", "--detach")
 
 
 def acme(shell: Shell) -> Acme:
@@ -230,7 +230,7 @@ async def test_logs(shell: Shell) -> None:
 
 async def test_nodes(shell: Shell) -> None:
     text = await shell.run("node", "ls")
-    assert text.splitlines()[1].split()[1:] == ["*", "n1", "Ready", "Active", "Leader", "0.1.0"]
+    assert text.splitlines()[1].split()[1:] == ["*", "n1", "Ready", "Active", "Leader", "1.0.0"]
     await shell.run("node", "update", "--availability", "drain", "--label-add", "a=b", "n1")
     assert await shell.run("node", "inspect", "--format", "{{json .Spec.Labels}}", "self") == (
         '{"a":"b"}\n'
@@ -288,7 +288,7 @@ async def test_info_and_version(shell: Shell) -> None:
     text = await shell.run("info")
     assert "1, 1 of them managers" in text
     assert await shell.run("info", "--format", "{{.Swarm.LocalNodeState}}") == "active\n"
-    assert "Server:  0.1.0" in await shell.run("version")
+    assert "Server:  1.0.0" in await shell.run("version")
     assert await shell.run("version", "--format", "{{.Server.ApiVersion}}") == "1.51\n"
 
 

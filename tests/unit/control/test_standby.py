@@ -100,6 +100,7 @@ def test_at_most_one_standby_does_not_start_while_the_old_node_is_down() -> None
     assert states(world) == ["x RUNNING/SHUTDOWN", "x PENDING/RUNNING"]
 
 
-def test_no_standby_is_created_that_an_older_leader_would_never_start() -> None:
-    world = updating("", "cluster\nnode a role=manager version=0.1.0")
-    assert states(world) == ["v1 RUNNING/SHUTDOWN"]
+def test_standby_is_created_while_a_manager_runs_the_previous_release() -> None:
+    mixed = updating("", "cluster\nnode a role=manager version=0.2.0")
+    assert states(mixed) == states(updating("", "cluster\nnode a role=manager"))
+    assert len(states(mixed)) == 2

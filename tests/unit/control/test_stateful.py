@@ -125,15 +125,10 @@ def test_scaling_keeps_the_original_data_when_slot_numbers_have_gaps(world: Worl
     assert run(world, f"{DB} replicas=2", DB, "delete service db", DB) == original
 
 
-def test_bindings_are_stored_only_after_the_last_manager_is_upgraded(world: World) -> None:
-    old = "node b role=manager version=0.1.0"
-    assert run(world, old, DB, PREFER_B, f"{DB} image=v2") == {"db.1": "a"}
+def test_bindings_are_stored_while_managers_run_different_releases(world: World) -> None:
+    managers = ("node a role=manager version=0.3.0", "node b role=manager version=0.2.0")
+    assert run(world, *managers, DB, PREFER_B, f"{DB} image=v2") == {"db.1": "a"}
     assert "volume data is on node a" in str(run(world, "node a state=down"))
-    loops = IncrementalBatch(world.rng)
-    assert not loops.decide(world.snapshot, world.now)
-    assert not world.snapshot.volumes
-    world.handle("node b role=manager version=0.2.0")
-    world.apply(loops.decide(world.snapshot, world.now))
     assert [(it.owner, it.node) for it in all_bindings(world.snapshot)] == [("db.1", "a")]
 
 

@@ -4,7 +4,7 @@ Each command is a line; a word `key=value` sets something. Times are seconds sin
 
     cluster [pool=CIDR,...] [size=24] [history=5]
     node NAME [role=worker] [state=ready] [availability=active] [cpus=4] [memory=8] [label.K=V]
-        [lacks=users,...] [version=0.1.0] [conditions=DiskPressure,...]
+        [lacks=users,...] [version=0.2.0] [conditions=DiskPressure,...]
     network NAME [subnet=CIDR] [gateway=IP] [range=CIDR] [ingress=yes]
     service NAME [replicas=1] [mode=replicated] [networks=A,B] [ports=8080:80/tcp/ingress,...]
         [endpoint=vip] [image=X] [constraints=node.role==manager,...] [spread=node.labels.K,...]

@@ -32,8 +32,7 @@ from cluster.model.errors import (
 from cluster.model.ids import ClusterId, NetworkId, NodeId
 from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import Feature, Node, NodeDescription, NodeSpec, Role
-from cluster.model.volume import VolumeBinding
-from cluster.state.changes import Change, DeleteNode, PutCluster, PutNode, PutVolumeBinding
+from cluster.state.changes import Change, DeleteNode, PutCluster, PutNode
 from cluster.state.snapshot import Snapshot
 from tests.unit.dispatch.control_plane import REGISTRATION, World
 
@@ -165,18 +164,16 @@ async def test_one_address_does_not_fill_the_cluster(tmp_path: Path) -> None:
     assert (await rivalry.join("192.0.2.10")).address == "192.0.2.10"
 
 
-async def test_release_without_volume_bindings_joins_only_as_a_worker(tmp_path: Path) -> None:
+async def test_join_is_rejected_for_an_unsupported_release(tmp_path: Path) -> None:
     rivalry = Rivalry(tmp_path, defeats=0)
-    node = await rivalry.join()
-    await rivalry.world.propose(PutVolumeBinding(VolumeBinding("data", "db", 1, node.id, "h")))
+    await rivalry.join()
     description = replace(REGISTRATION.description, engine_version="0.1.0")
+    registration = replace(REGISTRATION, description=description)
     tokens = rivalry.world.cluster.join_tokens
-    request = JoinRequest(
-        tokens.manager, new_request().csr, replace(REGISTRATION, description=description)
-    )
-    with pytest.raises(FailedPreconditionError, match="Upgrade it first"):
-        await rivalry.admission.join(request, "192.0.2.10")
-    await rivalry.admission.join(replace(request, token=tokens.worker), "192.0.2.10")
+    for token in (tokens.manager, tokens.worker):
+        request = JoinRequest(token, new_request().csr, registration)
+        with pytest.raises(FailedPreconditionError, match=r"upgrade it to 0\.2 first"):
+            await rivalry.admission.join(request, "192.0.2.10")
 
 
 async def test_only_members_renew(tmp_path: Path) -> None:

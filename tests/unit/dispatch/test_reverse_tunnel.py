@@ -103,7 +103,7 @@ async def test_connections_never_take_the_place_of_a_session() -> None:
                 connection.close()
 
 
-async def test_workers_reach_nobody_and_old_ones_are_not_asked(tmp_path: Path) -> None:
+async def test_worker_cannot_open_a_tunnel_to_a_node(tmp_path: Path) -> None:
     world = World(tmp_path, lambda: datetime.now(UTC).timestamp(), heartbeat_period_s=5.0)
     worker = world.certify(Role.WORKER)
     async with running(Manager(world)) as manager, worker.peers() as peers:
@@ -114,6 +114,4 @@ async def test_workers_reach_nobody_and_old_ones_are_not_asked(tmp_path: Path) -
             await session.receive()
         with pytest.raises(ForbiddenError, match="not a manager"):
             await peers.connect_through(manager.at, worker.node)
-        with pytest.raises(FailedPreconditionError, match="upgrade it"):
-            await manager.dial_backs.connect(worker.node)
         await session.close(CloseCode.NORMAL, "")

@@ -451,6 +451,16 @@ async def test_nonsense_ends_the_session(served: Served) -> None:
     assert served.server.stats().malformed == 2
 
 
+async def test_session_is_refused_for_an_unsupported_release(served: Served) -> None:
+    node = await served.new_node()
+    end = NodeEnd(served.connect(node))
+    await end.send(Hello(Registration(replace(DESCRIPTION, engine_version="0.1.0"))))
+    closed = await end.ended()
+    assert closed.code == CloseCode.REFUSED
+    assert "upgrade it to 0.2 first" in str(closed)
+    assert not served.server.has_session(node)
+
+
 async def test_an_answer_to_no_log_request_is_ignored(served: Served) -> None:
     node = await served.new_node()
     end = await served.session(node)

@@ -41,7 +41,7 @@ async def test_info_outside_and_inside_a_cluster(outside: Caller) -> None:
     assert (swarm["Nodes"], swarm["Managers"]) == (1, 1)
     assert swarm["RemoteManagers"] == [{"NodeID": node_id, "Addr": "10.9.0.1:2377"}]
     assert "JoinTokens" not in swarm["Cluster"]
-    assert (info["NCPU"], info["ServerVersion"]) == (2, "0.1.0")
+    assert (info["NCPU"], info["ServerVersion"]) == (2, "1.0.0")
 
 
 async def test_info_says_whether_limits_are_kept(outside: Caller, backend: MemoryBackend) -> None:

@@ -218,9 +218,5 @@ async def test_delete_ignores_a_removed_task_on_a_down_node(
     (task,) = backend.snapshot().tasks.values()
     assert task.node
     node = replace(backend.snapshot().nodes[task.node], state=NodeState.DOWN)
-    old = replace(node, description=replace(node.description, engine_version="0.1.0"))
-    await backend.commit([PutNode(old), DeleteService(task.service)])
-    assert "in use" in await api.refused("DELETE", f"/networks/{network_id}", 400)
-    new = replace(node, description=replace(node.description, engine_version="0.2.0"))
-    await backend.commit([PutNode(new)])
+    await backend.commit([PutNode(node), DeleteService(task.service)])
     await api.delete(f"/networks/{network_id}", 204)

@@ -63,11 +63,11 @@ async def test_self_reported_or_malformed_constraint_is_rejected(shell: Shell) -
     assert "expected one operator" in await shell.run(*CONSTRAIN, "node.id", code=1)
 
 
-async def test_constraint_is_rejected_during_an_upgrade(shell: Shell) -> None:
+async def test_constraint_is_accepted_during_an_upgrade(shell: Shell) -> None:
     old = make_node(NodeId("m2"), "m2", Role.MANAGER, 3)
-    old = replace(old, description=replace(old.description, engine_version="0.0.1"))
+    old = replace(old, description=replace(old.description, engine_version="0.2.0"))
     await shell.backend.propose([PutNode(old)])
-    assert "finish the upgrade" in await shell.run(*CONSTRAIN, "node.role==manager", code=1)
+    await shell.run(*CONSTRAIN, "node.role==manager")
 
 
 async def test_last_tls_node_is_drained_only_after_all_other_nodes(shell: Shell) -> None:
