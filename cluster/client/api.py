@@ -85,7 +85,7 @@ class Client:
             TimeoutError,
             ssl.SSLError,
         ) as error:
-            raise self._broken_off(error) from error
+            raise self._connection_lost(error) from error
         finally:
             connection.close()
 
@@ -128,7 +128,7 @@ class Client:
             try:
                 self._send(connection, method, path, query, body=body, headers=headers).close()
             except (http.client.HTTPException, OSError) as error:
-                raise self._broken_off(error) from error
+                raise self._connection_lost(error) from error
             finally:
                 connection.close()
             return detached.dup()  # `dup` also restores blocking mode
@@ -144,7 +144,7 @@ class Client:
         content = self.request(method, path, query, body, headers)
         return decode(content) if content else JsonObject(None)
 
-    def _broken_off(self, error: Exception) -> DaemonUnreachableError:
+    def _connection_lost(self, error: Exception) -> DaemonUnreachableError:
         is_cut = isinstance(error, http.client.IncompleteRead)
         why = "its answer is incomplete; the node's log may say why" if is_cut else error
         return DaemonUnreachableError(f"the daemon at {self._host} broke off: {why}")
@@ -178,7 +178,7 @@ class Client:
             with suppress(BrokenPipeError):  # refused before the body's end: the answer says why
                 connection.request(method, self._prefix + path + _encode(query), payload, sent)
         except OSError as error:
-            raise self._broken_off(error) from error
+            raise self._connection_lost(error) from error
         response = connection.getresponse()
         if response.status > _OK_MAX:
             raise ApiError(response.status, _message(response))

@@ -25,7 +25,7 @@ _HOSTNAME_MISMATCH = (62, 64)
 """X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH (OpenSSL's x509_vfy.h)."""
 
 
-def choose(host: str, context: str) -> tuple[str, Path | None]:
+def resolve_host(host: str, context: str) -> tuple[str, Path | None]:
     """Return the daemon's URL, and the directory of a context's certificates.
 
     Raises:

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 
 from cluster.client.objects import Node, Port, Service, Swarm, Task
 from cluster.local.daemons import LocalCluster
-from cluster.local.layout import LocalNode, last_words
-from cluster.local.smoke_test import try_out
+from cluster.local.layout import LocalNode, fatal_error
+from cluster.local.smoke_test import run_smoke_test
 from cluster.model import https
 from cluster.model.errors import ClusterError
 
@@ -24,7 +24,7 @@ PORTS_PAUSE_S_MIN, PORTS_PAUSE_S_MAX = 0.25, 4.0
 _SERVICE_EVENTS = {"filters": {"type": ["service"]}}
 
 
-async def form(cluster: LocalCluster) -> None:
+async def form_cluster(cluster: LocalCluster) -> None:
     """Make the cluster on the first node and let all others join; what fails is its `error`."""
     try:
         async with asyncio.timeout(START_TIMEOUT_S):
@@ -38,13 +38,13 @@ async def form(cluster: LocalCluster) -> None:
 async def _form(cluster: LocalCluster) -> None:
     first, *others = cluster.layout.nodes
     await asyncio.gather(*(_wait_for_api(cluster, node) for node in cluster.layout.nodes))
-    cluster.say(f"{len(cluster.layout.nodes)} daemons answer")
+    cluster.report(f"{len(cluster.layout.nodes)} daemons answer")
     init = {"ListenAddr": "0.0.0.0:2377", "AdvertiseAddr": first.address, "Spec": CLUSTER_SPEC}
     await cluster.call(first, lambda api: api.post("/swarm/init", body=init))
-    cluster.say(f"{first.name} made the cluster")
+    cluster.report(f"{first.name} made the cluster")
     tokens = (await cluster.get(first, "/swarm", Swarm)).join_tokens
 
-    places = asyncio.Semaphore(JOINS_AT_ONCE)
+    slots = asyncio.Semaphore(JOINS_AT_ONCE)
 
     async def join(node: LocalNode) -> None:
         body = {
@@ -53,24 +53,24 @@ async def _form(cluster: LocalCluster) -> None:
             "RemoteAddrs": [f"{first.address}:2377"],
             "JoinToken": tokens["Manager" if node.is_manager else "Worker"],
         }
-        async with places:
+        async with slots:
             await cluster.call(node, lambda api: api.post("/swarm/join", body=body))
-        cluster.say(f"{node.name} joined as a {'manager' if node.is_manager else 'worker'}")
+        cluster.report(f"{node.name} joined as a {'manager' if node.is_manager else 'worker'}")
 
     for manager in [n for n in others if n.is_manager]:
         await join(manager)
     await asyncio.gather(*(join(n) for n in others if not n.is_manager))
     await _wait_until_ready(cluster, first)
-    cluster.say("all nodes are ready")
-    await try_out(cluster, first)
-    cluster.say("a task was reached through a published port of each")
+    cluster.report("all nodes are ready")
+    await run_smoke_test(cluster, first)
+    cluster.report("a task was reached through a published port of each")
     cluster.ready = True
 
 
 async def _wait_for_api(cluster: LocalCluster, node: LocalNode) -> None:
     while True:
         if node.name not in cluster.pids:
-            why = last_words(cluster.layout, node) or f"see {cluster.layout.log(node)}"
+            why = fatal_error(cluster.layout, node) or f"see {cluster.layout.log(node)}"
             raise ClusterError(f"the daemon of {node.name} ended: {why}")
         with contextlib.suppress(ClusterError):
             await cluster.call(node, lambda api: api.get("/version"))
@@ -109,7 +109,7 @@ async def _follow_ports(cluster: LocalCluster, node: LocalNode) -> None:
     ) as events:
         events.setblocking(False)
         while True:
-            await _look_at_ports(cluster, node)
+            await _refresh_ports(cluster, node)
             try:
                 async with asyncio.timeout(pause_s):
                     if not await loop.sock_recv(events, 65536):
@@ -120,7 +120,7 @@ async def _follow_ports(cluster: LocalCluster, node: LocalNode) -> None:
                 pause_s = PORTS_PAUSE_S_MIN
 
 
-async def _look_at_ports(cluster: LocalCluster, node: LocalNode) -> None:
+async def _refresh_ports(cluster: LocalCluster, node: LocalNode) -> None:
     services = await cluster.get(node, "/services", list[Service], PORTS_TIMEOUT_S)
     cluster.ports = _ingress_ports(services)
     nodes = await cluster.get(node, "/nodes", list[Node], PORTS_TIMEOUT_S)

@@ -20,7 +20,7 @@ STOP_TIMEOUT_S = 5.0
 """A supervisor that does not take the wish to stop in time is killed."""
 
 
-class Request(msgspec.Struct, omit_defaults=True):
+class ControlRequest(msgspec.Struct, omit_defaults=True):
     """What can be asked of the supervisor."""
 
     do: str
@@ -30,7 +30,7 @@ class Request(msgspec.Struct, omit_defaults=True):
     """kill: the node's tasks too."""
     protocol: str = "tcp"
     port: int = 0
-    unheard: list[str] = []
+    listen_errors: list[str] = msgspec.field(name="unheard", default_factory=list[str])
     """ports: what the forwarder cannot listen for, and why; one text a port."""
     source: str = ""
     """connect: address on the bridge to connect from; empty: any."""
@@ -48,7 +48,7 @@ class NodeStatus:
     """As seen inside; 0: it does not run."""
 
 
-class Answer(msgspec.Struct, omit_defaults=True):
+class ControlResponse(msgspec.Struct, omit_defaults=True):
     """What the supervisor answers."""
 
     error: str = ""
@@ -61,31 +61,33 @@ class Answer(msgspec.Struct, omit_defaults=True):
     """Published on every node: (protocol, port)."""
     host_ports: list[tuple[str, str, int]] = []
     """Published where a task runs: (node's name, protocol, port)."""
-    unheard: list[str] = []
+    listen_errors: list[str] = msgspec.field(name="unheard", default_factory=list[str])
     """What the forwarder could not listen for, as it last said."""
 
 
-def ports_at(answer: Answer, node: str) -> list[tuple[str, int]]:
+def ports_at(response: ControlResponse, node: str) -> list[tuple[str, int]]:
     """Return the published ports, (protocol, port), that answer at the node's addresses."""
-    own = [(protocol, port) for name, protocol, port in answer.host_ports if name == node]
-    return sorted({*answer.ports, *own})
+    own = [(protocol, port) for name, protocol, port in response.host_ports if name == node]
+    return sorted({*response.ports, *own})
 
 
-def ask(path: Path, request: Request) -> Answer:
+def send_request(path: Path, request: ControlRequest) -> ControlResponse:
     """Ask the supervisor at `path` and return its answer.
 
     Raises:
         Unavailable: it does not run.
         ClusterError: it refused.
     """
-    answer, received = ask_with_socket(path, request)
+    response, received = send_request_with_socket(path, request)
     if received is not None:
         received.close()
-    return answer
+    return response
 
 
-def ask_with_socket(path: Path, request: Request) -> tuple[Answer, socket.socket | None]:
-    """Like `ask`; also return the socket that came with the answer, if any."""
+def send_request_with_socket(
+    path: Path, request: ControlRequest
+) -> tuple[ControlResponse, socket.socket | None]:
+    """Like `send_request`; also return the socket that came with the answer, if any."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
         connection.settimeout(STOP_TIMEOUT_S if request.do == "stop" else TIMEOUT_S)
         try:
@@ -101,9 +103,9 @@ def ask_with_socket(path: Path, request: Request) -> tuple[Answer, socket.socket
             ) from error
     received = socket.socket(fileno=descriptors[0]) if descriptors else None
     try:
-        answer = msgspec.json.decode(data, type=Answer)
+        response = msgspec.json.decode(data, type=ControlResponse)
     except msgspec.MsgspecError as error:
         raise UnavailableError("the local cluster's supervisor ended while answering") from error
-    if answer.error:
-        raise ClusterError(answer.error)
-    return answer, received
+    if response.error:
+        raise ClusterError(response.error)
+    return response, received

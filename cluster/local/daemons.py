@@ -51,14 +51,14 @@ class LocalCluster:
     """Published on every node: (protocol, port)."""
     host_ports: list[tuple[str, str, int]] = field(default_factory=list[tuple[str, str, int]])
     """Published where a task runs: (node's name, protocol, port)."""
-    unheard: list[str] = field(default_factory=list[str])
+    listen_errors: list[str] = field(default_factory=list[str])
     """What the forwarder cannot listen for."""
 
     def namespace(self, node: LocalNode) -> Path:
         """Return where a node's network namespace is mounted."""
         return self.layout.data_root(node) / "node.netns"
 
-    def say(self, text: str) -> None:
+    def report(self, text: str) -> None:
         """Tell whoever waits for the cluster how far it is."""
         logger.info("%s", text)
         self.progress.append(text)
@@ -91,7 +91,7 @@ class LocalCluster:
         )
 
 
-def make_underlay(cluster: LocalCluster) -> None:
+def create_underlay(cluster: LocalCluster) -> None:
     """Make the bridge and a namespace with one interface per node.
 
     Everybody's hardware address is set everywhere: what the kernel learns by itself, for all
@@ -153,7 +153,7 @@ def start_daemon(cluster: LocalCluster, node: LocalNode) -> None:
         "--image-root", str(cluster.layout.images),
         "--registry-relay", str(cluster.layout.registry_relay),
         "--hide", str(cluster.layout.directory),  # the other nodes' files
-        *(word for folder in cluster.layout.shared for word in ("--share", folder)),
+        *(word for directory in cluster.layout.shared for word in ("--share", directory)),
         *(["--host-writable"] if cluster.layout.is_host_writable else []),
     ]  # fmt: skip
     log = os.open(cluster.layout.log(node), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)

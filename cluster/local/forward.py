@@ -23,12 +23,12 @@ from typing import Protocol, cast
 from cluster.aio.task_group import TaskGroup
 from cluster.images import relay
 from cluster.local.control import (
-    Answer,
+    ControlRequest,
+    ControlResponse,
     NodeStatus,
-    Request,
-    ask,
-    ask_with_socket,
     ports_at,
+    send_request,
+    send_request_with_socket,
 )
 from cluster.local.layout import Layout, load
 from cluster.model.errors import ClusterError, UnavailableError
@@ -42,7 +42,7 @@ UDP_CLIENTS_MAX = 1024
 """UDP clients remembered; the oldest is forgotten."""
 UDP_QUEUE_MAX = 256
 """Datagrams of one port waiting to be forwarded."""
-UNHEARD_MAX = 50
+LISTEN_ERRORS_MAX = 50
 """Ports that the supervisor is told of as not listened for."""
 CHUNK_BYTES = 64 * 1024
 
@@ -69,38 +69,38 @@ class Forwarder:
         """Follow the supervisor until it is gone."""
         async with TaskGroup() as group:
             while True:
-                request = Request(do="ports", unheard=self._unheard())
+                request = ControlRequest(do="ports", listen_errors=self._listen_errors())
                 try:
-                    answer = await asyncio.to_thread(ask, self._control, request)
+                    response = await asyncio.to_thread(send_request, self._control, request)
                 except UnavailableError:
                     break
-                await self._follow(answer, group)
+                await self._follow(response, group)
                 await asyncio.sleep(POLL_S)
             for listener in self._open.values():
                 listener.close()
 
-    async def _follow(self, answer: Answer, group: TaskGroup) -> None:
-        wanted = {
+    async def _follow(self, response: ControlResponse, group: TaskGroup) -> None:
+        desired = {
             (node.name, protocol, port): node
-            for node in answer.nodes
-            for protocol, port in ports_at(answer, node.name)
+            for node in response.nodes
+            for protocol, port in ports_at(response, node.name)
         }
-        for key in self._open.keys() - wanted.keys():
+        for key in self._open.keys() - desired.keys():
             self._open.pop(key).close()
-        self._failed = {key: why for key, why in self._failed.items() if key in wanted}
-        for key in sorted(wanted.keys() - self._open.keys()):
+        self._failed = {key: why for key, why in self._failed.items() if key in desired}
+        for key in sorted(desired.keys() - self._open.keys()):
             try:
-                self._open[key] = await self._listen(key, wanted[key], group)
+                self._open[key] = await self._listen(key, desired[key], group)
                 self._failed.pop(key, None)
             except OSError as error:
                 if key not in self._failed:
                     logger.warning("cannot listen, will retry: address=%s port=%s error=%s",
-                                   wanted[key].host_address, key[2], error)  # fmt: skip
-                where = f"port {key[2]}/{key[1]} of {wanted[key].host_address}"
+                                   desired[key].host_address, key[2], error)  # fmt: skip
+                where = f"port {key[2]}/{key[1]} of {desired[key].host_address}"
                 self._failed[key] = f"{where}: {os.strerror(error.errno or 0)}"
 
-    def _unheard(self) -> list[str]:
-        return [why for _, why in sorted(self._failed.items())][:UNHEARD_MAX]
+    def _listen_errors(self) -> list[str]:
+        return [why for _, why in sorted(self._failed.items())][:LISTEN_ERRORS_MAX]
 
     async def _listen(self, key: Listener, node: NodeStatus, group: TaskGroup) -> _Closable:
         _, protocol, port = key
@@ -116,8 +116,8 @@ class Forwarder:
 
     async def _connect(self, key: Listener) -> socket.socket:
         name, protocol, port = key
-        request = Request(do="connect", node=name, protocol=protocol, port=port)
-        _, inside = await asyncio.to_thread(ask_with_socket, self._control, request)
+        request = ControlRequest(do="connect", node=name, protocol=protocol, port=port)
+        _, inside = await asyncio.to_thread(send_request_with_socket, self._control, request)
         if inside is None:
             raise UnavailableError("the supervisor sent no socket")
         inside.setblocking(False)
@@ -206,10 +206,10 @@ class _UdpForward(asyncio.DatagramProtocol):
         if known is None or known.is_closing():
             while len(self._clients) >= UDP_CLIENTS_MAX:
                 self._clients.pop(next(iter(self._clients))).close()
-            made = await self._connect(self._key)
+            sock = await self._connect(self._key)
             loop = asyncio.get_running_loop()
             known, _ = await loop.create_datagram_endpoint(
-                partial(_UdpReturn, self, client), sock=made
+                partial(_UdpReturn, self, client), sock=sock
             )
         self._clients[client] = known  # the most recently used is last
         return known

@@ -18,7 +18,7 @@ RELEASE_TIMEOUT_S = 3.0
 """A forwarder notices within a fraction of a second that its cluster is gone."""
 
 
-def hold_free() -> tuple[int, socket.socket]:
+def reserve_network() -> tuple[int, socket.socket]:
     """Return the lowest network that nobody holds, and the socket that holds it now.
 
     Raises:

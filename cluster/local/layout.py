@@ -19,7 +19,7 @@ DIRECTORY_CHARS_MAX = 80
 """A unix socket's path holds 108 bytes (unix(7)), and ours are a few levels below."""
 NODES_PER_CORE_MAX = 8
 """With more, a daemon waits for its turn for so long that others must be patient with it."""
-LAST_WORDS_BYTES_MAX = 16 * 1024
+LOG_TAIL_BYTES_MAX = 16 * 1024
 """End of a node's log that is searched for why its daemon gave up."""
 UNDERLAY_PREFIX = "198.18.0."
 """RFC 2544 benchmarking range: never routed anywhere."""
@@ -141,16 +141,16 @@ class Layout:
         return self.directory / "local.json"
 
 
-def last_words(layout: Layout, node: LocalNode) -> str:
+def fatal_error(layout: Layout, node: LocalNode) -> str:
     """Return why the node's daemon gave up, if that is the last that it wrote into its log."""
     try:
         with layout.log(node).open("rb") as log:
-            log.seek(max(0, log.seek(0, os.SEEK_END) - LAST_WORDS_BYTES_MAX))
+            log.seek(max(0, log.seek(0, os.SEEK_END) - LOG_TAIL_BYTES_MAX))
             lines = log.read().decode(errors="replace").splitlines()
     except OSError:
         return ""
-    said = lines[-1].partition(" CRITICAL ")[2] if lines else ""
-    return said.partition(" ")[2]  # behind the logger's name
+    record = lines[-1].partition(" CRITICAL ")[2] if lines else ""
+    return record.partition(" ")[2]  # behind the logger's name
 
 
 class _File(msgspec.Struct):
@@ -189,7 +189,7 @@ def profile(nodes: int, cores: int) -> str:
 def save(layout: Layout) -> None:
     """Write the layout into its directory, which is made (0700)."""
     layout.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    kept = _File(
+    stored = _File(
         layout.managers,
         layout.workers,
         layout.host_network,
@@ -197,7 +197,7 @@ def save(layout: Layout) -> None:
         layout.shared,
         layout.is_host_writable,
     )
-    layout.file.write_bytes(msgspec.json.encode(kept))
+    layout.file.write_bytes(msgspec.json.encode(stored))
 
 
 def load(directory: Path) -> Layout:
@@ -207,7 +207,7 @@ def load(directory: Path) -> Layout:
         Invalid: there is no local cluster there.
     """
     try:
-        kept = msgspec.json.decode((directory / "local.json").read_bytes(), type=_File)
+        stored = msgspec.json.decode((directory / "local.json").read_bytes(), type=_File)
     except (OSError, msgspec.MsgspecError) as error:
         raise InvalidArgumentError(
             f"no local cluster in {directory}: name another `--dir`, or run "
@@ -215,12 +215,12 @@ def load(directory: Path) -> Layout:
         ) from error
     return Layout(
         directory.absolute(),
-        kept.managers,
-        kept.workers,
-        kept.host_network,
-        kept.published_port_min,
-        kept.shared,
-        kept.is_host_writable,
+        stored.managers,
+        stored.workers,
+        stored.host_network,
+        stored.published_port_min,
+        stored.shared,
+        stored.is_host_writable,
     )
 
 

@@ -18,8 +18,8 @@ from typing import TextIO
 
 from cluster.linux.file_tree import remove_tree
 from cluster.linux.user_namespace import lowest_port, user_namespace
-from cluster.local.control import Request, ask
-from cluster.local.host_network import hold_free, wait_until_free
+from cluster.local.control import ControlRequest, send_request
+from cluster.local.host_network import reserve_network, wait_until_free
 from cluster.local.layout import Layout, command_for, load, make_layout, save
 from cluster.local.preflight import NAMESPACE_OPTIONS, unmet_requirement
 from cluster.model.errors import (
@@ -40,7 +40,7 @@ FORWARDER_TIMEOUT_S = 10.0
 STOP_TIMEOUT_S = 15.0
 LAST_LINES = 5
 """Of its log are shown when the supervisor ends by itself."""
-_MEND = "name a new directory"
+_REMEDY = "name a new directory"
 
 
 def start(
@@ -61,29 +61,29 @@ def start(
     Raises:
         ClusterError: there is one already, or it did not come up (then nothing is left).
     """
-    if trouble := unmet_requirement():
-        raise FailedPreconditionError(trouble)
+    if problem := unmet_requirement():
+        raise FailedPreconditionError(problem)
     layout = make_layout(directory, managers, workers)
     _claim_directory(layout)
     if layout.file.exists():
-        if _is_answering(layout):
-            trouble = "" if is_forwarded(layout) else f", but {NOT_FORWARDED}"
+        if _is_running(layout):
+            problem = "" if is_forwarded(layout) else f", but {NOT_FORWARDED}"
             raise ClusterError(
-                f"a local cluster runs in {directory}{trouble}: "
+                f"a local cluster runs in {directory}{problem}: "
                 f"{command_for('down', directory)} first"
             )
         progress(f"deleting the cluster that ended in {directory}, and its services")
         with contextlib.suppress(InvalidArgumentError):  # what a power loss left of its file
             stop(load(directory))
-    network, holder = hold_free()
+    network, holder = reserve_network()
     with holder, _hold_lock(layout) as lock:
         port_min = lowest_port()
-        folders = tuple(dict.fromkeys(map(str, (*shared, *_shared_by_default()))))
+        directories = tuple(dict.fromkeys(map(str, (*shared, *_shared_by_default()))))
         layout = replace(
             layout,
             host_network=network,
             published_port_min=port_min,
-            shared=folders,
+            shared=directories,
             is_host_writable=is_host_writable,
         )
         save(layout)
@@ -108,11 +108,11 @@ def _shared_by_default() -> list[Path]:
 
     Not a whole home directory, nor what contains it: there are keys in it.
     """
-    folders = [Path(sys.prefix), Path(sys.base_prefix), Path(__file__).resolve().parents[2]]
+    directories = [Path(sys.prefix), Path(sys.base_prefix), Path(__file__).resolve().parents[2]]
     with contextlib.suppress(FileNotFoundError):
-        folders.append(Path.cwd())
+        directories.append(Path.cwd())
     home = Path.home()
-    return [it for it in folders if it != Path("/usr") and not home.is_relative_to(it)]
+    return [it for it in directories if it != Path("/usr") and not home.is_relative_to(it)]
 
 
 def is_forwarded(layout: Layout) -> bool:
@@ -137,7 +137,7 @@ def stop(layout: Layout, *, keep_logs: bool = False) -> None:
     outlive that, and are removed here.
     """
     with contextlib.suppress(ClusterError):
-        ask(layout.control_socket, Request(do="stop"))
+        send_request(layout.control_socket, ControlRequest(do="stop"))
     kill_supervisor(layout)
     _remove_groups(layout)
     wait_until_free(layout.host_network)
@@ -177,14 +177,14 @@ def _claim_directory(layout: Layout) -> None:
     owners = {path.lstat().st_uid for path in (directory, *directory.iterdir())}
     if owners | {directory.stat().st_uid} != {os.geteuid()}:
         raise InvalidArgumentError(
-            f"{directory}, or what is in it, belongs to another user: {_MEND}"
+            f"{directory}, or what is in it, belongs to another user: {_REMEDY}"
         )
     if directory.stat().st_mode & stat.S_IWOTH:
-        raise InvalidArgumentError(f"all users may write to {directory}: {_MEND}")
+        raise InvalidArgumentError(f"all users may write to {directory}: {_REMEDY}")
     found = {path.name for path in layout.directory.glob("*")}
     if found and not found & {layout.file.name, layout.supervisor_log.name}:
         raise InvalidArgumentError(
-            f"{layout.directory} is not empty, and `hivewire local down` deletes all of it: {_MEND}"
+            f"{layout.directory} is not empty, and `hivewire local down` deletes all of it: {_REMEDY}"
         )
 
 
@@ -212,9 +212,9 @@ def _hold_lock(layout: Layout) -> TextIO:
     return lock
 
 
-def _is_answering(layout: Layout) -> bool:
+def _is_running(layout: Layout) -> bool:
     try:
-        ask(layout.control_socket, Request(do="status"))
+        send_request(layout.control_socket, ControlRequest(do="status"))
     except UnavailableError:
         return False
     except ClusterError:
@@ -271,14 +271,14 @@ def _wait_until_ready(layout: Layout, supervisor: int, progress: Callable[[str],
     shown = 0
     while time.monotonic() < deadline:
         if not _is_alive(supervisor):
-            said = layout.supervisor_log.read_text(errors="replace").splitlines()
-            raise ClusterError("\n  ".join(["the supervisor ended:", *said[-LAST_LINES:]]))
+            lines = layout.supervisor_log.read_text(errors="replace").splitlines()
+            raise ClusterError("\n  ".join(["the supervisor ended:", *lines[-LAST_LINES:]]))
         with contextlib.suppress(UnavailableError):
-            answer = ask(layout.control_socket, Request(do="status"))
-            for line in answer.progress[shown:]:
+            response = send_request(layout.control_socket, ControlRequest(do="status"))
+            for line in response.progress[shown:]:
                 progress(line)
-            shown = len(answer.progress)
-            if answer.ready:
+            shown = len(response.progress)
+            if response.ready:
                 return
         time.sleep(0.05)
     raise ClusterError(f"the cluster was not ready in {START_TIMEOUT_S:.0f} s")

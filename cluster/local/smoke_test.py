@@ -17,10 +17,10 @@ from cluster.local.layout import LocalNode
 from cluster.model.errors import ClusterError
 
 NAME = "hivewire-trial"
-TRIAL_TIMEOUT_S = 20.0
+TIMEOUT_S = 20.0
 CONNECT_TIMEOUT_S = 1.0
 PAUSE_S = 0.05
-_ENDED = ("complete", "failed", "rejected")
+_TERMINAL_STATES = ("complete", "failed", "rejected")
 _TARGET_PORT = 8080
 
 
@@ -38,7 +38,7 @@ def _spec(*, is_host_writable: bool) -> dict[str, object]:
     }
 
 
-async def try_out(cluster: LocalCluster, manager: LocalNode) -> None:
+async def run_smoke_test(cluster: LocalCluster, manager: LocalNode) -> None:
     """Return once every node has led a connection to a task, and that is gone again.
 
     Raises:
@@ -48,10 +48,10 @@ async def try_out(cluster: LocalCluster, manager: LocalNode) -> None:
     await cluster.call(manager, lambda api: api.post("/services/create", body=spec))
     missing = list(cluster.layout.nodes)
     try:
-        async with asyncio.timeout(TRIAL_TIMEOUT_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while missing:
                 await asyncio.sleep(PAUSE_S)
-                missing = await _without_way(cluster, manager, missing)
+                missing = await _unreachable_nodes(cluster, manager, missing)
     except TimeoutError:
         tasks = [task.status for task in await _tasks(cluster, manager)]
         why = ", ".join(status.error or f"it is {status.state}" for status in tasks)
@@ -59,12 +59,12 @@ async def try_out(cluster: LocalCluster, manager: LocalNode) -> None:
         raise ClusterError(f"no task can be reached through {nodes}: {why}") from None
     await cluster.call(manager, lambda api: api.delete(f"/services/{NAME}"))
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(TRIAL_TIMEOUT_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while await _tasks(cluster, manager):  # noqa: ASYNC110  (they are another process's)
                 await asyncio.sleep(PAUSE_S)
 
 
-async def _without_way(
+async def _unreachable_nodes(
     cluster: LocalCluster, manager: LocalNode, nodes: list[LocalNode]
 ) -> list[LocalNode]:
     """Return those of `nodes` whose published port leads to no task yet.
@@ -73,17 +73,17 @@ async def _without_way(
         ClusterError: the task has ended.
     """
     for task in await _tasks(cluster, manager):
-        if task.status.state in _ENDED:
+        if task.status.state in _TERMINAL_STATES:
             raise ClusterError(f"no task can run here: {task.status.error or task.status.state}")
     service = await cluster.get(manager, f"/services/{NAME}", Service)
     ports = service.endpoint.ports
     if not ports:
         return nodes
-    led = await asyncio.gather(*(_leads_to_a_task(node, ports[0].published) for node in nodes))
-    return [node for node, is_led in zip(nodes, led, strict=True) if not is_led]
+    results = await asyncio.gather(*(_is_reachable(node, ports[0].published) for node in nodes))
+    return [node for node, is_reachable in zip(nodes, results, strict=True) if not is_reachable]
 
 
-async def _leads_to_a_task(node: LocalNode, port: int) -> bool:
+async def _is_reachable(node: LocalNode, port: int) -> bool:
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
             _, writer = await asyncio.open_connection(node.address, port)

@@ -19,9 +19,9 @@ from pathlib import Path
 import msgspec
 
 from cluster.aio.task_group import TaskGroup
-from cluster.local.bootstrap import form, watch_ports
-from cluster.local.control import Answer, NodeStatus, Request
-from cluster.local.daemons import LocalCluster, kill, make_underlay, reap, start_daemon
+from cluster.local.bootstrap import form_cluster, watch_ports
+from cluster.local.control import ControlRequest, ControlResponse, NodeStatus
+from cluster.local.daemons import LocalCluster, create_underlay, kill, reap, start_daemon
 from cluster.local.layout import LocalNode, load
 from cluster.model.errors import ClusterError, FailedPreconditionError, InvalidArgumentError
 
@@ -31,24 +31,24 @@ THREADS_MAX = 32
 """Limit on concurrent blocking calls: Engine API requests and connections to published ports."""
 
 
-def connect_inside(node: LocalNode, request: Request) -> socket.socket:
+def connect_inside(node: LocalNode, request: ControlRequest) -> socket.socket:
     """Return a socket connected from the cluster's bridge to the node's published port."""
     kind = socket.SOCK_DGRAM if request.protocol == "udp" else socket.SOCK_STREAM
-    made = socket.socket(socket.AF_INET, kind)
-    made.settimeout(CONNECT_TIMEOUT_S)
+    connection = socket.socket(socket.AF_INET, kind)
+    connection.settimeout(CONNECT_TIMEOUT_S)
     try:
         if request.source:
-            made.bind((request.source, 0))
-        made.connect((node.address, request.port))
+            connection.bind((request.source, 0))
+        connection.connect((node.address, request.port))
     except OSError:
-        made.close()
+        connection.close()
         raise
-    return made
+    return connection
 
 
-async def answer(
-    cluster: LocalCluster, request: Request, stop: asyncio.Event
-) -> tuple[Answer, socket.socket | None]:
+async def handle_request(
+    cluster: LocalCluster, request: ControlRequest, stop: asyncio.Event
+) -> tuple[ControlResponse, socket.socket | None]:
     """Do what was asked.
 
     Raises:
@@ -58,38 +58,38 @@ async def answer(
         case "status":
             return _status(cluster), None
         case "ports":
-            cluster.unheard = request.unheard
+            cluster.listen_errors = request.listen_errors
             return _status(cluster), None
         case "stop":
             stop.set()
-            return Answer(), None
+            return ControlResponse(), None
         case "kill":
             node = cluster.layout.node(request.node)
             kill(cluster, node, tasks=request.tasks)
             while node.name in cluster.pids:  # noqa: ASYNC110  (the kernel is quick; bounded)
                 await asyncio.sleep(0.005)
-            return Answer(), None
+            return ControlResponse(), None
         case "start":
             node = cluster.layout.node(request.node)
             if node.name in cluster.pids:
                 raise FailedPreconditionError(f"{node.name} is running")
             start_daemon(cluster, node)
-            return Answer(), None
+            return ControlResponse(), None
         case "connect":
             node = cluster.layout.node(request.node)
-            return Answer(), await asyncio.to_thread(connect_inside, node, request)
+            return ControlResponse(), await asyncio.to_thread(connect_inside, node, request)
         case _:
             raise InvalidArgumentError(f"unknown request {request.do!r}")
 
 
-def _status(cluster: LocalCluster) -> Answer:
-    return Answer(
+def _status(cluster: LocalCluster) -> ControlResponse:
+    return ControlResponse(
         error=cluster.error,
         ready=cluster.ready,
         progress=cluster.progress,
         ports=cluster.ports,
         host_ports=cluster.host_ports,
-        unheard=cluster.unheard,
+        listen_errors=cluster.listen_errors,
         nodes=[
             NodeStatus(
                 name=node.name,
@@ -115,10 +115,12 @@ async def serve(cluster: LocalCluster, stop: asyncio.Event) -> None:
     async with TaskGroup() as group:
         while True:
             connection, _ = await loop.sock_accept(listener)
-            group.create_task(_one(cluster, connection, stop))
+            group.create_task(_handle_connection(cluster, connection, stop))
 
 
-async def _one(cluster: LocalCluster, connection: socket.socket, stop: asyncio.Event) -> None:
+async def _handle_connection(
+    cluster: LocalCluster, connection: socket.socket, stop: asyncio.Event
+) -> None:
     loop = asyncio.get_running_loop()
     with connection:
         passed: socket.socket | None = None
@@ -130,9 +132,11 @@ async def _one(cluster: LocalCluster, connection: socket.socket, stop: asyncio.E
                     if not chunk:
                         break
                     data += chunk
-                reply, passed = await answer(cluster, msgspec.json.decode(data, type=Request), stop)
+                reply, passed = await handle_request(
+                    cluster, msgspec.json.decode(data, type=ControlRequest), stop
+                )
         except (ClusterError, OSError, TimeoutError, msgspec.MsgspecError) as error:
-            reply = Answer(error=str(error) or type(error).__name__)
+            reply = ControlResponse(error=str(error) or type(error).__name__)
         with contextlib.suppress(OSError):
             encoded = msgspec.json.encode(reply)
             if passed is not None:
@@ -145,7 +149,7 @@ async def _one(cluster: LocalCluster, connection: socket.socket, stop: asyncio.E
 async def run(directory: Path) -> None:
     """Run the cluster in `directory` until told to stop."""
     cluster = LocalCluster(load(directory))
-    make_underlay(cluster)
+    create_underlay(cluster)
     loop = asyncio.get_running_loop()
     loop.set_default_executor(ThreadPoolExecutor(THREADS_MAX))
     stop = asyncio.Event()
@@ -157,7 +161,7 @@ async def run(directory: Path) -> None:
         running = [
             group.create_task(serve(cluster, stop)),
             group.create_task(watch_ports(cluster)),
-            group.create_task(form(cluster)),
+            group.create_task(form_cluster(cluster)),
         ]
         await stop.wait()
         for task in running:

@@ -27,7 +27,7 @@ async def _serve(port: int) -> None:
         if task is not None:
             busy.add(task)
         try:
-            await _answer(reader, writer)
+            await _respond(reader, writer)
         except (OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
             pass
         finally:
@@ -47,15 +47,15 @@ async def _serve(port: int) -> None:
         await asyncio.wait(list(busy), timeout=READ_TIMEOUT_S)
 
 
-def _answer_for(client: tuple[str, int]) -> bytes:
+def _response_body(client: tuple[str, int]) -> bytes:
     name = os.environ.get("HIVEWIRE_TASK_NAME") or socket.gethostname()
     return json.dumps({"task": name, "client": client[0]}).encode()
 
 
-async def _answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     async with asyncio.timeout(READ_TIMEOUT_S):
         await reader.readuntil(b"\r\n\r\n")
-        body = _answer_for(writer.get_extra_info("peername"))
+        body = _response_body(writer.get_extra_info("peername"))
         head = (
             "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nConnection: close\r\n"
             f"Content-Length: {len(body)}\r\n\r\n"
@@ -71,7 +71,7 @@ class _Echo(asyncio.DatagramProtocol):
 
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
         del data
-        self._transport.sendto(_answer_for(addr), addr)
+        self._transport.sendto(_response_body(addr), addr)
 
 
 if __name__ == "__main__":

@@ -8,13 +8,13 @@ import tempfile
 from pathlib import Path
 
 from cluster.images.skopeo import REGISTRIES_CONF
-from deploy.demo.registry.images import why_not
+from deploy.demo.registry.images import missing_requirement
 from deploy.demo.registry.server import running_registry, write_registries_conf
 from deploy.demo.steps import run
 
 
 def _main() -> int:
-    if why_not():
+    if missing_requirement():
         return run()  # skips the step that needs an image
     with running_registry() as registry, tempfile.NamedTemporaryFile("w", suffix=".conf") as conf:
         write_registries_conf(Path(conf.name), registry.address)

@@ -28,7 +28,7 @@ import msgspec
 
 from cluster.acme.crypto import self_signed
 from cluster.local import whoami
-from cluster.local.control import Request, ask
+from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import UNDERLAY_CLIENTS, Layout, LocalNode
 from cluster.local.lifecycle import start, stop
 from cluster.model.errors import ClusterError
@@ -67,40 +67,42 @@ class Demo:
         """Make a network and a web service with three replicas on it."""
         body = {"Name": "shop", "Driver": "overlay", "CheckDuplicate": True}
         self._api.call("POST", "/networks/create", body)
-        say("overlay network `shop` made")
+        report("overlay network `shop` made")
         started = time.monotonic()
         self._create("web", [whoami.__file__, "80"], replicas=REPLICAS, publish=PORT)
         self._wait_for_replicas("web", REPLICAS)
-        say(f"service `web`: {REPLICAS} replicas run after {time.monotonic() - started:.2f} s")
+        report(f"service `web`: {REPLICAS} replicas run after {time.monotonic() - started:.2f} s")
 
     def balance(self) -> None:
         """Send requests to every node and count who answered."""
         nodes = self._layout.nodes
-        self._wait_until("every node sends to every replica", self._every_node_knows_all)
+        self._wait_until("every node sends to every replica", self._every_node_reaches_all_replicas)
         per_node = REQUESTS // len(nodes)
         total: collections.Counter[str] = collections.Counter()
         for node in nodes:
-            counts = collections.Counter(self._ask(node).task for _ in range(per_node))
+            counts = collections.Counter(self._request(node).task for _ in range(per_node))
             total += counts
-            say(f"  {per_node} requests to {node.name} {node.address}:{PORT} -> {_shown(counts)}")
+            report(
+                f"  {per_node} requests to {node.name} {node.address}:{PORT} -> {_shown(counts)}"
+            )
             check(len(set(counts.values())) == 1 and len(counts) == REPLICAS,
                   f"{node.name} does not balance exactly: {_shown(counts)}")  # fmt: skip
         check(
             sorted(total.values()) == [REQUESTS // REPLICAS] * REPLICAS, f"uneven: {_shown(total)}"
         )
-        say(f"{REQUESTS} requests over {len(nodes)} nodes -> {_shown(total)}: exact round robin")
+        report(f"{REQUESTS} requests over {len(nodes)} nodes -> {_shown(total)}: exact round robin")
 
     def client_address(self) -> None:
         """Show that the service sees the client's own address through every node."""
         for client in UNDERLAY_CLIENTS[:3]:
             for node in self._layout.nodes:
                 for _ in range(3):
-                    seen = self._ask(node, source=client).client
+                    seen = self._request(node, source=client).client
                     check(seen == client, f"{client} through {node.name} was seen as {seen}")
-        say(f"the service sees its clients' own addresses ({', '.join(UNDERLAY_CLIENTS[:3])}) "
+        report(f"the service sees its clients' own addresses ({', '.join(UNDERLAY_CLIENTS[:3])}) "
             "through every node, also when the replica is on another one")  # fmt: skip
 
-    def web_name(self) -> None:
+    def https(self) -> None:
         """Serve by a name with TLS, and ask for it with a client that verifies the certificate."""
         pair = self_signed(HTTPS_HOSTNAME)
         secret = {"Name": "site", "Data": base64.b64encode(pair).decode()}
@@ -114,9 +116,7 @@ class Demo:
             asked = partial(fetch, self._layout, node, next(self._clients), 443, verifying)
             answered = self._wait_until(f"{node.name} answers with TLS", asked)
             check(b'"task"' in answered, f"{node.name} answers {answered!r}")
-        say(
-            f"https://{HTTPS_HOSTNAME}/ is served by every node with a verified certificate"
-        )
+        report(f"https://{HTTPS_HOSTNAME}/ is served by every node with a verified certificate")
 
     def discovery(self) -> None:
         """Let a task of another service look the first one up and call it."""
@@ -127,13 +127,13 @@ class Demo:
         check(len(seen["vip"]) == 1, f"`web` should resolve to one VIP: {seen}")
         check(len(seen["tasks"]) == REPLICAS, f"`tasks.web` should resolve to 3 addresses: {seen}")
         check(sorted(seen["answers"].values()) == [2, 2, 2], f"the VIP does not balance: {seen}")
-        say(f"a task of `probe` resolves web -> {seen['vip'][0]} (VIP) and")
-        say(f"  tasks.web -> {', '.join(seen['tasks'])}; 6 calls to the VIP -> 2 per replica")
+        report(f"a task of `probe` resolves web -> {seen['vip'][0]} (VIP) and")
+        report(f"  tasks.web -> {', '.join(seen['tasks'])}; 6 calls to the VIP -> 2 per replica")
 
     def stack(self) -> None:
         """Deploy a Compose file as people write them."""
         if absent := [it for it in ("crun", "skopeo", "busybox") if not shutil.which(it)]:
-            say(f"skipped the stack with container images: {', '.join(absent)} not installed")
+            report(f"skipped the stack with container images: {', '.join(absent)} not installed")
             return
         greeting = f"hello from a secret of {socket.gethostname()}\n"
         with tempfile.TemporaryDirectory(prefix="hivewire-demo-stack-") as directory:
@@ -147,12 +147,12 @@ class Demo:
                 capture_output=True, text=True, check=False,
             )  # fmt: skip
         check(deployed.returncode == 0, f"the stack failed: {deployed.stderr[-1000:]}")
-        say(f"stack `hello` of {STACK.name}: an image, a volume, a secret and a health check; its "
+        report(f"stack `hello` of {STACK.name}: an image, a volume, a secret and a health check; its "
             f"replicas are healthy after {time.monotonic() - started:.2f} s")  # fmt: skip
         for node in self._layout.nodes:
             seen = fetch(self._layout, node, next(self._clients), STACK_PORT).decode()
             check(seen == greeting, f"{node.name} answers {seen!r}")
-        say("every node answers with what the secret says")
+        report("every node answers with what the secret says")
 
     def scaling(self) -> None:
         """Scale up and down while requests flow."""
@@ -162,12 +162,12 @@ class Demo:
                 self._api.scale("web", replicas)
                 self._wait_for_replicas("web", replicas)
                 self._wait_until(f"{replicas} answer", partial(load.is_answered_by, replicas))
-                say(f"scaled web to {replicas}: {time.monotonic() - started:.2f} s")
+                report(f"scaled web to {replicas}: {time.monotonic() - started:.2f} s")
         check(
             not load.failures,
             f"{len(load.failures)} failed, first: {[text for _, text in load.failures[:3]]}",
         )
-        say(f"{load.count} requests flowed meanwhile, {len(load.failures)} failed")
+        report(f"{load.count} requests flowed meanwhile, {len(load.failures)} failed")
 
     def kill_worker(self) -> None:
         """Kill a worker with its tasks: its replicas come back elsewhere."""
@@ -187,7 +187,7 @@ class Demo:
 
         self._wait_until("the lost replicas run elsewhere", is_healed)
         took = time.monotonic() - started
-        say(f"kill -9 of {victim.name} and its {len(lost)} tasks: "
+        report(f"kill -9 of {victim.name} and its {len(lost)} tasks: "
             f"{SPREAD} replicas again after {took:.2f} s (fast `local` timers)")  # fmt: skip
         check(took <= RESCHEDULE_S_MAX, f"that is more than {RESCHEDULE_S_MAX} s")
 
@@ -196,7 +196,7 @@ class Demo:
         leader = next(n for n, v in self._api.nodes().items() if v.manager and v.manager.leader)
         others = [n for n in self._layout.nodes if n.is_manager and n.name != leader]
         started = time.monotonic()
-        ask(self._layout.control_socket, Request(do="kill", node=leader))
+        send_request(self._layout.control_socket, ControlRequest(do="kill", node=leader))
         self._api = Api(self._layout.socket(others[0]))
         attempts = itertools.count()
 
@@ -208,7 +208,7 @@ class Demo:
         self._wait_until("a manager takes a write", is_written)
         took = time.monotonic() - started
         now = next(n for n, v in self._api.nodes().items() if v.manager and v.manager.leader)
-        say(f"kill -9 of the leading manager {leader}: {now} leads and took a write "
+        report(f"kill -9 of the leading manager {leader}: {now} leads and took a write "
             f"after {took:.2f} s (fast `local` timers)")  # fmt: skip
         check(took <= FAILOVER_S_MAX, f"that is more than {FAILOVER_S_MAX} s")
 
@@ -253,17 +253,19 @@ class Demo:
             time.sleep(0.05)
         raise DemoError(f"not in {STEP_TIMEOUT_S:.0f} s: {what}" + (f" ({last})" if last else ""))
 
-    def _every_node_knows_all(self) -> bool:
+    def _every_node_reaches_all_replicas(self) -> bool:
         return all(
-            len({self._ask(node).task for _ in range(REPLICAS)}) == REPLICAS
+            len({self._request(node).task for _ in range(REPLICAS)}) == REPLICAS
             for node in self._layout.nodes
         )
 
-    def _ask(self, node: LocalNode, *, source: str = "") -> WhoamiResponse:
+    def _request(self, node: LocalNode, *, source: str = "") -> WhoamiResponse:
         return fetch_whoami(self._layout, node, source or next(self._clients))
 
     def _kill(self, node: LocalNode) -> None:
-        ask(self._layout.control_socket, Request(do="kill", node=node.name, tasks=True))
+        send_request(
+            self._layout.control_socket, ControlRequest(do="kill", node=node.name, tasks=True)
+        )
 
     @contextmanager
     def _load(self) -> Generator[Load]:
@@ -280,7 +282,7 @@ class Demo:
 _began = time.monotonic()
 
 
-def say(text: str) -> None:
+def report(text: str) -> None:
     """Print one line with the time since the start."""
     sys.stdout.write(f"[{time.monotonic() - _began:6.2f} s] {text}\n")
     sys.stdout.flush()
@@ -301,24 +303,24 @@ def run() -> int:
     directory = Path(tempfile.mkdtemp(prefix="hivewire-demo-"))
     layout: Layout | None = None
     try:
-        say("starting 3 managers and 2 workers, each a daemon in its own network namespace")
-        layout = start(directory, managers=3, workers=2, progress=say)
+        report("starting 3 managers and 2 workers, each a daemon in its own network namespace")
+        layout = start(directory, managers=3, workers=2, progress=report)
         demo = Demo(layout)
-        for step in (demo.deploy, demo.balance, demo.client_address, demo.web_name, demo.discovery,
+        for step in (demo.deploy, demo.balance, demo.client_address, demo.https, demo.discovery,
                      demo.stack, demo.scaling, demo.kill_worker, demo.kill_leader):  # fmt: skip
             step()
     except (DemoError, ClusterError, OSError) as error:
-        say(f"FAILED: {error}")
+        report(f"FAILED: {error}")
         if layout is not None:
             keep = Path(tempfile.mkdtemp(prefix="hivewire-demo-logs-"))
             for log in directory.glob("*.log"):
                 shutil.copy(log, keep)
-            say(f"the daemons' logs are in {keep}")
+            report(f"the daemons' logs are in {keep}")
         return 1
     finally:
         if layout is not None:
             stop(layout)
         shutil.rmtree(directory, ignore_errors=True)
-        say("cleaned up")
-    say("every claim holds")
+        report("cleaned up")
+    report("every claim holds")
     return 0

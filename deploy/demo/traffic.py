@@ -11,7 +11,7 @@ import time
 
 import msgspec
 
-from cluster.local.control import Request, ask_with_socket
+from cluster.local.control import ControlRequest, send_request_with_socket
 from cluster.local.layout import UNDERLAY_CLIENTS, Layout, LocalNode
 from cluster.model.errors import ClusterError
 
@@ -80,8 +80,8 @@ def fetch(
         ClusterError: If the supervisor fails to open the connection.
         OSError: If the request fails.
     """
-    request = Request(do="connect", node=node.name, port=port, source=source)
-    _, inside = ask_with_socket(layout.control_socket, request)
+    request = ControlRequest(do="connect", node=node.name, port=port, source=source)
+    _, inside = send_request_with_socket(layout.control_socket, request)
     if inside is None:
         raise OSError("the supervisor returned no socket")
     connection = http.client.HTTPConnection(node.address if tls is None else HTTPS_HOSTNAME)

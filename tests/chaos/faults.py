@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import assert_never
 
 from cluster.ca.certificates import BACKDATE_S
-from cluster.local.control import Request, ask
+from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout, LocalNode
 from cluster.local.lifecycle import kill_supervisor, spawn_supervisor
 from dataplane.kernel.rules.nft import chain_block, replace_table
@@ -199,8 +199,13 @@ class Faults:
         layout = self._layout
         match fault:
             case Killed():
-                ask(layout.control_socket, Request(do="kill", node=fault.node, tasks=fault.tasks))
-                undo.callback(ask, layout.control_socket, Request(do="start", node=fault.node))
+                send_request(
+                    layout.control_socket,
+                    ControlRequest(do="kill", node=fault.node, tasks=fault.tasks),
+                )
+                undo.callback(
+                    send_request, layout.control_socket, ControlRequest(do="start", node=fault.node)
+                )
             case Frozen():
                 daemon = daemon_of(layout, layout.node(fault.node))
                 os.kill(daemon, signal.SIGSTOP)

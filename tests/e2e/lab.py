@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from cluster.local import whoami
-from cluster.local.control import Request, ask
+from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout, LocalNode
 from cluster.local.lifecycle import start, stop
 from cluster.model.errors import ClusterError
@@ -197,7 +197,7 @@ def broken_into(
     daemon = daemon_of(layout, node)
     kinds = ("net",) if os.geteuid() == 0 else ("user", "net")
     namespaces = {k: os.open(f"/proc/{daemon}/ns/{k}", os.O_RDONLY) for k in kinds}
-    ask(layout.control_socket, Request(do="kill", node=name))
+    send_request(layout.control_socket, ControlRequest(do="kill", node=name))
     enter = [f"--{kind}=/proc/self/fd/{number}" for kind, number in namespaces.items()]
     program = [sys.executable, "-m", module, str(layout.data_root(node)), network]
     process = subprocess.Popen(
@@ -211,7 +211,7 @@ def broken_into(
         process.wait()
         for number in namespaces.values():
             os.close(number)
-        ask(layout.control_socket, Request(do="start", node=name))
+        send_request(layout.control_socket, ControlRequest(do="start", node=name))
 
 
 def namespaces() -> list[str]:

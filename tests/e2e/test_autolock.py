@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local.control import Request, ask
+from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout
 from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import (
@@ -48,7 +48,7 @@ def unlock(docker: Docker, key: str) -> str:
 
 def restart(layout: Layout, name: str) -> None:
     for verb in ("kill", "start"):
-        ask(layout.control_socket, Request(do=verb, node=name))
+        send_request(layout.control_socket, ControlRequest(do=verb, node=name))
     wait_until("it answers", lambda: api_of(layout, name).call("GET", "/_ping"))
 
 

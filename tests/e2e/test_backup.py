@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local.control import Request, ask
+from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout
 from deploy.demo.api import Api
 from tests.e2e.lab import (
@@ -56,7 +56,7 @@ def test_the_only_manager_is_replaced_by_a_new_machine(tmp_path: Path) -> None:
         key.write_text(hivewire("m1", "backup", str(file)))
         restore = ("restore", str(file), "--key-file", str(key))
         assert "already part of a swarm" in hivewire("w1", *restore)
-        ask(layout.control_socket, Request(do="kill", node="m1", tasks=True))
+        send_request(layout.control_socket, ControlRequest(do="kill", node="m1", tasks=True))
         assert "is its only manager" in hivewire("w2", *restore)
         api = api_of(layout, "w2")
         assert {**what_stays(api), "tasks": None} == {**before, "tasks": None}

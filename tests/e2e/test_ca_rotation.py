@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from cluster.ca.certificates import new_root_ca
-from cluster.local.control import Request, ask
+from cluster.local.control import ControlRequest, send_request
 from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import (
     api_of,
@@ -57,14 +57,14 @@ def test_all_nodes_get_certificates_of_the_new_root(tmp_path: Path) -> None:
             for name, content in (("ca.crt", root.certificate), ("ca.key", root.key)):
                 (tmp_path / name).write_bytes(content)
             own = ("--ca-cert", str(tmp_path / "ca.crt"), "--ca-key", str(tmp_path / "ca.key"))
-            ask(layout.control_socket, Request(do="kill", node="w1"))
+            send_request(layout.control_socket, ControlRequest(do="kill", node="w1"))
             docker("swarm", "ca", "--rotate", "--detach", *own)
             text = docker("swarm", "ca", "--rotate", "--detach", code=1)
             assert "a node that is down holds it up" in text
             for name in ("m2", "m3"):  # whoever leads goes on with it
-                ask(layout.control_socket, Request(do="kill", node=name))
-                ask(layout.control_socket, Request(do="start", node=name))
-            ask(layout.control_socket, Request(do="start", node="w1"))
+                send_request(layout.control_socket, ControlRequest(do="kill", node=name))
+                send_request(layout.control_socket, ControlRequest(do="start", node=name))
+            send_request(layout.control_socket, ControlRequest(do="start", node="w1"))
             wanted = root.certificate.decode().strip()
             # Not by `docker`, which must succeed: there is no leader until m2 or m3 is back.
             wait_until("it is replaced", lambda: trusted() == wanted, seconds=60)

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local.control import Request, ask
+from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout
 from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
@@ -75,8 +75,8 @@ def test_only_the_manager_stops_without_room_and_it_comes_back(layout: Layout) -
     check_that_the_node_goes_on(layout, m2, before)
 
     # Nor does a daemon that starts meanwhile need room; its manager waits.
-    ask(layout.control_socket, Request(do="kill", node="m1"))
-    ask(layout.control_socket, Request(do="start", node="m1"))
+    send_request(layout.control_socket, ControlRequest(do="kill", node="m1"))
+    send_request(layout.control_socket, ControlRequest(do="start", node="m1"))
     assert "No space left on device" in lab.wait_until("it says why", trouble)
     write(m2, "while-it-is-full")
 
@@ -136,8 +136,8 @@ def test_manager_keeps_working_while_a_task_fills_a_volume(single_manager: Layou
         api.call("DELETE", "/configs/large")
         snapshots.update(root.glob("raft/snapshot-*[0-9]"))
     assert len(snapshots) > 2
-    ask(single_manager.control_socket, Request(do="kill", node="m1"))
-    ask(single_manager.control_socket, Request(do="start", node="m1"))
+    send_request(single_manager.control_socket, ControlRequest(do="kill", node="m1"))
+    send_request(single_manager.control_socket, ControlRequest(do="start", node="m1"))
     (task,) = lab.wait_until("the manager is back", lambda: api.running("filler"))
     api.call("DELETE", "/services/filler")
     lab.wait_until("the task is removed", lambda: not (root / "tasks" / task.id).exists())

@@ -11,7 +11,7 @@ from functools import partial
 
 import pytest
 
-from cluster.local.control import Request, ask
+from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout
 from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
@@ -138,7 +138,7 @@ def test_a_node_that_was_removed_while_it_was_off_is_told(layout: Layout) -> Non
     token = json.loads(api.call("GET", "/swarm"))["JoinTokens"]["Worker"]
     api.scale("web", 2 * REPLICAS)  # so that it has some
     wait_until("it has tasks", lambda: list(layout.tasks(layout.node("w1")).iterdir()))
-    ask(layout.control_socket, Request(do="kill", node="w1"))  # its tasks run on
+    send_request(layout.control_socket, ControlRequest(do="kill", node="w1"))  # its tasks run on
     wait_until("it is down", lambda: ("w1", "ready") not in states(api))
     nodes = json.loads(api.call("GET", "/nodes"))
     for node in nodes:
@@ -146,7 +146,7 @@ def test_a_node_that_was_removed_while_it_was_off_is_told(layout: Layout) -> Non
             api.call("DELETE", f"/nodes/{node['ID']}?force=1")
     assert list(layout.tasks(layout.node("w1")).iterdir())
 
-    ask(layout.control_socket, Request(do="start", node="w1"))
+    send_request(layout.control_socket, ControlRequest(do="start", node="w1"))
     check_that_it_knows(layout, worker)
     shown = subprocess.run(
         [sys.executable, "-m", "cluster.cli.main", "info"],
@@ -182,19 +182,19 @@ def test_a_manager_that_leaves_is_down_and_no_member_of_raft(layout: Layout) -> 
 def test_without_quorum_the_api_says_so(layout: Layout) -> None:
     api = api_of(layout, "m1")
     for name in ("m2", "m3"):
-        ask(layout.control_socket, Request(do="kill", node=name))
+        send_request(layout.control_socket, ControlRequest(do="kill", node=name))
     with pytest.raises(ClusterError):
         api.call("POST", "/networks/create", {"Name": "late", "Driver": "overlay"})
     for name in ("m2", "m3"):
-        ask(layout.control_socket, Request(do="start", node=name))
+        send_request(layout.control_socket, ControlRequest(do="start", node=name))
     wait_until("all tasks run", lambda: all_run(api))
 
 
 def test_everything_is_killed_at_once(layout: Layout) -> None:
     for node in layout.nodes:
-        ask(layout.control_socket, Request(do="kill", node=node.name, tasks=True))
+        send_request(layout.control_socket, ControlRequest(do="kill", node=node.name, tasks=True))
     for node in layout.nodes:
-        ask(layout.control_socket, Request(do="start", node=node.name))
+        send_request(layout.control_socket, ControlRequest(do="start", node=node.name))
     api = api_of(layout, "m1")
     wait_until("all tasks run again", lambda: all_run(api), seconds=60.0)
     logs = "".join(layout.log(node).read_text() for node in layout.nodes)

@@ -17,7 +17,7 @@ import pytest
 
 from cluster.linux.user_namespace import lowest_port, user_namespace
 from cluster.local import whoami
-from cluster.local.control import Request, ask, ask_with_socket
+from cluster.local.control import ControlRequest, send_request, send_request_with_socket
 from cluster.local.layout import Layout, LocalNode
 from cluster.local.lifecycle import start, stop
 from cluster.model.errors import ClusterError
@@ -51,8 +51,8 @@ def layout() -> Generator[Layout]:
 
 
 def connect(layout: Layout, node: LocalNode, port: int, protocol: str = "tcp") -> socket.socket:
-    request = Request(do="connect", node=node.name, port=port, protocol=protocol)
-    _, made = ask_with_socket(layout.control_socket, request)
+    request = ControlRequest(do="connect", node=node.name, port=port, protocol=protocol)
+    _, made = send_request_with_socket(layout.control_socket, request)
     assert made is not None
     made.settimeout(5.0)
     return made
@@ -87,15 +87,17 @@ def test_every_node_balances_exactly(layout: Layout) -> None:
 
 
 def test_udp_reaches_the_replicas(layout: Layout) -> None:
-    def ask(node: LocalNode) -> str:
+    def send_request(node: LocalNode) -> str:
         with connect(layout, node, PORT, "udp") as client:
             client.send(b"who?")
             return str(json.loads(client.recv(4096))["task"])
 
     for node in layout.nodes:
         # Another worker of the test run may not have waited for the service yet.
-        wait_until("all take datagrams", lambda node=node: len({ask(node) for _ in range(4)}) == 4)  # type: ignore[misc]
-        assert len({ask(node) for _ in range(8)}) == 4
+        wait_until(
+            "all take datagrams", lambda node=node: len({send_request(node) for _ in range(4)}) == 4
+        )  # type: ignore[misc]
+        assert len({send_request(node) for _ in range(8)}) == 4
 
 
 def test_published_port_answers_on_the_host(layout: Layout) -> None:
@@ -200,10 +202,10 @@ def test_tasks_and_connections_survive_the_daemon(layout: Layout, name: str) -> 
     api = Api(layout.socket(layout.nodes[0]))
     before = {t.id for t in api.running("web")}
     with connect(layout, node, PORT) as held:
-        ask(layout.control_socket, Request(do="kill", node=name))
+        send_request(layout.control_socket, ControlRequest(do="kill", node=name))
         for _ in range(8):  # the kernel goes on forwarding
             assert fetch(layout, node)["task"].startswith("web.")
-        ask(layout.control_socket, Request(do="start", node=name))
+        send_request(layout.control_socket, ControlRequest(do="start", node=name))
         wait_until("the API answers", lambda: api.running("web"))
         assert get(held)["task"].startswith("web.")
 
@@ -216,7 +218,7 @@ def test_a_node_without_its_daemon_goes_on_forwarding(layout: Layout) -> None:
     """Also when everybody has declared it dead: its tasks are replaced, and live on."""
     api, node = Api(layout.socket(layout.nodes[0])), layout.node("w1")
     wait_until("all replicas answer", lambda: has_all(layout, node))
-    ask(layout.control_socket, Request(do="kill", node="w1"))
+    send_request(layout.control_socket, ControlRequest(do="kill", node="w1"))
     wait_until("it is down", lambda: not _all_ready(api))
     try:
         seen = {fetch(layout, node)["task"] for _ in range(8)}
@@ -224,7 +226,7 @@ def test_a_node_without_its_daemon_goes_on_forwarding(layout: Layout) -> None:
         assert len(resolve(layout, node, "web")) == 1, "names go on as well"
         assert len(resolve(layout, node, "tasks.web")) == 4
     finally:
-        ask(layout.control_socket, Request(do="start", node="w1"))
+        send_request(layout.control_socket, ControlRequest(do="start", node="w1"))
     wait_until("all nodes are ready", lambda: _all_ready(api))
     wait_until("four tasks run", lambda: len(api.running("web")) == 4)
     wait_until("all replicas answer", lambda: has_all(layout, node))
@@ -294,7 +296,10 @@ def test_up_that_was_killed_half_way_is_told_of() -> None:
         stdout=subprocess.DEVNULL,
     )
     socket_path = directory / "supervisor.sock"
-    wait_until("the supervisor answers", lambda: ask(socket_path, Request(do="status")).nodes)
+    wait_until(
+        "the supervisor answers",
+        lambda: send_request(socket_path, ControlRequest(do="status")).nodes,
+    )
     up.kill()
     up.wait()
     try:

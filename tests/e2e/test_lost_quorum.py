@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local.control import Request, ask
+from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout
 from deploy.demo.api import Api
 from tests.e2e.clients.test_docker_cli import Docker
@@ -62,7 +62,7 @@ def test_one_manager_goes_on_alone(layout: Layout, tmp_path: Path) -> None:
     assert "this node is none" in Docker(layout, 3, tmp_path)(*FORCE, code=1)
 
     for name in ("m2", "m3"):
-        ask(layout.control_socket, Request(do="kill", node=name))
+        send_request(layout.control_socket, ControlRequest(do="kill", node=name))
     assert "does not have a leader" in docker("node", "ls", code=1)
     with asking(layout, "w1"):
         docker(*FORCE)
@@ -77,7 +77,7 @@ def test_one_manager_goes_on_alone(layout: Layout, tmp_path: Path) -> None:
     assert managers(api) == {"m1"}
 
     for name in ("m2", "m3"):  # which were a majority, and remember that
-        ask(layout.control_socket, Request(do="start", node=name))
+        send_request(layout.control_socket, ControlRequest(do="start", node=name))
     wait_until("all manage again", lambda: managers(api_of(layout, "m2")) == {"m1", "m2", "m3"})
-    ask(layout.control_socket, Request(do="kill", node="m1"))
+    send_request(layout.control_socket, ControlRequest(do="kill", node="m1"))
     wait_until("the others know all", lambda: what_stays(api_of(layout, "m3"))["secrets"])

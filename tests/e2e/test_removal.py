@@ -9,7 +9,7 @@ from collections.abc import Generator
 import pytest
 
 from cluster.agent.state_file import StateFile
-from cluster.local.control import Request, ask
+from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout
 from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
@@ -111,9 +111,9 @@ def test_it_stays_out_whatever_it_does_until_it_joins_again(layout: Layout) -> N
         wait_until("it tries again and again", lambda: refused(layout) > 2)
 
         for name in MANAGERS:
-            ask(layout.control_socket, Request(do="kill", node=name))
+            send_request(layout.control_socket, ControlRequest(do="kill", node=name))
         for name in MANAGERS:
-            ask(layout.control_socket, Request(do="start", node=name))
+            send_request(layout.control_socket, ControlRequest(do="start", node=name))
         for name in MANAGERS:
             wait_until("it gossips", lambda name=name: members(layout, name))  # type: ignore[misc]
         wait_until("they serve again", lambda: serves(layout))

@@ -9,7 +9,7 @@ from pathlib import Path
 import docker as docker_py
 import pytest
 
-from cluster.local.control import Request, ask
+from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout
 from tests.e2e.clients.test_docker_cli import Docker
 from tests.e2e.lab import (
@@ -71,10 +71,10 @@ def test_a_manager_that_was_away_finds_out_what_it_is(layout: Layout) -> None:
         give_role(name, "manager")
     wait_until("all manage", lambda: len(managers(api)) == 3)
     for roles in (("worker",), ("manager",), ("worker", "manager")):
-        ask(layout.control_socket, Request(do="kill", node="w2"))
+        send_request(layout.control_socket, ControlRequest(do="kill", node="w2"))
         for role in roles:
             give_role("w2", role)
-        ask(layout.control_socket, Request(do="start", node="w2"))
+        send_request(layout.control_socket, ControlRequest(do="start", node="w2"))
         expected = (roles[-1] == "manager",) * 2
         wait_until(f"w2 is a {roles[-1]}", partial(is_as, expected))
     wait_until("it knows all", lambda: len(managers(api_of(layout, "w2"))) == 3)
@@ -85,13 +85,13 @@ def test_a_dead_manager_is_removed(layout: Layout, tmp_path: Path) -> None:
     """Which makes its node a stranger, without anything of the cluster's, once it is back."""
     docker, api = Docker(layout, 1, tmp_path), api_of(layout, "w1")
     assert "must be demoted to worker" in docker("node", "rm", "--force", "m1", code=1)
-    ask(layout.control_socket, Request(do="kill", node="m1"))
+    send_request(layout.control_socket, ControlRequest(do="kill", node="m1"))
     wait_until("m1 is down", lambda: states(api)["m1"] == "down")
     assert "must be demoted to worker" in docker("node", "rm", "m1", code=1)
     assert "loss of quorum" in docker("node", "demote", "w2", code=1)
     docker("node", "rm", "--force", "m1")
     wait_until("two are left", lambda: managers(api) == {"w1", "w2"})
-    ask(layout.control_socket, Request(do="start", node="m1"))
+    send_request(layout.control_socket, ControlRequest(do="start", node="m1"))
     wait_until("m1 has forgotten all", lambda: not has_secrets(layout, "m1"))
     text = Docker(layout, 0, tmp_path)("info", "--format", "{{.Swarm.Error}}")
     assert "was removed from the swarm" in text

@@ -31,7 +31,7 @@ from click.testing import CliRunner
 
 from cluster.cli.main import main
 from cluster.local import whoami
-from cluster.local.control import Request, ask
+from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout, LocalNode
 from cluster.model.errors import ClusterError
 from cluster.model.version import VERSION
@@ -190,7 +190,10 @@ def load(layout: Layout) -> Generator[Counter[str]]:
 def upgrade(layout: Layout, name: str) -> None:
     """Restart a daemon as systemd does, and wait until the managers know its new version."""
     os.kill(lab.daemon_of(layout, layout.node(name)), signal.SIGTERM)
-    lab.wait_until("it starts", lambda: ask(layout.control_socket, Request(do="start", node=name)))
+    lab.wait_until(
+        "it starts",
+        lambda: send_request(layout.control_socket, ControlRequest(do="start", node=name)),
+    )
     lab.wait_until("it is back", lambda: versions(lab.api_of(layout, "m2"))[name] == VERSION)
 
 

@@ -22,11 +22,11 @@ def backup(*, file: Path, quiet: bool) -> None:
     """Write all of the cluster to a sealed file: state, keys, secrets, and this manager."""
     daemon = client()
     with daemon.stream("/hivewire/backup") as response:
-        sealed = response.read()
+        archive = response.read()
     if str(file) == "-":
-        sys.stdout.buffer.write(sealed)
+        sys.stdout.buffer.write(archive)
     else:
-        write_private(file.absolute(), sealed)
+        write_private(file.absolute(), archive)
     if not quiet:
         key = daemon.get("/hivewire/backup/key").text("Key")
         click.echo(f"The backup opens with this key alone. Keep it elsewhere:\n\n{key}", err=True)

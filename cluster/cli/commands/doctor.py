@@ -16,8 +16,8 @@ from cluster.client.errors import EXIT_ERROR, DaemonUnreachableError
 from cluster.linux.default_paths import default_data_root
 
 _HEADERS = {"Verdict": "VERDICT", "Node": "NODE", "Check": "CHECK", "Text": "WHAT WAS FOUND"}
-_TROUBLE = "trouble"
-_ORDER = ("ok", "warning", _TROUBLE)
+_FAILED = "trouble"
+_ORDER = ("ok", "warning", _FAILED)
 """What matters most is next to the prompt."""
 
 
@@ -29,15 +29,15 @@ def doctor(style: str) -> None:
     Where no daemon runs: whether this machine can join a cluster. Exit code 1: there is trouble.
     """
     try:
-        answer = client().get("/hivewire/doctor").items()
+        response = client().get("/hivewire/doctor").items()
     except DaemonUnreachableError as error:
         click.echo(f"{error.format_message()}\nChecking whether one can run here.\n", err=True)
         rows = _check_here()
     else:
-        rows = [{name: item.text(name) for name in _HEADERS} for item in answer]
+        rows = [{name: item.text(name) for name in _HEADERS} for item in response]
     rows.sort(key=lambda row: _ORDER.index(row["Verdict"]))
     show(Table(_HEADERS, rows), style)
-    if any(row["Verdict"] == _TROUBLE for row in rows):
+    if any(row["Verdict"] == _FAILED for row in rows):
         raise SystemExit(EXIT_ERROR)
 
 

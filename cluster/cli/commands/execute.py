@@ -54,12 +54,12 @@ def execute(
         raise CliError("the input is no terminal: leave out -t")
     variables = [f"{it}={os.environ[it]}" if it in os.environ else it for it in env]
     daemon = client()
-    made = daemon.post(f"{container_path(daemon, name)}/exec", body={
+    created = daemon.post(f"{container_path(daemon, name)}/exec", body={
         "Cmd": command, "User": user, "WorkingDir": workdir, "Tty": has_tty,
         "Env": ["TERM=xterm", *variables] if has_tty else variables,
         "AttachStdin": interactive, "AttachStdout": True, "AttachStderr": True,
     })  # fmt: skip
-    path = f"/exec/{made.text('Id')}"
+    path = f"/exec/{created.text('Id')}"
     with ExitStack() as stack:
         start = {"Tty": has_tty, "ConsoleSize": _size()}
         connection = stack.enter_context(daemon.upgrade(f"{path}/start", body=start))

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import click
 
 from cluster.cli.terminal.options import client, format_option
-from cluster.cli.terminal.output import Table, duration, moment, show
+from cluster.cli.terminal.output import Table, duration, show, time_fields
 from cluster.client.api import segment
 from cluster.client.json_object import JsonObject
 
@@ -79,7 +79,7 @@ def _member(item: JsonObject) -> dict[str, str]:
         "ID": item.text("ID"),
         "Node": _name(item, "Name", "ID") + (" *" if item.flag("Self") else ""),
         "State": _state(item),
-        **moment("Since", item.text("Since")),
+        **time_fields("Since", item.text("Since")),
         "From": source,
         "Address": item.text("Address"),
         "DataAddress": item.text("DataAddress"),
@@ -119,7 +119,7 @@ def _log(item: JsonObject) -> dict[str, str]:
         "Deleted": str(item.number("Tombstones")),
         "Size": f"{item.number('SizeBytes')}B",
         "Visible": "Yes" if item.flag("Visible") else "No",
-        **moment("Written", item.text("Written") if item.number("Records") else ""),
+        **time_fields("Written", item.text("Written") if item.number("Records") else ""),
         "Life": item.text("Life"),
         "Attachment": str(item.number("Attachment")),
     }
@@ -135,7 +135,7 @@ def _record(item: JsonObject) -> dict[str, str]:
         "Version": str(item.number("Version")),
         "State": "Deleted" if item.flag("Deleted") else state,
         "Size": f"{item.number('SizeBytes')}B",
-        **moment("Written", item.text("Written")),
+        **time_fields("Written", item.text("Written")),
     }
 
 

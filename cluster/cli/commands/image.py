@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 import click
 
 from cluster.cli.terminal.options import client, format_option, list_options
-from cluster.cli.terminal.output import Table, moment, short, show, show_objects
+from cluster.cli.terminal.output import Table, short, show, show_objects, time_fields
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.api import segment
 from cluster.client.errors import CliError, for_each
@@ -53,7 +53,7 @@ def _rows(item: JsonObject, *, is_full: bool) -> list[dict[str, str]]:
             "Repository": repository,
             "Tag": tag,
             "Digest": digests.get(repository, _NONE),
-            **moment("Created", created),
+            **time_fields("Created", created),
             "Size": size(item.number("Size")),
         }
         for repository, _, tag in names or [(next(iter(digests), _NONE), "", _NONE)]

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from cluster.client.api import Client, segment
-from cluster.client.endpoint import choose
+from cluster.client.endpoint import resolve_host
 from cluster.client.errors import ApiError, CliError, DaemonUnreachableError
 from cluster.linux.atomic_file import write_private
 from cluster.migration.bundle import GUIDE, SCRIPT, Bundle, bundle_untrusted
@@ -45,11 +45,13 @@ def import_swarm(*, host: str, side_by_side: bool, port_offset: int, directory: 
     # The environment does not count: it may name the new cluster already.
     chosen = click.get_current_context().find_root().params
     context = "" if chosen["context"] == "default" else chosen["context"]
-    host, certificates = choose(host or chosen["host"] or ("" if context else _DOCKER), context)
+    host, certificates = resolve_host(
+        host or chosen["host"] or ("" if context else _DOCKER), context
+    )
     try:
         # No version: an older Docker refuses ours, and without one it speaks its own.
-        answers = _read(Client(host, certificates, timeout_s=_TIMEOUT_S, prefix=""))
-        bundle = bundle_untrusted(answers, port_offset=port_offset, is_side_by_side=side_by_side)
+        responses = _read(Client(host, certificates, timeout_s=_TIMEOUT_S, prefix=""))
+        bundle = bundle_untrusted(responses, port_offset=port_offset, is_side_by_side=side_by_side)
     except DaemonUnreachableError as error:
         raise DaemonUnreachableError(
             f"Cannot read Docker at {host} ({error.__cause__ or error}). Run this on a manager of "
@@ -68,11 +70,11 @@ def import_swarm(*, host: str, side_by_side: bool, port_offset: int, directory: 
 
 
 def _read(docker: Client) -> dict[str, object]:
-    answers = {kind: docker.get(f"/{kind}") for kind in _KINDS}
-    networks = answers["networks"].items()
+    responses = {kind: docker.get(f"/{kind}") for kind in _KINDS}
+    networks = responses["networks"].items()
     targets = {
         attachment.text("Target")
-        for service in answers["services"].items()
+        for service in responses["services"].items()
         for path in ("Spec.TaskTemplate.Networks", "Spec.Networks")
         for attachment in service.items(path)
     }
@@ -80,7 +82,7 @@ def _read(docker: Client) -> dict[str, object]:
     for target in sorted(targets - {network.text("Id") for network in networks}):
         with suppress(ApiError):  # the review names the service
             networks.append(docker.get(f"/networks/{segment(target)}"))
-    found = {kind: answer.raw() for kind, answer in answers.items()}
+    found = {kind: response.raw() for kind, response in responses.items()}
     return {**found, "networks": [network.raw() for network in networks]}
 
 

@@ -11,12 +11,19 @@ import click
 
 from cluster.client.api import Client
 from cluster.client.errors import CliError
-from cluster.local.control import Answer, Request, ask, ports_at
-from cluster.local.layout import Layout, LocalNode, command_for, default_directory, last_words, load
+from cluster.local.control import ControlRequest, ControlResponse, ports_at, send_request
+from cluster.local.layout import (
+    Layout,
+    LocalNode,
+    command_for,
+    default_directory,
+    fatal_error,
+    load,
+)
 from cluster.local.lifecycle import NOT_FORWARDED, is_forwarded, start, stop
 from cluster.model.errors import ClusterError
 
-ANSWER_S_MAX = 2.0
+RESPONSE_TIMEOUT_S = 2.0
 """For a daemon that is asked how it is; one that hangs is told of."""
 START_S_MAX = 20.0
 """For a daemon that was started to answer."""
@@ -101,7 +108,7 @@ def status(directory: Path, style: str) -> None:
     """Show the nodes of the local cluster, and the ports that answer at their host addresses."""
     try:
         layout = load(directory)
-        answer = ask(layout.control_socket, Request(do="status"))
+        response = send_request(layout.control_socket, ControlRequest(do="status"))
     except ClusterError as error:
         raise click.ClickException(str(error)) from error
     rows = [
@@ -111,28 +118,28 @@ def status(directory: Path, style: str) -> None:
             n.address,
             n.host_address,
             n.socket,
-            ", ".join(f"{port}/{protocol}" for protocol, port in ports_at(answer, n.name)),
+            ", ".join(f"{port}/{protocol}" for protocol, port in ports_at(response, n.name)),
         )
-        for n in answer.nodes
+        for n in response.nodes
     ]
-    for warning in _warnings(layout, answer):
+    for warning in _warnings(layout, response):
         click.echo(f"Warning: {warning}.", err=True)
     names = ("node", "state", "address", "host_address", "socket", "ports")
     if style == "json":
         click.echo(json.dumps([dict(zip(names, row, strict=True)) for row in rows]))
         return
-    width = max(len(n.socket) for n in answer.nodes) + 2
+    width = max(len(n.socket) for n in response.nodes) + 2
     for row in [tuple(name.upper().replace("_", " ") for name in names), *rows]:
         click.echo(f"{row[0]:6}{row[1]:9}{row[2]:14}{row[3]:14}{row[4]:{width}}{row[5]}".rstrip())
 
 
-def _warnings(layout: Layout, answer: Answer) -> list[str]:
-    found = [f"nothing listens for {failed}" for failed in answer.unheard]
-    running = [layout.node(node.name) for node in answer.nodes if node.pid]
-    found += [f"{node.name}: {why}" for node in running if (why := _trouble(layout, node))]
-    stopped = [layout.node(node.name) for node in answer.nodes if not node.pid]
-    found += [f"{node.name}: {why}" for node in stopped if (why := last_words(layout, node))]
-    if not answer.ready:
+def _warnings(layout: Layout, response: ControlResponse) -> list[str]:
+    found = [f"nothing listens for {failed}" for failed in response.listen_errors]
+    running = [layout.node(node.name) for node in response.nodes if node.pid]
+    found += [f"{node.name}: {why}" for node in running if (why := _node_error(layout, node))]
+    stopped = [layout.node(node.name) for node in response.nodes if not node.pid]
+    found += [f"{node.name}: {why}" for node in stopped if (why := fatal_error(layout, node))]
+    if not response.ready:
         found.append("the cluster is not formed yet")
     if not is_forwarded(layout):
         down = command_for("down", layout.directory)
@@ -140,9 +147,9 @@ def _warnings(layout: Layout, answer: Answer) -> list[str]:
     return found
 
 
-def _trouble(layout: Layout, node: LocalNode) -> str:
+def _node_error(layout: Layout, node: LocalNode) -> str:
     """Return what a running daemon says is wrong with it; empty: nothing."""
-    daemon = Client(f"unix://{layout.socket(node)}", timeout_s=ANSWER_S_MAX)
+    daemon = Client(f"unix://{layout.socket(node)}", timeout_s=RESPONSE_TIMEOUT_S)
     try:
         return daemon.get("/info").text("Swarm.Error")
     except CliError as failure:
@@ -155,7 +162,7 @@ def _trouble(layout: Layout, node: LocalNode) -> str:
 @directory_option
 def kill(node: str, tasks: bool, directory: Path) -> None:
     """Kill -9 a node's daemon."""
-    _command(directory, Request(do="kill", node=node, tasks=tasks))
+    _command(directory, ControlRequest(do="kill", node=node, tasks=tasks))
     click.echo(node)
 
 
@@ -164,8 +171,8 @@ def kill(node: str, tasks: bool, directory: Path) -> None:
 @directory_option
 def start_node(node: str, directory: Path) -> None:
     """Start the daemon of a node that was killed, and wait until it answers."""
-    layout = _command(directory, Request(do="start", node=node))
-    daemon = Client(f"unix://{layout.socket(layout.node(node))}", timeout_s=ANSWER_S_MAX)
+    layout = _command(directory, ControlRequest(do="start", node=node))
+    daemon = Client(f"unix://{layout.socket(layout.node(node))}", timeout_s=RESPONSE_TIMEOUT_S)
     deadline = time.monotonic() + START_S_MAX
     while True:
         try:
@@ -180,10 +187,10 @@ def start_node(node: str, directory: Path) -> None:
     click.echo(node)
 
 
-def _command(directory: Path, request: Request) -> Layout:
+def _command(directory: Path, request: ControlRequest) -> Layout:
     try:
         layout = load(directory)
-        ask(layout.control_socket, request)
+        send_request(layout.control_socket, request)
     except ClusterError as error:
         raise click.ClickException(str(error)) from error
     return layout

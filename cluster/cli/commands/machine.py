@@ -23,8 +23,8 @@ import click
 from cluster.cli.commands.node import remove_node
 from cluster.cli.commands.volume import BINDINGS_PATH
 from cluster.cli.provision import host, packages
-from cluster.cli.provision.host import say
-from cluster.cli.provision.ssh import Remote, connect
+from cluster.cli.provision.host import print_step
+from cluster.cli.provision.ssh import RemoteShell, connect
 from cluster.cli.terminal.options import client
 from cluster.cli.terminal.values import duration_ns
 from cluster.client.api import Client, segment
@@ -42,7 +42,7 @@ LINK_CHECKS_MAX, LINK_PAUSE_S = 3, 1.0
 UPDATES_MAX = 5
 """Attempts to change a node whose own reports change its version meanwhile."""
 _NOT_REMOVED = "reports no membership, so no node was removed: check `hivewire node ls`"
-_ENDED = frozenset({"complete", "shutdown", "failed", "rejected", "remove", "orphaned"})
+_TERMINAL_STATES = frozenset({"complete", "shutdown", "failed", "rejected", "remove", "orphaned"})
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
@@ -112,7 +112,7 @@ def add(
         node = node or _node_of(daemon, remote)  # an earlier installation may have left its state
         checked: list[JsonObject] = []
         if not node:
-            checked = host.examine(remote)
+            checked = host.run_doctor(remote)
             _report(remote, checked, "has not joined", force=force)
             address = join_addr or _inspect(daemon, _own_id(daemon)).text("ManagerStatus.Addr")
             members = _node_ids(daemon)
@@ -124,13 +124,13 @@ def add(
             if not node or node in members:
                 raise remote.failure(f"invalid node ID {node!r}: expected the ID of a new node")
             _update(daemon, node, Labels={UNCHECKED: ""})
-            say(remote, f"joined at {address}")
+            print_step(remote, f"joined at {address}")
         if manager:
             _verify_identity(daemon, remote, node)
         _admit(daemon, remote, node, checked, force=force)
         if manager:
             _set_role(daemon, remote, node, "manager")
-        _summarise(remote, _inspect(daemon, node))
+        _summarize(remote, _inspect(daemon, node))
 
 
 @machine.command("rm")
@@ -166,8 +166,8 @@ def remove(
     daemon.get("/swarm")  # only a manager answers
     with _connect(destination, identity, ssh_option, from_stdin=sudo_password_stdin) as remote:
         if not host.has_hivewire(remote):
-            say(remote, "has no hivewire: nothing to do")
-            say(remote, _NOT_REMOVED)
+            print_step(remote, "has no hivewire: nothing to do")
+            print_step(remote, _NOT_REMOVED)
             return
         if node := _node_of(daemon, remote):
             if node == _own_id(daemon):
@@ -178,14 +178,14 @@ def remove(
             _set_role(daemon, remote, node, "worker")
             _update(daemon, node, Availability="drain")
             if not force:
-                say(remote, "draining")
+                print_step(remote, "draining")
                 timeout_s = _drain_wait_s(daemon, node) if timeout is None else timeout / 1e9
                 _wait(remote, lambda: _undrained(daemon, node), timeout_s)
             remote.run("hivewire swarm leave --force")
             remove_node(daemon, node, force=True)
-            say(remote, f"node {node} has left the cluster")
+            print_step(remote, f"node {node} has left the cluster")
         else:
-            say(remote, _NOT_REMOVED)
+            print_step(remote, _NOT_REMOVED)
         host.uninstall(remote, with_volumes=volumes)
 
 
@@ -198,7 +198,7 @@ def challenges() -> None:
 
 def _connect(
     destination: str, identity: str | None, options: Sequence[str], *, from_stdin: bool
-) -> AbstractContextManager[Remote]:
+) -> AbstractContextManager[RemoteShell]:
     def ask_password() -> str:
         if from_stdin:
             return sys.stdin.readline().rstrip("\n")
@@ -210,7 +210,7 @@ def _connect(
     return connect(destination, arguments + (["-i", identity] if identity else []), ask_password)
 
 
-def _node_of(daemon: Client, remote: Remote) -> str:
+def _node_of(daemon: Client, remote: RemoteShell) -> str:
     """Return the machine's id in this cluster; empty: it is in none. Raise if it is in another."""
     swarm = host.membership(remote)
     state, node = swarm.text("LocalNodeState"), swarm.text("NodeID")
@@ -228,7 +228,7 @@ def _node_ids(daemon: Client) -> set[str]:
     return {node.text("ID") for node in daemon.get("/nodes").items()}
 
 
-def _verify_identity(daemon: Client, remote: Remote, node: str) -> None:
+def _verify_identity(daemon: Client, remote: RemoteShell, node: str) -> None:
     """Raise Failure unless the machine holds the session of `node` (see `api.challenges`)."""
     nonce = secrets.token_hex(32)
 
@@ -254,13 +254,13 @@ def _verify_identity(daemon: Client, remote: Remote, node: str) -> None:
 
 
 def _admit(
-    daemon: Client, remote: Remote, node: str, checked: Sequence[JsonObject], *, force: bool
+    daemon: Client, remote: RemoteShell, node: str, checked: Sequence[JsonObject], *, force: bool
 ) -> None:
     """Check a member's links, and let a new one take tasks; checked: findings printed before."""
     _wait(remote, lambda: _unready(daemon, remote, node), WAIT_S)
     found = _check_links(daemon, remote)
     for _ in range(LINK_CHECKS_MAX - 1):
-        if _has_trouble(found) or not any("bytes pass" in each.text("Text") for each in found):
+        if _has_failed_check(found) or not any("bytes pass" in each.text("Text") for each in found):
             time.sleep(LINK_PAUSE_S)
             found = _check_links(daemon, remote)
     labels = _inspect(daemon, node).fields("Spec.Labels")
@@ -272,7 +272,7 @@ def _admit(
         _update(daemon, node, Availability="active", Labels=labels)
 
 
-def _unready(daemon: Client, remote: Remote, node: str) -> str:
+def _unready(daemon: Client, remote: RemoteShell, node: str) -> str:
     """Return why a node does not work yet; empty: it does."""
     # After an upgrade, the managers' word alone may be about the daemon before.
     state = host.membership(remote).text("LocalNodeState")
@@ -281,35 +281,41 @@ def _unready(daemon: Client, remote: Remote, node: str) -> str:
     return "" if state == "ready" else f"the node is {state}: run `hivewire doctor` there"
 
 
-def _check_links(daemon: Client, remote: Remote) -> list[JsonObject]:
+def _check_links(daemon: Client, remote: RemoteShell) -> list[JsonObject]:
     """Return the doctor's findings, but those about nodes that are down for everybody."""
     nodes = daemon.get("/nodes").items()
     ready = {n.text("Description.Hostname") for n in nodes if n.text("Status.State") == "ready"}
     down = {n.text("Description.Hostname") for n in nodes} - ready
-    return [finding for finding in host.examine(remote) if finding.text("Node") not in down]
+    return [finding for finding in host.run_doctor(remote) if finding.text("Node") not in down]
 
 
-def _has_trouble(findings: Sequence[JsonObject]) -> bool:
+def _has_failed_check(findings: Sequence[JsonObject]) -> bool:
     return any(finding.text("Verdict") == "trouble" for finding in findings)
 
 
-def _report(remote: Remote, findings: Sequence[JsonObject], outcome: str, *, force: bool) -> None:
+def _report(
+    remote: RemoteShell, findings: Sequence[JsonObject], outcome: str, *, force: bool
+) -> None:
     """Print findings; raise with `outcome` if there is trouble."""
     for finding in findings:
         verdict, check, node, text = map(finding.text, ("Verdict", "Check", "Node", "Text"))
-        say(remote, f"  {verdict:7} {node}, {check}: {text}")
-    if _has_trouble(findings) and not force:
+        print_step(remote, f"  {verdict:7} {node}, {check}: {text}")
+    if _has_failed_check(findings) and not force:
         raise remote.failure(f"{outcome}. Fix the trouble above and run this again, or add --force")
 
 
-def _summarise(remote: Remote, node: JsonObject) -> None:
+def _summarize(remote: RemoteShell, node: JsonObject) -> None:
     name, availability = node.text("Description.Hostname"), node.text("Spec.Availability")
-    say(remote, f"is the {node.text('Spec.Role')} {name} ({node.text('ID')}), {availability}")
+    print_step(
+        remote, f"is the {node.text('Spec.Role')} {name} ({node.text('ID')}), {availability}"
+    )
     if availability != "active":
-        say(remote, f"`hivewire node update --availability active {name}` lets it take tasks")
+        print_step(
+            remote, f"`hivewire node update --availability active {name}` lets it take tasks"
+        )
 
 
-def _set_role(daemon: Client, remote: Remote, node: str, role: str) -> None:
+def _set_role(daemon: Client, remote: RemoteShell, node: str, role: str) -> None:
     def unchanged() -> str:
         votes = _inspect(daemon, node).text("ManagerStatus.Reachability")
         is_done = votes == "reachable" if role == "manager" else not votes
@@ -317,11 +323,11 @@ def _set_role(daemon: Client, remote: Remote, node: str, role: str) -> None:
 
     if _inspect(daemon, node).text("Spec.Role") != role:
         _update(daemon, node, Role=role)
-        say(remote, "promoted" if role == "manager" else "demoted")
+        print_step(remote, "promoted" if role == "manager" else "demoted")
     _wait(remote, unchanged, WAIT_S)
 
 
-def _check_no_bound_volumes(daemon: Client, remote: Remote, node: str) -> None:
+def _check_no_bound_volumes(daemon: Client, remote: RemoteShell, node: str) -> None:
     volumes = sorted(
         f"{binding.text('Name')} ({binding.text('Owner')})"
         for binding in daemon.get(BINDINGS_PATH).items()
@@ -352,15 +358,15 @@ def _undrained(daemon: Client, node: str) -> str:
     """Return which task still runs on a node, or has no running successor; empty: none."""
     own = daemon.get("/tasks", {"filters": {"node": [node]}}).items()
     own = [task for task in own if task.text("ServiceID")]  # a drain stops no other containers
-    waiting = [task for task in own if task.text("Status.State") not in _ENDED]
+    waiting = [task for task in own if task.text("Status.State") not in _TERMINAL_STATES]
     slots = {(task.text("ServiceID"), task.number("Slot")) for task in own if task.number("Slot")}
     if slots:  # successors come first, because they explain why an old task still runs
         waiting = [
             task
             for task in daemon.get("/tasks").items()
             if (task.text("ServiceID"), task.number("Slot")) in slots
-            and task.text("DesiredState") not in _ENDED
-            and task.text("Status.State") not in {"running", *_ENDED}
+            and task.text("DesiredState") not in _TERMINAL_STATES
+            and task.text("Status.State") not in {"running", *_TERMINAL_STATES}
         ] + waiting
     if not waiting:
         return ""
@@ -372,7 +378,7 @@ def _undrained(daemon: Client, node: str) -> str:
     )
 
 
-def _wait(remote: Remote, obstacle: Callable[[], str], timeout_s: float) -> None:
+def _wait(remote: RemoteShell, obstacle: Callable[[], str], timeout_s: float) -> None:
     """Return once `obstacle` names none; a refusal, as during an election, is one."""
     deadline = time.monotonic() + timeout_s
     while True:

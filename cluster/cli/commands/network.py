@@ -76,7 +76,7 @@ def create(
     config = (
         [{key: value for key, value in address.items() if value}] if any(address.values()) else []
     )
-    answer = client().post("/networks/create", body={
+    response = client().post("/networks/create", body={
         "Name": name,
         "Driver": driver,
         "Attachable": attachable,
@@ -86,7 +86,7 @@ def create(
         "Options": key_values(options),
         "Labels": key_values(labels),
     })  # fmt: skip
-    click.echo(answer.text("Id"))
+    click.echo(response.text("Id"))
 
 
 @network.command()

@@ -46,11 +46,11 @@ def port_forward(*, name: str, ports: tuple[tuple[int, int], ...], address: str)
             remotes[stack.enter_context(_listen(address, local))] = remote
         for listener, remote in remotes.items():
             click.echo(f"Forwarding from {address}:{listener.getsockname()[1]} to {name}:{remote}")
-        places = threading.Semaphore(CONNECTIONS_MAX)
+        slots = threading.Semaphore(CONNECTIONS_MAX)
         while True:
             for listener in select.select(list(remotes), [], [])[0]:
-                places.acquire()
-                work = (target, remotes[listener], listener.accept()[0], places)
+                slots.acquire()
+                work = (target, remotes[listener], listener.accept()[0], slots)
                 threading.Thread(target=_forward, args=work, daemon=True).start()
 
 
@@ -81,7 +81,7 @@ def _listen(address: str, port: int) -> socket.socket:
         raise CliError(f"{error.strerror}: choose another local port, as in 8080:80") from error
 
 
-def _forward(target: _Target, port: int, local: socket.socket, places: threading.Semaphore) -> None:
+def _forward(target: _Target, port: int, local: socket.socket, slots: threading.Semaphore) -> None:
     try:
         local.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         with target.connect(port) as remote:
@@ -93,7 +93,7 @@ def _forward(target: _Target, port: int, local: socket.socket, places: threading
         error.show()
     finally:
         local.close()
-        places.release()
+        slots.release()
 
 
 def _copy(source: socket.socket, sink: socket.socket) -> None:

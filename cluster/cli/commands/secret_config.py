@@ -11,7 +11,7 @@ from typing import BinaryIO
 import click
 
 from cluster.cli.terminal.options import client, detach_options, format_option, list_options
-from cluster.cli.terminal.output import Table, moment, short, show, show_objects
+from cluster.cli.terminal.output import Table, short, show, show_objects, time_fields
 from cluster.cli.terminal.progress import wait_until_converged
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.cli.terminal.values import key_values
@@ -43,8 +43,8 @@ def _row(item: JsonObject, *, full: bool) -> dict[str, str]:
         "ID": short(item.text("ID"), full=full),
         "Name": item.text("Spec.Name"),
         "Labels": ",".join(f"{name}={value}" for name, value in labels.items()),
-        **moment("Created", item.text("CreatedAt")),
-        **moment("Updated", item.text("UpdatedAt")),
+        **time_fields("Created", item.text("CreatedAt")),
+        **time_fields("Updated", item.text("UpdatedAt")),
     }
 
 
@@ -90,12 +90,12 @@ def update(*, name: str, file: BinaryIO | None, rollback: bool, detach: bool, qu
     daemon = client()
     path = f"/hivewire{_path(name)}"
     if file is None:
-        answer = daemon.post(f"{path}/rollback", body={})
+        response = daemon.post(f"{path}/rollback", body={})
     else:
-        answer = daemon.post(f"{path}/replace", body={"Data": _encoded(file)})
-    click.echo(answer.text("ID"))
+        response = daemon.post(f"{path}/replace", body={"Data": _encoded(file)})
+    click.echo(response.text("ID"))
     if not detach:
-        for service in answer.texts("Services"):
+        for service in response.texts("Services"):
             wait_until_converged(daemon, service, quiet=quiet)
 
 

@@ -8,8 +8,8 @@ from cluster.cli.commands.file_reference import with_references
 from cluster.cli.commands.rebalance import rebalance
 from cluster.cli.commands.service_spec import MODES, changed_spec, new_spec, single_options, texts
 from cluster.cli.commands.task import show_tasks
-from cluster.cli.terminal.hostnames import shown_names
-from cluster.cli.terminal.logs import Style, print_logs
+from cluster.cli.terminal.hostnames import format_hostnames
+from cluster.cli.terminal.logs import LogStyle, print_logs
 from cluster.cli.terminal.options import client, detach_options, format_option, list_options
 from cluster.cli.terminal.output import Table, image_name, short, show, show_objects
 from cluster.cli.terminal.progress import wait_until_converged
@@ -38,8 +38,8 @@ service.add_command(rebalance)
 @list_options
 def list_services(*, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool) -> None:
     """List the services, and how many of their tasks run."""
-    wanted = parse_filters(filters)
-    services = client().get("/services", {"filters": wanted, "status": "true"}).items()
+    desired = parse_filters(filters)
+    services = client().get("/services", {"filters": desired, "status": "true"}).items()
     show_services(services, style, quiet=quiet, full=no_trunc)
 
 
@@ -67,20 +67,20 @@ def _ports(item: JsonObject) -> list[str]:
 
 def _row(item: JsonObject, *, full: bool) -> dict[str, str]:
     running = item.number("ServiceStatus.RunningTasks")
-    wanted = item.number("ServiceStatus.DesiredTasks")
+    desired = item.number("ServiceStatus.DesiredTasks")
     per_node = item.number("Spec.TaskTemplate.Placement.MaxReplicas")
     note = f" (max {per_node} per node)" if per_node else ""
     if mode_of(item).endswith("job"):
         done = item.number("ServiceStatus.CompletedTasks")
-        total = item.number("Spec.Mode.ReplicatedJob.TotalCompletions") or done + wanted
+        total = item.number("Spec.Mode.ReplicatedJob.TotalCompletions") or done + desired
         note = f" ({done}/{total} completed)"
     return {
         "ID": short(item.text("ID"), full=full),
         "Name": item.text("Spec.Name"),
         "Mode": mode_of(item),
-        "Replicas": f"{running}/{wanted}" + note,
+        "Replicas": f"{running}/{desired}" + note,
         "Image": image_name(item.text("Spec.TaskTemplate.ContainerSpec.Image"), full=full),
-        "Ports": ", ".join([*_ports(item), *shown_names(item, full=full)]),
+        "Ports": ", ".join([*_ports(item), *format_hostnames(item, full=full)]),
     }
 
 
@@ -128,15 +128,15 @@ def create(
     Image `host` stands for the programs of the machine itself, a directory's path for those in it.
     What has no option here has a place in a Compose file: `hivewire stack deploy`.
     """
-    from cluster.cli.stack.images import Images  # noqa: PLC0415  (the compose room)
+    from cluster.cli.stack.images import ImageResolver  # noqa: PLC0415  (the compose room)
 
     daemon = client()
-    images = Images(daemon, "always", has_login=with_registry_auth)
+    images = ImageResolver(daemon, "always", has_login=with_registry_auth)
     spec, headers = images.pinned(new_spec(image, command, with_references(daemon, options)))
-    answer = daemon.post("/services/create", body=spec, headers=headers)
-    service_id = answer.text("ID")
+    response = daemon.post("/services/create", body=spec, headers=headers)
+    service_id = response.text("ID")
     click.echo(service_id)
-    for warning in answer.texts("Warnings"):
+    for warning in response.texts("Warnings"):
         click.echo(warning, err=True)
     if not detach:
         wait_until_converged(daemon, service_id, quiet=quiet)
@@ -173,14 +173,14 @@ def tasks(
 @detach_options
 def scale(*, scales: tuple[str, ...], detach: bool, quiet: bool) -> None:
     """Change the number of tasks of replicated services."""
-    wanted: list[tuple[str, int]] = []
+    desired: list[tuple[str, int]] = []
     for text in scales:
         name, _, number = text.partition("=")
         if not name or not (number.isascii() and number.isdecimal()):
             raise click.UsageError(f"invalid scale {text!r}: use SERVICE=REPLICAS")
-        wanted.append((name, int(number)))
+        desired.append((name, int(number)))
     daemon = client()
-    ids = [_scale(daemon, name, replicas) for name, replicas in wanted]
+    ids = [_scale(daemon, name, replicas) for name, replicas in desired]
     if not detach:
         for service_id in ids:
             wait_until_converged(daemon, service_id, quiet=quiet)
@@ -230,9 +230,9 @@ def update(*, name: str, rollback: bool, detach: bool, quiet: bool, **options: o
         prepared = _prepare(daemon, options)
         spec = changed_spec(item.fields("Spec"), prepared)
         if options["image"]:
-            from cluster.cli.stack.images import Images  # noqa: PLC0415  (the compose room)
+            from cluster.cli.stack.images import ImageResolver  # noqa: PLC0415  (the compose room)
 
-            spec, _ = Images(daemon, "always", has_login=False).pinned(spec)
+            spec, _ = ImageResolver(daemon, "always", has_login=False).pinned(spec)
         _post_update(daemon, item, spec, {})
     click.echo(name)
     if not detach:
@@ -258,8 +258,8 @@ def _post_update(
 ) -> None:
     version = str(item.number("Version.Index"))
     path = f"/services/{segment(item.text('ID'))}/update"
-    answer = daemon.post(path, {"version": version, **query}, spec)
-    for warning in answer.texts("Warnings"):
+    response = daemon.post(path, {"version": version, **query}, spec)
+    for warning in response.texts("Warnings"):
         click.echo(warning, err=True)
 
 
@@ -322,7 +322,7 @@ def logs(
         )
         if value
     }  # fmt: skip
-    style = Style(raw=raw, task_ids=not no_task_ids, full=no_trunc, resolve=not no_resolve)
+    style = LogStyle(raw=raw, task_ids=not no_task_ids, full=no_trunc, resolve=not no_resolve)
     try:
         print_logs(daemon, f"/services/{segment(name)}/logs", query, style)
     except ApiError as error:

@@ -12,7 +12,7 @@ from typing import Any, TypeVar, cast
 
 import click
 
-from cluster.cli.terminal.hostnames import split_names, with_names, without_names
+from cluster.cli.terminal.hostnames import split_hostnames, with_hostnames, without_hostnames
 from cluster.cli.terminal.values import (
     duration_ns,
     key_values,
@@ -133,10 +133,10 @@ def new_spec(image: str, command: Sequence[str], options: Options) -> dict[str, 
     _put(spec, "TaskTemplate.ContainerSpec.Image", image)
     _put(spec, "TaskTemplate.ContainerSpec.Args", list(command))
     _put(spec, "Name", options["name"])
-    published, names = split_names(texts(options, "publish"))
+    published, names = split_hostnames(texts(options, "publish"))
     spec["Mode"] = _mode(str(options["mode"]), options["replicas"], options["max_concurrent"])
     lists = {
-        _LABELS: with_names(key_values(texts(options, "label")), names),
+        _LABELS: with_hostnames(key_values(texts(options, "label")), names),
         _CONTAINER_LABELS: key_values(texts(options, "container_label")),
         _ENV: _environment([*_env_files(texts(options, "env_file")), *texts(options, "env")]),
         _HOSTS: _hosts(texts(options, "host")),
@@ -192,8 +192,8 @@ def changed_spec(spec: dict[str, object], options: Options) -> dict[str, object]
     for kind in _FILES:
         _change_files(spec, options, kind)
     _change_networks(spec, options)
-    new_ports, added_names = split_names(texts(options, "publish_add"))
-    old_ports, removed_names = split_names(texts(options, "publish_rm"))
+    new_ports, added_names = split_hostnames(texts(options, "publish_add"))
+    old_ports, removed_names = split_hostnames(texts(options, "publish_rm"))
     _change_ports(spec, ports(new_ports), old_ports)
     _change_names(spec, added_names, removed_names)
     return spec
@@ -245,9 +245,9 @@ def _change_networks(spec: dict[str, object], options: Options) -> None:
 def _change_names(spec: dict[str, object], added: list[str], removed: list[str]) -> None:
     labels = {key: str(value) for key, value in JsonObject(spec).fields(_LABELS).items()}
     if removed:
-        labels = without_names(labels, removed)
+        labels = without_hostnames(labels, removed)
     if added or removed:
-        _put(spec, _LABELS, with_names(labels, added))
+        _put(spec, _LABELS, with_hostnames(labels, added))
 
 
 def _change_ports(
@@ -256,7 +256,7 @@ def _change_ports(
     if added or removed:
         gone = {(n.partition("/")[0], n.partition("/")[2] or "tcp") for n in removed}
         published = JsonObject(spec).items(_PORTS)
-        _refuse_unpublished(gone, published)
+        _check_published(gone, published)
         kept: list[object] = []
         for port in published:
             protocol = port.text("Protocol") or "tcp"
@@ -272,7 +272,7 @@ def _change_ports(
         _put(spec, _PORTS, [*kept, *added])
 
 
-def _refuse_unpublished(gone: set[tuple[str, str]], published: Sequence[JsonObject]) -> None:
+def _check_published(gone: set[tuple[str, str]], published: Sequence[JsonObject]) -> None:
     """Raise click.UsageError where a port is to be unpublished that the service does not have."""
     targets = {(str(p.number("TargetPort")), p.text("Protocol") or "tcp") for p in published}
     for number, protocol in sorted(gone - targets):

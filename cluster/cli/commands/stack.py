@@ -80,29 +80,29 @@ def deploy(
     is said at once, before anything has changed.
     """
     from cluster.cli.stack.deploy import Deployment  # noqa: PLC0415  (YAML and the compose room)
-    from cluster.cli.stack.images import Images  # noqa: PLC0415
+    from cluster.cli.stack.images import ImageResolver  # noqa: PLC0415
     from cluster.cli.stack.progress import past_failures, wait_until_up  # noqa: PLC0415
     from cluster.compose.stack import translate  # noqa: PLC0415
 
     project = _load(files, profiles)
-    wanted = _checked(translate, project, _stack_name(name, project), _read)
-    for note in wanted.notes if not quiet else ():
+    desired = _checked(translate, project, _stack_name(name, project), _read)
+    for note in desired.notes if not quiet else ():
         click.echo(f"note: {note}", err=True)
-    if not wanted.services and not prune:
+    if not desired.services and not prune:
         raise CliError("the file has no services, or only those of other profiles: nothing to do")
-    images = Images(client(), resolve_image, has_login=with_registry_auth)
-    deployment = Deployment(client(), wanted, images, is_pruned=prune)
-    deployment.rehearse()
+    images = ImageResolver(client(), resolve_image, has_login=with_registry_auth)
+    deployment = Deployment(client(), desired, images, is_pruned=prune)
+    deployment.plan()
     if not quiet or dry_run:
         click.echo("\n".join(deployment.lines()))
     if dry_run:
         return
-    past = past_failures(client(), wanted.name)
+    past = past_failures(client(), desired.name)
     deployment.perform()
     for warning in deployment.warnings:
         click.echo(warning, err=True)
     if not detach:
-        wait_until_up(client(), wanted.name, past, quiet=quiet)
+        wait_until_up(client(), desired.name, past, quiet=quiet)
 
 
 @stack.command()
@@ -135,13 +135,13 @@ def _load(files: tuple[str, ...], profiles: tuple[str, ...]) -> Project:
 
 def _checked(function: Callable[..., _Result], *arguments: object) -> _Result:
     """Call the compose room; its problems end the command, one line each."""
-    from cluster.cli.stack.deploy import from_here  # noqa: PLC0415
+    from cluster.cli.stack.deploy import relative_location  # noqa: PLC0415
     from cluster.compose.tree import ComposeError  # noqa: PLC0415
 
     try:
         return function(*arguments)
     except ComposeError as error:
-        raise CliError("\n".join(map(from_here, error.problems))) from None
+        raise CliError("\n".join(map(relative_location, error.problems))) from None
 
 
 def _read(path: str) -> bytes:

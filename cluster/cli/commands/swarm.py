@@ -45,7 +45,7 @@ def _acme(
     before: JsonObject,
     directory: str | None,
     mail: str | None,
-    authority: TextIO | None,
+    ca_file: TextIO | None,
     *,
     is_agreed: bool,
 ) -> dict[str, object]:
@@ -55,12 +55,12 @@ def _acme(
         "Directory": directory,
         "Mail": mail,
         "TermsAgreed": is_agreed or (is_same and before.flag("TermsAgreed")),
-        "CACertificate": authority.read() if authority else None,
+        "CACertificate": ca_file.read() if ca_file else None,
     }
     return {**before.fields(), **{key: it for key, it in settings.items() if it is not None}}
 
 
-_LOOK_S = 0.5
+_POLL_S = 0.5
 
 
 @click.group()
@@ -316,8 +316,8 @@ def update(
 @swarm.command()
 def unlock() -> None:
     """Open this manager, which was locked when it started; asks for the key, or reads it."""
-    is_asked = sys.stdin.isatty()
-    key = click.prompt("Unlock key", hide_input=True) if is_asked else sys.stdin.readline()
+    is_interactive = sys.stdin.isatty()
+    key = click.prompt("Unlock key", hide_input=True) if is_interactive else sys.stdin.readline()
     client().post("/swarm/unlock", body={"UnlockKey": key.strip()})
 
 
@@ -360,12 +360,12 @@ def ca(*, rotate: bool, ca_cert: TextIO | None, ca_key: TextIO | None, detach: b
             "SigningCACert": ca_cert.read() if ca_cert else "",
             "SigningCAKey": ca_key.read() if ca_key else "",
         }
-        wish = own if any(own.values()) else {"ForceRotate": 1}
+        request_fields = own if any(own.values()) else {"ForceRotate": 1}
         spec = cluster.fields("Spec")
-        spec["CAConfig"] = {**JsonObject(spec).fields("CAConfig"), **wish}
+        spec["CAConfig"] = {**JsonObject(spec).fields("CAConfig"), **request_fields}
         daemon.post("/swarm/update", {"version": _version(cluster)}, spec)
         while not detach and daemon.get("/swarm").flag("RootRotationInProgress"):
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_S)
     certificate = daemon.get("/swarm").text("TLSInfo.TrustRoot")
     if not certificate:
         raise CliError("the daemon did not tell the cluster's certificate")

@@ -85,9 +85,9 @@ def render(
         ((r, _service(r, tables["traffic"].get(k, {}))) for k, r in tables["services"].items()),
         width,
     )
-    room = height - len(head)
-    nodes = _cut(nodes, max(room // 3, room - len(services)))
-    lines = [*head, *nodes, *_cut(services, room - len(nodes))][:height]
+    available = height - len(head)
+    nodes = _cut(nodes, max(available // 3, available - len(services)))
+    lines = [*head, *nodes, *_cut(services, available - len(nodes))][:height]
     return [(printable(text), style) for text, style in lines]
 
 
@@ -122,8 +122,8 @@ def _table(
     ordered = sorted(rows, key=lambda r: (_RANKS.get(r[0]["level"], len(_RANKS)), r[0]["name"]))
     table = [(header, "header"), *((cells, row["level"]) for row, cells in ordered)]
     widths = [max(len(cells[i]) for cells, _ in table) for i in range(len(header) - 1)]
-    room = width - sum(len(_GAP) + each for each in widths[1:])
-    widths[0] = min(widths[0], max(room, NAME_LENGTH_MIN))
+    available = width - sum(len(_GAP) + each for each in widths[1:])
+    widths[0] = min(widths[0], max(available, NAME_LENGTH_MIN))
     lines = [("", "ok")]
     for (name, *cells, problem), style in table:
         text = _GAP.join(map(str.ljust, (_shortened(name, widths[0]), *cells), widths))
@@ -140,10 +140,10 @@ def _shortened(text: str, length: int) -> str:
     return text if len(text) <= length else f"{text[: length - half - 1]}~{text[-half:]}"
 
 
-def _cut(lines: list[Line], room: int) -> list[Line]:
-    if len(lines) <= room:
+def _cut(lines: list[Line], available: int) -> list[Line]:
+    if len(lines) <= available:
         return lines
-    kept = max(room - 1, 0)
+    kept = max(available - 1, 0)
     rows = sum(not text.startswith(_GAP) for text, _ in lines[kept:])
     return [*lines[:kept], (f"{rows} more: `hivewire top --once` lists all", "ok")]
 

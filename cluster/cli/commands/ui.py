@@ -51,14 +51,14 @@ def ui(port: int) -> None:
     daemon = client()
     daemon.get("/version")
     try:
-        server = PageServer(daemon, port, lambda link: click.echo(f"One-time link: {link}"))
+        server = DashboardProxy(daemon, port, lambda link: click.echo(f"One-time link: {link}"))
     except OSError as error:
         raise CliError(f"cannot listen on 127.0.0.1:{port}: {error.strerror}") from error
     with server:
         server.serve_forever()
 
 
-class PageServer(ThreadingHTTPServer):
+class DashboardProxy(ThreadingHTTPServer):
     """Passes the page's requests on to the daemon."""
 
     request_queue_size = CONNECTIONS_MAX
@@ -73,7 +73,7 @@ class PageServer(ThreadingHTTPServer):
         self.daemon = daemon
         self._show_link = show_link
         self._lock = threading.Lock()
-        self._places = threading.Semaphore(CONNECTIONS_MAX)
+        self._slots = threading.Semaphore(CONNECTIONS_MAX)
         self._sessions = deque[str](maxlen=SESSIONS_MAX)
         self._token = self._new_link()
 
@@ -94,7 +94,7 @@ class PageServer(ThreadingHTTPServer):
     def verify_request(self, request: _Request, client_address: object) -> bool:
         """Admit a connection unless `CONNECTIONS_MAX` are open."""
         del request, client_address
-        return self._places.acquire(blocking=False)
+        return self._slots.acquire(blocking=False)
 
     def finish_request(self, request: _Request, client_address: object) -> None:
         """Answer one connection."""
@@ -102,7 +102,7 @@ class PageServer(ThreadingHTTPServer):
             with contextlib.suppress(OSError):  # the browser has gone
                 super().finish_request(request, client_address)
         finally:
-            self._places.release()
+            self._slots.release()
 
     def _new_link(self) -> str:
         token = secrets.token_urlsafe(16)
@@ -115,17 +115,17 @@ class _Handler(BaseHTTPRequestHandler):
     disable_nagle_algorithm = True
 
     def do_GET(self) -> None:
-        server = cast("PageServer", self.server)
+        server = cast("DashboardProxy", self.server)
         path = self.path.partition("?")[0]
         call, token = f"{self.command} {path}", str(self.headers.get(TOKEN_HEADER, ""))
         if call == "POST /session" and (session := server.sign_in(token)):
-            self._answer(HTTPStatus.OK, session=session)
+            self._respond(HTTPStatus.OK, session=session)
         elif _PUBLIC.fullmatch(call) or (_PRIVATE.fullmatch(call) and server.has_session(token)):
             self._forward(server.daemon, path)
         elif _PRIVATE.fullmatch(call) or call == "POST /session":
-            self._answer(HTTPStatus.UNAUTHORIZED, message="open the last link of `hivewire ui`")
+            self._respond(HTTPStatus.UNAUTHORIZED, message="open the last link of `hivewire ui`")
         else:
-            self._answer(HTTPStatus.NOT_FOUND, message="page not found")
+            self._respond(HTTPStatus.NOT_FOUND, message="page not found")
 
     def do_POST(self) -> None:
         self.do_GET()
@@ -146,10 +146,10 @@ class _Handler(BaseHTTPRequestHandler):
                 while piece := response.read1():
                     self.wfile.write(piece)
         except ApiError as error:
-            self._answer(error.status, message=error.reason)
+            self._respond(error.status, message=error.reason)
         except CliError as error:
             if not has_begun:
-                self._answer(HTTPStatus.BAD_GATEWAY, message=error.message)
+                self._respond(HTTPStatus.BAD_GATEWAY, message=error.message)
 
     def _body(self) -> object:
         if self.command != "POST":
@@ -160,7 +160,7 @@ class _Handler(BaseHTTPRequestHandler):
                 return json.loads(self.rfile.read(length))
         raise ApiError(HTTPStatus.BAD_REQUEST, f"expected JSON of at most {BODY_BYTES_MAX} bytes")
 
-    def _answer(self, status: int, **fields: str) -> None:
+    def _respond(self, status: int, **fields: str) -> None:
         body = json.dumps(fields).encode()
         self.send_response(status)
         self.send_header("Content-Type", "application/json")

@@ -44,17 +44,17 @@ def add(*, name: str, role: str, expiry: int, output: Path | None) -> None:
 
     daemon, request, directory = client(), new_request(), (output or Path(name)).absolute()
     engine = daemon.get("/info")
-    wish = {"Name": name, "Role": role, "Expiry": expiry, "CSR": request.csr.decode()}
+    body = {"Name": name, "Role": role, "Expiry": expiry, "CSR": request.csr.decode()}
     try:
         directory.mkdir(mode=0o700)
         try:
-            made = daemon.post(f"{_PATH}/create", body=wish)
+            created = daemon.post(f"{_PATH}/create", body=body)
         except CliError:
             directory.rmdir()
             raise
         write_private(directory / KEY_FILE, request.key)
-        write_private(directory / CERTIFICATE_FILE, made.text("Certificate").encode())
-        write_private(directory / CA_FILE, made.text("CACertificate").encode())
+        write_private(directory / CERTIFICATE_FILE, created.text("Certificate").encode())
+        write_private(directory / CA_FILE, created.text("CACertificate").encode())
     except OSError as error:
         raise CliError(f"{directory}: {error.strerror}; --output names another place") from error
     host, port = engine.text("APIListen.Host"), engine.number("APIListen.Port")
@@ -63,7 +63,7 @@ def add(*, name: str, role: str, expiry: int, output: Path | None) -> None:
     url = f"tcp://{f'[{host}]' if ':' in host else host}:{port or TLS_PORT}"
     files = f"ca={CA_FILE},cert={CERTIFICATE_FILE},key={KEY_FILE}"
     click.echo(
-        f"Added {name} ({role}) until {made.text('ExpiresAt')}. "
+        f"Added {name} ({role}) until {created.text('ExpiresAt')}. "
         f"Hand over {shlex.quote(str(directory))}; in that directory, run:\n\n"
         f'    export DOCKER_HOST={url} DOCKER_TLS_VERIFY=1 DOCKER_CERT_PATH="$PWD"\n\n'
         "or, for `docker --context hive` and `hivewire --context hive`:\n\n"

@@ -210,13 +210,13 @@ def _row(item: JsonObject) -> dict[str, str]:
 )  # fmt: skip
 def create(*, name: str, driver: str, labels: tuple[str, ...], options: tuple[str, ...]) -> None:
     """Create a volume and print its name; without NAME it gets a random one."""
-    answer = client().post("/volumes/create", body={
+    response = client().post("/volumes/create", body={
         "Name": name,
         "Driver": driver,
         "DriverOpts": key_values(options),
         "Labels": key_values(labels),
     })  # fmt: skip
-    click.echo(answer.text("Name"))
+    click.echo(response.text("Name"))
 
 
 @volume.command()

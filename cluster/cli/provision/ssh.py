@@ -33,7 +33,7 @@ _ERROR_LINES_MAX = 20
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class CommandResult:
     """How a remote command ended."""
 
     status: int
@@ -42,7 +42,7 @@ class Result:
 
 
 @dataclass(frozen=True, slots=True)
-class Remote:
+class RemoteShell:
     """A shell on another machine; `connect` makes one."""
 
     name: str
@@ -64,7 +64,7 @@ class Remote:
             raise self.failure("\n".join(lines) or f"exit status {result.status} of: {script}")
         return result.output
 
-    def attempt(self, script: str, stdin: bytes = b"") -> Result:
+    def attempt(self, script: str, stdin: bytes = b"") -> CommandResult:
         """Return how a script for sh ended.
 
         Raises:
@@ -81,7 +81,7 @@ class Remote:
         if done.returncode == _SSH_FAILED:
             raise self.failure(f"ssh failed: {errors or 'the connection was lost'}")
         output = done.stdout.decode(errors="replace").split(_MARKER, 1)[-1]
-        return Result(done.returncode, output.strip(), errors)
+        return CommandResult(done.returncode, output.strip(), errors)
 
     def failure(self, text: str) -> CliError:
         """Return an error that names this machine."""
@@ -91,7 +91,7 @@ class Remote:
 @contextmanager
 def connect(
     name: str, arguments: Sequence[str], ask_password: Callable[[], str]
-) -> Generator[Remote]:
+) -> Generator[RemoteShell]:
     """Lend root's shell on `[user@]host`.
 
     arguments: for ssh; they override ours. ask_password: is called if sudo wants one.
@@ -106,12 +106,12 @@ def connect(
         options = (f"-o{option}" for option in _OPTIONS)
         ssh = ("ssh", *arguments, "-T", "-S", f"{directory}/ssh", *options)
         try:
-            yield _become_root(Remote(name, ssh), ask_password)
+            yield _become_root(RemoteShell(name, ssh), ask_password)
         finally:
             subprocess.run([*ssh, "-O", "exit", "--", name], capture_output=True, check=False)
 
 
-def _become_root(user: Remote, ask_password: Callable[[], str]) -> Remote:
+def _become_root(user: RemoteShell, ask_password: Callable[[], str]) -> RemoteShell:
     if user.run("id -u") == "0":
         return user
     if user.attempt("command -v sudo").status:

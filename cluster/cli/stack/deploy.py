@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import cast
 
-from cluster.cli.stack.images import Images
+from cluster.cli.stack.images import ImageResolver
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
@@ -28,9 +28,11 @@ class _Step:
 
 
 class Deployment:
-    """Brings the cluster to what a stack wants: `rehearse`, then `perform`."""
+    """Brings the cluster to what a stack wants: `plan`, then `perform`."""
 
-    def __init__(self, daemon: Client, stack: Stack, images: Images, *, is_pruned: bool) -> None:
+    def __init__(
+        self, daemon: Client, stack: Stack, images: ImageResolver, *, is_pruned: bool
+    ) -> None:
         """is_pruned: services that the stack no longer has are removed."""
         self._daemon = daemon
         self._stack = stack
@@ -45,7 +47,7 @@ class Deployment:
         self._planned: set[str] = set()
         """What does not exist yet."""
 
-    def rehearse(self) -> None:
+    def plan(self) -> None:
         """Find out what has to change, and whether the cluster takes it.
 
         Raises:
@@ -54,18 +56,18 @@ class Deployment:
         for external in self._stack.externals:
             self._check_external(external)
         for network in self._stack.networks:
-            self._rehearse_network(network)
+            self._plan_network(network)
         for kind, requests in zip(
             _FILE_KINDS, (self._stack.secrets, self._stack.configs), strict=True
         ):
             for request in requests:
-                self._rehearse_file(kind, request)
+                self._plan_secret_or_config(kind, request)
         query = {"filters": {"label": [f"{STACK_LABEL}={self._stack.name}"]}}
         existing = {s.text("Spec.Name"): s for s in self._daemon.get("/services", query).items()}
-        wanted = {str(service["Name"]) for service in self._stack.services}
-        removed = [s for name, s in existing.items() if self._is_pruned and name not in wanted]
+        desired = {str(service["Name"]) for service in self._stack.services}
+        removed = [s for name, s in existing.items() if self._is_pruned and name not in desired]
         for service in self._stack.services:
-            self._rehearse_service(service, existing.get(str(service["Name"])), removed)
+            self._plan_service(service, existing.get(str(service["Name"])), removed)
         # What is removed goes first: its ports may be wanted.
         self._steps = [*map(self._removal, removed), *self._steps]
         if self._problems:
@@ -88,10 +90,10 @@ class Deployment:
             except ApiError as error:
                 raise CliError(f"{step.change.kind} {step.change.name}: {error.reason}") from None
 
-    def _refuse(self, kind: str, name: str, reason: str) -> None:
+    def _reject(self, kind: str, name: str, reason: str) -> None:
         """Keep a problem, with the line that it comes from."""
         node = self._stack.places.get(name)
-        place = f"{from_here(node.place)}: " if node is not None and node.place.line else ""
+        place = f"{relative_location(node.place)}: " if node is not None and node.place.line else ""
         self._problems.append(f"{place}{kind} {name}: {reason}")
 
     def _find(self, kind: str, name: str) -> JsonObject | None:
@@ -115,22 +117,22 @@ class Deployment:
             self._planned.add(name)  # its services are checked without it
             example = f"hivewire {kind} create {name}" + ("" if kind == "network" else " FILE")
             self._problems.append(
-                f"{from_here(external.asked.place)}: {kind} {name} is external, but there is none: "
+                f"{relative_location(external.asked.place)}: {kind} {name} is external, but there is none: "
                 f"create it first (`{example}`), or take `external` away"
             )
         elif kind in _FILE_KINDS:
             self._ids[kind, name] = found.text("ID")
 
-    def _rehearse_network(self, request: Json) -> None:
+    def _plan_network(self, request: Json) -> None:
         name = str(request["Name"])
         found = self._find("network", name)
         if found is None:
             self._planned.add(name)
-            self._try("network", name, "/networks/create", _DRY_RUN, request)
+            self._dry_run("network", name, "/networks/create", _DRY_RUN, request)
             self._add(Action.CREATE, "network", name,
                       lambda: self._daemon.post("/networks/create", body=request))  # fmt: skip
         elif found.fields("Labels").get(STACK_LABEL) != self._stack.name:
-            self._refuse("network", name, "exists, but not for this stack: add `external: true`")
+            self._reject("network", name, "exists, but not for this stack: add `external: true`")
         else:
             known = {key: found.get(key) for key in ("Driver", "Internal", "Attachable")}
             asked = {key: request.get(key) for key in known}
@@ -145,20 +147,20 @@ class Deployment:
             )
             if changed:
                 reason = f"a network cannot change ({'; '.join(changed)}): give it another name"
-                self._refuse("network", name, reason)
+                self._reject("network", name, reason)
             self._add(Action.UNCHANGED, "network", name, lambda: None)
 
-    def _rehearse_file(self, kind: str, request: Json) -> None:
+    def _plan_secret_or_config(self, kind: str, request: Json) -> None:
         name = str(request["Name"])
         found = self._find(kind, name)
         if found is None:
-            self._try(kind, name, f"/{kind}s/create", _DRY_RUN, request)
+            self._dry_run(kind, name, f"/{kind}s/create", _DRY_RUN, request)
             self._add(Action.CREATE, kind, name, lambda: self._create_file(kind, request))
             return
         self._ids[kind, name] = found.text("ID")
         path = f"/{kind}s/{segment(found.text('ID'))}/update"
         query = {"version": str(found.number("Version.Index"))}
-        self._try(kind, name, path, {**query, **_DRY_RUN}, request)
+        self._dry_run(kind, name, path, {**query, **_DRY_RUN}, request)
         changed = differences({"Labels": found.get("Spec.Labels")}, {"Labels": request["Labels"]})
         if changed:
             self._add(Action.UPDATE, kind, name,
@@ -167,10 +169,10 @@ class Deployment:
             self._add(Action.UNCHANGED, kind, name, lambda: None)
 
     def _create_file(self, kind: str, request: Json) -> None:
-        answer = self._daemon.post(f"/{kind}s/create", body=request)
-        self._ids[kind, str(request["Name"])] = answer.text("ID")
+        response = self._daemon.post(f"/{kind}s/create", body=request)
+        self._ids[kind, str(request["Name"])] = response.text("ID")
 
-    def _rehearse_service(
+    def _plan_service(
         self, spec: Json, existing: JsonObject | None, removed: list[JsonObject]
     ) -> None:
         name = str(spec["Name"])
@@ -181,24 +183,24 @@ class Deployment:
         else:
             path = f"/services/{segment(existing.text('ID'))}/update"
             query = {"version": str(existing.number("Version.Index"))}
-        rehearsed = self._try(
+        validated = self._dry_run(
             "service", name, path, {**query, **_DRY_RUN}, self._without_planned(spec, removed)
         )
 
         def perform() -> None:
-            answer = self._daemon.post(path, query, self._with_ids(spec), headers)
-            self.warnings += (f"{name}: {warning}" for warning in answer.texts("Warnings"))
+            response = self._daemon.post(path, query, self._with_ids(spec), headers)
+            self.warnings += (f"{name}: {warning}" for warning in response.texts("Warnings"))
 
         if stored is None:
             self._add(Action.CREATE, "service", name, perform)
-        elif rehearsed is not None:
-            changed = self._changes(stored, rehearsed, spec)
+        elif validated is not None:
+            changed = self._changes(stored, validated, spec)
             if changed:
                 self._add(Action.UPDATE, "service", name, perform, changed)
             else:
                 self._add(Action.UNCHANGED, "service", name, lambda: None)
 
-    def _try(
+    def _dry_run(
         self, kind: str, name: str, path: str, query: Mapping[str, str], body: Json
     ) -> JsonObject | None:
         """Rehearse a request; a refusal is kept, and None returned."""
@@ -209,7 +211,7 @@ class Deployment:
             if reason == _LABELS_ONLY:
                 reason = (f"its content cannot change: give it another `name`, such as {name}-2, "
                           "and the services that use it are updated")  # fmt: skip
-            self._refuse(kind, name, reason)
+            self._reject(kind, name, reason)
             return None
 
     def _without_planned(self, spec: Json, removed: list[JsonObject]) -> Json:
@@ -251,12 +253,12 @@ class Deployment:
             "TaskTemplate": {**document.fields("TaskTemplate"), "ContainerSpec": container},
         }
 
-    def _changes(self, stored: JsonObject, rehearsed: JsonObject, spec: Json) -> tuple[str, ...]:
+    def _changes(self, stored: JsonObject, validated: JsonObject, spec: Json) -> tuple[str, ...]:
         """Return what differs, with what was left out of the rehearsal."""
-        new = rehearsed.fields("Spec")
-        wanted = JsonObject(spec)
+        new = validated.fields("Spec")
+        desired = JsonObject(spec)
         task = dict(cast("Json", new["TaskTemplate"]))
-        planned = [n.raw() for n in wanted.items("TaskTemplate.Networks")
+        planned = [n.raw() for n in desired.items("TaskTemplate.Networks")
                    if n.text("Target") in self._planned]  # fmt: skip
         task["Networks"] = [*cast("list[object]", task.get("Networks") or []), *planned]
         container = dict(cast("Json", task["ContainerSpec"]))
@@ -265,8 +267,8 @@ class Deployment:
                 f"TaskTemplate.ContainerSpec.{key}"
             )
         new = {**new, "TaskTemplate": {**task, "ContainerSpec": container},
-               "EndpointSpec": {**wanted.fields("EndpointSpec"),
-                                "Mode": rehearsed.text("Spec.EndpointSpec.Mode")}}  # fmt: skip
+               "EndpointSpec": {**desired.fields("EndpointSpec"),
+                                "Mode": validated.text("Spec.EndpointSpec.Mode")}}  # fmt: skip
         return differences(stored.raw(), new)
 
     def _removal(self, service: JsonObject) -> _Step:
@@ -288,6 +290,6 @@ def _port(port: JsonObject) -> tuple[int, str]:
     return port.number("PublishedPort"), port.text("Protocol") or "tcp"
 
 
-def from_here(place: object) -> str:
+def relative_location(place: object) -> str:
     """Return a place, or a problem with it, whose path starts from the working directory."""
     return str(place).removeprefix(f"{Path.cwd()}/")

@@ -29,7 +29,7 @@ class _Pinned:
     platforms: object = None
 
 
-class Images:
+class ImageResolver:
     """Pins images to digests, so that all nodes run the same; asks for each once.
 
     Writes both into a spec as Docker's client does: a service that one of the two deployed is
@@ -59,8 +59,8 @@ class Images:
                 stored.text("TaskTemplate.ContainerSpec.Image"),
                 stored.get("TaskTemplate.Placement.Platforms"),
             )
-        is_asked = self._resolve == "always" or (self._resolve == "changed" and not before)
-        found = self._resolved(image, headers) if is_asked else None
+        should_resolve = self._resolve == "always" or (self._resolve == "changed" and not before)
+        found = self._resolved(image, headers) if should_resolve else None
         return _with_image(document, found or before or _Pinned(image)), headers
 
     def _resolved(self, image: str, headers: dict[str, str]) -> _Pinned | None:
@@ -70,9 +70,9 @@ class Images:
         if image not in self._known:
             try:
                 reference = parse_reference(image)
-                answer = self._daemon.get(f"/distribution/{image}/json", headers=headers)
-                pinned = replace(reference, digest=answer.text("Descriptor.digest"))
-                platforms = [_platform(it) for it in answer.items("Platforms")]
+                response = self._daemon.get(f"/distribution/{image}/json", headers=headers)
+                pinned = replace(reference, digest=response.text("Descriptor.digest"))
+                platforms = [_platform(it) for it in response.items("Platforms")]
                 self._known[image] = _Pinned(pinned.familiar(), platforms)
             except (InvalidArgumentError, ApiError):
                 self._known[image] = None  # the nodes will say what is wrong, when they pull it

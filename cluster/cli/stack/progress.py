@@ -14,8 +14,8 @@ from cluster.cli.terminal.progress import (
     FAILED,
     MONITOR_S,
     POLL_PERIOD_S,
-    Status,
-    is_complete_enough,
+    ServiceProgress,
+    is_completion_expected,
     outdated_tasks,
     status_of,
 )
@@ -28,8 +28,8 @@ FAILURES_MAX = 3
 """Tasks of a service that may end before it counts as broken: the first may miss a neighbour."""
 STUCK_S = 15.0
 """How long a service may wait for a node before that counts as a failure."""
-_ENDED = (*FAILED, "complete")
-_ENDS_WELL = "its command ends by itself (exit code 0), and is started again and again"
+_TERMINAL_STATES = (*FAILED, "complete")
+_EXITS_CLEANLY = "its command ends by itself (exit code 0), and is started again and again"
 _STOPPED_UPDATES = ("paused", "rollback_started", "rollback_paused", "rollback_completed")
 _REMEDIES = {
     r"constraint": (
@@ -56,14 +56,14 @@ _REMEDIES = {
 class _Watch:
     """What was seen of one service since the waiting began."""
 
-    status: Status
+    status: ServiceProgress
     error: str = ""
     """The last one of its tasks."""
     failed: set[str] = field(default_factory=set[str])
     stuck_since: float | None = None
     waits_for: str = "waiting for a node"
     """What it does while none of its tasks is on its way."""
-    is_under_way: bool = False
+    is_one_shot_running: bool = False
     """It runs, and no other task follows when it ends: nobody knows yet whether it will succeed."""
     is_stopped: bool = False
     """Its update has failed since."""
@@ -77,7 +77,7 @@ def past_failures(daemon: Client, stack: str) -> frozenset[str]:
     query = {"filters": {"label": [f"{STACK_LABEL}={stack}"]}}
     tasks = daemon.get("/tasks", query).items()
     services = daemon.get("/services", query).items()
-    ended = (task.text("ID") for task in tasks if task.text("Status.State") in _ENDED)
+    ended = (task.text("ID") for task in tasks if task.text("Status.State") in _TERMINAL_STATES)
     return frozenset([*ended, *map(_update_of, services)])
 
 
@@ -118,7 +118,9 @@ def _wait(daemon: Client, stack: str, past: frozenset[str], *, is_quiet: bool) -
         elif up_since is None:
             up_since = now
         elif now - up_since >= MONITOR_S:
-            screen.say([_still_runs(n) for n, w in sorted(watches.items()) if w.is_under_way])
+            screen.say(
+                [_still_runs(n) for n, w in sorted(watches.items()) if w.is_one_shot_running]
+            )
             return
         time.sleep(POLL_PERIOD_S)
 
@@ -138,7 +140,9 @@ def _observe(
         watch = watches.setdefault(service.text("Spec.Name"), _Watch(status))
         watch.status = status
         runs_once = service.text("Spec.TaskTemplate.RestartPolicy.Condition") == "none"
-        watch.is_under_way = runs_once and not status.is_job and "running" in status.slots.values()
+        watch.is_one_shot_running = (
+            runs_once and not status.is_job and "running" in status.slots.values()
+        )
         if service.text("UpdateStatus.State") == "updating":
             watch.waits_for = "updating"
         _note_failures(service, watch, [task for task in own if task.text("ID") not in past])
@@ -153,10 +157,10 @@ def _observe(
             watch.stuck_since = now - STUCK_S
             watch.is_stopped = _update_of(service) not in past
             if watch.is_stopped and service.text("UpdateStatus.State") == "rollback_completed":
-                watch.error = _why_rolled_back(daemon, service, past)
+                watch.error = _rollback_reason(daemon, service, past)
 
 
-def _why_rolled_back(daemon: Client, service: JsonObject, past: frozenset[str]) -> str:
+def _rollback_reason(daemon: Client, service: JsonObject, past: frozenset[str]) -> str:
     """Return what the failed tasks say of an update whose own message is gone."""
     tasks = daemon.get("/tasks", {"filters": {"service": [service.text("ID")]}}).items()
     new = (task for task in tasks if task.text("ID") not in past)
@@ -169,12 +173,12 @@ def _own(service: JsonObject, tasks: list[JsonObject]) -> list[JsonObject]:
 
 
 def _note_failures(service: JsonObject, watch: _Watch, tasks: list[JsonObject]) -> None:
-    unwanted = FAILED if is_complete_enough(service) else _ENDED
+    unwanted = FAILED if is_completion_expected(service) else _TERMINAL_STATES
     failed = [task for task in tasks if task.text("Status.State") in unwanted]
     for task in sorted(failed, key=lambda t: t.text("Status.Timestamp")):
         is_complete = task.text("Status.State") == "complete"
         watch.error = task.text("Status.Err") or (
-            _ENDS_WELL if is_complete else task.text("Status.Message")
+            _EXITS_CLEANLY if is_complete else task.text("Status.Message")
         )
         watch.failed.add(task.text("ID"))
     watch.error = watch.status.failure or watch.error
@@ -189,7 +193,7 @@ def _is_broken(watch: _Watch, now: float) -> bool:
 
 def _reason(name: str, watch: _Watch) -> str:
     status = watch.status
-    text = f"{name} does not come up ({status.running} of {status.wanted} run): {watch.error}"
+    text = f"{name} does not come up ({status.running} of {status.desired} run): {watch.error}"
     for pattern, remedy in _REMEDIES.items():
         if re.search(pattern, watch.error, re.IGNORECASE):
             return f"{text}\n  {remedy.format(service=name)}"
@@ -205,10 +209,10 @@ def _line(name: str, watch: _Watch) -> str:
     states = sorted({text for text in status.slots.values() if text != "running"})
     has_ended = status.slots and set(status.slots.values()) == {"complete"}
     is_running = status.is_converged and not has_ended
-    is_job_under_way = status.is_job and status.slots
-    idle = "running" if is_running or is_job_under_way else watch.waits_for
+    is_job_running = status.is_job and status.slots
+    idle = "running" if is_running or is_job_running else watch.waits_for
     doing = "running" if is_running else ", ".join(states) or idle
-    return f"{name:24} {status.running}/{status.wanted}  {doing}"
+    return f"{name:24} {status.running}/{status.desired}  {doing}"
 
 
 class _Screen:

@@ -23,7 +23,7 @@ _LABELS = {"target": "port", **{key: key for key in ("tls", "client-ca", "speaks
 """Key of `--publish` -> label."""
 
 
-def split_names(texts: Iterable[str]) -> tuple[list[str], list[str]]:
+def split_hostnames(texts: Iterable[str]) -> tuple[list[str], list[str]]:
     """Return the `--publish` options that are ports, and those that are names on the web."""
     ports: list[str] = []
     names: list[str] = []
@@ -32,14 +32,14 @@ def split_names(texts: Iterable[str]) -> tuple[list[str], list[str]]:
     return ports, names
 
 
-def with_names(labels: Mapping[str, str], texts: Sequence[str]) -> dict[str, str]:
+def with_hostnames(labels: Mapping[str, str], texts: Sequence[str]) -> dict[str, str]:
     """Return a service's labels with the names that are published; what is not said stays.
 
     Raises:
         click.UsageError: they cannot be had.
     """
     changed = dict(labels)
-    said: dict[str, str] = {}
+    settings: dict[str, str] = {}
     for text in texts:
         options = key_values(text.split(","))
         host = options.pop("host")
@@ -49,20 +49,20 @@ def with_names(labels: Mapping[str, str], texts: Sequence[str]) -> dict[str, str
                 "client-ca=…,speaks=…,proxy-protocol=…"
             )
         for key, value in options.items():
-            if said.setdefault(key, value) != value:
+            if settings.setdefault(key, value) != value:
                 raise click.UsageError(
                     f"invalid name {text!r}: all names of a service have the same {key}"
                 )
         known = filter(None, changed.get(_LABEL, "").split(","))
         changed[_LABEL] = ",".join(dict.fromkeys((*known, host)))
-    for key, value in said.items():
+    for key, value in settings.items():
         changed[f"{_LABEL}.{_LABELS[key]}"] = value
-    if said.get("tls") == _AUTOMATIC:
+    if settings.get("tls") == _AUTOMATIC:
         del changed[f"{_LABEL}.tls"]
     return changed
 
 
-def without_names(labels: Mapping[str, str], texts: Iterable[str]) -> dict[str, str]:
+def without_hostnames(labels: Mapping[str, str], texts: Iterable[str]) -> dict[str, str]:
     """Return a service's labels without the names in `host=NAME`; with the last one all go.
 
     Raises:
@@ -80,7 +80,7 @@ def without_names(labels: Mapping[str, str], texts: Iterable[str]) -> dict[str, 
     return {key: it for key, it in labels.items() if not f"{key}.".startswith(f"{_LABEL}.")}
 
 
-def shown_names(item: JsonObject, *, full: bool) -> list[str]:
+def format_hostnames(item: JsonObject, *, full: bool) -> list[str]:
     """Return a service's names as `service ls` shows them, with trouble of their certificate."""
     labels = item.fields("Spec.Labels")
     names = list(filter(None, str(labels.get(_LABEL, "")).split(",")))

@@ -24,7 +24,7 @@ class _Readable(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
+class LogLine:
     """One line of one task."""
 
     is_stderr: bool
@@ -51,7 +51,7 @@ def read_frames(stream: _Readable) -> Generator[tuple[bool, bytes]]:
         yield header[0] == _STDERR, data
 
 
-def read_lines(stream: _Readable, *, timestamps: bool = False) -> Generator[Line]:
+def read_lines(stream: _Readable, *, timestamps: bool = False) -> Generator[LogLine]:
     """Yield the lines of a stream that was asked for with details.
 
     Raises:
@@ -63,7 +63,7 @@ def read_lines(stream: _Readable, *, timestamps: bool = False) -> Generator[Line
             timestamp, _, text = text.partition(b" ")
         details, _, text = text.partition(b" ")
         pairs = (pair.partition("=") for pair in details.decode("utf-8", "replace").split(","))
-        yield Line(
+        yield LogLine(
             is_stderr,
             {key: value for key, _, value in pairs},
             text,
@@ -72,7 +72,7 @@ def read_lines(stream: _Readable, *, timestamps: bool = False) -> Generator[Line
 
 
 @dataclass(frozen=True, slots=True)
-class Style:
+class LogStyle:
     """How lines are printed."""
 
     raw: bool = False
@@ -81,7 +81,7 @@ class Style:
     resolve: bool = True
 
 
-def print_logs(daemon: Client, path: str, query: dict[str, str], style: Style) -> None:
+def print_logs(daemon: Client, path: str, query: dict[str, str], style: LogStyle) -> None:
     """Print the log stream at `path`, each line with its task and node."""
     names = _Names(daemon, style)
     timestamps = "timestamps" in query
@@ -96,7 +96,7 @@ def print_logs(daemon: Client, path: str, query: dict[str, str], style: Style) -
 class _Names:
     """`web.1.abcdef@n1` for the ids in a line's details; asks the daemon once for each."""
 
-    def __init__(self, daemon: Client, style: Style) -> None:
+    def __init__(self, daemon: Client, style: LogStyle) -> None:
         self._daemon = daemon
         self._style = style
         self._known: dict[str, str] = {}

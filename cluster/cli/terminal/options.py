@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 import click
 
 from cluster.client.api import Client
-from cluster.client.endpoint import choose
+from cluster.client.endpoint import resolve_host
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
@@ -16,7 +16,7 @@ _Function = TypeVar("_Function", bound=Callable[..., Any])
 def client() -> Client:
     """Return a client for the host that the command line, or the environment, names."""
     root = click.get_current_context().find_root()
-    return Client(*choose(root.params.get("host", ""), root.params.get("context", "")))
+    return Client(*resolve_host(root.params.get("host", ""), root.params.get("context", "")))
 
 
 def list_options(function: _Function) -> _Function:

@@ -99,7 +99,7 @@ def ago(timestamp: str, now: datetime | None = None) -> str:
     return f"{duration(((now or datetime.now(UTC)) - then).total_seconds())} ago"
 
 
-def moment(name: str, timestamp: str) -> dict[str, str]:
+def time_fields(name: str, timestamp: str) -> dict[str, str]:
     """Return the fields of an RFC 3339 time: `name` for people, `nameAt` for scripts."""
     return {name: ago(timestamp), f"{name}At": timestamp}
 

@@ -30,12 +30,12 @@ _PENDING = ("new", "allocated", "pending", "assigned", "accepted", "preparing", 
 
 
 @dataclass(frozen=True, slots=True)
-class Status:
+class ServiceProgress:
     """How far a service is."""
 
     running: int
     """Tasks that do what they should: they run, or have ended as they were meant to."""
-    wanted: int
+    desired: int
     slots: Mapping[str, str]
     """Slot (or node) -> what its newest task does, for people."""
 
@@ -47,7 +47,7 @@ class Status:
     @property
     def is_converged(self) -> bool:
         """Return whether everything wished for runs."""
-        return self.running >= self.wanted
+        return self.running >= self.desired
 
 
 def status_of(
@@ -55,7 +55,7 @@ def status_of(
     tasks: list[JsonObject],
     nodes: Mapping[str, str],
     outdated: Iterable[JsonObject] = (),
-) -> Status:
+) -> ServiceProgress:
     """Return how far a service is (pure).
 
     `nodes`: id -> state. A task on a node that is down does not count.
@@ -65,11 +65,11 @@ def status_of(
     failures: Counter[str] = Counter()
     for task in sorted(tasks, key=lambda t: t.text("CreatedAt")):
         state = task.text("Status.State")
-        is_wanted = task.text("DesiredState") in ("running", "ready", "accepted", "complete")
-        if is_wanted or state in ("complete", *FAILED):
+        is_desired = task.text("DesiredState") in ("running", "ready", "accepted", "complete")
+        if is_desired or state in ("complete", *FAILED):
             newest[_slot(task)] = task
             failures[_slot(task)] += state in FAILED
-    is_done_once_complete = is_complete_enough(service)
+    is_done_once_complete = is_completion_expected(service)
     failures_max = _failures_max(service)
     slots: dict[str, str] = {}
     running, failure = 0, ""
@@ -86,8 +86,8 @@ def status_of(
         if task.text("Status.State") in ("running", *_PENDING)
         and nodes.get(task.text("NodeID"), "") != "down"
     }
-    wanted = _wanted(service, {*newest, *left})
-    return Status(running, wanted, slots, is_job(service), failure)
+    desired = _desired_count(service, {*newest, *left})
+    return ServiceProgress(running, desired, slots, is_job(service), failure)
 
 
 def is_job(service: JsonObject) -> bool:
@@ -95,7 +95,7 @@ def is_job(service: JsonObject) -> bool:
     return bool({"ReplicatedJob", "GlobalJob"} & service.fields("Spec.Mode").keys())
 
 
-def is_complete_enough(service: JsonObject) -> bool:
+def is_completion_expected(service: JsonObject) -> bool:
     """Return whether a task that has ended well is no reason to wait for another one.
 
     So it is when none follows, and when the next is due much later: such a service runs now and
@@ -115,7 +115,7 @@ def _failures_max(service: JsonObject) -> int:
     return attempts + 1 if attempts and not policy.number("Window") else 0
 
 
-def _wanted(service: JsonObject, used: set[str]) -> int:
+def _desired_count(service: JsonObject, used: set[str]) -> int:
     """Return how many tasks there should be; `used`: the slots that have some."""
     mode = service.at("Spec.Mode")
     if {"Global", "GlobalJob"} & mode.fields().keys():
@@ -192,12 +192,12 @@ def _wait(daemon: Client, service_id: str, stopped: tuple[str, ...], *, quiet: b
         time.sleep(POLL_PERIOD_S)
 
 
-def _text(status: Status, left_s: float | None, service_id: str) -> str:
+def _text(status: ServiceProgress, left_s: float | None, service_id: str) -> str:
     if left_s is not None and left_s <= 0:
         return f"verify: Service {service_id} converged"
-    lines = [f"overall progress: {status.running} out of {status.wanted} tasks"]
+    lines = [f"overall progress: {status.running} out of {status.desired} tasks"]
     if left_s is not None:
         lines.append("verify: Waiting to verify that tasks are stable...")
     elif len(status.slots) <= SLOTS_SHOWN_MAX:
-        lines += [f"{key}/{status.wanted}: {text}" for key, text in sorted(status.slots.items())]
+        lines += [f"{key}/{status.desired}: {text}" for key, text in sorted(status.slots.items())]
     return "\n".join(lines)

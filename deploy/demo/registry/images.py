@@ -49,7 +49,7 @@ nogroup:x:65534:
 """
 
 
-def why_not() -> str:
+def missing_requirement() -> str:
     """Return why no image can be made here; empty: one can."""
     return "" if shutil.which("busybox") else "needs busybox (package busybox-static)"
 
@@ -59,14 +59,14 @@ def base() -> Layer:
     """Return busybox with its applets, a few users, and `serve`."""
     busybox = shutil.which("busybox")
     if busybox is None:
-        raise FileNotFoundError(why_not())
+        raise FileNotFoundError(missing_requirement())
     listed = subprocess.run([busybox, "--list"], capture_output=True, text=True, check=True)
     applets = [it for it in listed.stdout.split() if it != "busybox"]
-    folders = ("bin", "dev", "etc", "home", "proc", "root", "run", "srv", "sys", "usr", "usr/bin",
+    directories = ("bin", "dev", "etc", "home", "proc", "root", "run", "srv", "sys", "usr", "usr/bin",
                "usr/local", "usr/local/bin", "var")  # fmt: skip
     return layer(
         [
-            *map(directory, folders),
+            *map(directory, directories),
             directory("srv/www", 0o777),
             directory("home/app", uid=1000, gid=1000),
             directory("tmp", 0o1777),
@@ -109,8 +109,8 @@ def _of(
 
 
 def _whiteout(name: str) -> Entry:
-    folder, _, last = name.rpartition("/")
-    return Entry(f"{folder}/.wh.{last}")
+    parent, _, last = name.rpartition("/")
+    return Entry(f"{parent}/.wh.{last}")
 
 
 PING = struct.pack("<5I", 0x02000001, 1 << 13, 0, 0, 0).decode()

@@ -88,44 +88,44 @@ class _Handler(BaseHTTPRequestHandler):
             return
         if self.path.rstrip("/") == "/v2":
             is_known = "Authorization" in self.headers
-            self._answer(200, b"{}") if is_known else self._refuse(401, "UNAUTHORIZED")
+            self._respond(200, b"{}") if is_known else self._reject(401, "UNAUTHORIZED")
             return
         match = _PATH.fullmatch(self.path)
         if match is None:
-            self._refuse(404, "NAME_UNKNOWN")
+            self._reject(404, "NAME_UNKNOWN")
             return
         name, kind, reference = match.group("name", "kind", "reference")
         if PRIVATE in name and self.headers.get("Authorization") != f"Bearer {USER}":
-            self._refuse(401, "UNAUTHORIZED")
+            self._reject(401, "UNAUTHORIZED")
             return
         blobs = self.registry.blobs
         blob = blobs.get(reference) if kind == "blobs" else self.registry.manifest(name, reference)
         if blob is None:
-            self._refuse(404, "BLOB_UNKNOWN" if kind == "blobs" else "MANIFEST_UNKNOWN")
+            self._reject(404, "BLOB_UNKNOWN" if kind == "blobs" else "MANIFEST_UNKNOWN")
             return
         self.registry.requests.append(f"{self.command} {name} {kind} {reference}")
-        self._answer(200, blob.content, blob.media_type, {"Docker-Content-Digest": blob.digest})
+        self._respond(200, blob.content, blob.media_type, {"Docker-Content-Digest": blob.digest})
 
     do_HEAD = do_GET  # noqa: N815
 
     def _give_token(self) -> None:
         """Tell who asks, as registries with tokens do; whoever gives no password is anybody."""
         sent = self.headers.get("Authorization", "")
-        wanted = f"Basic {base64.b64encode(f'{USER}:{PASSWORD}'.encode()).decode()}"
-        if sent not in ("", wanted):
-            self._refuse(401, "UNAUTHORIZED")
+        expected = f"Basic {base64.b64encode(f'{USER}:{PASSWORD}'.encode()).decode()}"
+        if sent not in ("", expected):
+            self._reject(401, "UNAUTHORIZED")
             return
         token = USER if sent else "anybody"
-        self._answer(200, f'{{"token":"{token}","access_token":"{token}"}}'.encode())
+        self._respond(200, f'{{"token":"{token}","access_token":"{token}"}}'.encode())
 
-    def _refuse(self, status: int, code: str) -> None:
+    def _reject(self, status: int, code: str) -> None:
         text = code.lower().replace("_", " ")
         realm = f'Bearer realm="http://{self.registry.address}/token",service="tests"'
         ask = {"WWW-Authenticate": realm} if status == HTTPStatus.UNAUTHORIZED else {}
         body = f'{{"errors":[{{"code":"{code}","message":"{text}"}}]}}'.encode()
-        self._answer(status, body, "application/json", ask)
+        self._respond(status, body, "application/json", ask)
 
-    def _answer(
+    def _respond(
         self,
         status: int,
         body: bytes,

@@ -12,7 +12,7 @@ import pytest
 from cryptography import x509
 
 from cluster.local import whoami
-from cluster.local.control import Request, ask, ask_with_socket
+from cluster.local.control import ControlRequest, send_request, send_request_with_socket
 from cluster.local.layout import Layout, LocalNode
 from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
@@ -56,10 +56,10 @@ def test_a_certificate_is_ordered_though_the_leader_dies(tmp_path: Path) -> None
             first = leader(apis["m1"])
             log = layout.log(layout.node(first))
             wait_until("the order is under way", lambda: "authority validates" in log.read_text())
-            ask(layout.control_socket, Request(do="kill", node=first))
+            send_request(layout.control_socket, ControlRequest(do="kill", node=first))
             other = next(apis[name] for name in ("m1", "m2", "m3") if name != first)
             wait_until("it is issued", lambda: certificate(other)["State"] == "issued")
-            ask(layout.control_socket, Request(do="start", node=first))
+            send_request(layout.control_socket, ControlRequest(do="start", node=first))
 
             assert pebble.log.read_text().count("POST /order-plz") == 1  # the new leader went on
 
@@ -112,8 +112,8 @@ def certificate(api: Api) -> dict[str, str]:
 
 def public_key(layout: Layout, node: LocalNode, trusted: ssl.SSLContext) -> object:
     """Return the public key of the certificate that a node presents."""
-    _, plain = ask_with_socket(
-        layout.control_socket, Request(do="connect", node=node.name, port=443)
+    _, plain = send_request_with_socket(
+        layout.control_socket, ControlRequest(do="connect", node=node.name, port=443)
     )
     assert plain is not None
     plain.settimeout(5.0)
@@ -125,8 +125,8 @@ def public_key(layout: Layout, node: LocalNode, trusted: ssl.SSLContext) -> obje
 
 def get(layout: Layout, node: LocalNode, name: str, trusted: ssl.SSLContext) -> bytes:
     """Return what a name answers at a node."""
-    _, inside = ask_with_socket(
-        layout.control_socket, Request(do="connect", node=node.name, port=443)
+    _, inside = send_request_with_socket(
+        layout.control_socket, ControlRequest(do="connect", node=node.name, port=443)
     )
     if inside is None:
         raise OSError("no socket")

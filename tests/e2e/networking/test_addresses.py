@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local.control import Request, ask
+from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout, LocalNode
 from tests.e2e.lab import (
     api_of,
@@ -43,12 +43,12 @@ def off(layout: Layout, nodes: Sequence[LocalNode]) -> Generator[dict[str, list[
         ways = [f"--{kind}=/proc/{os.getpid()}/fd/{number}" for kind, number in opened.items()]
         enter[node.name] = ["nsenter", "--preserve-credentials", *ways]
     for node in nodes:
-        ask(layout.control_socket, Request(do="kill", node=node.name))
+        send_request(layout.control_socket, ControlRequest(do="kill", node=node.name))
     try:
         yield enter
     finally:
         for node in nodes:
-            ask(layout.control_socket, Request(do="start", node=node.name))
+            send_request(layout.control_socket, ControlRequest(do="start", node=node.name))
         for number in held:
             os.close(number)
 

@@ -12,7 +12,7 @@ from collections.abc import Generator
 import pytest
 
 from cluster.local import control, whoami
-from cluster.local.control import Request, ask_with_socket
+from cluster.local.control import ControlRequest, send_request_with_socket
 from cluster.local.layout import UNDERLAY_CLIENTS, Layout, LocalNode
 from cluster.model.errors import ClusterError
 from dataplane.ingress.client import ProxyClient
@@ -33,8 +33,8 @@ def layout() -> Generator[Layout]:
 
 
 def exchange(layout: Layout, node: LocalNode, context: ssl.SSLContext, name: str) -> bytes:
-    request = Request(do="connect", node=node.name, port=443, source=UNDERLAY_CLIENTS[0])
-    _, connection = ask_with_socket(layout.control_socket, request)
+    request = ControlRequest(do="connect", node=node.name, port=443, source=UNDERLAY_CLIENTS[0])
+    _, connection = send_request_with_socket(layout.control_socket, request)
     assert connection is not None
     connection.settimeout(5)
     with context.wrap_socket(connection, server_hostname=name) as secure:
@@ -54,8 +54,8 @@ def ask(layout: Layout, node: LocalNode, context: ssl.SSLContext) -> dict[str, s
 
 
 def redirected(layout: Layout, node: LocalNode) -> bytes:
-    request = Request(do="connect", node=node.name, port=80)
-    _, connection = ask_with_socket(layout.control_socket, request)
+    request = ControlRequest(do="connect", node=node.name, port=80)
+    _, connection = send_request_with_socket(layout.control_socket, request)
     assert connection is not None
     with connection:
         connection.settimeout(5)
@@ -140,14 +140,14 @@ def test_a_wrong_port_is_named(layout: Layout) -> None:
 def test_daemon_starts_when_the_proxy_does_not_respond(layout: Layout) -> None:
     node = layout.nodes[1]
     path = layout.data_root(node) / "run" / ProxyClient.socket_name
-    control.ask(layout.control_socket, Request(do="kill", node=node.name))
+    control.send_request(layout.control_socket, ControlRequest(do="kill", node=node.name))
     kill(path)
     path.unlink(missing_ok=True)
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as proxy:
         proxy.bind(str(path))
         proxy.listen(0)
         with connect(path):  # fills the backlog
-            control.ask(layout.control_socket, Request(do="start", node=node.name))
+            control.send_request(layout.control_socket, ControlRequest(do="start", node=node.name))
             lab.wait_until("the daemon notices", lambda: "Errno 11" in layout.log(node).read_text())
     assert "CRITICAL" not in layout.log(node).read_text()
     Api(layout.socket(node)).call("GET", "/info")

@@ -12,7 +12,7 @@ from collections.abc import Generator
 import pytest
 
 from cluster.agent.state_file import StateFile
-from cluster.local.control import Request, ask_with_socket
+from cluster.local.control import ControlRequest, send_request_with_socket
 from cluster.local.layout import Layout, LocalNode
 from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
@@ -54,8 +54,8 @@ def fetch(layout: Layout, node: LocalNode, port: int = PORT) -> str:
     the same client port by another entry with a challenge (RFC 5961), and the SYN repeated after it
     would be another turn of the round robin.
     """
-    request = Request(do="connect", node=node.name, port=port)
-    _, made = ask_with_socket(layout.control_socket, request)
+    request = ControlRequest(do="connect", node=node.name, port=port)
+    _, made = send_request_with_socket(layout.control_socket, request)
     assert made is not None
     with made as connection:
         connection.settimeout(5.0)

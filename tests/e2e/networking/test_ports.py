@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local.control import Request, ask, ask_with_socket
+from cluster.local.control import ControlRequest, send_request, send_request_with_socket
 from cluster.local.layout import UNDERLAY_CLIENTS, Layout
 from cluster.model.cluster import REPLACEMENT_DELAY_S
 from deploy.demo.api import Api
@@ -96,8 +96,8 @@ def memory_mb(layout: Layout) -> float:
 def connect(layout: Layout, port: int, protocol: str = "tcp", client: int = 0) -> socket.socket:
     """Connect to the first manager from one of the client addresses."""
     source = UNDERLAY_CLIENTS[client]
-    request = Request(do="connect", node="m1", port=port, protocol=protocol, source=source)
-    _, made = ask_with_socket(layout.control_socket, request)
+    request = ControlRequest(do="connect", node="m1", port=port, protocol=protocol, source=source)
+    _, made = send_request_with_socket(layout.control_socket, request)
     assert made is not None
     made.settimeout(5.0)
     return made
@@ -107,8 +107,8 @@ def restart_worker(layout: Layout, api: Api) -> None:
     """Let the worker begin everything anew: session, gossip, tasks."""
     log = layout.log(layout.nodes[0])
     begun = log.read_text().count("session begun")
-    ask(layout.control_socket, Request(do="kill", node="w1"))
-    ask(layout.control_socket, Request(do="start", node="w1"))
+    send_request(layout.control_socket, ControlRequest(do="kill", node="w1"))
+    send_request(layout.control_socket, ControlRequest(do="start", node="w1"))
     lab.wait_until("it has a session", lambda: log.read_text().count("session begun") > begun)
     lab.wait_until("all nodes are ready", lambda: states(api) == ["ready", "ready"])
 

@@ -28,7 +28,7 @@ async def test_port_watcher_does_not_spin_after_request_timeout(
     async def look(*_: object) -> None:
         await asyncio.sleep(0)
 
-    monkeypatch.setattr(bootstrap, "_look_at_ports", looks := AsyncMock(side_effect=look))
+    monkeypatch.setattr(bootstrap, "_refresh_ports", looks := AsyncMock(side_effect=look))
     monkeypatch.setattr(bootstrap, "PORTS_TIMEOUT_S", 0.1)
     async with serve(backend, layout.socket(manager)):
         with suppress(TimeoutError):

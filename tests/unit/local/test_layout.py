@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local.control import Request, ask
-from cluster.local.host_network import hold_free
+from cluster.local.control import ControlRequest, send_request
+from cluster.local.host_network import reserve_network
 from cluster.local.layout import (
     command_for,
     default_directory,
-    last_words,
+    fatal_error,
     load,
     make_layout,
     profile,
@@ -37,13 +37,13 @@ def test_a_layout_of_an_older_version(tmp_path: Path) -> None:
 def test_why_a_daemon_gave_up_is_read_from_its_log(tmp_path: Path) -> None:
     layout = make_layout(tmp_path, 1, 0)
     (node,) = layout.nodes
-    assert last_words(layout, node) == ""
+    assert fatal_error(layout, node) == ""
     end = "2026-12-18 17:34:22,123 CRITICAL cluster.node.daemon this node cannot go on: disk full\n"
     layout.log(node).write_text("2026-12-18 17:34:21,000 INFO x y\n" * 1000 + end)
-    assert last_words(layout, node) == "this node cannot go on: disk full"
+    assert fatal_error(layout, node) == "this node cannot go on: disk full"
     with layout.log(node).open("a") as log:
         log.write("2026-12-18 17:35:00,000 INFO x started again\n")
-    assert last_words(layout, node) == ""
+    assert fatal_error(layout, node) == ""
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"managers":"x"}'])
@@ -59,14 +59,14 @@ def test_advice_names_the_cluster_that_it_is_about(tmp_path: Path) -> None:
         load(other)
     assert shlex.split(str(none.value).split("`")[-2])[-2:] == ["--dir", str(other)]
     with pytest.raises(UnavailableError, match=f"`hivewire local down --dir {tmp_path}` clears"):
-        ask(make_layout(tmp_path, 1, 0).control_socket, Request(do="status"))
+        send_request(make_layout(tmp_path, 1, 0).control_socket, ControlRequest(do="status"))
     assert command_for("down", default_directory()) == "`hivewire local down`"
 
 
 def test_a_network_has_one_holder() -> None:
-    first, holder = hold_free()
+    first, holder = reserve_network()
     with holder:
-        second, other = hold_free()
+        second, other = reserve_network()
         other.close()
         assert second > first
 

@@ -10,7 +10,7 @@ from cluster.api.backend.membership import InitRequest
 from cluster.api.server import serve
 from cluster.local.daemons import LocalCluster
 from cluster.local.layout import make_layout
-from cluster.local.smoke_test import try_out
+from cluster.local.smoke_test import run_smoke_test
 from cluster.model.errors import ClusterError
 from tests.fakes.backend import MemoryBackend
 
@@ -24,4 +24,4 @@ async def test_the_tasks_own_words_are_the_reason(tmp_path: Path) -> None:
     backend.rejection = "mount /proc: Operation not permitted"
     async with serve(backend, layout.socket(manager)):
         with pytest.raises(ClusterError, match=r"no task can run here: mount /proc: Operation"):
-            await try_out(LocalCluster(layout), manager)
+            await run_smoke_test(LocalCluster(layout), manager)

@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 from cluster.agent.https_routes import edge_ports
-from cluster.cli.terminal.hostnames import shown_names
+from cluster.cli.terminal.hostnames import format_hostnames
 from cluster.client.json_object import JsonObject
 from cluster.control.orchestrator import decide
 from cluster.dispatch.assignments import cluster_info
@@ -157,7 +157,7 @@ async def test_service_list_shows_why_site_is_not_served(
     await api.post("/services/create", web(tls="passthrough"), 201)
     await store_unchecked(backend, Https(("a.test",), 80, client_ca="ca", is_automatic=True))
     (listed,) = await api.get("/services")
-    assert shown_names(JsonObject(listed), full=False) == [
+    assert format_hostnames(JsonObject(listed), full=False) == [
         f"https://a.test (not served: {MISSING})"
     ]
 

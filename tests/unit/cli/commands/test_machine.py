@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from cluster.api.server import serve
 from cluster.cli.main import main
-from cluster.cli.provision.ssh import Remote, Result
+from cluster.cli.provision.ssh import CommandResult, RemoteShell
 from cluster.model.ids import NodeId
 from cluster.model.node import Role
 from cluster.model.volume import VolumeBinding
@@ -31,7 +31,7 @@ async def claims(
     """Lead SSH to the worker OWN. Yield the IDs that it claims in turn; the last one stays."""
     claimed: list[str] = []
 
-    def attempt(_remote: Remote, script: str, _stdin: bytes = b"") -> Result:
+    def attempt(_remote: RemoteShell, script: str, _stdin: bytes = b"") -> CommandResult:
         output = ""
         if script.startswith("hivewire info"):
             node = claimed.pop(0) if len(claimed) > 1 else claimed[0]
@@ -42,17 +42,17 @@ async def claims(
         elif script.startswith("hivewire machine"):
             arguments = ["-H", f"unix://{tmp_path / OWN[0]}", *script.split()[1:]]
             output = CliRunner().invoke(main, arguments).output
-        return Result(0, output, "")
+        return CommandResult(0, output, "")
 
-    def connect(*_: object) -> nullcontext[Remote]:
-        return nullcontext(Remote("host", ()))
+    def connect(*_: object) -> nullcontext[RemoteShell]:
+        return nullcontext(RemoteShell("host", ()))
 
     async def connect_node(node: NodeId) -> socket.socket:
         connection = socket.socket(socket.AF_UNIX)
         connection.connect(str(tmp_path / node[0]))
         return connection
 
-    monkeypatch.setattr(Remote, "attempt", attempt)
+    monkeypatch.setattr(RemoteShell, "attempt", attempt)
     monkeypatch.setattr("cluster.cli.commands.machine.connect", connect)
     monkeypatch.setattr(shell.backend, "connect_node", connect_node)
     for index, node in enumerate((OWN, VICTIM), 2):

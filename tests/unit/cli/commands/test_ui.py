@@ -13,7 +13,7 @@ import pytest
 from aiohttp import ClientSession
 from yarl import URL
 
-from cluster.cli.commands.ui import BODY_BYTES_MAX, TOKEN_HEADER, PageServer
+from cluster.cli.commands.ui import BODY_BYTES_MAX, TOKEN_HEADER, DashboardProxy
 from cluster.client.api import Client
 from tests.unit.cli.conftest import Shell
 
@@ -22,7 +22,7 @@ from tests.unit.cli.conftest import Shell
 async def links(shell: Shell) -> AsyncGenerator[list[str]]:
     """Return the links that a running `hivewire ui` has printed so far."""
     printed: list[str] = []
-    with PageServer(Client(f"unix://{shell.socket}"), 0, printed.append) as server:
+    with DashboardProxy(Client(f"unix://{shell.socket}"), 0, printed.append) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         yield printed
         server.shutdown()

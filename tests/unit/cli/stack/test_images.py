@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 import pytest
 
-from cluster.cli.stack.images import Images
+from cluster.cli.stack.images import ImageResolver
 from cluster.client.api import Client
 from cluster.client.errors import ApiError
 from cluster.client.json_object import JsonObject
@@ -49,14 +49,16 @@ def spec(image: str, platforms: object = None) -> Json:
     ],
 )
 def test_an_image_is_pinned_with_its_platforms(image: str, pinned: str) -> None:
-    found, _ = Images(Registry("unix:///none"), "always", has_login=False).pinned(spec(image))
+    found, _ = ImageResolver(Registry("unix:///none"), "always", has_login=False).pinned(
+        spec(image)
+    )
     assert found["TaskTemplate"] == spec(pinned, [AMD64, ARM])["TaskTemplate"]
 
 
 @pytest.mark.parametrize(("image", "resolve"), [("gone", "always"), ("redis", "changed")])
 def test_what_is_stored_stays_with_its_platforms(image: str, resolve: str) -> None:
     stored = spec(f"{image}@{DIGEST}", [AMD64])
-    found, _ = Images(Registry("unix:///none"), resolve, has_login=False).pinned(
+    found, _ = ImageResolver(Registry("unix:///none"), resolve, has_login=False).pinned(
         spec(image), JsonObject(stored)
     )
     assert found == stored
@@ -64,7 +66,7 @@ def test_what_is_stored_stays_with_its_platforms(image: str, resolve: str) -> No
 
 @pytest.mark.parametrize("image", ["host", "/srv/root", "gone", "No Image"])
 def test_what_no_registry_knows_is_for_any_machine(image: str) -> None:
-    found, _ = Images(Registry("unix:///none"), "always", has_login=False).pinned(
+    found, _ = ImageResolver(Registry("unix:///none"), "always", has_login=False).pinned(
         spec(image, [AMD64])
     )
     assert found == spec(image)

@@ -23,7 +23,7 @@ def task(
 
 def test_counts_running_tasks() -> None:
     status = status_of(WEB, [task(1, "running"), task(2, "preparing")], UP)
-    assert (status.running, status.wanted, status.is_converged) == (1, 2, False)
+    assert (status.running, status.desired, status.is_converged) == (1, 2, False)
     assert status.slots == {"1": "running", "2": "preparing"}
     assert status_of(WEB, [task(1, "running"), task(2, "running")], UP).is_converged
 
@@ -47,7 +47,7 @@ def test_global_services_want_what_was_scheduled() -> None:
     assert not status_of(GLOBAL, [], UP).is_converged
     tasks = [task(0, "running"), task(0, "starting", node="n2")]
     status = status_of(GLOBAL, tasks, UP)
-    assert (status.running, status.wanted) == (1, 2)
+    assert (status.running, status.desired) == (1, 2)
     assert status.slots == {"n1": "running", "n2": "starting"}
 
 
@@ -105,4 +105,4 @@ def test_a_global_service_is_updated_on_every_node_that_runs_it() -> None:
     ]
     nodes = {**UP, "n3": "ready", "n4": "down"}
     status = status_of(GLOBAL, [task(0, "running", at=5)], nodes, old)
-    assert (status.running, status.wanted, status.is_converged) == (1, 3, False)
+    assert (status.running, status.desired, status.is_converged) == (1, 3, False)
