@@ -1,5 +1,5 @@
-# hivewire: two commands do everything on a fresh machine: `make demo` and `make test`.
-# Both set up what they need by themselves: see deploy/setup.
+# Every target installs its own prerequisites (see deploy/setup), so `make demo` and `make test`
+# work on a fresh machine.
 
 PYTHON ?= python3
 VENV := .venv
@@ -14,25 +14,28 @@ MINUTES ?= 30
 PYTHONS ?= 3.11 3.12 3.13
 MODE ?= root
 
-.PHONY: help setup demo test check format lint types unit sim netns e2e fresh applications postgres machines vm vm-quick chaos fuzz bench ui browser package lock clean
+.PHONY: help setup demo test check format lint types unit sim netns e2e coverage docs fresh
+.PHONY: applications postgres machines vm vm-quick chaos fuzz bench ui browser package lock clean
 
 help:
-	@echo "make demo    run a real cluster of five nodes on this machine and prove that it works"
-	@echo "make test    run the unit, simulator, network, end-to-end and chaos tests"
-	@echo "make fresh   run both on a new, minimal Debian 12 (as root; MODE=root|user|container)"
-	@echo "make applications  run PostgreSQL, nginx and HAProxy through faults, with default timers (as root)"
-	@echo "make postgres  the short PostgreSQL case; HIVEWIRE_MINUTES=30 adds random faults (as root)"
-	@echo "make machines  install the package with ssh and Ansible; upgrade a cluster under load"
-	@echo "make vm      clusters of virtual machines, with each kernel of Debian's (as root, with QEMU)"
-	@echo "make check   format, lint, types, import contracts, unit and simulator tests"
-	@echo "make bench   measure against peers (one: make bench NAME=commits|overlay|vip|ingress|...)"
-	@echo "make package deb and rpm, for each of PYTHONS (3.11 3.12 3.13), in dist/"
-	@echo "make ui      build the live page from its source; make browser: test it (npm, Chromium)"
-	@echo "make chaos   long sweeps of the simulators; real daemons in MINUTES (30) of random faults"
-	@echo "make fuzz    fuzz every decoder for SECONDS (600) each (one: make fuzz NAME=gossip_body|...)"
+	@echo "make demo          Run a five-node cluster on this host, send traffic and kill nodes"
+	@echo "make test          Run the unit, simulation, network, end-to-end and chaos tests"
+	@echo "make check         Run the formatter, linters, type checkers, unit tests and simulations"
+	@echo "make docs          Build the manual in docs/_build/html"
+	@echo "make coverage      Measure the coverage of the unit, simulation and network tests"
+	@echo "make fresh         Run demo and test on a minimal Debian 12 (root; MODE=root|user|container)"
+	@echo "make applications  Test PostgreSQL, nginx and HAProxy under faults (root)"
+	@echo "make postgres      Run the short PostgreSQL test (root; HIVEWIRE_MINUTES=30 adds faults)"
+	@echo "make machines      Test installation with SSH and Ansible, and an upgrade under load"
+	@echo "make vm            Test clusters of virtual machines with Debian's kernels (root)"
+	@echo "make bench         Run the benchmarks (one of them: NAME=commits|overlay|vip|ingress|...)"
+	@echo "make package       Build a deb and an rpm for each of PYTHONS (3.11 3.12 3.13) in dist/"
+	@echo "make ui            Build the dashboard; make browser tests it in Chromium"
+	@echo "make chaos         Run long simulations, and MINUTES (30) of random faults on real daemons"
+	@echo "make fuzz          Fuzz each decoder for SECONDS (600) (one of them: NAME=gossip_body|...)"
 
 # setup-GROUP also installs the system packages of a group in deploy/setup.
-SETUP_GROUPS := $(addprefix setup-,demo test nodejs browser bench fresh applications vm)
+SETUP_GROUPS := $(addprefix setup-,demo test nodejs browser bench docs fresh applications vm)
 .PHONY: $(SETUP_GROUPS)
 .NOTPARALLEL:
 setup $(SETUP_GROUPS):
@@ -42,7 +45,7 @@ setup $(SETUP_GROUPS):
 demo: setup-demo
 	@$(BIN)/python -m deploy.demo
 
-# Clusters of real daemons mostly wait: three at a time, each with the tests of one file.
+# End-to-end tests are mostly idle, so three files run in parallel, each with its own cluster.
 test: setup-test
 	$(BIN)/python -m pytest tests/netns tests/sim tests/unit -n 4 --dist worksteal
 	$(BIN)/python -m pytest tests/chaos tests/e2e -n 3 --dist loadfile --no-loadscope-reorder
@@ -69,6 +72,19 @@ unit netns e2e: setup-test
 
 sim: setup
 	$(BIN)/python -m pytest tests/sim -n auto
+
+# The end-to-end tests are not measured: their daemons are killed, and their helpers are confined.
+coverage: setup-test
+	$(BIN)/coverage erase
+	$(BIN)/coverage run -m pytest tests/netns tests/sim tests/unit -n 4 --dist worksteal --timeout 900
+	$(BIN)/coverage combine --quiet
+	$(BIN)/coverage html --quiet
+	$(BIN)/coverage report
+
+# Warnings, such as broken links, fail the build.
+docs: setup-docs
+	$(BIN)/sphinx-build --quiet --fresh-env --fail-on-warning --nitpicky docs docs/_build/html
+	@echo "Open docs/_build/html/index.html"
 
 # Run this whenever a dependency changes. It tests the last commit, not the working tree.
 fresh: setup-fresh
@@ -135,3 +151,4 @@ lock:
 
 clean:
 	rm -rf $(VENV) $(PAGE)/node_modules dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf docs/_build htmlcov .coverage
