@@ -46,7 +46,11 @@ class RateLimitedLog(logging.Filter):
             self._left_out += 1
             return False
         if self._left_out:
-            record.msg = f"{record.msg} left_out_before={self._left_out}"
+            arguments = record.args
+            if not arguments or not isinstance(arguments, tuple):
+                record.msg, arguments = "%s", (record.getMessage(),)
+            record.msg = f"{record.msg} suppressed=%d"
+            record.args = (*arguments, self._left_out)
             self._left_out = 0
         return True
 
@@ -64,8 +68,8 @@ class _CallersFaults(logging.Filter):
 def _make_line(record: logging.LogRecord, what: str, why: str) -> None:
     record.levelno, record.levelname = logging.INFO, logging.getLevelName(logging.INFO)
     reason = why.partition("\n")[0][:_REASON_CHARS_MAX]
-    record.msg = f"{what}: reason={reason!r}".replace("%", "%%")
-    record.args = ()
+    record.msg = f"{what}: reason=%r"
+    record.args = (reason,)
     record.exc_info = None
 
 

@@ -52,7 +52,7 @@ def test_callers_cannot_fill_the_disk() -> None:
     assert sum(passes(logging.INFO) is not None for _ in range(2000)) == http_log.LINES
     assert passes(logging.WARNING) == "refused: address=192.0.2.1"
     now = 1.0
-    assert passes(logging.INFO) == f"refused: address=192.0.2.1 left_out_before={2000 - 500}"
+    assert passes(logging.INFO) == f"refused: address=192.0.2.1 suppressed={2000 - 500}"
 
 
 async def test_a_caller_that_hangs_up_is_one_line(caplog: pytest.LogCaptureFixture) -> None:
