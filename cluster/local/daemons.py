@@ -146,6 +146,7 @@ def start_daemon(cluster: LocalCluster, node: LocalNode) -> None:
     cores = len(os.sched_getaffinity(0))
     arguments = [
         sys.executable, "-P", "-m", "cluster.cli.main", "daemon",
+        "--config", os.devnull,  # the host's configuration file is for the host's own daemon
         "--data-root", str(root), "--run-root", str(root / "run"),
         "--listen", f"unix://{cluster.layout.socket(node)}",
         "--hostname", node.name, "--profile", profile(len(cluster.layout.nodes), cores),

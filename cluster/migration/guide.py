@@ -44,8 +44,9 @@ Ids, join tokens, certificates, VNIs, virtual IPs and the addresses of tasks are
 |---|---|---|---|
 {nodes}
 
-With the package, `systemctl edit hivewire` sets options: `Environment="HIVEWIRE_OPTIONS=..."` below
-`[Service]`; then `systemctl restart hivewire`. Unset DOCKER_HOST if it names the Swarm.
+With the package, set these options in `/etc/hivewire/config.toml` (keys are the flag names),
+and run
+`systemctl restart hivewire`. Unset DOCKER_HOST if it names the Swarm.
 On the first manager:
 
     hivewire swarm init {init}

@@ -13,7 +13,8 @@ from cluster.aio.task_group import TaskGroup
 from cluster.linux.file_tree import remove_tree
 from cluster.node.daemon import hold_data_root
 from cluster.node.member.agent import TASKS_DIRECTORY
-from cluster.node.storage.config import NodeConfig
+from cluster.node.storage import config_file
+from cluster.node.storage.config import NodeConfig, default_run_root
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.supervised import SupervisedRuntime
 from dataplane.kernel.driver import KernelDriver
@@ -32,6 +33,8 @@ async def clean(config: NodeConfig) -> None:
     """
     await _stop_tasks(config.data_root / TASKS_DIRECTORY)
     await KernelDriver(config.run_root).apply(NodePlan())
+    if config.run_root != default_run_root():
+        return  # A custom directory may also hold the sockets and files of other programs.
     for path in config.run_root.iterdir():
         if path.is_socket():
             kill(path)
@@ -50,9 +53,21 @@ async def _stop_tasks(directory: Path) -> None:
         cgroups.remove(task)
 
 
+def configured_directories() -> NodeConfig:
+    """Return a configuration with the data root and run root of the default configuration file.
+
+    Raises:
+        ConfigFileError: If the file is unreadable or not valid TOML.
+    """
+    settings, defaults = config_file.read(config_file.find_default()), NodeConfig()
+    run_root = settings.get("run-root") or settings.get("exec-root") or defaults.run_root
+    data_root = settings.get("data-root") or defaults.data_root
+    return NodeConfig(data_root=Path(str(data_root)), run_root=Path(str(run_root)))
+
+
 def main() -> None:
     """Clean up after the daemon that runs with the usual directories."""
-    config = NodeConfig()
+    config = configured_directories()
     if config.run_root.exists():
         with hold_data_root(config.data_root):
             asyncio.run(clean(config))

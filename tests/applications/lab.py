@@ -203,7 +203,14 @@ class Node:
 
     def start_daemon(self, *options: str) -> None:
         """Start the daemon and wait for its API."""
-        command = [HIVEWIRE, "daemon", "--data-root", str(self.data_root), *options]
+        command = [
+            HIVEWIRE,
+            "daemon",
+            "--config=/dev/null",
+            "--data-root",
+            str(self.data_root),
+            *options,
+        ]
         env = {
             "PATH": os.environ["PATH"],
             "CONTAINERS_REGISTRIES_CONF": str(self.log.with_name("registries.conf")),

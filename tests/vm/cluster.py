@@ -58,7 +58,7 @@ class Cluster:
 
     def start_daemon(self, machine: Machine, user: str = "root") -> None:
         """Start a node's daemon; another user than root is made first."""
-        daemon = f"{CHECKOUT}/.venv/bin/hivewire daemon"
+        daemon = f"{CHECKOUT}/.venv/bin/hivewire daemon --config /dev/null"
         if user != "root":
             machine.run(f"useradd --create-home {user} && {_for_others()}")
             become = f"setpriv --reuid {user} --regid {user} --init-groups"

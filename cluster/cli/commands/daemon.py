@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import logging
 import os
 import sys
@@ -11,19 +10,39 @@ from typing import NoReturn
 
 import click
 
-from cluster.cli.terminal.values import duration_ns, host_and_port, key_values
+from cluster.cli.config_option import load_config, overridden_keys
+from cluster.cli.terminal.values import PORT_MAX, duration_ns, host_and_port, key_values
 from cluster.linux.user_namespace import lowest_port
 from cluster.model.errors import ClusterError
 from cluster.model.node import GOSSIP_PORT
-from cluster.node.process import memory_tuning, rootless
+from cluster.node.process import log_format, memory_tuning, rootless
+from cluster.node.process.log_format import LogFormat
 from cluster.node.storage.config import BackupPlan, NodeConfig, Profile
+from cluster.node.storage.config_file import NO_FILE
 
 logger = logging.getLogger(__name__)
 
 _LEVELS = ("debug", "info", "warning", "error")
 
 
+def _interval_ns(text: str) -> int:
+    interval = duration_ns(text)
+    if interval <= 0:
+        raise click.BadParameter(f"invalid interval {text!r}: expected a positive duration")
+    return interval
+
+
 @click.command()
+@click.option(
+    "--config",
+    "config_path",
+    type=click.Path(path_type=Path, readable=False),
+    metavar="FILE",
+    is_eager=True,
+    callback=load_config,
+    help="TOML file whose keys are the names of these options. Use /dev/null to read no file. "
+    "[default: /etc/hivewire/config.toml; rootless: $XDG_CONFIG_HOME/hivewire/config.toml]",
+)
 @click.option(
     "--data-root",
     type=click.Path(path_type=Path, file_okay=False),
@@ -51,7 +70,14 @@ _LEVELS = ("debug", "info", "warning", "error")
     show_default=True,
     help="Timing of failure detection.",
 )
-@click.option("--gossip-port", type=int, default=GOSSIP_PORT, show_default=True)
+@click.option(
+    "--gossip-port",
+    type=click.IntRange(1, PORT_MAX),
+    metavar="PORT",
+    default=GOSSIP_PORT,
+    show_default=True,
+    help="TCP and UDP port for gossip between nodes.",
+)
 @click.option(
     "--metrics-listen",
     type=host_and_port,
@@ -97,14 +123,14 @@ _LEVELS = ("debug", "info", "warning", "error")
     help="Let no task see PATH. The node's own files are always hidden.",
 )
 @click.option(
-    "--host-writable",
+    "--host-writable/--no-host-writable",
     "is_host_writable",
     is_flag=True,
     help="Let tasks of image `host` see and change all files of this machine that their user may: "
     "whoever can create services rules the machine then.",
 )
 @click.option(
-    "--ui-actions",
+    "--ui-actions/--no-ui-actions",
     "allows_ui_actions",
     is_flag=True,
     envvar="HIVEWIRE_UI_ACTIONS",
@@ -129,16 +155,41 @@ _LEVELS = ("debug", "info", "warning", "error")
     help="Write backups of the cluster here, while this node is a manager (`swarm backup`).",
 )
 @click.option(
-    "--backup-every", type=duration_ns, metavar="DURATION", default="24h", show_default=True
+    "--backup-every",
+    type=_interval_ns,
+    metavar="DURATION",
+    default="24h",
+    show_default=True,
+    help="Interval between scheduled backups.",
 )
 @click.option(
-    "--backup-keep", type=click.IntRange(min=1), metavar="N", default=7, show_default=True
+    "--backup-keep",
+    type=click.IntRange(min=1),
+    metavar="N",
+    default=7,
+    show_default=True,
+    help="Number of scheduled backups to keep.",
 )
 @click.option("--node-namespace", type=click.Path(path_type=Path), hidden=True)
 @click.option("--label", "labels", multiple=True, metavar="KEY=VALUE", help="Engine label.")
-@click.option("--log-level", type=click.Choice(_LEVELS), default="info", show_default=True)
+@click.option(
+    "--log-level",
+    type=click.Choice(_LEVELS),
+    default="info",
+    show_default=True,
+    help="Minimum severity of log records.",
+)
+@click.option(
+    "--log-format",
+    "log_format_name",
+    type=click.Choice([it.value for it in LogFormat]),
+    default=LogFormat.TEXT.value,
+    show_default=True,
+    help="Log as plain text, or as one JSON object per line.",
+)
 def daemon(
     *,
+    config_path: Path,
     data_root: Path | None,
     run_root: Path | None,
     socket_path: Path | None,
@@ -162,16 +213,24 @@ def daemon(
     node_namespace: Path | None,
     labels: tuple[str, ...],
     log_level: str,
+    log_format_name: str,
 ) -> None:
     """Run a node until it is told to stop (SIGTERM); its tasks go on running."""
-    logging.basicConfig(
-        level=log_level.upper(), format="%(asctime)s %(levelname)s %(name)s %(message)s"
-    )
+    log_format.configure(log_level, LogFormat(log_format_name))
+    if config_path != NO_FILE and node_namespace is None:  # a rootless daemon has logged this
+        logger.info("configuration file loaded: path=%s", config_path)
+        if overridden := overridden_keys(click.get_current_context()):
+            logger.warning(
+                "flags or environment variables override the configuration file: path=%s keys=%s",
+                config_path,
+                ",".join(overridden),
+            )
     if api_names and not api_listen:
         raise click.UsageError("--api-name has no effect without --api-listen")
     defaults = NodeConfig()
     if not rootless.has_capabilities():
         _enter_namespaces(
+            config_path,
             data_root or defaults.data_root,
             run_root or defaults.run_root,
             max(published_port_min, lowest_port()),
@@ -200,14 +259,17 @@ def daemon(
     )
     memory_tuning.before_imports()
     with memory_tuning.without_public_authorities():
-        run_daemon = importlib.import_module("cluster.node.daemon").run_daemon
+        # Slow to import; `--help` and the first stage of a rootless daemon do not need it.
+        from cluster.node.daemon import run_daemon  # noqa: PLC0415
     run_daemon(config)
 
 
-def _enter_namespaces(data_root: Path, run_root: Path, port_min: int) -> NoReturn:
+def _enter_namespaces(
+    config_path: Path, data_root: Path, run_root: Path, port_min: int
+) -> NoReturn:
     """Begin again as root of namespaces of this user's, who has these places and ports."""
     own = ["--data-root", str(data_root), "--run-root", str(run_root)]
-    own += ["--published-port-min", str(port_min)]
+    own += ["--published-port-min", str(port_min), "--config", str(config_path)]
     command = [sys.executable, "-P", "-m", "cluster.cli.main", *sys.argv[1:], *own]
     try:
         data_root.mkdir(mode=0o700, parents=True, exist_ok=True)  # the run root may be in there
