@@ -20,6 +20,7 @@ import aiohttp
 from cluster.acme.crypto import public_jwk, signed
 from cluster.acme.resources import Directory, parse_untrusted
 from cluster.acme.steps import AcmeError, ChallengeResponse
+from cluster.aio.http_body import read_limited
 from cluster.model.cluster import Acme
 
 NONCES_MAX = 10
@@ -132,12 +133,10 @@ async def _read(response: aiohttp.ClientResponse) -> bytes:
     if HTTPStatus.MULTIPLE_CHOICES <= response.status < HTTPStatus.BAD_REQUEST:
         target = response.headers.get("Location", "")
         raise ValueError(f"invalid ACME response: the redirect to {target!r} is not followed")
-    data = bytearray()
-    async for chunk in response.content.iter_any():
-        data += chunk
-        if len(data) > ANSWER_BYTES_MAX:
-            raise ValueError(f"invalid ACME response: more than {ANSWER_BYTES_MAX} bytes")
-    return bytes(data)
+    data = await read_limited(response, ANSWER_BYTES_MAX)
+    if data is None:
+        raise ValueError(f"invalid ACME response: more than {ANSWER_BYTES_MAX} bytes")
+    return data
 
 
 def _document(data: bytes) -> dict[str, Any]:

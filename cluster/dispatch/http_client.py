@@ -19,6 +19,7 @@ from urllib.parse import unquote
 import aiohttp
 from yarl import URL
 
+from cluster.aio.http_body import read_limited
 from cluster.ca.tls import PeerRejectedError
 from cluster.dispatch.channel import WebSocketChannel, notice_dead_peer
 from cluster.dispatch.messages import MalformedMessageError
@@ -208,14 +209,12 @@ async def connect(
 
 
 async def _read(response: aiohttp.ClientResponse) -> bytes:
-    answer = bytearray()
-    async for piece in response.content.iter_any():
-        answer += piece
-        if len(answer) > RESPONSE_BYTES_MAX:
-            raise InvalidArgumentError(
-                f"{response.url.host} answered with more than {RESPONSE_BYTES_MAX} bytes"
-            )
-    return bytes(answer)
+    body = await read_limited(response, RESPONSE_BYTES_MAX)
+    if body is None:
+        raise InvalidArgumentError(
+            f"{response.url.host} answered with more than {RESPONSE_BYTES_MAX} bytes"
+        )
+    return body
 
 
 def _error_untrusted(answer: bytes, status: int, address: str) -> Exception:
