@@ -7,25 +7,25 @@ from __future__ import annotations
 
 import base64
 import hashlib
-import json
+from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
 from cryptography.hazmat.primitives.serialization import (
     Encoding,
     NoEncryption,
     PrivateFormat,
     load_pem_private_key,
 )
+from joserfc import jws
+from joserfc.jwk import ECKey
 
 _ACME_IDENTIFIER = x509.ObjectIdentifier("1.3.6.1.5.5.7.1.31")
 _OCTETS = b"\x04\x20"
 """DER: 32 bytes follow."""
-_NUMBER_BYTES = 32
 _COMMON_NAME_MAX = 64
 _CHALLENGE_LIFE = timedelta(days=7)
 _CLOCK_SKEW = timedelta(hours=1)
@@ -42,29 +42,22 @@ def base64url(data: bytes) -> str:
     return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
 
 
-def public_jwk(key: bytes) -> dict[str, str]:
+def public_jwk(key: bytes) -> Mapping[str, object]:
     """Return the public half of a private key."""
-    numbers = _load(key).public_key().public_numbers()
-    return {
-        "crv": "P-256",
-        "kty": "EC",
-        "x": base64url(numbers.x.to_bytes(_NUMBER_BYTES, "big")),
-        "y": base64url(numbers.y.to_bytes(_NUMBER_BYTES, "big")),
-    }
+    return ECKey.import_key(key).as_dict(private=False)
 
 
-def signed(key: bytes, header: dict[str, object], payload: bytes) -> dict[str, str]:
+def signed(key: bytes, header: dict[str, object], payload: bytes) -> Mapping[str, object]:
     """Return a signed request (ES256)."""
-    protected, body = base64url(json.dumps(header).encode()), base64url(payload)
-    der = _load(key).sign(f"{protected}.{body}".encode(), ec.ECDSA(hashes.SHA256()))
-    signature = b"".join(n.to_bytes(_NUMBER_BYTES, "big") for n in decode_dss_signature(der))
-    return {"protected": protected, "payload": body, "signature": base64url(signature)}
+    # ACME adds the header parameters `nonce` and `url`, which strict checking rejects.
+    registry = jws.JWSRegistry(algorithms=["ES256"], strict_check_header=False)
+    member: jws.HeaderDict = {"protected": header}
+    return jws.serialize_json(member, payload, ECKey.import_key(key), registry=registry)
 
 
 def key_authorization(token: str, account_key: bytes) -> str:
     """Return what proves that a challenge was answered by the account that it was made for."""
-    jwk = json.dumps(public_jwk(account_key), separators=(",", ":"), sort_keys=True)
-    return f"{token}.{base64url(hashlib.sha256(jwk.encode()).digest())}"
+    return f"{token}.{ECKey.import_key(account_key).thumbprint()}"
 
 
 def challenge_credential(name: str, authorization: str) -> bytes:

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import base64
 import ssl
 
 import pytest
 from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric.utils import encode_dss_signature
 
-from cluster.acme.crypto import key_authorization, new_key, public_jwk
+from cluster.acme.crypto import key_authorization, new_key, public_jwk, signed
 from cluster.acme.steps import AcmeError, answer, collect, place
 from cluster.model.acme_certificate import AcmeCertificate, ChallengeType, Order
 from cluster.state.changes import PutCertificate
@@ -96,3 +100,20 @@ def test_a_key_authorization_has_the_thumbprint_of_the_account() -> None:
     assert {*public_jwk(key)} == {"crv", "kty", "x", "y"}
     token, _, thumbprint = key_authorization("token", key).partition(".")
     assert (token, len(thumbprint)) == ("token", 43)
+
+
+def test_jws_verifies_with_the_published_key_when_payload_is_empty() -> None:
+    """POST-as-GET requests (RFC 8555, section 6.3), verified independently of joserfc."""
+
+    def decode(text: object) -> bytes:
+        return base64.urlsafe_b64decode(f"{text}==")
+
+    key = new_key()
+    jwk, jws = public_jwk(key), signed(key, {"alg": "ES256", "nonce": "n", "url": "u"}, b"")
+    assert ({*jws}, jws["payload"]) == ({"protected", "payload", "signature"}, "")
+    point, signature = b"\x04" + decode(jwk["x"]) + decode(jwk["y"]), decode(jws["signature"])
+    ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), point).verify(
+        encode_dss_signature(int.from_bytes(signature[:32]), int.from_bytes(signature[32:])),
+        f"{jws['protected']}.".encode(),
+        ec.ECDSA(hashes.SHA256()),
+    )
