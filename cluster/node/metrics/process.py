@@ -2,19 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import time
 from dataclasses import dataclass
-from pathlib import Path
+
+import psutil
 
 from cluster.api.backend.exposition import Metric, MetricKind
 from cluster.model.version import VERSION
-
-_PROC = Path("/proc")
-_START_FIELD = 19
-"""Of `/proc/self/stat`, counted from the one after the name (proc(5): starttime is the 22nd)."""
-_RSS_FIELD = 1
-"""Of `/proc/self/statm`: resident pages."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,19 +24,13 @@ class ProcessStats:
 
 def read_process() -> ProcessStats:
     """Return what the kernel says of this process."""
-    after_name = (_PROC / "self/stat").read_text().rpartition(")")[2].split()
-    pages = int((_PROC / "self/statm").read_text().split()[_RSS_FIELD])
+    process = psutil.Process()
     return ProcessStats(
         cpu_s=time.process_time(),
-        resident_bytes=pages * os.sysconf("SC_PAGE_SIZE"),
-        started_at=_booted_at() + int(after_name[_START_FIELD]) / os.sysconf("SC_CLK_TCK"),
-        open_files=len(os.listdir(_PROC / "self/fd")),  # noqa: PTH208  (names only)
+        resident_bytes=process.memory_info().rss,
+        started_at=process.create_time(),
+        open_files=process.num_fds(),
     )
-
-
-def _booted_at() -> int:
-    lines = (_PROC / "stat").read_text().splitlines()
-    return int(next(line for line in lines if line.startswith("btime ")).split()[1])
 
 
 PROCESS: tuple[Metric[ProcessStats], ...] = (
