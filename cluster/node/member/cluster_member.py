@@ -28,7 +28,6 @@ from cluster.node.manager.supervisor import ManagerSupervisor
 from cluster.node.member.agent import Agent
 from cluster.node.member.shutdown import Shutdown
 from cluster.node.member.trust import Trust
-from cluster.node.process import memory_tuning
 from cluster.node.process.fd_limits import FdBudget
 from cluster.node.storage import state_file
 from cluster.node.storage.backup import Backup, seal
@@ -44,8 +43,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-SETTLE_S = 5.0
-"""After a node is ready, its first tasks and its data plane still come."""
 LEAVE_RAFT_S = 5.0
 """How long a leaving manager tries to take its vote back."""
 ANNOUNCE_RESTART_S = 5.0
@@ -159,7 +156,6 @@ class ClusterMember:
             group.create_task(self.agent.run())
             group.create_task(self._obey_removal(self.agent))
             group.create_task(trust.run())
-            group.create_task(self._settle())
             self._saving = group.create_task(self._keep_record())
             if self._managing is not None:
                 await self._managing.begun.wait()
@@ -298,11 +294,6 @@ class ClusterMember:
             rng=self._rng,
             backend=self._backend,
         )
-
-    async def _settle(self) -> None:
-        await self.wait_until_ready()
-        await asyncio.sleep(SETTLE_S)
-        memory_tuning.settle()
 
     async def _renew(
         self, peers: ManagerClient, identity: PeerIdentity, csr: bytes, role: Role
