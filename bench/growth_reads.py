@@ -23,7 +23,7 @@ from bench.report import value
 from cluster.agent import planner
 from cluster.agent.gossip_view import DecodedRecords, Endpoint
 from cluster.agent.plan_cache import Memo
-from cluster.allocation.build import compose
+from cluster.allocation.build import build_records
 from cluster.allocation.issue import Issuer
 from cluster.allocation.records import INGRESS_SCOPE, Phase
 from cluster.api.http.filters import Filters
@@ -107,7 +107,7 @@ def _view(snapshot: Snapshot) -> planner.View:
         subnet = gateway_subnet(other.index, IPv4Network(cluster.info.gateway_pool))
         for task in theirs.tasks.values():
             service = theirs.services[task.service]
-            for place, record in compose(task, service, theirs.networks, subnet):
+            for place, record in build_records(task, service, theirs.networks, subnet):
                 serving = replace(record, phase=Phase.SERVING)
                 endpoints[place.scope].append(Endpoint(other.id, serving))
     reading = DecodedRecords(

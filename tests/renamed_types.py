@@ -21,6 +21,8 @@ cluster.consensus.wal._Truncate
     cluster.consensus.storage.wal._Truncate
 cluster.consensus.wal._Vote
     cluster.consensus.storage.wal._Vote
+cluster.control.standalone.MakeContainer
+    cluster.control.standalone.CreateContainer
 cluster.dispatch.requests.ReportedSighting
     cluster.dispatch.requests.LivenessEntry
 cluster.dispatch.requests.SightingReport

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Address
 
 from cluster.agent.gossip_view import Endpoint
-from cluster.allocation.records import BY_NAME, EndpointRecord, Phase, RecordPort
+from cluster.allocation.records import PUBLISHED_BY_HOSTNAME, EndpointRecord, Phase, RecordPort
 from cluster.model.assignment import DirectoryEntry
 from cluster.model.ids import ServiceId
 from dataplane.addressing import Address
@@ -143,7 +143,7 @@ def _claims(record: EndpointRecord) -> Iterator[Claim]:
     if record.vip is not None:
         yield record.vip
     for port in record.ports:
-        if port.published != BY_NAME:
+        if port.published != PUBLISHED_BY_HOSTNAME:
             yield (port.protocol, port.published)
 
 

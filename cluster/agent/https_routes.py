@@ -9,7 +9,7 @@ from ipaddress import IPv4Address, IPv4Network
 
 from cluster.agent.gossip_view import Endpoint
 from cluster.agent.traffic import TrafficStatus
-from cluster.allocation.records import BY_NAME
+from cluster.allocation.records import PUBLISHED_BY_HOSTNAME
 from cluster.model.assignment import ClusterInfo, FileContent, HttpsInfo, NodeInfo
 from cluster.model.https import PORT, REDIRECT_PORT
 from cluster.model.ids import FileId, NodeId, ServiceId
@@ -137,7 +137,7 @@ def edge_ports(
         address = record.gateway_address
         if endpoint.is_backend and isinstance(address, IPv4Address):
             for port in record.ports:
-                if port.published == BY_NAME:
+                if port.published == PUBLISHED_BY_HOSTNAME:
                     backends[record.service].add(ProxyBackend(address, port.target))
     routes: dict[str, ProxyRoute] = {}
     for each in https:

@@ -23,8 +23,8 @@ from cluster.agent.plan_cache import Memo
 from cluster.agent.traffic import TrafficStatus, mark_avoided, traffic_status
 from cluster.allocation.build import gateway_address, ingress_ports, published_ports
 from cluster.allocation.records import (
-    BY_NAME,
     INGRESS_SCOPE,
+    PUBLISHED_BY_HOSTNAME,
     Phase,
     RecordPort,
 )
@@ -341,7 +341,7 @@ def _ingress_offers(
         offers += (
             (port, owner.index, record.gateway_address, endpoint.is_backend)
             for port in record.ports
-            if port.published != BY_NAME and ingress.settled.has_port(record, port)
+            if port.published != PUBLISHED_BY_HOSTNAME and ingress.settled.has_port(record, port)
         )
     return offers
 

@@ -13,9 +13,9 @@ from ipaddress import IPv4Address, IPv4Network
 from cluster.allocation.records import (
     ALIASES_MAX,
     BODY_BYTES_MAX,
-    BY_NAME,
     INGRESS_SCOPE,
     PORTS_MAX,
+    PUBLISHED_BY_HOSTNAME,
     EndpointRecord,
     RecordKey,
     RecordPort,
@@ -67,11 +67,11 @@ def ingress_ports(service: ServiceInfo) -> tuple[RecordPort, ...]:
     """Return the ports that any node may forward to: the HTTPS backend and ingress-mode ports."""
     ports = published_ports(service.endpoint.ports, PublishMode.INGRESS)
     if service.https_port:
-        return (RecordPort(Protocol.TCP, BY_NAME, service.https_port), *ports)
+        return (RecordPort(Protocol.TCP, PUBLISHED_BY_HOSTNAME, service.https_port), *ports)
     return ports
 
 
-def compose(
+def build_records(
     task: Task, service: ServiceInfo, networks: Mapping[NetworkId, Network], subnet: IPv4Network
 ) -> Iterator[tuple[RecordKey, EndpointRecord]]:
     """Yield the records of `task` on the node with this gateway subnet, and where they belong."""

@@ -9,7 +9,7 @@ from collections.abc import Container, Mapping
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Network
 
-from cluster.allocation.build import compose
+from cluster.allocation.build import build_records
 from cluster.allocation.records import encode_body
 from cluster.allocation.tokens import Signer
 from cluster.model.assignment import Allocation, ServiceInfo
@@ -100,8 +100,8 @@ class Issuer:
             return known.allocations
         signer = self._signer_of(basis)
         made = tuple(
-            signer.allocate(node.id, place.scope, place.key, encode_body(record))
-            for place, record in compose(named, service, networks, basis.subnet)
+            signer.allocate(node.id, record_key.scope, record_key.key, encode_body(record))
+            for record_key, record in build_records(named, service, networks, basis.subnet)
         )
         self._remember(task.id, _Issued(sources, basis, made))
         return made

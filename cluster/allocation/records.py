@@ -60,7 +60,7 @@ class RecordKey:
     key: str
 
 
-BY_NAME = 0
+PUBLISHED_BY_HOSTNAME = 0
 """As a published port: the task is reached by its service's names on the web."""
 
 
@@ -113,7 +113,7 @@ class SignedRecord:
 
 _Text = Annotated[str, Meta(max_length=191)]
 _Port = Annotated[int, Meta(ge=1, le=65535)]
-_Published = Annotated[int, Meta(ge=BY_NAME, le=65535)]
+_Published = Annotated[int, Meta(ge=PUBLISHED_BY_HOSTNAME, le=65535)]
 _Index = Annotated[int, Meta(ge=0)]
 _Address = Annotated[bytes, Meta(min_length=4, max_length=16)] | None
 

@@ -13,7 +13,7 @@ from cluster.model.errors import ConflictError, FailedPreconditionError, Invalid
 from cluster.model.ids import ServiceId
 from cluster.model.network import NetworkSpec, SubnetSpec
 from cluster.model.service import PortSpec, PublishMode, ServiceSpec
-from cluster.state.ports import clashing_port, ports_of_nodes
+from cluster.state.ports import clashing_port, cluster_ports
 from cluster.state.snapshot import Snapshot
 
 PREFIX_LENGTH_MAX = 29
@@ -33,10 +33,10 @@ def validate_network(spec: NetworkSpec, snapshot: Snapshot) -> None:
     """
     if len(spec.subnets) > 1:
         raise InvalidArgumentError(f"network {spec.name}: at most one subnet is supported")
-    for wish in spec.subnets:
-        subnet = _subnet(wish.subnet)
-        _check_range(wish, subnet)
-        _check_gateway(wish, subnet)
+    for config in spec.subnets:
+        subnet = _subnet(config.subnet)
+        _check_range(config, subnet)
+        _check_gateway(config, subnet)
         _check_reserved(subnet, snapshot)
         _check_overlap(subnet, snapshot)
 
@@ -48,7 +48,7 @@ def check_ports(spec: ServiceSpec, snapshot: Snapshot, service_id: ServiceId) ->
         Invalid: `spec` publishes a port twice.
         FailedPrecondition: another service has it, or the nodes talk to each other there.
     """
-    held = ports_of_nodes(snapshot, trusts_workers=False)
+    held = cluster_ports(snapshot, trusts_workers=False)
     seen: set[tuple[str, int]] = set()
     for port in spec.ports:
         key = (port.protocol, port.published_port)
@@ -124,32 +124,32 @@ def _check_reserved(subnet: IPv4Network, snapshot: Snapshot) -> None:
         )
 
 
-def _check_range(wish: SubnetSpec, subnet: IPv4Network) -> None:
-    if not wish.ip_range:
+def _check_range(config: SubnetSpec, subnet: IPv4Network) -> None:
+    if not config.ip_range:
         return
     try:
-        within = IPv4Network(wish.ip_range)
+        within = IPv4Network(config.ip_range)
     except ValueError:
         raise InvalidArgumentError(
-            f"IP range '{wish.ip_range}' is no CIDR address without host bits"
+            f"IP range '{config.ip_range}' is no CIDR address without host bits"
         ) from None
     if not within.subnet_of(subnet):
-        raise InvalidArgumentError(f"IP range {wish.ip_range} is not inside subnet {subnet}")
+        raise InvalidArgumentError(f"IP range {config.ip_range} is not inside subnet {subnet}")
     hosts = [a for a in (within[0], within[-1]) if _is_host(a, subnet)]
-    gateway = wish.gateway or str(first_host(subnet))
+    gateway = config.gateway or str(first_host(subnet))
     if not [a for a in hosts if str(a) != gateway]:
-        raise InvalidArgumentError(f"IP range {wish.ip_range} leaves no address for tasks")
+        raise InvalidArgumentError(f"IP range {config.ip_range} leaves no address for tasks")
 
 
-def _check_gateway(wish: SubnetSpec, subnet: IPv4Network) -> None:
-    if not wish.gateway:
+def _check_gateway(config: SubnetSpec, subnet: IPv4Network) -> None:
+    if not config.gateway:
         return
     try:
-        gateway = IPv4Address(wish.gateway)
+        gateway = IPv4Address(config.gateway)
     except ValueError:
-        raise InvalidArgumentError(f"gateway '{wish.gateway}' is no IPv4 address") from None
+        raise InvalidArgumentError(f"gateway '{config.gateway}' is no IPv4 address") from None
     if not _is_host(gateway, subnet):
-        raise InvalidArgumentError(f"gateway {wish.gateway} is no host address of subnet {subnet}")
+        raise InvalidArgumentError(f"gateway {config.gateway} is no host address of subnet {subnet}")
 
 
 def _is_host(address: IPv4Address, subnet: IPv4Network) -> bool:
@@ -158,8 +158,8 @@ def _is_host(address: IPv4Address, subnet: IPv4Network) -> bool:
 
 def _check_overlap(subnet: IPv4Network, snapshot: Snapshot) -> None:
     for network in snapshot.networks.values():
-        wished = network.spec.subnets[0].subnet if network.spec.subnets else ""
-        other = network.subnet or wished
+        requested = network.spec.subnets[0].subnet if network.spec.subnets else ""
+        other = network.subnet or requested
         if other and subnet.overlaps(IPv4Network(other)):
             raise ConflictError(f"subnet {subnet} overlaps network {network.spec.name} ({other})")
     for node in snapshot.nodes.values():

@@ -45,32 +45,32 @@ def decide_all(
     barrier: isolates waiting tasks, which are processed regardless of `services`.
     """
     loops: tuple[Callable[[Snapshot], list[Change]], ...] = (
-        lambda view: reaper.give_up(view, now),
+        lambda view: reaper.orphan_tasks(view, now),
         lambda view: stateful.adopt(view, services),
         lambda view: volume_moves.stop_users(view, now, rng),
         lambda view: orchestrator.decide(view, now, rng, services),
         lambda view: allocator.decide(view, now, services, index, barrier),
         lambda view: assign.decide(view, now, barrier),
-        lambda view: reaper.forget(view, services),
+        lambda view: reaper.delete_tasks(view, services),
     )
     decided: list[Change] = []
-    room = BATCH_BYTES_MAX
+    budget_bytes = BATCH_BYTES_MAX
     for decide in loops:
-        changes, size = _fitting(decide(snapshot), min(room, LOOP_BYTES_MAX))
+        changes, size = _fitting(decide(snapshot), min(budget_bytes, LOOP_BYTES_MAX))
         if not changes:
             continue
-        room -= size
+        budget_bytes -= size
         decided += changes
         snapshot = apply(snapshot, changes, snapshot.index + 1)
     return decided
 
 
-def _fitting(changes: Sequence[Change], room: int) -> tuple[list[Change], int]:
-    """Return the first changes that fit in `room` bytes (but at least one), and their size."""
+def _fitting(changes: Sequence[Change], budget_bytes: int) -> tuple[list[Change], int]:
+    """Return the longest prefix that fits the budget (at least one change), and its size."""
     size = 0
     for position, change in enumerate(changes):
         grown = size + len(encode_changes([change]))
-        if grown > room and position:
+        if grown > budget_bytes and position:
             return list(changes[:position]), size
         size = grown
     return list(changes), size

@@ -15,7 +15,7 @@ def wait_start(timestamp: float, now: float) -> float:
     return timestamp if timestamp <= now + SKEW_S_MAX else 0.0
 
 
-class Clock:
+class DeadlineClock:
     """Answers questions about deadlines, and remembers the next of them."""
 
     def __init__(self, now: float) -> None:

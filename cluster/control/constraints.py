@@ -62,11 +62,11 @@ def required_features(spec: TaskSpec) -> frozenset[Feature]:
     Limits are not among it: without control groups it runs unlimited, as with Docker.
     """
     user, _, group = spec.user.partition(":")
-    wanted = {
+    required = {
         Feature.USERS: not {user, group} <= {"", "0", "root"},
         Feature.IMAGES: is_container_image(spec.image),
     }
-    return frozenset(feature for feature, is_wanted in wanted.items() if is_wanted)
+    return frozenset(feature for feature, is_required in required.items() if is_required)
 
 
 def label_of(node: Node, descriptor: str) -> str | None:

@@ -46,7 +46,7 @@ class IncrementalBatch:
         """The latest snapshot looked at."""
         self._changed: dict[ServiceId, None] = {}
         """Services to look at, in this order."""
-        self._short: dict[ServiceId, None] = {}
+        self._blocked: dict[ServiceId, None] = {}
         """Services that wait for an address or a port, or whose last decision failed."""
         self._due: dict[ServiceId, float] = {}
         """When time alone may ask for something, unix seconds."""
@@ -57,21 +57,21 @@ class IncrementalBatch:
         """Return what is to be done next; call again when that is done, or `next_wakeup` is."""
         if snapshot is not self._seen:
             self._changed |= changed_services(self._seen, snapshot)
-            self._changed |= self._short
+            self._changed |= self._blocked
             self._seen = snapshot
         was_set_back, self._now = now < self._now, now
         self._changed |= dict.fromkeys(
             i for i, at in self._due.items() if at <= now or was_set_back
         )
-        looked_at = self._take(snapshot)
-        changes = self._decide_isolated(snapshot, now, looked_at)
+        selected = self._take(snapshot)
+        changes = self._decide_isolated(snapshot, now, selected)
         if changes:
-            self._changed |= dict.fromkeys(looked_at)  # until nothing is left to do
+            self._changed |= dict.fromkeys(selected)  # until nothing is left to do
             return changes
-        self._short |= dict.fromkeys(
-            allocator.short_of(snapshot, looked_at, self._addresses, self._barrier)
+        self._blocked |= dict.fromkeys(
+            allocator.blocked_services(snapshot, selected, self._addresses, self._barrier)
         )
-        for service in looked_at:
+        for service in selected:
             with self._barrier(service):
                 due_at = orchestrator.due_at(snapshot, now, service)
                 if due_at is not None:
@@ -96,7 +96,7 @@ class IncrementalBatch:
         if middle := len(services) // 2:
             first = self._decide_isolated(snapshot, now, services[:middle])
             return first or self._decide_isolated(snapshot, now, services[middle:])
-        self._short |= dict.fromkeys(services)
+        self._blocked |= dict.fromkeys(services)
         return []
 
     def _take(self, snapshot: Snapshot) -> list[ServiceId]:
@@ -111,7 +111,7 @@ class IncrementalBatch:
         for service in taken:
             del self._changed[service]
             self._due.pop(service, None)
-            self._short.pop(service, None)
+            self._blocked.pop(service, None)
         return taken
 
 

@@ -44,7 +44,7 @@ HOLD_S = 180.0
 """How long task replacement is on hold after a cold start or the loss of most nodes."""
 HELD = f"{HEARTBEAT_FAILURE}; task replacement is on hold after a cluster-wide outage"
 RESTARTING = "the daemon is restarting"
-TOGETHER_S = 20.0
+OUTAGE_WINDOW_S = 20.0
 """Nodes that fall silent within this time plus one heartbeat period do so together."""
 OVERDUE_PERIODS = 1.5
 """Heartbeat periods until a node counts as silent; leaves room for jitter and reporting."""
@@ -57,7 +57,7 @@ class LivenessSample:
     """What the managers, taken together, hear of one node."""
 
     node: NodeId
-    last_heard_at: float
+    last_heartbeat_at: float
     """Unix seconds, by the leader's clock, of the latest heartbeat."""
     has_session: bool
     """Whether any manager has a session with it now."""
@@ -71,7 +71,7 @@ class LivenessInputs:
 
     started_at: float
     """When this leader began to lead, unix seconds."""
-    sightings: Mapping[NodeId, LivenessSample]
+    samples: Mapping[NodeId, LivenessSample]
     dead: Collection[NodeId]
     """Nodes that gossip has declared dead."""
     unseen: Collection[NodeId] = ()
@@ -82,9 +82,9 @@ class LivenessInputs:
 class _Timers:
     """One node's timers. All times are seconds since the start of this leader's term."""
 
-    heard_at: float
+    heartbeat_at: float
     period_s: float
-    """The heartbeat period that the node may have been using at `heard_at`."""
+    """The heartbeat period that the node may have been using at `heartbeat_at`."""
     restarting_since: float | None = None
     silent_since: float | None = None
     """When it missed its first heartbeat. None unless it is DOWN."""
@@ -101,20 +101,20 @@ class LivenessMonitor:
         self._period_s = 0.0
         self._period_changed_at = 0.0
 
-    def decide(self, snapshot: Snapshot, evidence: LivenessInputs, now: float) -> list[Change]:
+    def decide(self, snapshot: Snapshot, inputs: LivenessInputs, now: float) -> list[Change]:
         """Return the changes of node states and absences, and the nodes to forget.
 
         Args:
             snapshot: The replicated state.
-            evidence: Its times must move with `now` when the wall clock is set.
+            inputs: Its times must move with `now` when the wall clock is set.
             now: Unix time, in seconds.
         """
-        term_s = now - evidence.started_at
-        self._observe(snapshot, evidence, now)
-        states = {it.id: self._state(it, evidence, term_s) for it in snapshot.nodes.values()}
+        term_s = now - inputs.started_at
+        self._observe(snapshot, inputs, now)
+        states = {it.id: self._state(it, inputs, term_s) for it in snapshot.nodes.values()}
         for node in snapshot.nodes.values():
-            self._enter(node, states[node.id], evidence, term_s)
-        held = self._held(evidence, term_s)
+            self._enter(node, states[node.id], inputs, term_s)
+        held = self._held(inputs, term_s)
         changes: list[Change] = []
         for node in snapshot.nodes.values():
             state, since = states[node.id], self._timers[node.id].silent_since
@@ -124,14 +124,14 @@ class LivenessMonitor:
             if (state, absence) != (node.state, node.absence):
                 message = _message(node, state, absence)
                 changes.append(SetNodeState(node.id, state, message, now, absence))
-            elif _is_forgotten(node, now):
+            elif _should_delete(node, now):
                 # Without a timestamp it is not remembered as removed: it never had a gossip key.
                 changes.append(DeleteNode(node.id))
         return changes
 
-    def _observe(self, snapshot: Snapshot, evidence: LivenessInputs, now: float) -> None:
+    def _observe(self, snapshot: Snapshot, inputs: LivenessInputs, now: float) -> None:
         """Record the latest heartbeats, each with the period that applies to it."""
-        cluster, origin = snapshot.cluster, evidence.started_at
+        cluster, origin = snapshot.cluster, inputs.started_at
         period_s = cluster.spec.heartbeat_period_s if cluster else HEARTBEAT_PERIOD_S
         if period_s != self._period_s:
             self._period_s, self._period_changed_at = period_s, now - origin
@@ -141,18 +141,20 @@ class LivenessMonitor:
             for node in snapshot.nodes.values()
         }
         for node_id, timers in self._timers.items():
-            if sighting := evidence.sightings.get(node_id):
-                timers.heard_at = max(timers.heard_at, min(sighting.last_heard_at, now) - origin)
-            knows_period = timers.heard_at > self._period_changed_at + PERIOD_DELIVERY_S
+            if sample := inputs.samples.get(node_id):
+                timers.heartbeat_at = max(
+                    timers.heartbeat_at, min(sample.last_heartbeat_at, now) - origin
+                )
+            knows_period = timers.heartbeat_at > self._period_changed_at + PERIOD_DELIVERY_S
             timers.period_s = period_s if knows_period else max(period_s, timers.period_s)
 
-    def _state(self, node: Node, evidence: LivenessInputs, term_s: float) -> NodeState:
-        timers, sighting = self._timers[node.id], evidence.sightings.get(node.id)
+    def _state(self, node: Node, inputs: LivenessInputs, term_s: float) -> NodeState:
+        timers, sample = self._timers[node.id], inputs.samples.get(node.id)
         grace_s = GRACE_PERIODS * timers.period_s
-        is_announced = sighting is not None and sighting.is_restarting
-        has_session = sighting is not None and sighting.has_session
+        is_announced = sample is not None and sample.is_restarting
+        has_session = sample is not None and sample.has_session
         is_recent = (
-            sighting is not None and term_s < sighting.last_heard_at - evidence.started_at + grace_s
+            sample is not None and term_s < sample.last_heartbeat_at - inputs.started_at + grace_s
         )
         if has_session and is_recent and not is_announced:
             return NodeState.READY
@@ -163,15 +165,15 @@ class LivenessMonitor:
             has_expired = term_s >= since + max(RESTART_GRACE_S, grace_s)
             return NodeState.DOWN if has_expired else NodeState.DISCONNECTED
         is_confirmed_dead = (
-            node.id in evidence.dead
+            node.id in inputs.dead
             and not has_session
             and term_s >= REPORTS_AFTER_S
             and timers.period_s <= HEARTBEAT_PERIOD_S
         )
-        is_down = is_confirmed_dead or term_s >= timers.heard_at + grace_s
+        is_down = is_confirmed_dead or term_s >= timers.heartbeat_at + grace_s
         return NodeState.DOWN if is_down else node.state
 
-    def _enter(self, node: Node, state: NodeState, evidence: LivenessInputs, term_s: float) -> None:
+    def _enter(self, node: Node, state: NodeState, inputs: LivenessInputs, term_s: float) -> None:
         """Start or reset the timers that belong to a state."""
         timers = self._timers[node.id]
         if state is NodeState.READY:
@@ -184,7 +186,7 @@ class LivenessMonitor:
                 timers.silent_since, is_held = term_s - absence.elapsed_s, absence.is_held
             else:
                 timers.silent_since = self._missed_at(timers, term_s)
-                is_held = node.id in evidence.unseen and timers.heard_at <= 0
+                is_held = node.id in inputs.unseen and timers.heartbeat_at <= 0
             timers.is_earlier_failure = node.state is NodeState.DOWN and not is_held
             timers.held_until = term_s + HOLD_S if is_held else -math.inf
 
@@ -193,9 +195,9 @@ class LivenessMonitor:
         for since in (timers.silent_since, timers.restarting_since):
             if since is not None:
                 return since
-        return min(term_s, timers.heard_at + timers.period_s)
+        return min(term_s, timers.heartbeat_at + timers.period_s)
 
-    def _held(self, evidence: LivenessInputs, term_s: float) -> set[NodeId]:
+    def _held(self, inputs: LivenessInputs, term_s: float) -> set[NodeId]:
         """Return the DOWN nodes whose tasks must not be replaced yet.
 
         Nodes that fail together are marked DOWN some seconds apart, so the first ones are held
@@ -204,14 +206,14 @@ class LivenessMonitor:
         """
         down = {node: it for node, it in self._timers.items() if it.silent_since is not None}
         latest = max((self._missed_at(it, term_s) for it in down.values()), default=-math.inf)
-        window_s = TOGETHER_S + self._period_s
+        window_s = OUTAGE_WINDOW_S + self._period_s
         together = {
             node
             for node, it in down.items()
             if not it.is_earlier_failure and self._missed_at(it, term_s) >= latest - window_s
         }
         overdue = sum(
-            (node in evidence.dead or term_s >= it.heard_at + OVERDUE_PERIODS * it.period_s)
+            (node in inputs.dead or term_s >= it.heartbeat_at + OVERDUE_PERIODS * it.period_s)
             and self._missed_at(it, term_s) <= latest + window_s
             for node, it in self._timers.items()
             if node not in down and it.restarting_since is None
@@ -244,7 +246,7 @@ def _message(node: Node, state: NodeState, absence: Absence | None) -> str:
     return HELD if absence and absence.is_held else HEARTBEAT_FAILURE
 
 
-def _is_forgotten(node: Node, now: float) -> bool:
+def _should_delete(node: Node, now: float) -> bool:
     return (
         node.state is NodeState.DOWN
         and node.message == NEVER_CONNECTED

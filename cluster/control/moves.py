@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cluster.control.clock import Clock, wait_start
+from cluster.control.clock import DeadlineClock, wait_start
 from cluster.control.constraints import meets
 from cluster.control.replacement import down_node
 from cluster.control.slots import Slot, is_serving, serving_since
@@ -72,7 +72,7 @@ def rebalance_target(snapshot: Snapshot, task: Task) -> NodeId | None:
 class Moves:
     """The moves of one service, during one pass of the orchestrator."""
 
-    def __init__(self, snapshot: Snapshot, service: Service, clock: Clock) -> None:
+    def __init__(self, snapshot: Snapshot, service: Service, clock: DeadlineClock) -> None:
         self._snapshot = snapshot
         self._service = service
         self._clock = clock

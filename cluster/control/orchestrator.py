@@ -19,10 +19,10 @@ from dataclasses import dataclass, replace
 from itertools import count, islice
 from random import Random
 
-from cluster.control.clock import Clock
+from cluster.control.clock import DeadlineClock
 from cluster.control.moves import must_leave
 from cluster.control.replacement import Replacements
-from cluster.control.restart import ENDED_BY_ITSELF
+from cluster.control.restart import SELF_TERMINATED
 from cluster.control.rollout import Rollout, is_updating
 from cluster.control.slot_updates import EligibleNodes, SlotAction, SlotUpdates
 from cluster.control.slots import (
@@ -31,7 +31,7 @@ from cluster.control.slots import (
     all_services,
     is_live,
     is_serving,
-    is_wanted,
+    should_run,
     slots_of,
     stop,
 )
@@ -56,13 +56,13 @@ def decide(
     snapshot: Snapshot, now: float, rng: Random, services: Iterable[ServiceId] | None = None
 ) -> list[Change]:
     """Return the tasks to make, and those to stop, of some services; None: of all."""
-    look = _Look(snapshot, EligibleNodes(snapshot), Clock(now), rng)
+    context = _Context(snapshot, EligibleNodes(snapshot), DeadlineClock(now), rng)
     changes: list[Change] = []
     for service_id in all_services(snapshot) if services is None else services:
         service = snapshot.services.get(service_id)
         tasks = _replicas(snapshot, service_id)
         if service is not None:
-            changes += _decide_service(look, service, tasks)
+            changes += _decide_service(context, service, tasks)
             # Earlier releases let a worker give its container the ID of a service.
             impostor = snapshot.tasks.get(TaskId(service_id))
             if impostor is not None and is_standalone(impostor):
@@ -81,12 +81,12 @@ def due_at(snapshot: Snapshot, now: float, service_id: ServiceId) -> float | Non
     if service is None:
         return None
     is_moving = service.rebalance or any(must_leave(snapshot, task) for task in tasks)
-    if not (is_moving or is_updating(service) or any(map(_ended_by_itself, tasks))):
+    if not (is_moving or is_updating(service) or any(map(_has_self_terminated, tasks))):
         return None
     rng = Random(0)  # noqa: S311  (what is decided here is thrown away)
-    look = _Look(snapshot, EligibleNodes(snapshot), Clock(now), rng)
-    _decide_service(look, service, tasks)  # for the deadlines that it asks about
-    return look.clock.next_at
+    context = _Context(snapshot, EligibleNodes(snapshot), DeadlineClock(now), rng)
+    _decide_service(context, service, tasks)  # for the deadlines that it asks about
+    return context.clock.next_at
 
 
 def _replicas(snapshot: Snapshot, service_id: ServiceId) -> list[Task]:
@@ -94,17 +94,17 @@ def _replicas(snapshot: Snapshot, service_id: ServiceId) -> list[Task]:
     return [task for task in tasks if not is_standalone(task)]
 
 
-def _ended_by_itself(task: Task) -> bool:
-    return is_wanted(task) and task.status.state in ENDED_BY_ITSELF
+def _has_self_terminated(task: Task) -> bool:
+    return should_run(task) and task.status.state in SELF_TERMINATED
 
 
 @dataclass(frozen=True, slots=True)
-class _Look:
+class _Context:
     """What all services are looked at with."""
 
     snapshot: Snapshot
-    places: EligibleNodes
-    clock: Clock
+    eligible: EligibleNodes
+    clock: DeadlineClock
     rng: Random
 
 
@@ -112,7 +112,7 @@ class _Look:
 class _Layout:
     """Which slots a service should have."""
 
-    tended: Sequence[Slot]
+    active: Sequence[Slot]
     """Those to keep up."""
     vacant: Sequence[SlotKey]
     """Those that have no task yet."""
@@ -122,35 +122,35 @@ class _Layout:
     """Global slots on restarting or rebooting nodes. An update is not complete without them."""
 
 
-def _decide_service(look: _Look, service: Service, stored: Sequence[Task]) -> list[Change]:
-    changes = _decide_tasks(look, service, stored)
+def _decide_service(context: _Context, service: Service, stored: Sequence[Task]) -> list[Change]:
+    changes = _decide_tasks(context, service, stored)
     if changes and (is_updating(service) or isinstance(changes[0], SetUpdateStatus)):
         # Canceling or replacing a task can leave the update with nothing to wait for.
-        after = apply(look.snapshot, changes, look.snapshot.index + 1)
+        after = apply(context.snapshot, changes, context.snapshot.index + 1)
         service, stored = after.services[service.id], _replicas(after, service.id)
-        changes += _decide_tasks(replace(look, snapshot=after), service, stored)
+        changes += _decide_tasks(replace(context, snapshot=after), service, stored)
     return changes
 
 
-def _decide_tasks(look: _Look, service: Service, stored: Sequence[Task]) -> list[Change]:
-    replacements = Replacements(look.snapshot, service, stored, look.clock.now)
+def _decide_tasks(context: _Context, service: Service, stored: Sequence[Task]) -> list[Change]:
+    replacements = Replacements(context.snapshot, service, stored, context.clock.now)
     tasks = replacements.tasks
-    updates = SlotUpdates(service, look.places, look.clock, look.rng)
+    updates = SlotUpdates(service, context.eligible, context.clock, context.rng)
     if service.spec.mode.is_job:
-        return replacements.combine(_decide_job(look, service, tasks, updates))
+        return replacements.combine(_decide_job(context, service, tasks, updates))
     if service.spec.mode.is_global:
-        layout = _global_layout(look, service, tasks, updates)
+        layout = _global_layout(context, service, tasks, updates)
     else:
-        layout = _replicated_layout(look, service, tasks, updates)
-    rollout = Rollout(service, [*layout.tended, *layout.deferred], look.clock)
-    step = rollout.next_step(lambda: _rollback_problem(look.snapshot, service))
+        layout = _replicated_layout(context, service, tasks, updates)
+    rollout = Rollout(service, [*layout.active, *layout.deferred], context.clock)
+    step = rollout.next_step(lambda: _rollback_problem(context.snapshot, service))
     if step is not None:  # a rollback may ask for other slots
-        after = apply(look.snapshot, [step], look.snapshot.index + 1)
+        after = apply(context.snapshot, [step], context.snapshot.index + 1)
         return [
             step,
-            *_decide_tasks(replace(look, snapshot=after), after.services[service.id], stored),
+            *_decide_tasks(replace(context, snapshot=after), after.services[service.id], stored),
         ]
-    changes = [*layout.changes, *updates.update(layout.tended, rollout)]
+    changes = [*layout.changes, *updates.update(layout.active, rollout)]
     return replacements.combine(changes + [updates.new_task(key) for key in layout.vacant])
 
 
@@ -165,26 +165,29 @@ def _rollback_problem(snapshot: Snapshot, service: Service) -> str | None:
 
 
 def _decide_job(
-    look: _Look, service: Service, tasks: Sequence[Task], updates: SlotUpdates
+    context: _Context, service: Service, tasks: Sequence[Task], updates: SlotUpdates
 ) -> list[Change]:
     """Return what a job needs: each slot runs to completion once for each task spec."""
-    now = look.clock.now
+    now = context.clock.now
     old = [task for task in tasks if task.spec_version < service.spec_version]
     changes = [change for task in old for change in stop(task, TaskState.REMOVE, now)]
     current = [task for task in tasks if task.spec_version >= service.spec_version]
     if service.spec.mode.is_global:
-        layout = _global_layout(look, service, current, updates)
+        layout = _global_layout(context, service, current, updates)
         free = len(layout.vacant)
     else:
-        layout = _replicated_layout(look, service, current, updates)
-        busy = sum(updates.outlook(slot) is not SlotAction.OVER for slot in layout.tended)
+        layout = _replicated_layout(context, service, current, updates)
+        busy = sum(updates.action(slot) is not SlotAction.FINISHED for slot in layout.active)
         free = max(0, service.spec.concurrency_max - busy)
-    changes += [*layout.changes, *updates.update(layout.tended, Rollout(service, (), look.clock))]
+    changes += [
+        *layout.changes,
+        *updates.update(layout.active, Rollout(service, (), context.clock)),
+    ]
     return changes + [updates.new_task(key) for key in layout.vacant[:free]]
 
 
 def _replicated_layout(
-    look: _Look, service: Service, tasks: Sequence[Task], updates: SlotUpdates
+    context: _Context, service: Service, tasks: Sequence[Task], updates: SlotUpdates
 ) -> _Layout:
     slots = slots_of(tasks)
     replicas = service.spec.replicas
@@ -195,11 +198,11 @@ def _replicated_layout(
         is_node_bound(spec.task, spec.labels) or is_at_most_one(spec.task, spec.labels)
     )
     if len(kept) > replicas:
-        kept = (kept if is_stateful else _best_first(kept, look.places))[:replicas]
+        kept = (kept if is_stateful else _best_first(kept, context.eligible))[:replicas]
     keys = {slot.key for slot in kept}
     changes = [c for slot in slots.values() if slot.key not in keys for c in updates.remove(slot)]
     missing = min(replicas - len(keys), CHANGES_MAX)
-    numbers = _stateful_slot_numbers(look.snapshot, service, kept) if is_stateful else count(1)
+    numbers = _stateful_slot_numbers(context.snapshot, service, kept) if is_stateful else count(1)
     vacant = islice((key for key in numbers if key not in keys), missing)
     return _Layout([s for s in slots.values() if s.key in keys], list(vacant), changes)
 
@@ -218,7 +221,7 @@ def _stateful_slot_numbers(
     yield from (number for number in count(highest + 1) if number not in bound)
 
 
-def _best_first(slots: Iterable[Slot], places: EligibleNodes) -> list[Slot]:
+def _best_first(slots: Iterable[Slot], eligible: EligibleNodes) -> list[Slot]:
     """Return the slots, those first that a scale-down should keep.
 
     Running ones, then spread over nodes: the first of each node, the second of each, and so on;
@@ -228,7 +231,7 @@ def _best_first(slots: Iterable[Slot], places: EligibleNodes) -> list[Slot]:
     running = {
         slot.key
         for slot in by_key
-        if any(is_live(t) and is_serving(t) and places.is_reachable(t) for t in slot.tasks)
+        if any(is_live(t) and is_serving(t) and eligible.is_reachable(t) for t in slot.tasks)
     }
     kept = sorted(by_key, key=lambda slot: slot.key not in running)
     seen: Counter[NodeId | None] = Counter()
@@ -241,12 +244,12 @@ def _best_first(slots: Iterable[Slot], places: EligibleNodes) -> list[Slot]:
 
 
 def _global_layout(
-    look: _Look, service: Service, tasks: Sequence[Task], updates: SlotUpdates
+    context: _Context, service: Service, tasks: Sequence[Task], updates: SlotUpdates
 ) -> _Layout:
-    nodes = look.snapshot.nodes
-    usable = look.places.usable(service.spec.task.placement)
+    nodes = context.snapshot.nodes
+    usable = context.eligible.usable(service.spec.task.placement)
     changes: list[Change] = []
-    tended: list[Slot] = []
+    active: list[Slot] = []
     deferred: list[Slot] = []
     taken: set[NodeId] = set()
     for key, slot in slots_of(tasks).items():
@@ -259,11 +262,11 @@ def _global_layout(
             if not updates.moves.keeps_global_task(slot.predecessor or slot.newest):
                 changes += updates.stop_older(slot) + updates.stop_unless_ended(slot.newest)
         elif _takes_new_tasks(node) or _is_bound_to_paused_node(service, node):
-            tended.append(slot)
+            active.append(slot)
         elif node.state is NodeState.DISCONNECTED or node.description.is_shutting_down:
             deferred.append(slot)
     vacant = [n for n in sorted(usable - taken) if _takes_new_tasks(nodes[n])]
-    return _Layout(tended, vacant[:CHANGES_MAX], changes, deferred)
+    return _Layout(active, vacant[:CHANGES_MAX], changes, deferred)
 
 
 def _is_bound_to_paused_node(service: Service, node: Node) -> bool:

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from cluster.control.restart import history_needed
-from cluster.control.slots import Slot, all_services, is_wanted, slots_of
+from cluster.control.slots import Slot, all_services, should_run, slots_of
 from cluster.model.cluster import TASK_HISTORY_LIMIT
 from cluster.model.ids import ServiceId, TaskId
 from cluster.model.node import Node, NodeState
@@ -32,24 +32,24 @@ ORPHANED_AFTER_S = 24 * 3600.0
 
 def decide(snapshot: Snapshot, now: float) -> list[Change]:
     """Return the tasks to give up, and those to forget."""
-    given_up = give_up(snapshot, now)
-    return given_up + forget(apply(snapshot, given_up, snapshot.index + 1))
+    orphaned = orphan_tasks(snapshot, now)
+    return orphaned + delete_tasks(apply(snapshot, orphaned, snapshot.index + 1))
 
 
-def give_up(snapshot: Snapshot, now: float) -> list[Change]:
+def orphan_tasks(snapshot: Snapshot, now: float) -> list[Change]:
     """Return the orphans: tasks whose node has been down for too long, or no longer exists."""
     lost = {
         n.id
         for n in snapshot.nodes.values()
-        if n.state is NodeState.DOWN and n.meta.updated_at and _given_up_at(n) <= now
+        if n.state is NodeState.DOWN and n.meta.updated_at and _orphaned_at(n) <= now
     }
     error = "the node has been down for too long"
     status = TaskStatus(TaskState.ORPHANED, now, "task was orphaned", error=error)
-    places = (*sorted(lost), None) if lost else ()
+    groups = (*sorted(lost), None) if lost else ()
     return _on_removed_nodes(snapshot, now) + [
         ReportStatus(task.id, task.node, status)
-        for place in places
-        for task in snapshot.tasks.by_node.get(place, NO_TASKS).values()
+        for group in groups
+        for task in snapshot.tasks.by_node.get(group, NO_TASKS).values()
         if task.node in lost
         and not is_ended(task.status.state)
         and not needs_confirmed_stop(snapshot, task)
@@ -67,38 +67,38 @@ def _on_removed_nodes(snapshot: Snapshot, now: float) -> list[Change]:
     ]
 
 
-def forget(snapshot: Snapshot, services: Iterable[ServiceId] | None = None) -> list[Change]:
+def delete_tasks(snapshot: Snapshot, services: Iterable[ServiceId] | None = None) -> list[Change]:
     """Return the deletion of tasks of some services that nobody needs any more; None: of all."""
     return [
         DeleteTask(task.id)
         for service in (all_services(snapshot) if services is None else services)
-        for task in _needless(snapshot, service)
+        for task in _deletable(snapshot, service)
     ]
 
 
 def next_wakeup(snapshot: Snapshot, now: float) -> float | None:
     """Return the seconds (> 0) until the next node's tasks are given up; None: no node is down."""
-    due = [_given_up_at(n) - now for n in snapshot.nodes.values() if n.state is NodeState.DOWN]
+    due = [_orphaned_at(n) - now for n in snapshot.nodes.values() if n.state is NodeState.DOWN]
     return min((delay for delay in due if delay > 0), default=None)
 
 
-def _given_up_at(node: Node) -> float:
+def _orphaned_at(node: Node) -> float:
     return node.meta.updated_at + ORPHANED_AFTER_S
 
 
-def _needless(snapshot: Snapshot, service_id: ServiceId) -> Iterable[Task]:
+def _deletable(snapshot: Snapshot, service_id: ServiceId) -> Iterable[Task]:
     """Return the tasks of a service that nobody needs any more."""
     tasks = snapshot.tasks.by_service.get(service_id, NO_TASKS).values()
     container = snapshot.tasks.get(TaskId(service_id))
     if container is not None and is_standalone(container) and container.node not in snapshot.nodes:
         return (container,)  # if it was created after its node's removal, nothing will ever end it
-    if all(is_wanted(t) and not is_ended(t.status.state) for t in tasks):
+    if all(should_run(t) and not is_ended(t.status.state) for t in tasks):
         return ()  # the usual case, at little cost
     cluster, service = snapshot.cluster, snapshot.services.get(service_id)
     limit = cluster.spec.task_history_limit if cluster else TASK_HISTORY_LIMIT
     found: dict[TaskId, Task] = {}
     for task in tasks:
-        is_over = task.desired_state >= TaskState.REMOVE or _is_spent(task)
+        is_over = task.desired_state >= TaskState.REMOVE or _is_auto_removed(task)
         if is_ended(task.status.state) and is_over:
             found[task.id] = task
     if service is not None:
@@ -107,7 +107,7 @@ def _needless(snapshot: Snapshot, service_id: ServiceId) -> Iterable[Task]:
     return found.values()
 
 
-def _is_spent(task: Task) -> bool:
+def _is_auto_removed(task: Task) -> bool:
     """Return whether nobody can ask for an ended task without a service any more, or wants to."""
     return is_standalone(task) and (
         task.is_removed_at_end or task.status.state is TaskState.REJECTED

@@ -24,7 +24,7 @@ from cluster.control.slots import (
     is_live,
     is_outdated,
     is_serving,
-    is_wanted,
+    should_run,
     slot_key,
     slots_of,
     stop,
@@ -99,7 +99,7 @@ class Replacements:
         ]
 
     def _decide(self, slot: Slot) -> None:
-        original = next(filter(is_wanted, slot.tasks), None)
+        original = next(filter(should_run, slot.tasks), None)
         if original is None:
             return
         attempts = [
@@ -108,7 +108,7 @@ class Replacements:
             if it.replaces == original.id and it.desired_state < TaskState.REMOVE
         ]
         node = down_node(self._snapshot, original)
-        if any(is_wanted(it) and self._has_taken_over(it) for it in attempts):
+        if any(should_run(it) and self._has_taken_over(it) for it in attempts):
             self._stop(original, TaskState.SHUTDOWN)
             self._decide(Slot(slot.key, tuple(it for it in slot.tasks if it is not original)))
             return
@@ -132,7 +132,7 @@ class Replacements:
             self._hidden.update(
                 it.id
                 for it in slot.tasks
-                if not is_wanted(it) and it.spec_version > original.spec_version
+                if not should_run(it) and it.spec_version > original.spec_version
             )
 
     def _stop(self, task: Task, desired: TaskState) -> None:
@@ -174,7 +174,7 @@ class Replacements:
     @cached_property
     def _has_serving_replica(self) -> bool:
         return any(
-            is_wanted(it) and is_serving(it) and not down_node(self._snapshot, it)
+            should_run(it) and is_serving(it) and not down_node(self._snapshot, it)
             for it in self.tasks
         )
 

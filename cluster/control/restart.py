@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from cluster.control.slots import Slot, by_our_clock, made_at
+from cluster.control.slots import Slot, creation_time, to_leader_time
 from cluster.model.service import RestartCondition, RestartPolicy
 from cluster.model.task import TaskState
 
-ENDED_BY_ITSELF = frozenset({TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED})
+SELF_TERMINATED = frozenset({TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED})
 """States of a task that nobody stopped."""
 
 
@@ -24,7 +24,7 @@ def restart_at(policy: RestartPolicy, slot: Slot, now: float) -> float | None:
         return None
     if policy.condition is RestartCondition.ON_FAILURE and task.status.state is TaskState.COMPLETE:
         return None
-    ended_at = by_our_clock(task, task.status.timestamp, now)
+    ended_at = to_leader_time(task, task.status.timestamp, now)
     if policy.attempts_max and _attempts(policy, slot, ended_at) >= policy.attempts_max:
         return None
     return ended_at + policy.delay_s
@@ -42,7 +42,7 @@ def _attempts(policy: RestartPolicy, slot: Slot, ended_at: float) -> int:
     since = ended_at - policy.window_s if policy.window_s else float("-inf")
     in_place = sum(at >= since for task in tasks for at in task.status.attempts)
     return in_place + sum(
-        previous.status.state in ENDED_BY_ITSELF and made_at(task) >= since
+        previous.status.state in SELF_TERMINATED and creation_time(task) >= since
         for previous, task in pairwise(tasks)
         if previous.serving_since or previous.moved_from is None  # a failed move is no restart
     )

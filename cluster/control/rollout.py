@@ -17,9 +17,16 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from cluster.control.clock import Clock, wait_start
-from cluster.control.restart import ENDED_BY_ITSELF, restart_at
-from cluster.control.slots import Slot, is_outdated, is_serving, is_wanted, made_at, serving_since
+from cluster.control.clock import DeadlineClock, wait_start
+from cluster.control.restart import SELF_TERMINATED, restart_at
+from cluster.control.slots import (
+    Slot,
+    creation_time,
+    is_outdated,
+    is_serving,
+    serving_since,
+    should_run,
+)
 from cluster.model.labels import stop_delay_s
 from cluster.model.service import (
     FailureAction,
@@ -67,7 +74,7 @@ def _is_rollback(service: Service) -> bool:
 class Rollout:
     """One look at the update of one service."""
 
-    def __init__(self, service: Service, slots: Sequence[Slot], clock: Clock) -> None:
+    def __init__(self, service: Service, slots: Sequence[Slot], clock: DeadlineClock) -> None:
         self._service = service
         self._config = config_of(service)
         self._slots = slots
@@ -98,7 +105,7 @@ class Rollout:
         config = self._config
         too_many = len(self._failed) > config.failure_ratio_max * len(self._slots)
         if self._failed and too_many and config.failure_action is not FailureAction.CONTINUE:
-            return self._give_up(status, rollback_problem)
+            return self._pause_or_roll_back(status, rollback_problem)
         if all(self._is_up(slot, config.monitor_s) for slot in self._slots):
             return self._complete(status)
         return None
@@ -134,17 +141,17 @@ class Rollout:
         task, now = slot.newest, self._clock.now
         if slot.key in self._failed:
             return True
-        if is_outdated(self._service, task) or not is_wanted(task):
+        if is_outdated(self._service, task) or not should_run(task):
             return False
         if is_serving(task):
             return self._clock.is_past(serving_since(task, now) + served_s)
         if is_ended(task.status.state):
-            is_over = task.status.state in ENDED_BY_ITSELF and slot.predecessor is None
+            is_over = task.status.state in SELF_TERMINATED and slot.predecessor is None
             return is_over and restart_at(self._service.spec.task.restart, slot, now) is None
         if task.status.state < TaskState.ASSIGNED and not task.is_update and not slot.predecessor:
             # Nobody found a place for it before the update either, or its node is away.
             wait_s = max(served_s, START_MAX_S if self._awaits_node(slot) else PLACING_S)
-            return self._clock.is_past(wait_start(made_at(task), now) + wait_s)
+            return self._clock.is_past(wait_start(creation_time(task), now) + wait_s)
         return False
 
     def _awaits_node(self, slot: Slot) -> bool:
@@ -163,22 +170,22 @@ class Rollout:
         if is_unrelated or is_outdated(self._service, task):
             return False
         state = task.status.state
-        if state in ENDED_BY_ITSELF:
+        if state in SELF_TERMINATED:
             is_done = state is TaskState.COMPLETE
             if is_done and task.spec.restart.condition is not RestartCondition.ANY:
                 return False  # it was not meant to run for ever
             served_s = task.status.timestamp - task.serving_since
             return not task.serving_since or served_s <= self._config.monitor_s
-        if not task.is_update or not is_wanted(task) or task.serving_since or is_ended(state):
+        if not task.is_update or not should_run(task) or task.serving_since or is_ended(state):
             return False
         limit_s = UNPLACED_MAX_S
         if state >= TaskState.ASSIGNED:
             limit_s = START_MAX_S + (task.spec.health.start_period_s or 0.0)
             # A standby also waits for the old task to stop.
             limit_s += task.spec.stop_grace_s + stop_delay_s(self._service.spec.labels)
-        return self._clock.is_past(made_at(task) + limit_s)
+        return self._clock.is_past(creation_time(task) + limit_s)
 
-    def _give_up(
+    def _pause_or_roll_back(
         self, status: UpdateStatus, rollback_problem: Callable[[], str | None]
     ) -> SetUpdateStatus | RollBackService:
         task = next(iter(self._failed.values()))

@@ -8,8 +8,8 @@ precedence.
 
 from __future__ import annotations
 
-from cluster.control.restart import ENDED_BY_ITSELF
-from cluster.control.slots import is_wanted, made_at
+from cluster.control.restart import SELF_TERMINATED
+from cluster.control.slots import creation_time, should_run
 from cluster.model.conditions import Condition
 from cluster.model.ids import NodeId
 from cluster.model.service import TaskSpec
@@ -37,17 +37,17 @@ def history_after(before: Task | None, spec: TaskSpec, now: float) -> SlotHistor
         return None
     old, node, state = before.history or SlotHistory(), before.node, before.status.state
     is_rejected = state is TaskState.REJECTED
-    has_run = not is_rejected and (before.serving_since > 0 or state in ENDED_BY_ITSELF)
+    has_run = not is_rejected and (before.serving_since > 0 or state in SELF_TERMINATED)
     good = node if has_run else old.last_good_node
     if before.spec != spec:
         return SlotHistory(good)
-    if not is_wanted(before) or not is_ended(state):
+    if not should_run(before) or not is_ended(state):
         return SlotHistory(good, attempts=_attempts_after(before, now))
     since = now - FAILURES_WINDOW_S
     failures = [at for at in old.failures if at > since and node == old.last_good_node]
     if state is TaskState.FAILED:
         failures.append(now)
-    was_stable = has_run and made_at(before) < since
+    was_stable = has_run and creation_time(before) < since
     avoided = [] if was_stable else [it for it in old.avoided_nodes if it != node]
     if is_rejected or len(failures) >= FAILURES_MAX:
         avoided.append(node)
@@ -97,7 +97,7 @@ def _nodes_by_slot(tasks: Group) -> dict[int, set[NodeId | None]]:
 
 def _attempts_after(before: Task, now: float) -> tuple[float, ...]:
     attempts = [*(before.history.attempts if before.history else ()), *before.status.attempts]
-    if before.status.state in ENDED_BY_ITSELF:
+    if before.status.state in SELF_TERMINATED:
         attempts.append(now)
     limit = min(before.spec.restart.attempts_max, ATTEMPTS_RECORDED_MAX)
     return tuple(attempts[-limit:]) if limit else ()

@@ -1,6 +1,6 @@
 """Replaces tasks in their slots: restarts, lost tasks, and tasks of an old spec (pure).
 
-`SlotUpdates.outlook` says in one word what a slot's newest task means for it; `SlotUpdates.update`
+`SlotUpdates.action` says in one word what a slot's newest task means for it; `SlotUpdates.update`
 acts on it.
 A task is lost when its node is deleted, or is down and `replacement` has given the task up. A lost
 task is replaced at once, though it may still run where nobody sees it; any other task is replaced
@@ -26,23 +26,23 @@ from dataclasses import replace
 from enum import Enum, auto
 from random import Random
 
-from cluster.control.clock import Clock
+from cluster.control.clock import DeadlineClock
 from cluster.control.constraints import meets
 from cluster.control.moves import Moves
 from cluster.control.replacement import down_node
-from cluster.control.restart import ENDED_BY_ITSELF, restart_at
+from cluster.control.restart import SELF_TERMINATED, restart_at
 from cluster.control.rollout import Rollout, config_of, is_paused, is_updating
 from cluster.control.slot_history import history_after
 from cluster.control.slots import (
     Slot,
     SlotKey,
-    by_our_clock,
+    is_finished,
     is_live,
     is_outdated,
-    is_over,
     is_serving,
-    is_wanted,
+    should_run,
     stop,
+    to_leader_time,
     with_changes,
 )
 from cluster.control.stateful import is_misplaced_reader, is_slot_in_use
@@ -84,7 +84,7 @@ class SlotAction(Enum):
     """The next task is due now."""
     DELAYED = auto()
     """The next task is due later."""
-    OVER = auto()
+    FINISHED = auto()
     """There will be no other task."""
 
 
@@ -131,57 +131,59 @@ def _may_keep_tasks(node: Node) -> bool:
 class SlotUpdates:
     """One look at the slots of one service."""
 
-    def __init__(self, service: Service, places: EligibleNodes, clock: Clock, rng: Random) -> None:
-        self.moves = Moves(places.snapshot, service, clock)
-        self._snapshot = places.snapshot
+    def __init__(
+        self, service: Service, eligible: EligibleNodes, clock: DeadlineClock, rng: Random
+    ) -> None:
+        self.moves = Moves(eligible.snapshot, service, clock)
+        self._snapshot = eligible.snapshot
         self._service = service
         self._is_paused = is_paused(service)
-        self._places = places
+        self._eligible = eligible
         self._clock = clock
         self._rng = rng
 
     def update(self, slots: Sequence[Slot], rollout: Rollout) -> list[Change]:
         """Return what replaces lost and ended tasks, and those whose update or move is due."""
         changes: list[Change] = []
-        outlooks: list[tuple[Slot, SlotAction]] = []
+        actions: list[tuple[Slot, SlotAction]] = []
         for before in slots:
-            slot, stopped = self._with_one_speaker(before)
+            slot, stopped = self._stop_superseded(before)
             task = slot.newest
-            outlook = self.outlook(slot)
+            action = self.action(slot)
             step: list[Change] = []
-            if outlook is SlotAction.REPLACE:
+            if action is SlotAction.REPLACE:
                 step = self._replace(slot)
-            elif outlook is SlotAction.PROMOTE:
+            elif action is SlotAction.PROMOTE:
                 step = [SetDesiredState(task.id, TaskState.RUNNING)]
-            elif not is_wanted(task) or self._places.is_lost(task):
+            elif not should_run(task) or self._eligible.is_lost(task):
                 step = self.stop_unless_ended(task)
             elif self._is_movable(slot) and self.moves.is_overdue(task):
-                step, outlook = self._evict(slot), SlotAction.STOPPING
+                step, action = self._evict(slot), SlotAction.STOPPING
             changes += stopped + step
-            outlooks.append((with_changes(slot, step), outlook))
-        return changes + self._take_turns(outlooks, rollout)
+            actions.append((with_changes(slot, step), action))
+        return changes + self._begin_updates_and_moves(actions, rollout)
 
-    def _take_turns(
-        self, outlooks: Sequence[tuple[Slot, SlotAction]], rollout: Rollout
+    def _begin_updates_and_moves(
+        self, actions: Sequence[tuple[Slot, SlotAction]], rollout: Rollout
     ) -> list[Change]:
         """Begin the updates that are due, then as many moves as the parallelism leaves."""
         # A restarting node can neither stop a task nor take the standby of a bound slot.
         outdated = [
             slot
-            for slot, outlook in outlooks
-            if outlook is SlotAction.OUTDATED and self._places.is_connected(slot.newest)
+            for slot, action in actions
+            if action is SlotAction.OUTDATED and self._eligible.is_connected(slot.newest)
         ]
         outdated.sort(key=lambda slot: not self.moves.should_move(slot.newest))
-        current = [slot for slot, outlook in outlooks if outlook is not SlotAction.OUTDATED]
+        current = [slot for slot, action in actions if action is not SlotAction.OUTDATED]
         updated = rollout.next_slots(outdated, current)
         waiting: list[Slot] = []
         others: list[Slot] = []
-        for slot, outlook in outlooks:
-            awaits_update = outlook is SlotAction.OUTDATED and is_updating(self._service)
-            if outlook is not SlotAction.OVER and not awaits_update:
+        for slot, action in actions:
+            awaits_update = action is SlotAction.OUTDATED and is_updating(self._service)
+            if action is not SlotAction.FINISHED and not awaits_update:
                 (waiting if self._is_movable(slot) else others).append(slot)
         moved = self.moves.next_slots(waiting, others, len(updated))
-        return [change for slot in updated for change in self._take(slot)] + [
+        return [change for slot in updated for change in self._begin_update(slot)] + [
             self._successor(slot, slot.newest, is_move=True) for slot in moved
         ]
 
@@ -192,38 +194,38 @@ class SlotUpdates:
             return False
         is_standby = task.desired_state is TaskState.READY
         is_settled = is_live(task) and not is_standby and slot.predecessor is None
-        return is_settled and self._places.is_reachable(task)
+        return is_settled and self._eligible.is_reachable(task)
 
-    def outlook(self, slot: Slot) -> SlotAction:
+    def action(self, slot: Slot) -> SlotAction:
         """Return what is to become of `slot`."""
         task = slot.newest
         if slot.predecessor is not None:
             return self._beside_predecessor(slot)
-        if task.standby_for and task.status.state not in ENDED_BY_ITSELF:
+        if task.standby_for and task.status.state not in SELF_TERMINATED:
             return self._after_predecessor(slot)
         is_old = not self._is_paused and is_outdated(self._service, task)
-        if not is_over(task) and not self._places.is_lost(task):
-            if is_old and is_wanted(task):
+        if not is_finished(task) and not self._eligible.is_lost(task):
+            if is_old and should_run(task):
                 is_placed = task.status.state >= TaskState.ASSIGNED
                 return SlotAction.OUTDATED if is_placed else SlotAction.REPLACE
-            return _under_way(task)
+            return _unfinished_action(task)
         return SlotAction.REPLACE if is_old else self._after_end(slot)
 
     def _beside_predecessor(self, slot: Slot) -> SlotAction:
         """Return what becomes of a new task while the old one is still wanted."""
         task = slot.newest
-        if task.status.state not in ENDED_BY_ITSELF:
+        if task.status.state not in SELF_TERMINATED:
             return SlotAction.STARTING if self._can_take_over(task) else SlotAction.REPLACE
         if task.is_update and not is_updating(self._service):  # the failure was tolerated
             return self._after_end(slot)
-        retry_at = by_our_clock(task, task.status.timestamp, self._clock.now) + RETRY_S
+        retry_at = to_leader_time(task, task.status.timestamp, self._clock.now) + RETRY_S
         return SlotAction.REPLACE if self._clock.is_past(retry_at) else SlotAction.DELAYED
 
     def _after_predecessor(self, slot: Slot) -> SlotAction:
         """Return what becomes of a standby whose predecessor has ended or was told to stop."""
         task = slot.newest
         old = next((it for it in slot.tasks if it.id == task.standby_for), None)
-        if old is not None and may_be_running(old) and not self._places.is_lost(old):
+        if old is not None and may_be_running(old) and not self._eligible.is_lost(old):
             return SlotAction.STOPPING
         if self._is_at_most_one(task.spec) and is_slot_in_use(self._snapshot, task):
             return (
@@ -231,12 +233,16 @@ class SlotUpdates:
             )  # with a task that the scheduler holds back, and that says why
         lacks_addresses = bool(task.spec.networks) and not task.attachments  # see `allocator`
         is_old = not self._is_paused and is_outdated(self._service, task)
-        may_stay = is_live(task) and not (self._places.is_lost(task) or self.moves.is_overdue(task))
+        may_stay = is_live(task) and not (
+            self._eligible.is_lost(task) or self.moves.is_overdue(task)
+        )
         is_usable = may_stay and not lacks_addresses and not is_old
         return SlotAction.PROMOTE if is_usable else SlotAction.REPLACE
 
     def _can_take_over(self, task: Task) -> bool:
-        return is_live(task) and not self._places.is_lost(task) and not self.moves.should_move(task)
+        return (
+            is_live(task) and not self._eligible.is_lost(task) and not self.moves.should_move(task)
+        )
 
     def _is_at_most_one(self, *specs: TaskSpec) -> bool:
         return any(is_at_most_one(spec, self._service.spec.labels) for spec in specs)
@@ -244,17 +250,17 @@ class SlotUpdates:
     def _after_end(self, slot: Slot) -> SlotAction:
         """Return what becomes of a slot whose newest task ended, or is lost."""
         task, policy = slot.newest, self._service.spec.task.restart
-        if self._service.spec.mode is ServiceMode.GLOBAL and not is_wanted(task):
+        if self._service.spec.mode is ServiceMode.GLOBAL and not should_run(task):
             return SlotAction.REPLACE  # its node is eligible again
         # A job that must not restart may be unsafe to repeat, even after a reboot.
         is_resumed = is_interruption(task.status) and not self._service.spec.mode.is_job
         if policy.condition is RestartCondition.NONE and not is_resumed:
-            return SlotAction.OVER
-        if not is_wanted(task) or task.status.state not in ENDED_BY_ITSELF:
+            return SlotAction.FINISHED
+        if not should_run(task) or task.status.state not in SELF_TERMINATED:
             return SlotAction.REPLACE
         due_at = restart_at(policy, slot, self._clock.now)
         if due_at is None:
-            return SlotAction.OVER
+            return SlotAction.FINISHED
         return SlotAction.REPLACE if self._clock.is_past(due_at) else SlotAction.DELAYED
 
     def new_task(
@@ -271,7 +277,7 @@ class SlotUpdates:
             spec, spec_version = before.spec, before.spec_version
         status = service.update_status
         begun_at = 0.0 if status is None else status.started_at
-        made_at = 0.0 if before is None else before.meta.created_at
+        created_at = 0.0 if before is None else before.meta.created_at
         task = Task(
             id=TaskId(new_id(self._rng)),
             service=service.id,
@@ -284,7 +290,7 @@ class SlotUpdates:
             status=TaskStatus(TaskState.NEW, now, "created"),
             service_labels=service.spec.labels,
             history=history_after(before, spec, now),
-            meta=Meta(created_at=max(now, begun_at, made_at), updated_at=now),
+            meta=Meta(created_at=max(now, begun_at, created_at), updated_at=now),
         )
         return PutTask(task)
 
@@ -304,7 +310,7 @@ class SlotUpdates:
         """Return what does away with `slot` and its history."""
         return [c for task in slot.tasks for c in stop(task, TaskState.REMOVE, self._clock.now)]
 
-    def _with_one_speaker(self, slot: Slot) -> tuple[Slot, list[Change]]:
+    def _stop_superseded(self, slot: Slot) -> tuple[Slot, list[Change]]:
         """Decide whether the newest task or the one that still runs beside it goes on.
 
         Returns the slot as it is then, and what stops the others.
@@ -320,10 +326,10 @@ class SlotUpdates:
     def _kept(self, slot: Slot) -> tuple[Task, ...]:
         """Return the old task, the new task, or both while one replaces the other."""
         previous, old, new = slot.tasks[-2], slot.predecessor, slot.newest
-        has_exited = is_wanted(previous) and previous.status.state in ENDED_BY_ITSELF
+        has_exited = should_run(previous) and previous.status.state in SELF_TERMINATED
         if has_exited and new.moved_from == previous.id and new.status.state < TaskState.STARTING:
             return (previous,)  # nothing is left to move, and the restart policy applies
-        if old is None or self._places.is_lost(old):
+        if old is None or self._eligible.is_lost(old):
             return (new,)
         if is_serving(new):
             is_reverted = is_outdated(self._service, new) and not is_outdated(self._service, old)
@@ -345,13 +351,13 @@ class SlotUpdates:
 
     def _is_prepared(self, standby: Task) -> bool:
         is_ready = standby.status.state is TaskState.READY
-        return is_ready and self._places.is_connected(standby) and self._can_take_over(standby)
+        return is_ready and self._eligible.is_connected(standby) and self._can_take_over(standby)
 
     def _replace(self, slot: Slot) -> list[Change]:
         task = slot.newest
         if (old := slot.predecessor) is not None:
             return [*self.stop(task), self._successor(slot, old, is_move=bool(task.moved_from))]
-        if self._is_paused and not is_wanted(task):  # a rejected update must not pass on its spec
+        if self._is_paused and not should_run(task):  # a rejected update must not pass on its spec
             accepted = (it for it in slot.tasks[::-1] if it.status.state is not TaskState.REJECTED)
             task = next(accepted, task)
         was_taken = task.serving_since > 0 and task.status.state is TaskState.SHUTDOWN
@@ -369,7 +375,7 @@ class SlotUpdates:
             new = replace(new, moved_from=task.moved_from)
         return [*self.stop(task), PutTask(new)]
 
-    def _take(self, slot: Slot) -> list[Change]:
+    def _begin_update(self, slot: Slot) -> list[Change]:
         """Return the first step from the old spec to the new one."""
         task = slot.newest
         successor = self._successor(slot, task, is_move=False)
@@ -395,8 +401,8 @@ class SlotUpdates:
         return PutTask(replace(new, desired_state=TaskState.READY, standby_for=old.id))
 
 
-def _under_way(task: Task) -> SlotAction:
+def _unfinished_action(task: Task) -> SlotAction:
     """Return what a task means that has not ended."""
-    if not is_wanted(task):
+    if not should_run(task):
         return SlotAction.STOPPING
     return SlotAction.RUNNING if is_serving(task) else SlotAction.STARTING

@@ -53,7 +53,10 @@ def slots_of(tasks: Iterable[Task]) -> dict[SlotKey, Slot]:
     for task in tasks:
         found[slot_key(task)].append(task)
     return {
-        key: Slot(key, tuple(sorted(found[key], key=_age) if len(found[key]) > 1 else found[key]))
+        key: Slot(
+            key,
+            tuple(sorted(found[key], key=_creation_order) if len(found[key]) > 1 else found[key]),
+        )
         for key in sorted(found, key=lambda key: (str(type(key)), key))
     }
 
@@ -68,7 +71,7 @@ def with_changes(slot: Slot, changes: Sequence[Change]) -> Slot:
             tasks[change.task.id] = change.task
         elif isinstance(change, SetDesiredState):
             tasks[change.id] = replace(tasks[change.id], desired_state=change.state)
-    return Slot(slot.key, tuple(sorted(tasks.values(), key=_age)))
+    return Slot(slot.key, tuple(sorted(tasks.values(), key=_creation_order)))
 
 
 def slot_key(task: Task) -> SlotKey:
@@ -76,14 +79,14 @@ def slot_key(task: Task) -> SlotKey:
     return task.slot or task.node or NodeId("")
 
 
-def is_wanted(task: Task) -> bool:
+def should_run(task: Task) -> bool:
     """Return whether `task` is meant to run."""
     return task.desired_state <= TaskState.RUNNING
 
 
 def is_live(task: Task) -> bool:
     """Return whether `task` is meant to run and has not ended."""
-    return is_wanted(task) and not is_ended(task.status.state)
+    return should_run(task) and not is_ended(task.status.state)
 
 
 def is_serving(task: Task) -> bool:
@@ -91,7 +94,7 @@ def is_serving(task: Task) -> bool:
     return task.status.state is TaskState.RUNNING and not task.status.is_opening
 
 
-def made_at(task: Task) -> float:
+def creation_time(task: Task) -> float:
     """Return what the leader's clock showed when it made `task`, unix seconds.
 
     `created_at` orders a slot's tasks: it stays in the future once a clock was there.
@@ -99,25 +102,25 @@ def made_at(task: Task) -> float:
     return task.meta.updated_at or task.meta.created_at
 
 
-def by_our_clock(task: Task, reported_at: float, now: float) -> float:
+def to_leader_time(task: Task, reported_at: float, now: float) -> float:
     """Return when something happened to `task` that its node dates `reported_at`.
 
     The time of creation, by a manager's clock, bounds a node's clock that is behind, and takes the
     place of one that is ahead.
     """
-    earliest = wait_start(made_at(task), now)
+    earliest = wait_start(creation_time(task), now)
     return earliest if reported_at > now else max(reported_at, earliest)
 
 
 def serving_since(task: Task, now: float) -> float:
     """Return since when `task` has served, by our clock as well as it can be told."""
-    return by_our_clock(task, task.serving_since, now)
+    return to_leader_time(task, task.serving_since, now)
 
 
-def is_over(task: Task) -> bool:
+def is_finished(task: Task) -> bool:
     """Return whether nothing of `task` runs, nor will: it ended, or no node will be told of it."""
-    is_told = task.status.state >= TaskState.ASSIGNED
-    return is_ended(task.status.state) or (not is_wanted(task) and not is_told)
+    is_assigned = task.status.state >= TaskState.ASSIGNED
+    return is_ended(task.status.state) or (not should_run(task) and not is_assigned)
 
 
 def is_outdated(service: Service, task: Task) -> bool:
@@ -126,12 +129,16 @@ def is_outdated(service: Service, task: Task) -> bool:
     Host-mode ports are part of it: they are fixed when a task gets its node. Other ports are not:
     they lead to whatever tasks there are. (Swarm replaces tasks for any port, see IsTaskDirty.)
     """
-    if task.spec_version < service.spec_version and not _is_same(task.spec, service.spec.task):
+    if task.spec_version < service.spec_version and not _is_equivalent(
+        task.spec, service.spec.task
+    ):
         return True
-    return task.host_ports is not None and not _fit(host_ports(service.spec.ports), task.host_ports)
+    return task.host_ports is not None and not _ports_match(
+        host_ports(service.spec.ports), task.host_ports
+    )
 
 
-def _is_same(old: TaskSpec, new: TaskSpec) -> bool:
+def _is_equivalent(old: TaskSpec, new: TaskSpec) -> bool:
     """Return whether a task of the `old` spec does for the `new` one.
 
     Platforms do not count: they follow from the image, and clients that did not ask its registry
@@ -157,14 +164,14 @@ def stop(task: Task, desired: TaskState, now: float) -> list[Change]:
     return changes
 
 
-def _fit(wishes: Sequence[PortSpec], ports: Sequence[PortSpec]) -> bool:
-    """Return whether `ports` are what `wishes` ask for; any published port does where none is."""
-    return len(wishes) == len(ports) and all(
-        port == (wish if wish.published_port else replace(wish, published_port=port.published_port))
-        for wish, port in zip(wishes, ports, strict=True)
+def _ports_match(requested: Sequence[PortSpec], ports: Sequence[PortSpec]) -> bool:
+    """Return whether allocated `ports` satisfy `requested`, where published port 0 matches any."""
+    return len(requested) == len(ports) and all(
+        port == (spec if spec.published_port else replace(spec, published_port=port.published_port))
+        for spec, port in zip(requested, ports, strict=True)
     )
 
 
-def _age(task: Task) -> tuple[bool, float]:
+def _creation_order(task: Task) -> tuple[bool, float]:
     """Sort by creation; the wanted one last whatever the clocks of successive leaders say."""
-    return is_wanted(task), task.meta.created_at
+    return should_run(task), task.meta.created_at

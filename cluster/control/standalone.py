@@ -33,12 +33,12 @@ from cluster.state.volume_moves import locked_nodes
 
 CONTAINERS_MAX = 100
 """Of a node, those that have ended included: each is kept in the managers' memory."""
-_REFUSED = ("secrets", "configs", "placement", "restart", "force_update")
+_SERVICE_ONLY_FIELDS = ("secrets", "configs", "placement", "restart", "force_update")
 """Fields of a TaskSpec that only services have."""
 
 
 @dataclass(frozen=True, slots=True)
-class MakeContainer:
+class CreateContainer:
     """Prepare a task, which waits to be started."""
 
     id: TaskId
@@ -62,7 +62,7 @@ class RemoveContainer:
     id: TaskId
 
 
-ContainerRequest = MakeContainer | StartContainer | RemoveContainer
+ContainerRequest = CreateContainer | StartContainer | RemoveContainer
 
 
 def decide(snapshot: Snapshot, node: NodeId, request: ContainerRequest, now: float) -> list[Change]:
@@ -72,24 +72,26 @@ def decide(snapshot: Snapshot, node: NodeId, request: ContainerRequest, now: flo
         ClusterError: it cannot be fulfilled; the text is for people, in Docker's words.
     """
     match request:
-        case MakeContainer():
-            return [PutTask(_made(snapshot, node, request, now))]
+        case CreateContainer():
+            return [PutTask(_new_task(snapshot, node, request, now))]
         case StartContainer():
-            return [SetDesiredState(_own(snapshot, node, request.id).id, TaskState.RUNNING)]
+            return [
+                SetDesiredState(_own_container(snapshot, node, request.id).id, TaskState.RUNNING)
+            ]
         case RemoveContainer():
-            return stop(_own(snapshot, node, request.id), TaskState.REMOVE, now)
+            return stop(_own_container(snapshot, node, request.id), TaskState.REMOVE, now)
         case _:
             assert_never(request)
 
 
-def _own(snapshot: Snapshot, node: NodeId, task_id: TaskId) -> Task:
+def _own_container(snapshot: Snapshot, node: NodeId, task_id: TaskId) -> Task:
     task = snapshot.tasks.get(task_id)
     if task is None or task.node != node or not is_standalone(task):
         raise NotFoundError(f"No such container: {container_id(task_id)}")
     return task
 
 
-def _made(snapshot: Snapshot, node: NodeId, request: MakeContainer, now: float) -> Task:
+def _new_task(snapshot: Snapshot, node: NodeId, request: CreateContainer, now: float) -> Task:
     # Tasks can outlive their service, so `by_service` has IDs that `services` does not.
     tables: tuple[Container[str], ...] = (
         snapshot.tasks, snapshot.tasks.by_service, snapshot.services, snapshot.nodes,
@@ -114,7 +116,7 @@ def _made(snapshot: Snapshot, node: NodeId, request: MakeContainer, now: float) 
             raise ConflictError(f"volume {mount.source} is being moved")
     default = TaskSpec(request.spec.image)
     for field in fields(TaskSpec):
-        if field.name in _REFUSED and getattr(request.spec, field.name) != getattr(
+        if field.name in _SERVICE_ONLY_FIELDS and getattr(request.spec, field.name) != getattr(
             default, field.name
         ):
             raise InvalidArgumentError(f"a container has no {field.name}: services have")
@@ -132,20 +134,20 @@ def _made(snapshot: Snapshot, node: NodeId, request: MakeContainer, now: float) 
 
 
 def _attachments(
-    snapshot: Snapshot, wishes: Iterable[NetworkAttachmentSpec]
+    snapshot: Snapshot, requested: Iterable[NetworkAttachmentSpec]
 ) -> Iterable[NetworkAttachmentSpec]:
     attached: set[NetworkId] = set()
-    for wish in wishes:
-        network = _find_network(snapshot, str(wish.target))
+    for attachment in requested:
+        network = _find_network(snapshot, str(attachment.target))
         if not network.spec.attachable:
             raise ForbiddenError(
-                f"Could not attach to network {wish.target}: rpc error: code = PermissionDenied "
-                f"desc = network {wish.target} not manually attachable"
+                f"Could not attach to network {attachment.target}: rpc error: code = "
+                f"PermissionDenied desc = network {attachment.target} not manually attachable"
             )
         if network.id in attached:
             raise InvalidArgumentError(f"network {network.spec.name} is specified multiple times")
         attached.add(network.id)
-        yield replace(wish, target=network.id)
+        yield replace(attachment, target=network.id)
 
 
 def _find_network(snapshot: Snapshot, text: str) -> Network:

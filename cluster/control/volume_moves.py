@@ -10,7 +10,7 @@ from collections.abc import Set as AbstractSet
 from dataclasses import replace
 from random import Random
 
-from cluster.control.clock import Clock
+from cluster.control.clock import DeadlineClock
 from cluster.control.scheduler.dry_run import first_misfit
 from cluster.control.slot_updates import EligibleNodes, SlotUpdates
 from cluster.control.slots import is_live, slot_key, slots_of, stop
@@ -46,13 +46,13 @@ def stop_users(snapshot: Snapshot, now: float, rng: Random) -> list[Change]:
         service = snapshot.services.get(task.service)
         slot = slots_of(snapshot.tasks.by_service[task.service].values())[slot_key(task)]
         if service is not None and slot.newest is task:
-            updates = SlotUpdates(service, EligibleNodes(snapshot), Clock(now), rng)
+            updates = SlotUpdates(service, EligibleNodes(snapshot), DeadlineClock(now), rng)
             changes.append(updates.new_task(slot.key, before=task))
         changes += stop(task, TaskState.SHUTDOWN, now)
     return changes
 
 
-class Leases:
+class MoveLeases:
     """Times the renewals of moves on one leader, so that managers' clocks need not agree."""
 
     def __init__(self) -> None:

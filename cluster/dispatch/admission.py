@@ -241,7 +241,7 @@ class Admission:
         if node is None:
             removed = snapshot.removed.get(identity.node)
             if removed is not None:
-                raise ForbiddenError(removed.refusal)
+                raise ForbiddenError(removed.error_message)
             raise ForbiddenError(f"node {identity.node} is not a member of this cluster (any more)")
         return node
 

@@ -28,7 +28,7 @@ from cluster.aio.task_group import TaskGroup
 from cluster.ca.certificates import PeerIdentity
 from cluster.ca.errors import CertificateError
 from cluster.ca.tls import identity_of
-from cluster.control.standalone import MakeContainer, decide
+from cluster.control.standalone import CreateContainer, decide
 from cluster.control.volume_removal import VolumeRemoval, decide_removal
 from cluster.dispatch.admission import Admission
 from cluster.dispatch.channel import CLOSE_S, ChannelClosedError, CloseCode, WebSocketChannel
@@ -121,7 +121,7 @@ class Handlers:
     clock: Callable[[], float]
     propose: Callable[[Sequence[Change]], Awaitable[int]]
     """Commits changes, or raises a ClusterError."""
-    validate_container: Callable[[MakeContainer], None]
+    validate_container: Callable[[CreateContainer], None]
     """The Engine API's own validation; raises a ClusterError."""
     api: web.Application
     """The parts of the Engine API that workers may read."""
@@ -185,7 +185,7 @@ class Handlers:
         async with budget.lock(identity.node) if body.make else nullcontext():
             await self.read_barrier()
             self.admission.member(identity)
-            if isinstance(wanted, MakeContainer):
+            if isinstance(wanted, CreateContainer):
                 self.validate_container(wanted)
             await self.propose(decide(self.replica.snapshot(), identity.node, wanted, self.clock()))
         return web.Response(status=HTTPStatus.NO_CONTENT)

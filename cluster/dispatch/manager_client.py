@@ -15,7 +15,7 @@ from typing import TypeVar, assert_never
 from cluster.ca.tls import TlsContexts
 from cluster.control.standalone import (
     ContainerRequest,
-    MakeContainer,
+    CreateContainer,
     RemoveContainer,
     StartContainer,
 )
@@ -178,7 +178,7 @@ class ManagerClient:
             ClusterError: none can be reached, or it refuses.
         """
         match request:
-            case MakeContainer():
+            case CreateContainer():
                 body = ContainerCall(make=request)
             case StartContainer():
                 body = ContainerCall(start=request)

@@ -10,7 +10,7 @@ from typing import TypeVar, cast
 
 import msgspec
 
-from cluster.control.standalone import MakeContainer, RemoveContainer, StartContainer
+from cluster.control.standalone import CreateContainer, RemoveContainer, StartContainer
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
 from cluster.dispatch.messages import (
     DECODE_ERRORS,
@@ -148,7 +148,7 @@ class LogPage:
 class ContainerCall:
     """Make, start or remove a container of mine; one of these is there."""
 
-    make: MakeContainer | None = None
+    make: CreateContainer | None = None
     start: StartContainer | None = None
     remove: RemoveContainer | None = None
 

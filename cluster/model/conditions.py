@@ -53,7 +53,7 @@ _PHRASES: Mapping[Condition, str] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Sample:
+class ResourceSample:
     """The use of one resource, in the unit that the resource names."""
 
     resource: Resource
@@ -89,7 +89,7 @@ class ConditionTracker:
     def __init__(self) -> None:
         self._last_short_at: dict[Resource, float] = {}
 
-    def observe(self, samples: Iterable[Sample], now: float) -> frozenset[Condition]:
+    def observe(self, samples: Iterable[ResourceSample], now: float) -> frozenset[Condition]:
         """Record samples and return the current conditions.
 
         Args:

@@ -12,7 +12,7 @@ class Severity(StrEnum):
     OK = "ok"
     WARNING = "warning"
     """The node works, with less than it could have."""
-    TROUBLE = "trouble"
+    ERROR = "trouble"
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ REDIRECT_PORT = 80
 ACME_PROTOCOL = "acme-tls/1"
 """What an authority speaks that validates a name (ALPN, RFC 8737)."""
 PASSTHROUGH = "passthrough"
-SPEECHES = ("http", "h2", "bytes")
+BACKEND_PROTOCOLS = ("http", "h2", "bytes")
 _PREFIX = "hivewire."
 """Of labels that change what the cluster does: others with it are misspelt."""
 _OPTIONS = ("port", "tls", "client-ca", "speaks", "proxy-protocol", "balancers")
@@ -43,7 +43,7 @@ class Https:
     orders one."""
     client_ca: str = ""
     """Name of the secret with the certificates of those who may come; empty: everybody may."""
-    speech: str = SPEECHES[0]
+    speech: str = BACKEND_PROTOCOLS[0]
     is_automatic: bool = False
     """The cluster orders the certificate, and renews it."""
     proxy_protocol: int = 0
@@ -53,7 +53,7 @@ class Https:
     they come before the name, for all services: see `balancers_of`."""
 
     @property
-    def is_passed(self) -> bool:
+    def is_passthrough(self) -> bool:
         """Return whether the tasks speak TLS themselves."""
         return not self.secret and not self.is_automatic
 
@@ -66,12 +66,12 @@ def read_https(labels: Mapping[str, str], ports: tuple[int, ...]) -> Https | Non
     Raises:
         Invalid: they cannot be had, with the reason.
     """
-    _refuse_misspelt(labels)
-    mine = {key: value for key, value in labels.items() if f"{key}.".startswith(f"{LABEL}.")}
-    if not mine:
+    _reject_unknown_labels(labels)
+    own = {key: value for key, value in labels.items() if f"{key}.".startswith(f"{LABEL}.")}
+    if not own:
         return None
-    options = {key.removeprefix(f"{LABEL}."): value for key, value in mine.items() if key != LABEL}
-    names = tuple(dict.fromkeys(n.strip().lower() for n in mine.get(LABEL, "").split(",")))
+    options = {key.removeprefix(f"{LABEL}."): value for key, value in own.items() if key != LABEL}
+    names = tuple(dict.fromkeys(n.strip().lower() for n in own.get(LABEL, "").split(",")))
     if not 1 <= len(names) <= NAMES_MAX or not all(map(_is_name, names)):
         raise InvalidArgumentError(
             f"label {LABEL} names the hosts, as in `{LABEL}=app.example.com,example.com`"
@@ -83,13 +83,13 @@ def read_https(labels: Mapping[str, str], ports: tuple[int, ...]) -> Https | Non
             f"authorities validate {wildcard} by DNS alone, which the cluster does not serve: "
             f"{LABEL}.tls=SECRET names a secret with key and certificate (PEM)"
         )
-    speech = options.get("speaks", SPEECHES[0])
-    if speech not in SPEECHES:
+    speech = options.get("speaks", BACKEND_PROTOCOLS[0])
+    if speech not in BACKEND_PROTOCOLS:
         raise InvalidArgumentError(
-            f"label {LABEL}.speaks is one of {', '.join(SPEECHES)}, not {speech!r}"
+            f"label {LABEL}.speaks is one of {', '.join(BACKEND_PROTOCOLS)}, not {speech!r}"
         )
-    is_passed = tls == PASSTHROUGH
-    if is_passed and options.get("client-ca"):
+    is_passthrough = tls == PASSTHROUGH
+    if is_passthrough and options.get("client-ca"):
         raise InvalidArgumentError(
             f"{LABEL}.client-ca has no effect where the tasks speak TLS themselves"
         )
@@ -104,9 +104,9 @@ def read_https(labels: Mapping[str, str], ports: tuple[int, ...]) -> Https | Non
     return Https(
         names=names,
         port=_port(options.get("port", ""), ports),
-        secret="" if is_passed else tls,
+        secret="" if is_passthrough else tls,
         client_ca=options.get("client-ca", ""),
-        speech="bytes" if is_passed else speech,
+        speech="bytes" if is_passthrough else speech,
         is_automatic=not tls,
         proxy_protocol=int(version),
         balancers=_balancers(options.get("balancers", "")),
@@ -118,7 +118,7 @@ def balancers_of(services: Iterable[Https | None]) -> tuple[str, ...]:
     return next((https.balancers for https in services if https and https.balancers), ())
 
 
-def _refuse_misspelt(labels: Iterable[str]) -> None:
+def _reject_unknown_labels(labels: Iterable[str]) -> None:
     known = (LABEL, *(f"{LABEL}.{option}" for option in _OPTIONS), *SERVICE_LABELS)
     endings = [label.removeprefix(_PREFIX) for label in known]
     for label in sorted(labels):

@@ -229,7 +229,7 @@ class RemovedNode:
     """Unix time, seconds, when they have expired; it is remembered at least until then."""
 
     @property
-    def refusal(self) -> str:
+    def error_message(self) -> str:
         """Why it is refused, and what to do, for people."""
         return (
             f"node {self.id} was removed from this cluster and is not let in again: "

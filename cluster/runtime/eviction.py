@@ -21,7 +21,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from cluster.linux.file_tree import TreeUsage, measure_tree, remove_tree
-from cluster.model.conditions import Resource, Sample
+from cluster.model.conditions import Resource, ResourceSample
 from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.oci import ETC_FILES
 from cluster.runtime.prepare import LAYER
@@ -69,7 +69,7 @@ class Pressure:
         return largest if layers[largest] >= self._total * LAYER_SHARE_MIN else None
 
 
-def sample_disk(path: Path) -> tuple[Sample, Sample]:
+def sample_disk(path: Path) -> tuple[ResourceSample, ResourceSample]:
     """Return the use of bytes and inodes on the file system of `path`.
 
     Blocks that are reserved for root count as used.
@@ -80,8 +80,10 @@ def sample_disk(path: Path) -> tuple[Sample, Sample]:
     disk = os.statvfs(path)
     used_blocks = disk.f_blocks - disk.f_bavail
     return (
-        Sample(Resource.DISK_BYTES, used_blocks * disk.f_frsize, disk.f_blocks * disk.f_frsize),
-        Sample(Resource.DISK_INODES, disk.f_files - disk.f_favail, disk.f_files),
+        ResourceSample(
+            Resource.DISK_BYTES, used_blocks * disk.f_frsize, disk.f_blocks * disk.f_frsize
+        ),
+        ResourceSample(Resource.DISK_INODES, disk.f_files - disk.f_favail, disk.f_files),
     )
 
 

@@ -52,13 +52,13 @@ def apply(snapshot: Snapshot, changes: Iterable[c.Change], index: int) -> Snapsh
         OutOfSequence, NotFound, Conflict, FailedPrecondition, Forbidden: refused; nothing has
             changed.
     """
-    draft = Draft(snapshot, index)
+    draft = SnapshotDraft(snapshot, index)
     for change in changes:
         draft.apply(change)
     return draft.snapshot()
 
 
-class Draft:
+class SnapshotDraft:
     """The next snapshot in the making: copies a table when it first changes it.
 
     Invariant: a change that is refused has changed nothing, so changes of many transactions may
@@ -149,7 +149,9 @@ class Draft:
                 self._files = changed_files(self._files, change, self._services, self._index)
             case c.PutCertificate():
                 new = change.certificate
-                _check(change.expect, self._certificates.get(new.key), f"certificate {new.key}")
+                _check_version(
+                    change.expect, self._certificates.get(new.key), f"certificate {new.key}"
+                )
                 new = replace(new, meta=self._stamp(new.meta))
                 self._certificates = {**self._certificates, new.key: new}
             case c.DeleteCertificate():
@@ -186,16 +188,16 @@ class Draft:
 
     def _put_cluster(self, change: c.PutCluster) -> None:
         old, cluster = self._cluster, change.cluster
-        _check(change.expect, old, "cluster")
+        _check_version(change.expect, old, "cluster")
         if old is not None and _validity_s(old) > _validity_s(cluster):
             cluster = replace(cluster, past_validity_s=_validity_s(old))
         self._cluster = replace(cluster, meta=self._stamp(cluster.meta))
 
     def _put_node(self, change: c.PutNode) -> None:
         node = change.node
-        _check(change.expect, self._nodes.get(node.id), f"node {node.id}")
+        _check_version(change.expect, self._nodes.get(node.id), f"node {node.id}")
         if node.id in self._removed:
-            raise ForbiddenError(self._removed[node.id].refusal)
+            raise ForbiddenError(self._removed[node.id].error_message)
         if any(n.index == node.index and n.id != node.id for n in self._nodes.values()):
             raise ConflictError(f"node index {node.index} is taken")
         self._nodes = {**self._nodes, node.id: replace(node, meta=self._stamp(node.meta))}
@@ -204,20 +206,20 @@ class Draft:
         node = self._nodes.get(change.id)
         if node is None:
             raise NotFoundError(f"node {change.id} not found")
-        _check(change.expect, node, f"node {change.id}")
+        _check_version(change.expect, node, f"node {change.id}")
         self._nodes = _without(self._nodes, change.id)
         if change.timestamp:
-            self._keep_out(change.id, change.timestamp)
+            self._record_removal(change.id, change.timestamp)
         by_node = self._tasks.tasks().by_node
-        places = (by_node.get(place, NO_TASKS) for place in (change.id, None))
-        for task in [t for place in places for t in place.values() if t.node == change.id]:
+        groups = (by_node.get(group, NO_TASKS) for group in (change.id, None))
+        for task in [t for group in groups for t in group.values() if t.node == change.id]:
             if task.status.state < TaskState.ORPHANED:
                 status = replace(
                     task.status, state=TaskState.ORPHANED, error="the node was removed"
                 )
                 self._tasks.put(replace(task, status=status, meta=self._stamp(task.meta)))
 
-    def _keep_out(self, node_id: NodeId, now: float) -> None:
+    def _record_removal(self, node_id: NodeId, now: float) -> None:
         """Remember a node that was removed, and forget some whose certificates have expired."""
         longest_s = NODE_CERTIFICATE_VALIDITY_S
         if self._cluster is not None:
@@ -229,7 +231,7 @@ class Draft:
 
     def _put_network(self, change: c.PutNetwork) -> None:
         network = change.network
-        _check(change.expect, self._networks.get(network.id), f"network {network.id}")
+        _check_version(change.expect, self._networks.get(network.id), f"network {network.id}")
         for other in self._networks.values():
             if other.id != network.id and is_same_name(other.spec.name, network.spec.name):
                 raise ConflictError(f"network with name {other.spec.name} already exists")
@@ -262,9 +264,9 @@ class Draft:
     def _put_service(self, change: c.PutService) -> None:
         service = change.service
         old = self._services.get(service.id)
-        _check(change.expect, old, f"service {service.id}")
-        is_named_anew = old is None or old.spec.name != service.spec.name
-        for other in self._services.values() if is_named_anew else ():
+        _check_version(change.expect, old, f"service {service.id}")
+        is_new_name = old is None or old.spec.name != service.spec.name
+        for other in self._services.values() if is_new_name else ():
             if other.id != service.id and is_same_name(other.spec.name, service.spec.name):
                 raise ConflictError(
                     "rpc error: code = AlreadyExists desc = name conflicts with an existing "
@@ -281,7 +283,7 @@ class Draft:
             if attachment.target not in self._networks:
                 raise NotFoundError(f"network {attachment.target} not found")
         check_references(service.spec.task, self._files)
-        is_news = old is None or service.update_status != old.update_status
+        has_changed = old is None or service.update_status != old.update_status
         self._services = {
             **self._services,
             service.id: replace(
@@ -294,7 +296,7 @@ class Draft:
                 ),
                 endpoint=old.endpoint if old is not None else None,
                 # How far the last update came says nothing of the next one.
-                update_status=service.update_status if is_news else None,
+                update_status=service.update_status if has_changed else None,
             ),
         }
 
@@ -373,7 +375,7 @@ class Draft:
                     self._nodes = {**self._nodes, change.id: node}
                 merged = replace(
                     node,
-                    description=self._with_own_key(change.id, change.description),
+                    description=self._without_duplicate_key(change.id, change.description),
                     address=change.address,
                     gossip_port=change.gossip_port,
                     data_address=change.data_address,
@@ -385,7 +387,7 @@ class Draft:
             stamped: Node = replace(merged, meta=self._stamp(merged.meta))
             self._nodes = {**self._nodes, change.id: stamped}
 
-    def _with_own_key(self, node: NodeId, description: NodeDescription) -> NodeDescription:
+    def _without_duplicate_key(self, node: NodeId, description: NodeDescription) -> NodeDescription:
         """Return what a node says of itself, without a tunnel's key that is another node's.
 
         With it a node would keep the other one's traffic from it.
@@ -409,8 +411,8 @@ def _merged_task(
     match change:
         case c.ReportStatus():
             new, old = change.status, task.status
-            is_news = (new.state, new.restarts) >= (state, old.restarts) and new != old
-            if change.node == task.node and is_news:
+            has_changed = (new.state, new.restarts) >= (state, old.restarts) and new != old
+            if change.node == task.node and has_changed:
                 since = task.serving_since or _serving_since(change.status)
                 return replace(task, status=change.status, serving_since=since, meta=meta)
         case c.SetDesiredState():
@@ -460,13 +462,13 @@ def _without(table: dict[_Id, _Object], key: _Id) -> dict[_Id, _Object]:
     return {k: v for k, v in table.items() if k != key}
 
 
-def _check(expect: int | None, current: _Versioned | None, what: str) -> None:
+def _check_version(expect: int | None, current: _Versioned | None, subject: str) -> None:
     if expect is None:
         return
     if expect == c.ABSENT:
         if current is not None:
-            raise ConflictError(f"{what} already exists")
+            raise ConflictError(f"{subject} already exists")
     elif current is None:
-        raise NotFoundError(f"{what} not found")
+        raise NotFoundError(f"{subject} not found")
     elif current.meta.version != expect:
         raise OutOfSequenceError

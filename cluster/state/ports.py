@@ -26,14 +26,14 @@ def clashing_port(
     Swarm's rule: two host-mode ports never clash here (the scheduler keeps them on different
     nodes); any other pair with the same protocol and number does.
     """
-    wanted = [p for p in ports if p.published_port]
-    if not wanted:
+    requested = [p for p in ports if p.published_port]
+    if not requested:
         return None
     for other in snapshot.services.values():
         if other.id == service_id:
             continue
         for held in published_ports(other):
-            for port in wanted:
+            for port in requested:
                 if _same(port, held):
                     return port, other
     return None
@@ -50,7 +50,7 @@ def can_roll_back(snapshot: Snapshot, service: Service) -> bool:
     )
 
 
-def ports_of_nodes(snapshot: Snapshot, *, trusts_workers: bool = True) -> set[tuple[str, int]]:
+def cluster_ports(snapshot: Snapshot, *, trusts_workers: bool = True) -> set[tuple[str, int]]:
     """Return (protocol, port) of everything that the nodes say to each other.
 
     Published, such a port would take the cluster's own new connections on every node.

@@ -36,7 +36,7 @@ def changed_files(
     if isinstance(change, PutFile):
         new = change.file
         _check_free(new.kind, new.name, files)
-        _check_room(new, files)
+        _check_total_size(new, files)
         return {**files, new.id: replace(new, meta=replace(new.meta, version=index))}
     file = files.get(change.id)
     if file is None:
@@ -82,9 +82,9 @@ def references(spec: TaskSpec) -> set[FileId]:
 
 def _uses(spec: ServiceSpec, file: SecretOrConfig) -> bool:
     https = spec.https
-    web = () if https is None else (https.secret, https.client_ca)
-    is_on_web = file.kind is FileKind.SECRET and file.name in web
-    return is_on_web or file.id in references(spec.task)
+    https_secrets = () if https is None else (https.secret, https.client_ca)
+    is_used_for_https = file.kind is FileKind.SECRET and file.name in https_secrets
+    return is_used_for_https or file.id in references(spec.task)
 
 
 def _check_free(kind: FileKind, name: str, files: Files) -> None:
@@ -92,7 +92,7 @@ def _check_free(kind: FileKind, name: str, files: Files) -> None:
         raise ConflictError(f"rpc error: code = AlreadyExists desc = {kind} {name} already exists")
 
 
-def _check_room(file: SecretOrConfig, files: Files) -> None:
+def _check_total_size(file: SecretOrConfig, files: Files) -> None:
     if sum(len(kept.data) for kept in files.values()) + len(file.data) > FILES_BYTES_MAX:
         raise FailedPreconditionError(
             f"all secrets and configs together may have {FILES_BYTES_MAX >> 20} MiB: "

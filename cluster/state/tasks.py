@@ -97,7 +97,7 @@ def tasks_of(tasks: Iterable[Task]) -> Tasks:
     for task in tasks:
         buckets[_bucket(task.id)][task.id] = task
         by_service[task.service][task.id] = task
-        by_node[_place(task)][task.id] = task
+        by_node[_assigned_node(task)][task.id] = task
     return Tasks(dict(buckets), dict(by_service), dict(by_node))
 
 
@@ -123,17 +123,17 @@ class TasksDraft:
     def put(self, task: Task) -> None:
         """Add a task, or replace the one with its id, which has the same service."""
         old = self.get(task.id)
-        if old is not None and _place(old) != _place(task):
-            self._by_node.remove(_place(old), task.id)
+        if old is not None and _assigned_node(old) != _assigned_node(task):
+            self._by_node.remove(_assigned_node(old), task.id)
         self._buckets.put(_bucket(task.id), task)
         self._by_service.put(task.service, task)
-        self._by_node.put(_place(task), task)
+        self._by_node.put(_assigned_node(task), task)
 
     def remove(self, task: Task) -> None:
         """Forget a task."""
         self._buckets.remove(_bucket(task.id), task.id)
         self._by_service.remove(task.service, task.id)
-        self._by_node.remove(_place(task), task.id)
+        self._by_node.remove(_assigned_node(task), task.id)
 
 
 class _Groups(Generic[_K]):
@@ -175,7 +175,7 @@ def _bucket(task_id: TaskId) -> str:
     return task_id[-_BUCKET_DIGITS:]
 
 
-def _place(task: Task) -> NodeId | None:
+def _assigned_node(task: Task) -> NodeId | None:
     """Return the node that runs, or ran, `task`.
 
     A global service's task has its node from the start, but is nothing to run before the scheduler

@@ -18,7 +18,7 @@ from functools import partial
 import msgspec
 
 from cluster.model.errors import ERRORS, ClusterError, error_code
-from cluster.state.apply import Draft, apply
+from cluster.state.apply import SnapshotDraft, apply
 from cluster.state.changes import Change
 from cluster.state.codec import (
     CorruptStateError,
@@ -37,7 +37,7 @@ class Replica:
 
     def __init__(self) -> None:
         self._snapshot = Snapshot()
-        self._draft: Draft | None = None
+        self._draft: SnapshotDraft | None = None
         """What was applied since `_snapshot`."""
         self._watchers: set[asyncio.Event] = set()
 
@@ -83,7 +83,7 @@ class Replica:
 
     def _apply(self, index: int, changes: tuple[Change, ...]) -> None:
         if len(changes) == 1:
-            self._draft = self._draft or Draft(self._snapshot, self._snapshot.index)
+            self._draft = self._draft or SnapshotDraft(self._snapshot, self._snapshot.index)
             self._draft.apply_next(changes[0], index)
         else:
             self._snapshot = apply(self.snapshot(), changes, index)

@@ -17,10 +17,10 @@ def test_a_machine_that_has_joined_misses_its_daemon(tmp_path: Path) -> None:
         return {finding.check: finding.verdict for finding in check_without_daemon(tmp_path)}
 
     before = findings()
-    assert before["kernel"] is not Severity.TROUBLE
+    assert before["kernel"] is not Severity.ERROR
     assert before.keys() >= {"firewall", "images", "encryption", "limits", "clock", "ports"}
     (tmp_path / FILE_NAME).touch()
-    assert findings()["cluster"] is Severity.TROUBLE
+    assert findings()["cluster"] is Severity.ERROR
 
 
 def test_the_command_does_without_a_daemon(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from itertools import repeat
 from cluster.control import rebalance
 from cluster.control.reaper import ORPHANED_AFTER_S
 from cluster.control.rollout import is_paused, is_updating
-from cluster.control.slots import is_wanted
+from cluster.control.slots import should_run
 from cluster.model.container import Mount, MountKind
 from cluster.model.ids import NetworkId, NodeId, ServiceId, new_id
 from cluster.model.labels import AT_MOST_ONE_LABEL, DRAIN_TIMEOUT_S
@@ -39,7 +39,7 @@ from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 from cluster.state.volumes import all_bindings, bindings_of
 from tests.sim import control_volumes
-from tests.sim.control_machine import CRASHING_IMAGE, MISSING_IMAGE, Machine
+from tests.sim.control_host import CRASHING_IMAGE, MISSING_IMAGE, Host
 from tests.sim.control_volumes import MOVE_PHASES
 from tests.sim.control_world import EXCLUSIVE, ViolationError, World
 
@@ -189,9 +189,9 @@ class Scenario:
     def _aim_at(self, service: Service) -> None:
         """Often cut off a node of the service within seconds, while its task is being replaced."""
         nodes = [
-            machine.id
-            for machine in self.world.machines.values()
-            if any(it.task.service == service.id for it in machine.processes.values())
+            host.id
+            for host in self.world.hosts.values()
+            if any(it.task.service == service.id for it in host.processes.values())
         ]
         if nodes and self._rng.random() < 0.3:
             node = self._rng.choice(nodes)
@@ -252,20 +252,22 @@ class Scenario:
 
     # Nodes and volumes
 
-    def _pick_machine(self) -> Machine:
+    def _pick_host(self) -> Host:
         """Return a member, preferably one that runs a server."""
-        machines = [self.world.machines[it] for it in self.world.snapshot.nodes]
+        hosts = [self.world.hosts[it] for it in self.world.snapshot.nodes]
         servers = (
-            sum(EXCLUSIVE in p.task.spec.labels for p in m.processes.values()) for m in machines
+            sum(EXCLUSIVE in p.task.spec.labels for p in m.processes.values()) for m in hosts
         )
-        return self._rng.choices(machines, [1 + it for it in servers])[0]
+        return self._rng.choices(hosts, [1 + it for it in servers])[0]
 
     def _set_availability(self) -> None:
-        node = self._pick_machine().id
-        self._make(node, self._rng.choice((Availability.DRAIN, Availability.PAUSE)))
-        self._later(self._rng.choice(OUTAGES_S), lambda: self._make(node, Availability.ACTIVE))
+        node = self._pick_host().id
+        self._apply_availability(node, self._rng.choice((Availability.DRAIN, Availability.PAUSE)))
+        self._later(
+            self._rng.choice(OUTAGES_S), lambda: self._apply_availability(node, Availability.ACTIVE)
+        )
 
-    def _make(self, node_id: NodeId, availability: Availability) -> None:
+    def _apply_availability(self, node_id: NodeId, availability: Availability) -> None:
         world, node = self.world, self.world.snapshot.nodes.get(node_id)
         if node and node.spec.availability is not availability and world.has_leader:
             spec = replace(node.spec, availability=availability)
@@ -294,11 +296,11 @@ class Scenario:
 
     def _remove_node(self) -> None:
         """Turn a machine off for good, remove it with `--force`, and replace it."""
-        world, machine = self.world, self._pick_machine()
-        machine.power_off()
-        world.end_session(machine.id)
-        world.commit([DeleteNode(machine.id, timestamp=world.now)])
-        world.note("node rm", machine.id)
+        world, host = self.world, self._pick_host()
+        host.power_off()
+        world.end_session(host.id)
+        world.commit([DeleteNode(host.id, timestamp=world.now)])
+        world.note("node rm", host.id)
         world.join()
         self._wait(self._rng.choice(PAUSES_S))
         self._remove_backup_job()
@@ -307,51 +309,51 @@ class Scenario:
     # Faults
 
     def _crash(self) -> None:
-        if processes := list(self._pick_machine().processes.values()):
+        if processes := list(self._pick_host().processes.values()):
             process = self._rng.choice(processes)
             process.ends_at = self.world.now
             self.world.note("crash", process.task.id)
 
     def _restart_daemon(self) -> None:
-        machine, is_announced = self._pick_machine(), self._rng.random() < 0.6
-        machine.stop_daemon(is_orderly=is_announced)
-        self.world.end_session(machine.id, is_restarting=is_announced)
-        self.world.note("daemon stop", f"{machine.id} announced={is_announced}")
-        self._later(self._rng.choice(OUTAGES_S), lambda: self._boot(machine))
+        host, is_announced = self._pick_host(), self._rng.random() < 0.6
+        host.stop_daemon(is_orderly=is_announced)
+        self.world.end_session(host.id, is_restarting=is_announced)
+        self.world.note("daemon stop", f"{host.id} announced={is_announced}")
+        self._later(self._rng.choice(OUTAGES_S), lambda: self._boot(host))
 
     def _cut_power(self) -> None:
-        self._turn_off(self._pick_machine())
+        self._turn_off(self._pick_host())
 
-    def _turn_off(self, machine: Machine) -> None:
-        machine.power_off()
-        self.world.end_session(machine.id)
-        self.world.note("power off", machine.id)
-        self._later(self._rng.choice(OUTAGES_S), lambda: self._boot(machine))
+    def _turn_off(self, host: Host) -> None:
+        host.power_off()
+        self.world.end_session(host.id)
+        self.world.note("power off", host.id)
+        self._later(self._rng.choice(OUTAGES_S), lambda: self._boot(host))
 
     def _reboot(self) -> None:
-        machine = self._pick_machine()
-        if machine.has_daemon:
-            self._activities.append(self._shut_down(machine))
+        host = self._pick_host()
+        if host.has_daemon:
+            self._activities.append(self._shut_down(host))
 
-    def _shut_down(self, machine: Machine) -> Iterator[None]:
+    def _shut_down(self, host: Host) -> Iterator[None]:
         """Announce the shutdown, let tasks move, stop the rest, and halt, perhaps too early."""
-        machine.announces_shutdown = True
-        self.world.note("shutdown", machine.id)
+        host.announces_shutdown = True
+        self.world.note("shutdown", host.id)
         yield from repeat(None, self._rng.choice((0, 3, 15)))
-        if machine.announces_shutdown:  # a daemon restart withdraws it
-            machine.shut_down()
+        if host.announces_shutdown:  # a daemon restart withdraws it
+            host.shut_down()
             yield from repeat(None, self._rng.choice((3, 12, 12)))
-            machine.stop_daemon(is_orderly=True)
-            self._turn_off(machine)
+            host.stop_daemon(is_orderly=True)
+            self._turn_off(host)
 
-    def _boot(self, machine: Machine) -> None:
-        if machine.id in self.world.snapshot.nodes and not machine.has_daemon:
-            machine.start_daemon()
-            self.world.note("daemon start", machine.id)
+    def _boot(self, host: Host) -> None:
+        if host.id in self.world.snapshot.nodes and not host.has_daemon:
+            host.start_daemon()
+            self.world.note("daemon start", host.id)
 
     def _partition(self) -> None:
         count = self._rng.choice((1, 1, 1, NODES))
-        self._cut_off(sorted({self._pick_machine().id for _ in range(count)}))
+        self._cut_off(sorted({self._pick_host().id for _ in range(count)}))
 
     def _cut_off(self, nodes: list[NodeId]) -> None:
         world = self.world
@@ -406,10 +408,10 @@ class Scenario:
         world.partitioned.clear()
         world.run_until(lambda: world.has_leader, RECOVERY_S_MAX)
         for node in world.snapshot.nodes:
-            if world.machines[node].announces_shutdown:
-                self._turn_off(world.machines[node])
-            self._boot(world.machines[node])
-            self._make(node, Availability.ACTIVE)
+            if world.hosts[node].announces_shutdown:
+                self._turn_off(world.hosts[node])
+            self._boot(world.hosts[node])
+            self._apply_availability(node, Availability.ACTIVE)
         for name in STACK:
             self._deploy(name)
             self._scale_up(name)
@@ -448,11 +450,11 @@ class Scenario:
         snapshot = self.world.snapshot
         running = Counter(
             process.task.service
-            for machine in self.world.machines.values()
-            for process in machine.processes.values()
+            for host in self.world.hosts.values()
+            for process in host.processes.values()
             if process.task.spec.image not in BAD_IMAGES
         )
-        wanted = Counter[ServiceId]()
+        desired = Counter[ServiceId]()
         problems: list[str] = [
             it.id for it in snapshot.nodes.values() if it.state is not NodeState.READY
         ]
@@ -465,17 +467,17 @@ class Scenario:
             if spec.mode.is_job:
                 is_settled = states[TaskState.COMPLETE] > 0
             else:
-                wanted[service.id] = len(snapshot.nodes) if spec.mode.is_global else spec.replicas
-                is_settled = states[TaskState.RUNNING] == wanted[service.id]
+                desired[service.id] = len(snapshot.nodes) if spec.mode.is_global else spec.replicas
+                is_settled = states[TaskState.RUNNING] == desired[service.id]
             if not is_settled or is_updating(service):
                 problems.append(f"{spec.name} {service.update_status}")
-        return [*problems, *snapshot.moves, *(running - wanted), *(wanted - running)]
+        return [*problems, *snapshot.moves, *(running - desired), *(desired - running)]
 
 
 def _needs_good_image(snapshot: Snapshot, service: Service) -> bool:
     """Return whether a service has a bad image, or a paused rollback has left it in some slots."""
     tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS).values()
-    specs = [it.spec for it in tasks if is_wanted(it)] if is_paused(service) else []
+    specs = [it.spec for it in tasks if should_run(it)] if is_paused(service) else []
     return any(it.image in BAD_IMAGES for it in (service.spec.task, *specs))
 
 

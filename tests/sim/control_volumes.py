@@ -51,7 +51,7 @@ def move(
 def _phases(
     world: World, move_id: str, volume: str, source: NodeId, target: NodeId
 ) -> Iterator[str]:
-    origin, destination = world.machines[source], world.machines[target]
+    origin, destination = world.hosts[source], world.hosts[target]
     missing = origin.volumes.keys() - destination.volumes.keys()
     names = volume_group(world.snapshot, volume, source, missing)
     plan = VolumeMove(move_id, names, source, target, target)
@@ -92,12 +92,12 @@ def remove_stale_copy(world: World, volume: str, node: NodeId) -> None:
     """Run `volume rm --node`, unless the managers or the node refuse."""
     if node not in world.snapshot.nodes or not world.is_reachable(node):
         return
-    machine = world.machines[node]
-    if any(volume in mounted_volumes(it.task) for it in machine.processes.values()):
+    host = world.hosts[node]
+    if any(volume in mounted_volumes(it.task) for it in host.processes.values()):
         return
     with suppress(ConflictError):
         _, changes = decide_removal(world.snapshot, node, VolumeRemoval(volume, is_done=True))
-        machine.volumes.pop(volume, None)
+        host.volumes.pop(volume, None)
         world.commit(changes)
         world.note("volume rm", f"{volume} on {node}")
 
@@ -108,5 +108,5 @@ def release_lost_volumes(world: World) -> None:
     for volume, node in sorted(it for it in lost if it[1] not in world.snapshot.nodes):
         with suppress(FailedPreconditionError):  # until the leader has orphaned a late assignment
             world.commit(release_changes(world.snapshot, volume, node))
-            world.ledger.give_up(world.machines[node], volume)
+            world.ledger.give_up(world.hosts[node], volume)
             world.note("volume release", f"{volume} on {node}")

@@ -18,7 +18,7 @@ from cluster.aio.reconcile import RESYNC_AFTER_S
 from cluster.allocation.issue import Issuer
 from cluster.control.incremental import IncrementalBatch
 from cluster.control.liveness import LivenessInputs, LivenessMonitor, LivenessSample
-from cluster.control.volume_moves import Leases
+from cluster.control.volume_moves import MoveLeases
 from cluster.dispatch.assignments import Sources, assignment_of, is_same, sources_of, view_of
 from cluster.model.assignment import Assignment
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
@@ -31,7 +31,7 @@ from cluster.state.apply import apply
 from cluster.state.changes import Change, DescribeNode, PutCluster, PutNode, ReportStatus
 from cluster.state.snapshot import Snapshot
 from cluster.state.volumes import may_be_running
-from tests.sim.control_machine import Machine
+from tests.sim.control_host import Host
 
 START = 1_000_000.0
 """Unix time of the first tick."""
@@ -49,27 +49,27 @@ class ViolationError(AssertionError):
 class Ledger:
     """Knows every committed row, and checks each start of a process."""
 
-    def __init__(self, machines: dict[NodeId, Machine]) -> None:
+    def __init__(self, hosts: dict[NodeId, Host]) -> None:
         self.rows = 0
         self.latest: dict[tuple[str, int], int] = {}
         """The number of the latest committed row, by volume and slot."""
         self.unprotected: set[str] = set()
         """Services for which the documentation no longer promises at most one process."""
-        self._machines = machines
+        self._hosts = hosts
 
-    def check_start(self, machine: Machine, task: Task) -> None:
+    def check_start(self, host: Host, task: Task) -> None:
         """Raise ViolationError if `task` would be a second server, or would miss a row."""
         volumes = mounted_volumes(task)
-        where = f"{slot_name(task)} ({task.id}) starts on {machine.id}"
+        where = f"{slot_name(task)} ({task.id}) starts on {host.id}"
         if EXCLUSIVE in task.spec.labels and task.service_name not in self.unprotected:
-            for host in self._machines.values():
-                for other in (it.task for it in host.processes.values()):
-                    shares_files = host is machine and _written(other) & volumes
+            for other_host in self._hosts.values():
+                for other in (it.task for it in other_host.processes.values()):
+                    shares_files = other_host is host and _written(other) & volumes
                     if shares_files or slot_name(other) == slot_name(task):
-                        running = f"{slot_name(other)} ({other.id}) runs on {host.id}"
+                        running = f"{slot_name(other)} ({other.id}) runs on {other_host.id}"
                         raise ViolationError(f"two servers: {where} while {running}")
         for volume in sorted(volumes):
-            found = machine.volumes.setdefault(volume, {}).get(task.slot)
+            found = host.volumes.setdefault(volume, {}).get(task.slot)
             if found != (expected := self.latest.get((volume, task.slot))):
                 raise ViolationError(
                     f"lost rows: {where}, where {volume} ends with row {found}, not {expected}"
@@ -77,15 +77,15 @@ class Ledger:
 
     def commit_rows(self) -> None:
         """Let every server commit a row."""
-        for machine in self._machines.values():
-            for task in (it.task for it in machine.processes.values()):
+        for host in self._hosts.values():
+            for task in (it.task for it in host.processes.values()):
                 for volume in sorted(_written(task)) if task.spec.mounts else ():
                     self.rows += 1
-                    machine.volumes[volume][task.slot] = self.latest[volume, task.slot] = self.rows
+                    host.volumes[volume][task.slot] = self.latest[volume, task.slot] = self.rows
 
-    def give_up(self, machine: Machine, volume: str) -> None:
+    def give_up(self, host: Host, volume: str) -> None:
         """Forget the rows of a volume that the operator has released."""
-        for slot, row in machine.volumes.get(volume, {}).items():
+        for slot, row in host.volumes.get(volume, {}).items():
             if self.latest.get((volume, slot)) == row:
                 del self.latest[volume, slot]
 
@@ -126,7 +126,7 @@ class _Leader:
         self.started_at = started_at
         self.tasks = IncrementalBatch(rng)
         self.liveness = LivenessMonitor()
-        self.leases = Leases()
+        self.leases = MoveLeases()
         self.proposal: tuple[float, list[Change]] | None = None
         self.seen: Snapshot | None = None
         self.wakes_at = 0.0
@@ -139,13 +139,13 @@ class World:
         self.rng = Random(seed)
         self.now = START
         self.snapshot = Snapshot()
-        self.machines: dict[NodeId, Machine] = {}
-        self.ledger = Ledger(self.machines)
+        self.hosts: dict[NodeId, Host] = {}
+        self.ledger = Ledger(self.hosts)
         self.partitioned: set[NodeId] = set()
         self.counts = Counter[str]()
         self.log: list[str] = []
         self._sessions: dict[NodeId, _Session] = {}
-        self._sightings: dict[NodeId, LivenessSample] = {}
+        self._samples: dict[NodeId, LivenessSample] = {}
         self._is_cold = False
         self._leader = _Leader(self.rng, self.now)
         self._issuer = Issuer()
@@ -166,17 +166,17 @@ class World:
 
     def join(self) -> NodeId:
         """Add a node with an empty disk."""
-        index = len(self.machines) + 1
+        index = len(self.hosts) + 1
         name = NodeId(f"n{index}")
         description = NodeDescription(hostname=name, features=frozenset(Feature))
         meta = Meta(created_at=self.now, updated_at=self.now)
         node = Node(name, NodeSpec(Role.WORKER), description, index, meta=meta)
         self.commit([PutNode(replace(node, state=NodeState.READY))])
-        self.machines[name] = Machine(name, self.rng, self._started)
+        self.hosts[name] = Host(name, self.rng, self._started)
         return name
 
     def is_reachable(self, node: NodeId) -> bool:
-        return self.machines[node].has_daemon and node not in self.partitioned
+        return self.hosts[node].has_daemon and node not in self.partitioned
 
     def end_session(self, node: NodeId, *, is_restarting: bool = False) -> None:
         """Drop the messages in flight. Statuses may have reached a manager already."""
@@ -185,7 +185,7 @@ class World:
             return
         if session.statuses and self.has_leader and self.rng.random() < 0.5:
             self.commit([ReportStatus(task, node, it) for task, it in session.statuses[1].items()])
-        self._sightings[node] = LivenessSample(node, self.now, False, is_restarting)
+        self._samples[node] = LivenessSample(node, self.now, False, is_restarting)
 
     def elect(self, after_s: float, *, is_cold: bool) -> None:
         """Replace the leader. Its last proposal may or may not have reached a majority."""
@@ -195,18 +195,18 @@ class World:
             if is_cold or self.rng.random() < 0.3:
                 self.end_session(node)
         if is_cold:
-            self._sightings.clear()
+            self._samples.clear()
         self._is_cold = is_cold
         self._leader = _Leader(self.rng, self.now + after_s)
 
     def tick(self, duration_s: float = 1.0) -> None:
         self.now += duration_s
-        for machine in self.machines.values():
-            machine.tick(self.now)
+        for host in self.hosts.values():
+            host.tick(self.now)
         self.ledger.commit_rows()
         if self.has_leader:
             for node in self.snapshot.nodes:
-                self._exchange(self.machines[node])
+                self._exchange(self.hosts[node])
             self._lead(self._leader)
 
     def run_until(self, condition: Callable[[], bool], timeout_s: int) -> bool:
@@ -216,15 +216,15 @@ class World:
             self.tick()
         return False
 
-    def _started(self, machine: Machine, task: Task) -> None:
-        self.note("start", f"{slot_name(task)} ({task.id}) on {machine.id}")
-        self.ledger.check_start(machine, task)
+    def _started(self, host: Host, task: Task) -> None:
+        self.note("start", f"{slot_name(task)} ({task.id}) on {host.id}")
+        self.ledger.check_start(host, task)
 
     def _arrival(self) -> float:
         return self.now + self.rng.choice(DELAYS_S)
 
-    def _exchange(self, machine: Machine) -> None:
-        node = machine.id
+    def _exchange(self, host: Host) -> None:
+        node = host.id
         if not self.is_reachable(node):
             return
         session = self._sessions.get(node)
@@ -232,15 +232,15 @@ class World:
             if self.rng.random() < 0.5:
                 return
             session = self._sessions[node] = _Session()
-            machine.begin_session()
-        self._sightings[node] = LivenessSample(node, self.now, True)
-        self._describe(machine)
-        if session.statuses is None and machine.outbox:
-            session.statuses = (self._arrival(), dict(machine.outbox))
+            host.begin_session()
+        self._samples[node] = LivenessSample(node, self.now, True)
+        self._describe(host)
+        if session.statuses is None and host.outbox:
+            session.statuses = (self._arrival(), dict(host.outbox))
         if session.statuses and session.statuses[0] <= self.now:
             sent, session.statuses = session.statuses[1], None
             self.commit([ReportStatus(task, node, status) for task, status in sent.items()])
-            machine.outbox = {k: v for k, v in machine.outbox.items() if sent.get(k) is not v}
+            host.outbox = {k: v for k, v in host.outbox.items() if sent.get(k) is not v}
         if self._view.snapshot is not self.snapshot:
             self._view = view_of(self.snapshot, self._view)
         if not is_same(sources := sources_of(self._view, node), session.sources):
@@ -248,18 +248,18 @@ class World:
             assignment = assignment_of(self._view, node, self._issuer)
             session.assignments.append((self._arrival(), assignment))
         while session.assignments and session.assignments[0][0] <= self.now:
-            machine.assign(session.assignments.popleft()[1])
+            host.assign(session.assignments.popleft()[1])
 
-    def _describe(self, machine: Machine) -> None:
-        old = self.snapshot.nodes[machine.id].description
-        flags = (machine.announces_shutdown, machine.has_just_rebooted)
+    def _describe(self, host: Host) -> None:
+        old = self.snapshot.nodes[host.id].description
+        flags = (host.announces_shutdown, host.has_just_rebooted)
         if flags != (old.is_shutting_down, old.has_just_rebooted) and self.rng.random() < 0.7:
             new = replace(old, is_shutting_down=flags[0], has_just_rebooted=flags[1])
-            self.commit([DescribeNode(machine.id, new, "", 0, "", "")])
+            self.commit([DescribeNode(host.id, new, "", 0, "", "")])
 
     def _lead(self, leader: _Leader) -> None:
         """Run the loops of `cluster.node.manager.leader`."""
-        changes = leader.liveness.decide(self.snapshot, self._evidence(), self.now)
+        changes = leader.liveness.decide(self.snapshot, self._liveness_inputs(), self.now)
         if changes := changes + leader.leases.expire(self.snapshot, self.now):
             self.commit(changes)
         is_due = leader.seen is not self.snapshot or leader.wakes_at <= self.now
@@ -275,13 +275,15 @@ class World:
             leader.proposal = None
             _check_orders(self.snapshot)
 
-    def _evidence(self) -> LivenessInputs:
-        heard = self._sightings
+    def _liveness_inputs(self) -> LivenessInputs:
+        samples = self._samples
         dead = [
-            it.node for it in heard.values() if it.last_heard_at + GOSSIP_DEAD_AFTER_S < self.now
+            it.node
+            for it in samples.values()
+            if it.last_heartbeat_at + GOSSIP_DEAD_AFTER_S < self.now
         ]
-        unseen = [it for it in self.snapshot.nodes if it not in heard] if self._is_cold else ()
-        return LivenessInputs(self._leader.started_at, heard, dead, unseen)
+        unseen = [it for it in self.snapshot.nodes if it not in samples] if self._is_cold else ()
+        return LivenessInputs(self._leader.started_at, samples, dead, unseen)
 
     def restore(self, snapshot: Snapshot) -> None:
         """Start all managers again with this state."""

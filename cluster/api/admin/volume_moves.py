@@ -25,7 +25,7 @@ from cluster.api.backend.interfaces import StoreAndRemote
 from cluster.api.http.lookup import find_node
 from cluster.api.http.request import Route, fresh_snapshot
 from cluster.api.http.streaming import Write, stream_written
-from cluster.control.slots import is_live, is_wanted
+from cluster.control.slots import is_live, should_run
 from cluster.control.volume_moves import LEASE_S, check_move, volume_group
 from cluster.model.container import is_container_image
 from cluster.model.errors import ClusterError, ConflictError, InvalidArgumentError, UnavailableError
@@ -312,6 +312,6 @@ def _starting(snapshot: Snapshot, users: Sequence[Task]) -> list[Task]:
         for user in users
         for task in snapshot.tasks.by_service.get(user.service, NO_TASKS).values()
         if task.slot == user.slot
-        and is_wanted(task)
+        and should_run(task)
         and task.status.state not in (TaskState.RUNNING, TaskState.COMPLETE)
     ]

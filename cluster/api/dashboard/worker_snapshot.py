@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 
-from cluster.allocation.records import BY_NAME, EndpointRecord, Phase
+from cluster.allocation.records import PUBLISHED_BY_HOSTNAME, EndpointRecord, Phase
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.https import Https
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
@@ -94,7 +94,7 @@ def _extended(known: Endpoint, network: NetworkId, record: EndpointRecord) -> En
     ports = (
         PortSpec(p.protocol.value, p.target, p.published)
         for p in record.ports
-        if p.published != BY_NAME
+        if p.published != PUBLISHED_BY_HOSTNAME
     )
     vips = () if record.vip is None else (VirtualAddress(network, str(record.vip)),)
     return Endpoint(

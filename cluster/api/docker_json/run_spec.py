@@ -19,7 +19,7 @@ from cluster.api.docker_json.fields import Fields, Json, as_list, as_object
 from cluster.api.docker_json.formats import check_dns_name
 from cluster.api.docker_json.node_network import split_networks
 from cluster.api.docker_json.service_view import task_spec_view
-from cluster.control.standalone import MakeContainer
+from cluster.control.standalone import CreateContainer
 from cluster.model.errors import InvalidArgumentError, UnimplementedError
 from cluster.model.ids import NetworkId
 from cluster.model.service import NetworkAttachmentSpec, Resources, TaskSpec
@@ -74,7 +74,7 @@ def read_run(body: Json) -> TaskSpec:
     return _task_spec(Fields(_container(config, host)), config, host)
 
 
-def validate_container(request: MakeContainer) -> None:
+def validate_container(request: CreateContainer) -> None:
     """Check that `POST /containers/create` could have produced a node's request.
 
     The spec is rendered as JSON and parsed by the API's own reader. Every field must come back

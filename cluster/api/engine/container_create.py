@@ -25,7 +25,7 @@ from cluster.api.engine.containers import (
 )
 from cluster.api.http.filters import read_filters_untrusted
 from cluster.api.http.request import Route, json_response, read_body_untrusted
-from cluster.control.standalone import MakeContainer, StartContainer
+from cluster.control.standalone import CreateContainer, StartContainer
 from cluster.model.container import is_container_image
 from cluster.model.errors import (
     InvalidArgumentError,
@@ -67,7 +67,7 @@ class ContainerCreateRoutes:
         check_dns_name("--name", name)
         is_removed = Fields(body).fields("HostConfig").flag("AutoRemove")
         try:
-            await self._backend.change_container(MakeContainer(task_id, name, spec, is_removed))
+            await self._backend.change_container(CreateContainer(task_id, name, spec, is_removed))
         except NotFoundError as error:  # a network: 404 would have clients pull the image again
             raise InvalidArgumentError(str(error)) from error
         try:

@@ -76,7 +76,7 @@ def _secret_warnings(sites: list[Https]) -> list[str]:
 
 def _sites(snapshot: Snapshot) -> list[Https]:
     found = (service.spec.https for service in snapshot.services.values())
-    return [https for https in found if https is not None and not https.is_passed]
+    return [https for https in found if https is not None and not https.is_passthrough]
 
 
 def _has_tls_node(snapshot: Snapshot) -> bool:

@@ -15,7 +15,7 @@ from cluster.model.acme_certificate import AcmeCertificate, certificate_key
 from cluster.state.changes import DeleteCertificate
 from cluster.state.snapshot import Snapshot
 
-LIFE_LEFT = 1 / 3
+RENEWAL_FRACTION = 1 / 3
 """Of a certificate's life, when it is renewed."""
 POLL_S = 1.0
 """Between two steps of an order."""
@@ -36,10 +36,10 @@ def due(snapshot: Snapshot, now: float) -> list[AcmeCertificate]:
     if settings is None or not settings.is_usable:
         return []
     found: list[AcmeCertificate] = []
-    for key, changed_at in sorted(_wanted(snapshot).items()):
+    for key, changed_at in sorted(_required(snapshot).items()):
         current = snapshot.certificates.get(key, AcmeCertificate(tuple(key.split(","))))
         if current.directory != settings.directory:
-            current = _anew(current, settings.directory)
+            current = _reset_for_directory(current, settings.directory)
         is_due = current.order is not None or current.renew_at <= now
         # Whoever updates the service has perhaps mended what was wrong.
         if is_due and (current.retry_at <= now or changed_at > current.meta.version):
@@ -52,11 +52,11 @@ def obsolete(snapshot: Snapshot, now: float) -> list[DeleteCertificate]:
 
     Those that are valid stay, and failures until the next try: a service may come back.
     """
-    wanted = _wanted(snapshot)
+    required = _required(snapshot)
     return [
         DeleteCertificate(key)
         for key, certificate in sorted(snapshot.certificates.items())
-        if key not in wanted and max(certificate.expires_at, certificate.retry_at) <= now
+        if key not in required and max(certificate.expires_at, certificate.retry_at) <= now
     ]
 
 
@@ -66,7 +66,7 @@ def next_wakeup(snapshot: Snapshot, now: float) -> float | None:
         return None
     times = [
         max(current.retry_at, 0.0 if current.order else current.renew_at)
-        for key in _wanted(snapshot)
+        for key in _required(snapshot)
         if (current := snapshot.certificates.get(key)) is not None
     ]
     return max(min(times) - now, POLL_S) if times else None
@@ -106,10 +106,10 @@ def failed(
 
 def renewal_time(begins_at: float, expires_at: float) -> float:
     """Return when a certificate is to be renewed."""
-    return expires_at - (expires_at - begins_at) * LIFE_LEFT
+    return expires_at - (expires_at - begins_at) * RENEWAL_FRACTION
 
 
-def _wanted(snapshot: Snapshot) -> dict[str, int]:
+def _required(snapshot: Snapshot) -> dict[str, int]:
     """Return the keys of the certificates that services need, with the service's version."""
     return {
         certificate_key(https.names): service.meta.version
@@ -118,7 +118,7 @@ def _wanted(snapshot: Snapshot) -> dict[str, int]:
     }
 
 
-def _anew(certificate: AcmeCertificate, directory: str) -> AcmeCertificate:
+def _reset_for_directory(certificate: AcmeCertificate, directory: str) -> AcmeCertificate:
     """Return what begins at another authority; what the last one issued is served meanwhile."""
     return replace(
         certificate,

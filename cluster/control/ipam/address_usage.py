@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import defaultdict
 from dataclasses import dataclass, field
 
-from cluster.control.ipam.addresses import number_of
+from cluster.control.ipam.addresses import address_to_int
 from cluster.model.ids import NetworkId, ServiceId
 from cluster.model.task import is_ended
 from cluster.state.snapshot import Snapshot, differing
@@ -16,19 +16,19 @@ from cluster.state.tasks import NO_TASKS
 
 
 @dataclass(slots=True)
-class Usage:
+class AddressUsage:
     """Addresses of one network, as numbers."""
 
     held: set[int] = field(default_factory=set[int])
     recent: tuple[float, int] = (0.0, 0)
     """When the latest holder was made that is still known, and its address."""
 
-    def add(self, address: str, made_at: float, *, is_held: bool) -> None:
+    def add(self, address: str, created_at: float, *, is_held: bool) -> None:
         """Count an address that has a holder, or had one. made_at: unix seconds."""
-        number = number_of(address)
+        number = address_to_int(address)
         if is_held:
             self.held.add(number)
-        self.recent = max(self.recent, (made_at, number))
+        self.recent = max(self.recent, (created_at, number))
 
 
 class UsageIndex:
@@ -36,23 +36,23 @@ class UsageIndex:
 
     def __init__(self) -> None:
         self._seen = Snapshot()
-        self._by_network: dict[NetworkId, dict[ServiceId, Usage]] = {}
+        self._by_network: dict[NetworkId, dict[ServiceId, AddressUsage]] = {}
         self._networks: dict[ServiceId, tuple[NetworkId, ...]] = {}
 
-    def usage(self, snapshot: Snapshot, network: NetworkId) -> Usage:
+    def usage(self, snapshot: Snapshot, network: NetworkId) -> AddressUsage:
         """Return the virtual IPs and the tasks' addresses of a network; the caller owns it."""
         changed = differing(self._seen.services, snapshot.services)
         changed |= differing(self._seen.tasks.by_service, snapshot.tasks.by_service)
         for service in changed:
             self._replace(service, _usage_of(snapshot, service))
         self._seen = snapshot
-        total = Usage()
+        total = AddressUsage()
         for part in self._by_network.get(network, {}).values():
             total.held |= part.held
             total.recent = max(total.recent, part.recent)
         return total
 
-    def _replace(self, service: ServiceId, found: dict[NetworkId, Usage]) -> None:
+    def _replace(self, service: ServiceId, found: dict[NetworkId, AddressUsage]) -> None:
         for network in self._networks.pop(service, ()):
             del self._by_network[network][service]
             if not self._by_network[network]:
@@ -63,8 +63,8 @@ class UsageIndex:
             self._networks[service] = tuple(found)
 
 
-def _usage_of(snapshot: Snapshot, service_id: ServiceId) -> dict[NetworkId, Usage]:
-    found: defaultdict[NetworkId, Usage] = defaultdict(Usage)
+def _usage_of(snapshot: Snapshot, service_id: ServiceId) -> dict[NetworkId, AddressUsage]:
+    found: defaultdict[NetworkId, AddressUsage] = defaultdict(AddressUsage)
     service = snapshot.services.get(service_id)
     if service is not None and service.endpoint is not None:
         for virtual in service.endpoint.virtual_addresses:

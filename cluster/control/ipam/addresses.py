@@ -17,7 +17,7 @@ def parse_subnet(text: str) -> IPv4Network | None:
         return None
 
 
-def number_of(address: str) -> int:
+def address_to_int(address: str) -> int:
     """Return an address that was allocated as a number.
 
     IPv4Address checks it again, which takes four times as long; there are tens of thousands.
@@ -26,7 +26,7 @@ def number_of(address: str) -> int:
     return a << 24 | b << 16 | c << 8 | d
 
 
-def carve(
+def find_free_subnet(
     pools: Iterable[IPv4Network], prefix_length: int, taken: Iterable[IPv4Network]
 ) -> IPv4Network | None:
     """Return the lowest subnet of `prefix_length` in `pools`, in their order, clear of `taken`.
@@ -91,7 +91,7 @@ class AddressPool:
         self._is_exhausted = True
         return None
 
-    def give_back(self, address: str) -> None:
+    def release(self, address: str) -> None:
         """Make an address free that `take` returned."""
         self._held.discard(int(IPv4Address(address)))
         self._is_exhausted = False

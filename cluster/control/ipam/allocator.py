@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv4Network
 
 from cluster.control.ipam.address_usage import UsageIndex
-from cluster.control.ipam.addresses import AddressPool, carve, first_host, parse_subnet
+from cluster.control.ipam.addresses import AddressPool, find_free_subnet, first_host, parse_subnet
 from cluster.model.barrier import Barrier, no_barrier
 from cluster.model.cluster import Cluster
 from cluster.model.ids import NetworkId, ServiceId, TaskId
@@ -39,7 +39,7 @@ from cluster.state.changes import (
     Change,
     ReportStatus,
 )
-from cluster.state.ports import ports_of_nodes, published_ports
+from cluster.state.ports import cluster_ports, published_ports
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS, Group
 from dataplane.addressing import INGRESS_VNI
@@ -80,30 +80,30 @@ def decide(
     changes: list[Change] = [
         AllocateNetwork(n.id, n.vni, n.subnet, n.gateway) for n in new_networks
     ]
-    new_tasks = snapshot.tasks.by_node.get(None, NO_TASKS).derive(_new)
+    new_tasks = snapshot.tasks.by_node.get(None, NO_TASKS).derive(_unallocated_tasks)
     if services is not None:
         services = dict.fromkeys([*services, *(task.service for task in new_tasks)])
-    shortages: dict[ServiceId, AllocationFailure] = {}
-    for service in _those(snapshot, services):
+    failures: dict[ServiceId, AllocationFailure] = {}
+    for service in _select(snapshot, services):
         allocated: Endpoint | AllocationFailure = AllocationFailure(
             "internal error: see the leader's log"
         )
         with barrier(service.id):
             allocated = endpoints.allocate(service)
         match allocated:
-            case AllocationFailure() as shortage:
-                shortages[service.id] = shortage
+            case AllocationFailure() as failure:
+                failures[service.id] = failure
             case endpoint if endpoint != service.endpoint:
                 changes.append(AllocateService(service.id, endpoint, service.meta.version))
             case _:
                 pass
     for task in new_tasks:
         with barrier(task.id):
-            changes += _allocate_task(task, shortages.get(task.service), addresses, now)
+            changes += _allocate_task(task, failures.get(task.service), addresses, now)
     return changes
 
 
-def short_of(
+def blocked_services(
     snapshot: Snapshot,
     services: Iterable[ServiceId],
     index: UsageIndex,
@@ -112,20 +112,20 @@ def short_of(
     """Return those of `services` that wait for an address or a port."""
     endpoints = _Endpoints(snapshot, _Addresses(snapshot, snapshot.networks, index))
     waiting: list[ServiceId] = []
-    for service in _those(snapshot, services):
+    for service in _select(snapshot, services):
         with barrier(service.id):
             if isinstance(endpoints.allocate(service), AllocationFailure):
                 waiting.append(service.id)
     return waiting
 
 
-def _those(snapshot: Snapshot, services: Iterable[ServiceId] | None) -> Iterable[Service]:
+def _select(snapshot: Snapshot, services: Iterable[ServiceId] | None) -> Iterable[Service]:
     if services is None:
         return snapshot.services.values()
     return [service for i in services if (service := snapshot.services.get(i)) is not None]
 
 
-def _new(waiting: Group) -> list[Task]:
+def _unallocated_tasks(waiting: Group) -> list[Task]:
     """Return the tasks that are to get their addresses."""
     return [
         task
@@ -134,7 +134,7 @@ def _new(waiting: Group) -> list[Task]:
     ]
 
 
-def wanted_networks(spec: ServiceSpec, networks: dict[NetworkId, Network]) -> list[NetworkId]:
+def attached_networks(spec: ServiceSpec, networks: dict[NetworkId, Network]) -> list[NetworkId]:
     """Return the networks that tasks of `spec` have an interface in."""
     return [
         a.target
@@ -144,10 +144,10 @@ def wanted_networks(spec: ServiceSpec, networks: dict[NetworkId, Network]) -> li
 
 
 def _allocate_task(
-    task: Task, shortage: AllocationFailure | None, addresses: _Addresses, now: float
+    task: Task, failure: AllocationFailure | None, addresses: _Addresses, now: float
 ) -> list[Change]:
     """Return the task's addresses, or, once, why there are none."""
-    got = shortage or _attachments(task, addresses)
+    got = failure or _attachments(task, addresses)
     if not isinstance(got, AllocationFailure):
         return [AllocateTask(task.id, got, now)]
     if task.status.error == got.error:
@@ -163,24 +163,24 @@ def _attachments(task: Task, addresses: _Addresses) -> tuple[Attachment, ...] | 
     image, and is replaced by an ordinary task once the address is free.
     """
     made: list[Attachment] = []
-    shortage: AllocationFailure | None = None
+    failure: AllocationFailure | None = None
     is_complete = True
-    for wish in task.spec.networks:
-        if addresses.is_routed(wish.target):
+    for requested in task.spec.networks:
+        if addresses.is_routed(requested.target):
             continue
-        match addresses.take(wish.target):
-            case AllocationFailure() if addresses.is_held_by(wish.target, task.standby_for):
+        match addresses.take(requested.target):
+            case AllocationFailure() if addresses.is_held_by(requested.target, task.standby_for):
                 is_complete = False
             case AllocationFailure() as found:
-                shortage = found
+                failure = found
                 break
             case address:
-                made.append(Attachment(wish.target, address, wish.aliases))
-    if shortage is None and is_complete:
+                made.append(Attachment(requested.target, address, requested.aliases))
+    if failure is None and is_complete:
         return tuple(made)
     for attachment in made:
-        addresses.give_back(attachment.network, attachment.address)
-    return shortage or ()
+        addresses.release(attachment.network, attachment.address)
+    return failure or ()
 
 
 def _allocate_networks(snapshot: Snapshot, cluster: Cluster) -> list[Network]:
@@ -194,7 +194,7 @@ def _allocate_networks(snapshot: Snapshot, cluster: Cluster) -> list[Network]:
     chosen = [s for n in waiting if (s := _chosen_subnet(n))]
     reserved = IPv4Network(cluster.gateway_pool)
     avoided = [reserved, *allocated, *chosen, *_node_addresses(snapshot)]
-    in_use = _machine_networks(snapshot)
+    in_use = _host_networks(snapshot)
     pools = [p for p in map(parse_subnet, cluster.address_pool) if p]
     made: list[Network] = []
     for network in sorted(waiting, key=lambda n: not n.spec.subnets):
@@ -202,7 +202,9 @@ def _allocate_networks(snapshot: Snapshot, cluster: Cluster) -> list[Network]:
         if subnet is None:
             size = cluster.subnet_size
             # One that a machine uses is better than none: only its own tasks miss that network.
-            subnet = carve(pools, size, (*avoided, *in_use)) or carve(pools, size, avoided)
+            subnet = find_free_subnet(pools, size, (*avoided, *in_use)) or find_free_subnet(
+                pools, size, avoided
+            )
         elif any(subnet.overlaps(s) for s in (reserved, *allocated)):
             continue  # lost a race between two requests; waits for the other network to go
         if subnet is None:
@@ -239,7 +241,7 @@ def _node_addresses(snapshot: Snapshot) -> Iterable[IPv4Network]:
                 yield address
 
 
-def _machine_networks(snapshot: Snapshot) -> list[IPv4Network]:
+def _host_networks(snapshot: Snapshot) -> list[IPv4Network]:
     """Return the networks that the nodes' machines use: tasks could not reach them any more."""
     texts = {text for node in snapshot.nodes.values() for text in node.description.networks}
     return [network for text in texts if (network := parse_subnet(text))]
@@ -276,15 +278,15 @@ class _Endpoints:
         held = service.endpoint.virtual_addresses if service.endpoint else ()
         had = {v.network: v for v in held}
         found: list[VirtualAddress] = []
-        for network in wanted_networks(service.spec, self._snapshot.networks):
+        for network in attached_networks(service.spec, self._snapshot.networks):
             if network in had:
                 found.append(had[network])
                 continue
             match self._addresses.take(network):
-                case AllocationFailure() as shortage:
+                case AllocationFailure() as failure:
                     for fresh in (v for v in found if v.network not in had):
-                        self._addresses.give_back(fresh.network, fresh.address)
-                    return shortage
+                        self._addresses.release(fresh.network, fresh.address)
+                    return failure
                 case address:
                     found.append(VirtualAddress(network, address))
         return tuple(found)
@@ -306,7 +308,7 @@ class _Endpoints:
         if self._ports is None:
             services = self._snapshot.services.values()
             held = [p for service in services for p in published_ports(service)]
-            self._ports = ports_of_nodes(self._snapshot)
+            self._ports = cluster_ports(self._snapshot)
             self._ports |= {(p.protocol, p.published_port) for p in held}
         for number in DYNAMIC_PORTS:
             if (port.protocol, number) not in self._ports:
@@ -364,9 +366,9 @@ class _Addresses:
             )
         return address
 
-    def give_back(self, network_id: NetworkId, address: str) -> None:
+    def release(self, network_id: NetworkId, address: str) -> None:
         """Make an address free that `take` returned in this look."""
-        self._pool(self._networks[network_id]).give_back(address)
+        self._pool(self._networks[network_id]).release(address)
 
     def _pool(self, network: Network) -> AddressPool:
         pool = self._pools.get(network.id)

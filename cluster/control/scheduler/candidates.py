@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 
 from cluster.control.slot_history import FAILURES_WINDOW_S
-from cluster.control.slots import is_wanted
+from cluster.control.slots import should_run
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.node import Node
 from cluster.model.service import Resources
@@ -56,7 +56,7 @@ class NodeLoad:
         self.memory_bytes += max(0, own.memory_bytes - shared.memory_bytes)
         self.host_ports.update(host_port_keys(task))
         self.gateway_hosts.add(gateway_host)
-        if is_wanted(task) and not (partner and is_wanted(partner)):
+        if should_run(task) and not (partner and should_run(partner)):
             self.active[task.service] += 1
             self.active_total += 1
 
@@ -65,8 +65,8 @@ class NodeLoad:
         self.nano_cpus -= task.spec.reservations.nano_cpus
         self.memory_bytes -= task.spec.reservations.memory_bytes
         self.host_ports.difference_update(host_port_keys(task))
-        self.active[task.service] -= is_wanted(task)
-        self.active_total -= is_wanted(task)
+        self.active[task.service] -= should_run(task)
+        self.active_total -= should_run(task)
 
     def copy(self) -> NodeLoad:
         """Return a copy that `hold` and `release` can modify without affecting the original."""
@@ -85,7 +85,7 @@ def _load(tasks: Group) -> NodeLoad:
         if is_ended(task.status.state):
             if task.status.state in (TaskState.FAILED, TaskState.REJECTED):
                 load.failures.append((task.service, task.status.timestamp))
-        elif task.standby_for and not is_wanted(task):
+        elif task.standby_for and not should_run(task):
             load.gateway_hosts.add(task.gateway_host)  # a canceled standby will never run
         else:
             load.hold(task, task.gateway_host, _predecessor(task, tasks.get))

@@ -53,7 +53,7 @@ async def check_cluster(
     namespace: see `NodeConfig.node_namespace`.
     """
     found = [
-        Finding(hostname, "cluster", Severity.TROUBLE, error)
+        Finding(hostname, "cluster", Severity.ERROR, error)
         for error in (member.error, member.manager_error, member.trouble)
         if error
     ]
@@ -69,13 +69,13 @@ async def check_cluster(
     found.append(Finding(hostname, *judge_session(await _wait_for_session(agent))))
     if member.manager is not None and member.manager.raft_view().leader is None:
         text = "they have no leader: start so many managers that more than half of them run"
-        found.append(Finding(hostname, "managers", Severity.TROUBLE, text))
+        found.append(Finding(hostname, "managers", Severity.ERROR, text))
     others = [node for node in agent.info.nodes if node.id != member.record.node]
     views = {} if agent.peer is None else {view.node_id: view for view in agent.peer.members()}
     alive = {n.id: n for n in others if n.id in views and views[n.id].state is State.ALIVE}
     pool = IPv4Network(agent.info.gateway_pool)
     blocked = await asyncio.to_thread(run_in_namespace, namespace, lambda: tailscale.dropping(pool))
-    found += [Finding(hostname, "firewall", Severity.TROUBLE, text) for text in blocked]
+    found += [Finding(hostname, "firewall", Severity.ERROR, text) for text in blocked]
     await agent.driver.greet_tunnels()
     async with TaskGroup() as group:
         clocks = group.create_task(_ask_managers(agent, others, now))
@@ -109,14 +109,14 @@ def judge_session(session: ClientStats) -> Judgement:
     if not session.last_error:
         return "managers", Severity.OK, "this node begins a session with one"
     text = f"this node has a session with none, and goes on alone: {session.last_error}"
-    return "managers", Severity.TROUBLE, text
+    return "managers", Severity.ERROR, text
 
 
 def judge_clock(ahead_s: float) -> Judgement:
     """Return whether a manager's clock and this node's agree; ahead_s: the manager's."""
     if abs(ahead_s) < CLOCKS_DIFFER_S:
         return "clock", Severity.OK, "its clock agrees"
-    verdict = Severity.WARNING if abs(ahead_s) < CLOCKS_DIFFER_S_MAX else Severity.TROUBLE
+    verdict = Severity.WARNING if abs(ahead_s) < CLOCKS_DIFFER_S_MAX else Severity.ERROR
     direction = "ahead of" if ahead_s > 0 else "behind"
     text = (
         f"its clock is {abs(ahead_s):.0f} s {direction} this node's. Where it is wrong, as root: "
@@ -130,12 +130,12 @@ def judge_member(node: NodeInfo, view: MemberView | None) -> Judgement:
     way = _let_through("udp", node.gossip_port)
     if view is None or view.state in (State.DEAD, State.LEFT):
         text = f"does not answer. There: start the machine, or `hivewire daemon`; {way}"
-        return "gossip", Severity.TROUBLE, text
+        return "gossip", Severity.ERROR, text
     if view.state is State.SUSPECT:
         return "gossip", Severity.WARNING, "has not answered for some seconds"
     if view.is_relay_only:
         text = f"answers other nodes, and not this one. Here and there: {way}"
-        return "gossip", Severity.TROUBLE, text
+        return "gossip", Severity.ERROR, text
     if view.round_trip_s is None:
         return "gossip", Severity.OK, "lives"
     return "gossip", Severity.OK, f"answers in {view.round_trip_s * 1000:.1f} ms"
@@ -146,7 +146,7 @@ def judge_stream(node: NodeInfo, *, is_open: bool) -> list[Judgement]:
     if is_open:
         return []
     text = f"takes no connections for gossip. There: {_let_through('tcp', node.gossip_port)}"
-    return [("gossip", Severity.TROUBLE, text)]
+    return [("gossip", Severity.ERROR, text)]
 
 
 def judge_path(node: NodeInfo, paths: Paths | None, port: int, device: str) -> list[Judgement]:
@@ -168,7 +168,7 @@ def judge_path(node: NodeInfo, paths: Paths | None, port: int, device: str) -> l
             f"Here and there: {_let_through('udp', port)}; and let pings through. "
             "`hivewire doctor` there may name the rule that drops them"
         )
-    return [("data", Severity.TROUBLE, text)]
+    return [("data", Severity.ERROR, text)]
 
 
 def judge_tunnel(node: NodeInfo, tunnels: LocalTunnels | None, port: int) -> list[Judgement]:
@@ -183,7 +183,7 @@ def judge_tunnel(node: NodeInfo, tunnels: LocalTunnels | None, port: int) -> lis
         f"no handshake with node {node.hostname} {since}: encrypted networks do not reach it. "
         f"Here and there: {_let_through('udp', port)}"
     )
-    return [("encryption", Severity.TROUBLE, text)]
+    return [("encryption", Severity.ERROR, text)]
 
 
 def _let_through(protocol: str, port: int) -> str:
@@ -214,7 +214,7 @@ async def _ask_managers(
         except ClusterError as error:
             port = int(node.manager_address.rpartition(":")[2])
             text = f"{error}. There: start `hivewire daemon`; {_let_through('tcp', port)}"
-            return [("managers", Severity.TROUBLE, text)]
+            return [("managers", Severity.ERROR, text)]
         return [judge_clock(theirs - now())]
 
     async with TaskGroup() as group:

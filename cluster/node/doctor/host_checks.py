@@ -54,7 +54,7 @@ def check_without_daemon(data_root: Path) -> list[Finding]:
     is_member = (data_root / state_file.FILE_NAME).exists()
     if is_member:
         text = "this machine is in a cluster, and its daemon does not run: start `hivewire daemon`"
-        found.append(Finding(hostname, "cluster", Severity.TROUBLE, text))
+        found.append(Finding(hostname, "cluster", Severity.ERROR, text))
     # In a member, what the tasks need runs on, and has the ports of the tunnels.
     return [*found, *_check_ports(hostname, _TUNNELS if is_member else ())]
 
@@ -85,19 +85,19 @@ def judge_ports(ports: Ports) -> list[tuple[Severity, str]]:
         if program and (protocol, number) in _ELSEWHERE
     ]
     if taken:
-        return [(Severity.TROUBLE, text) for text in taken]
+        return [(Severity.ERROR, text) for text in taken]
     names = ", ".join(f"{number}/{protocol}" for protocol, number in _ELSEWHERE)
     return [(Severity.OK, f"no other program has {names}")]
 
 
 def _check_all(*, is_rootless: bool) -> Iterator[tuple[str, Severity, str]]:
     if missing := [*preflight.missing(), *seccomp.missing()]:
-        yield from (("kernel", Severity.TROUBLE, text) for text in missing)
+        yield from (("kernel", Severity.ERROR, text) for text in missing)
     else:
         yield "kernel", Severity.OK, "has all that a node needs"
     yield from (("kernel", Severity.WARNING, text) for text in preflight.degraded())
     if dropping := firewalls.dropping():
-        yield from (("firewall", Severity.TROUBLE, text) for text in dropping)
+        yield from (("firewall", Severity.ERROR, text) for text in dropping)
     else:
         yield "firewall", Severity.OK, "drops nothing that a node forwards"
     if programs := missing_programs():

@@ -16,7 +16,7 @@ from cluster.ca.authority import new_join_tokens
 from cluster.control.certificates import allocation_key, ca_rotation
 from cluster.control.incremental import IncrementalBatch
 from cluster.control.liveness import LivenessInputs, LivenessMonitor
-from cluster.control.volume_moves import Leases
+from cluster.control.volume_moves import MoveLeases
 from cluster.model.errors import UnavailableError
 from cluster.state.changes import Change
 from cluster.state.snapshot import Snapshot
@@ -63,7 +63,7 @@ class Leader:
         logger.info("leading: index=%d", self._replica.snapshot().index)
         tasks = IncrementalBatch(self._rng, FaultBarrier("control"))
         monitor = LivenessMonitor()
-        leases = Leases()
+        leases = MoveLeases()
 
         def decide_liveness(snapshot: Snapshot) -> Sequence[Change]:
             now = self._clock()

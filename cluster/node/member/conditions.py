@@ -18,7 +18,7 @@ from cluster.model.conditions import (
     Condition,
     ConditionTracker,
     Resource,
-    Sample,
+    ResourceSample,
     describe_conditions,
 )
 from cluster.model.finding import Finding, Severity
@@ -41,26 +41,26 @@ _CHECKS: Mapping[Condition, str] = {
 class ConditionStats:
     """A node's latest samples, and the conditions that it reports."""
 
-    samples: tuple[Sample, ...] = ()
+    samples: tuple[ResourceSample, ...] = ()
     conditions: frozenset[Condition] = frozenset()
 
 
-def measure(data_root: Path, namespace: Path | None) -> tuple[Sample, ...]:
+def measure(data_root: Path, namespace: Path | None) -> tuple[ResourceSample, ...]:
     """Return a sample of each resource that can be read. Blocks.
 
     Args:
         data_root: If it does not exist yet, the file system that will hold it is measured.
         namespace: The node's network namespace, or None for that of this process.
     """
-    samples: list[Sample] = []
+    samples: list[ResourceSample] = []
     with suppress(OSError):
         root = data_root.absolute()
         samples += sample_disk(next(it for it in (root, *root.parents) if it.exists()))
     with suppress(OSError):
         usage = run_in_namespace(namespace, tables.conntrack_usage)
-        samples.append(Sample(Resource.CONNTRACK_ENTRIES, *usage))
+        samples.append(ResourceSample(Resource.CONNTRACK_ENTRIES, *usage))
     with suppress(OSError):
-        samples.append(Sample(Resource.NEIGHBOR_ENTRIES, *tables.neighbor_usage()))
+        samples.append(ResourceSample(Resource.NEIGHBOR_ENTRIES, *tables.neighbor_usage()))
     return tuple(samples)
 
 
@@ -86,7 +86,7 @@ class ConditionMonitor:
             await asyncio.sleep(SAMPLE_INTERVAL_S)
             self._observe(await asyncio.to_thread(measure, self._data_root, self._namespace))
 
-    def _observe(self, samples: tuple[Sample, ...]) -> None:
+    def _observe(self, samples: tuple[ResourceSample, ...]) -> None:
         conditions = self._tracker.observe(samples, asyncio.get_running_loop().time())
         for began in sorted(conditions - self.stats.conditions):
             usage = _usage(samples, began)
@@ -97,7 +97,7 @@ class ConditionMonitor:
 
 
 def judge_samples(
-    hostname: str, samples: Collection[Sample], reported: Collection[Condition] = ()
+    hostname: str, samples: Collection[ResourceSample], reported: Collection[Condition] = ()
 ) -> Iterator[Finding]:
     """Yield a finding for the disk and each table that was measured (pure).
 
@@ -111,7 +111,7 @@ def judge_samples(
         if not (usage := _usage(own, condition)):
             continue
         if any(sample.is_low for sample in own):
-            verdict = Severity.TROUBLE if condition is Condition.DISK_PRESSURE else Severity.WARNING
+            verdict = Severity.ERROR if condition is Condition.DISK_PRESSURE else Severity.WARNING
             text = f"{condition}: {usage}. {_remedy(condition, own[0].limit)}"
         elif condition in reported:
             verdict, text = Severity.WARNING, f"{condition} lasts until more is free: {usage}"
@@ -128,12 +128,12 @@ def judge_nodes(nodes: Iterable[Node]) -> Iterator[Finding]:
             yield Finding(node_name(node), "conditions", Severity.WARNING, text)
 
 
-def _usage(samples: Iterable[Sample], condition: Condition) -> str:
+def _usage(samples: Iterable[ResourceSample], condition: Condition) -> str:
     own = (it for it in samples if CONDITION_OF[it.resource] is condition and it.limit)
     return ", ".join(map(_describe, own))
 
 
-def _describe(sample: Sample) -> str:
+def _describe(sample: ResourceSample) -> str:
     used, limit = sample.used, sample.limit
     if sample.resource is Resource.DISK_BYTES:
         return f"{(limit - used) >> 20} of {limit >> 20} MiB free"

@@ -6,7 +6,7 @@ from dataclasses import replace
 from ipaddress import IPv4Address
 
 from cluster.agent.gossip_view import Endpoint
-from cluster.allocation.build import compose
+from cluster.allocation.build import build_records
 from cluster.allocation.records import (
     INGRESS_SCOPE,
     EndpointRecord,
@@ -147,7 +147,7 @@ def allocated(bare: Assignment) -> Assignment:
         allocations={
             t.id: tuple(
                 allocation(t.node, place.scope, record, place.key)
-                for place, record in compose(
+                for place, record in build_records(
                     t,
                     bare.services[t.service],
                     bare.networks,

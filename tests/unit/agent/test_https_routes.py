@@ -8,7 +8,7 @@ from ipaddress import IPv4Address
 from cluster.agent.gossip_view import Endpoint
 from cluster.agent.https_routes import credentials, edge_ports, edges, secrets_named, secrets_of
 from cluster.agent.traffic import TrafficStatus
-from cluster.allocation.records import BY_NAME, Phase, RecordPort
+from cluster.allocation.records import PUBLISHED_BY_HOSTNAME, Phase, RecordPort
 from cluster.model.assignment import ClusterInfo, FileContent, HttpsInfo, NodeInfo
 from cluster.model.ids import ClusterId, FileId, NodeId, ServiceId
 from cluster.model.node import NodeState, Role
@@ -21,7 +21,7 @@ SITE = HttpsInfo(WEB, ("b.org", "*.b.org"), "http", FileId("pair"), FileId("ca")
 
 def named(owner: NodeId, number: int, phase: Phase = Phase.SERVING) -> Endpoint:
     record = ingress_record(owner, number)
-    by_name = RecordPort(Protocol.TCP, BY_NAME, 8000)
+    by_name = RecordPort(Protocol.TCP, PUBLISHED_BY_HOSTNAME, 8000)
     return Endpoint(owner, replace(record, ports=(by_name, *record.ports), phase=phase))
 
 

@@ -47,7 +47,7 @@ def inject(monkeypatch: pytest.MonkeyPatch, function: str, bad: str = BAD) -> No
         "control.ipam.allocator._Endpoints.allocate",
         "control.ipam.allocator._allocate_task",
         "control.scheduler.assign._Scheduler._choose",
-        "control.reaper._needless",
+        "control.reaper._deletable",
         "state.tasks.TasksDraft.put",
     ],
 )

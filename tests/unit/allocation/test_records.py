@@ -70,8 +70,8 @@ def test_gossip_carries_them() -> None:
 def test_wire_form_is_stable() -> None:
     """With the signature: Ed25519 gives the same one every time."""
     assert signed(B, record(1)).hex() == GOLDEN.hex()
-    sealed = decode_untrusted(GOLDEN)
-    assert decode_body(sealed.body, sealed.phase) == record(1)
+    decoded = decode_untrusted(GOLDEN)
+    assert decode_body(decoded.body, decoded.phase) == record(1)
 
 
 @settings(max_examples=50, deadline=None)

@@ -266,7 +266,7 @@ async def test_networks(shell: Shell) -> None:
 
 async def test_doctor(outside: Shell) -> None:
     outside.backend.findings = [
-        Finding("n1", "firewall", Severity.TROUBLE, "ufw drops everything"),
+        Finding("n1", "firewall", Severity.ERROR, "ufw drops everything"),
         Finding("n1", "kernel", Severity.OK, "fine"),
         Finding("n2", "gossip", Severity.WARNING, "slow"),
     ]

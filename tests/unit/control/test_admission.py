@@ -32,7 +32,7 @@ TAKEN = apply(
 
 
 @pytest.mark.parametrize(
-    "wish",
+    "requested",
     [
         NetworkSpec("app"),
         spec("10.3.0.0/24"),
@@ -41,12 +41,12 @@ TAKEN = apply(
         spec("192.168.0.0/16"),
     ],
 )
-def test_a_network_that_makes_sense(wish: NetworkSpec) -> None:
-    validate_network(wish, TAKEN)
+def test_a_network_that_makes_sense(requested: NetworkSpec) -> None:
+    validate_network(requested, TAKEN)
 
 
 @pytest.mark.parametrize(
-    ("wish", "complaint"),
+    ("requested", "complaint"),
     [
         (spec("nonsense"), "subnet 'nonsense' is no CIDR address"),
         (spec("10.3.0.0/33"), "is no CIDR address"),
@@ -68,9 +68,9 @@ def test_a_network_that_makes_sense(wish: NetworkSpec) -> None:
         (NetworkSpec("app", subnets=(SubnetSpec("10.3.0.0/24"),) * 2), "at most one subnet"),
     ],
 )
-def test_a_network_that_makes_none(wish: NetworkSpec, complaint: str) -> None:
+def test_a_network_that_makes_none(requested: NetworkSpec, complaint: str) -> None:
     with pytest.raises(InvalidArgumentError) as error:
-        validate_network(wish, TAKEN)
+        validate_network(requested, TAKEN)
     assert complaint in str(error.value)
 
 

@@ -36,17 +36,17 @@ def snapshot(state: NodeState) -> Snapshot:
     return apply(Snapshot(), [PutNode(node)], 1)
 
 
-def evidence(
-    heard_at: float | None = None,
+def inputs(
+    heartbeat_at: float | None = None,
     *,
     session: bool = False,
     dead: bool = False,
     started_at: float = LED_SINCE,
 ) -> LivenessInputs:
-    sightings: Mapping[NodeId, LivenessSample] = (
-        {} if heard_at is None else {A: LivenessSample(A, heard_at, session)}
+    samples: Mapping[NodeId, LivenessSample] = (
+        {} if heartbeat_at is None else {A: LivenessSample(A, heartbeat_at, session)}
     )
-    return LivenessInputs(started_at, sightings, frozenset({A}) if dead else frozenset())
+    return LivenessInputs(started_at, samples, frozenset({A}) if dead else frozenset())
 
 
 def becomes(state: NodeState, seen: LivenessInputs, now: float = NOW) -> NodeState:
@@ -60,32 +60,32 @@ def becomes(state: NodeState, seen: LivenessInputs, now: float = NOW) -> NodeSta
 
 @pytest.mark.parametrize("state", [NodeState.UNKNOWN, NodeState.DOWN, NodeState.READY])
 def test_a_node_with_a_session_and_heartbeats_is_ready(state: NodeState) -> None:
-    assert becomes(state, evidence(NOW - 1, session=True)) is NodeState.READY
+    assert becomes(state, inputs(NOW - 1, session=True)) is NodeState.READY
 
 
 def test_three_missed_heartbeats_bring_it_down() -> None:
-    assert becomes(NodeState.READY, evidence(NOW - 14.9, session=True)) is NodeState.READY
-    assert becomes(NodeState.READY, evidence(NOW - 15, session=True)) is NodeState.DOWN
-    assert becomes(NodeState.READY, evidence(NOW - 15)) is NodeState.DOWN
-    assert becomes(NodeState.READY, evidence()) is NodeState.DOWN
+    assert becomes(NodeState.READY, inputs(NOW - 14.9, session=True)) is NodeState.READY
+    assert becomes(NodeState.READY, inputs(NOW - 15, session=True)) is NodeState.DOWN
+    assert becomes(NodeState.READY, inputs(NOW - 15)) is NodeState.DOWN
+    assert becomes(NodeState.READY, inputs()) is NodeState.DOWN
 
 
 def test_neither_witness_alone_brings_it_down_at_once() -> None:
-    assert becomes(NodeState.READY, evidence(NOW - 1)) is NodeState.READY
-    assert becomes(NodeState.READY, evidence(NOW - 1, session=True, dead=True)) is NodeState.READY
+    assert becomes(NodeState.READY, inputs(NOW - 1)) is NodeState.READY
+    assert becomes(NodeState.READY, inputs(NOW - 1, session=True, dead=True)) is NodeState.READY
 
 
 def test_both_witnesses_bring_it_down_at_once() -> None:
-    assert becomes(NodeState.READY, evidence(NOW - 1, dead=True)) is NodeState.DOWN
+    assert becomes(NodeState.READY, inputs(NOW - 1, dead=True)) is NodeState.DOWN
 
 
 def test_without_a_session_a_down_node_stays_down() -> None:
-    assert becomes(NodeState.DOWN, evidence(NOW - 1)) is NodeState.DOWN
-    assert becomes(NodeState.UNKNOWN, evidence(NOW - 1)) is NodeState.UNKNOWN
+    assert becomes(NodeState.DOWN, inputs(NOW - 1)) is NodeState.DOWN
+    assert becomes(NodeState.UNKNOWN, inputs(NOW - 1)) is NodeState.UNKNOWN
 
 
 def test_a_new_leader_gives_every_node_as_long() -> None:
-    silent = evidence(started_at=NOW - 14)
+    silent = inputs(started_at=NOW - 14)
     assert becomes(NodeState.READY, silent) is NodeState.READY
     assert becomes(NodeState.UNKNOWN, silent) is NodeState.UNKNOWN
     assert becomes(NodeState.DOWN, silent) is NodeState.DOWN
@@ -93,16 +93,16 @@ def test_a_new_leader_gives_every_node_as_long() -> None:
 
 
 def test_a_new_leader_waits_for_the_managers_reports() -> None:
-    assert becomes(NodeState.READY, evidence(dead=True, started_at=NOW - 0.9)) is NodeState.READY
-    assert becomes(NodeState.READY, evidence(dead=True, started_at=NOW - 1)) is NodeState.DOWN
+    assert becomes(NodeState.READY, inputs(dead=True, started_at=NOW - 0.9)) is NodeState.READY
+    assert becomes(NodeState.READY, inputs(dead=True, started_at=NOW - 1)) is NodeState.DOWN
 
 
 def test_a_node_that_has_just_joined_has_as_long() -> None:
     node = snapshot(NodeState.UNKNOWN).nodes[A]
     joined = Node(node.id, node.spec, node.description, index=1, meta=Meta(created_at=NOW - 10))
     young = apply(Snapshot(), [PutNode(joined)], 1)
-    assert decide(young, evidence(), NOW) == []
-    assert decide(young, evidence(), NOW + 5) != []
+    assert decide(young, inputs(), NOW) == []
+    assert decide(young, inputs(), NOW + 5) != []
 
 
 def test_a_worker_that_never_connected_is_forgotten() -> None:
@@ -110,25 +110,25 @@ def test_a_worker_that_never_connected_is_forgotten() -> None:
     fresh = snapshot(NodeState.UNKNOWN).nodes[A]
     joined = replace(fresh, meta=Meta(created_at=NOW))
     before = apply(Snapshot(), [PutNode(joined)], 1)
-    down = apply(before, decide(before, evidence(), NOW + 15), 2)
+    down = apply(before, decide(before, inputs(), NOW + 15), 2)
     assert (down.nodes[A].state, down.nodes[A].message) == (NodeState.DOWN, NEVER_CONNECTED)
-    assert decide(down, evidence(), NOW + UNCONNECTED_S - 1) == []
-    gone = apply(down, decide(down, evidence(), NOW + UNCONNECTED_S), 3)
+    assert decide(down, inputs(), NOW + UNCONNECTED_S - 1) == []
+    gone = apply(down, decide(down, inputs(), NOW + UNCONNECTED_S), 3)
     assert (gone.nodes, gone.removed) == ({}, {})
 
     came = NOW + UNCONNECTED_S
-    up = apply(down, decide(down, evidence(came, session=True), came), 3)
-    lost = apply(up, decide(up, evidence(came), came + 15), 4)
+    up = apply(down, decide(down, inputs(came, session=True), came), 3)
+    lost = apply(up, decide(up, inputs(came), came + 15), 4)
     assert lost.nodes[A].state is NodeState.DOWN
-    assert decide(lost, evidence(came), came + 1e6) == []
+    assert decide(lost, inputs(came), came + 1e6) == []
 
 
 def test_the_message_is_swarms() -> None:
-    [change] = decide(snapshot(NodeState.READY), evidence(), NOW)
+    [change] = decide(snapshot(NodeState.READY), inputs(), NOW)
     assert change == SetNodeState(A, NodeState.DOWN, "heartbeat failure", NOW, Absence())
 
 
 def test_heartbeats_sent_after_the_clock_was_set_back_do_not_keep_it_up_for_ever() -> None:
-    seen = evidence(NOW + 3600)
+    seen = inputs(NOW + 3600)
     assert becomes(NodeState.READY, seen) is NodeState.READY
     assert becomes(NodeState.READY, seen, NOW + 3615) is NodeState.DOWN

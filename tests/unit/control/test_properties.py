@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from cluster.control.batch import BATCH_BYTES_MAX, decide_all
 from cluster.control.scheduler.filters import TASKS_PER_NODE_MAX
-from cluster.control.slots import is_wanted, slot_key
+from cluster.control.slots import should_run, slot_key
 from cluster.model.node import Availability, NodeState
 from cluster.model.task import TaskState, TaskStatus, is_ended
 from cluster.state.changes import AssignTask, Change, PutService, ReportStatus
@@ -80,7 +80,7 @@ def report(world: World, task_id: str, rng: Random) -> ReportStatus | None:
     state = rng.choice(NEXT_STATES)
     if task.desired_state is TaskState.READY and state is TaskState.RUNNING:
         state = TaskState.READY
-    if not is_wanted(task) and task.status.state >= TaskState.ASSIGNED:
+    if not should_run(task) and task.status.state >= TaskState.ASSIGNED:
         state = TaskState.SHUTDOWN
     if task.status.state < TaskState.ASSIGNED or is_ended(task.status.state):
         return None
@@ -115,13 +115,13 @@ def check_state(snapshot: Snapshot) -> None:
         if task.gateway_host:
             holders[task.node, task.gateway_host] += 1
     assert all(count == 1 for count in holders.values()), holders.most_common(1)
-    suspended = {t.replaces for t in snapshot.tasks.values() if is_wanted(t)}
-    wanted = Counter(
+    suspended = {t.replaces for t in snapshot.tasks.values() if should_run(t)}
+    desired = Counter(
         (t.service, slot_key(t), t.desired_state)
         for t in snapshot.tasks.values()
-        if is_wanted(t) and t.id not in suspended
+        if should_run(t) and t.id not in suspended
     )
-    assert all(count == 1 for count in wanted.values()), wanted.most_common(1)
+    assert all(count == 1 for count in desired.values()), desired.most_common(1)
     for node in snapshot.nodes.values():
         may_run = [t for t in unended if t.node == node.id and not t.standby_for]
         reserved = sum(t.spec.reservations.nano_cpus for t in may_run)
@@ -142,7 +142,7 @@ def heal(world: World) -> None:
         world.now += 10
 
 
-def check_as_wished(snapshot: Snapshot) -> None:
+def check_converged(snapshot: Snapshot) -> None:
     """Check that every service has exactly the tasks it should, and nothing else is left."""
     live = Counter(t.service for t in snapshot.tasks.values() if not is_ended(t.status.state))
     running = Counter(
@@ -151,8 +151,8 @@ def check_as_wished(snapshot: Snapshot) -> None:
     assert live == running
     for service in snapshot.services.values():
         is_global = service.id == "agent"
-        wish = len(snapshot.nodes) if is_global else service.spec.replicas
-        assert running[service.id] == wish
+        expected = len(snapshot.nodes) if is_global else service.spec.replicas
+        assert running[service.id] == expected
     assert set(live) <= set(snapshot.services)
     assert {t.service for t in snapshot.tasks.values()} <= set(snapshot.services)
 
@@ -186,7 +186,7 @@ def test_nothing_is_given_twice_and_all_ends_as_wished(script: list[str]) -> Non
         check_state(world.snapshot)
     heal(world)
     check_state(world.snapshot)
-    check_as_wished(world.snapshot)
+    check_converged(world.snapshot)
 
 
 @settings(max_examples=30, deadline=None)
@@ -200,7 +200,7 @@ def test_any_prefix_of_a_decision_may_be_committed_alone(script: list[str], rng:
         world.apply(changes[: rng.randint(0, len(changes))])
         check_state(world.snapshot)
     heal(world)
-    check_as_wished(world.snapshot)
+    check_converged(world.snapshot)
 
 
 @settings(max_examples=30, deadline=None)
@@ -212,7 +212,7 @@ def test_scaling_any_way_ends_with_exactly_so_many(replicas: list[int]) -> None:
         world.handle(f"service web replicas={number} networks=app")
         world.decide(lambda s: decide_all(s, world.now, world.rng))
     world.run()
-    check_as_wished(world.snapshot)
+    check_converged(world.snapshot)
     per_node = Counter(t.node for t in world.snapshot.tasks.values())
     counts = [per_node[node] for node in world.snapshot.nodes]
     assert max(counts) - min(counts) <= 1 or len(set(replicas)) > 1

@@ -36,7 +36,7 @@ class Cluster(World):
     def elect(self, unseen: str = "") -> None:
         self._monitor, self._term_s = LivenessMonitor(), 0
         self._unseen = [NodeId(name) for name in unseen]
-        self._heard: dict[NodeId, tuple[int, bool]] = {}
+        self._heartbeats: dict[NodeId, tuple[int, bool]] = {}
 
     def wait(self, seconds: int, silent: str = "", *, dead: str = "", restarting: str = "") -> None:
         """Let time pass. `dead` nodes are silent, without a session, and dead in gossip."""
@@ -45,14 +45,14 @@ class Cluster(World):
             self._term_s += 1
             for node in self.snapshot.nodes:
                 if node not in silent + dead:
-                    self._heard[node] = (self._term_s, node in restarting)
+                    self._heartbeats[node] = (self._term_s, node in restarting)
             origin = self.now - self._term_s
-            sightings = {
+            samples = {
                 node: LivenessSample(node, origin + at, node not in dead, is_restarting)
-                for node, (at, is_restarting) in self._heard.items()
+                for node, (at, is_restarting) in self._heartbeats.items()
             }
-            evidence = LivenessInputs(origin, sightings, [NodeId(it) for it in dead], self._unseen)
-            if changes := self._monitor.decide(self.snapshot, evidence, self.now):
+            inputs = LivenessInputs(origin, samples, [NodeId(it) for it in dead], self._unseen)
+            if changes := self._monitor.decide(self.snapshot, inputs, self.now):
                 self.apply(changes)
                 self.handle("decide")
 

@@ -9,7 +9,7 @@ import pytest
 
 from cluster.control import standalone
 from cluster.control.batch import decide_all
-from cluster.control.standalone import MakeContainer, RemoveContainer, StartContainer, decide
+from cluster.control.standalone import CreateContainer, RemoveContainer, StartContainer, decide
 from cluster.model.container import FileReference
 from cluster.model.errors import (
     ClusterError,
@@ -31,10 +31,10 @@ ME, OTHER = NodeId("n1"), NodeId("n2")
 ID = TaskId("1" * 25)
 
 
-def make(number: int = 1, name: str = "box", *networks: str, **more: object) -> MakeContainer:
+def make(number: int = 1, name: str = "box", *networks: str, **more: object) -> CreateContainer:
     attachments = tuple(NetworkAttachmentSpec(NetworkId(n)) for n in networks)
     spec = TaskSpec("alpine", networks=attachments, **more)  # type: ignore[arg-type]
-    return MakeContainer(TaskId(str(number).rjust(25, "0")), name, spec)
+    return CreateContainer(TaskId(str(number).rjust(25, "0")), name, spec)
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from cluster.control.batch import decide_all
-from cluster.control.volume_moves import LEASE_S, Leases, check_move, volume_group
+from cluster.control.volume_moves import LEASE_S, MoveLeases, check_move, volume_group
 from cluster.control.volume_removal import VolumeRemoval, decide_removal
 from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId
@@ -84,7 +84,7 @@ def test_move_needs_a_confirmed_stop(world: World) -> None:
 def test_abandoned_move_expires_and_cannot_complete(world: World) -> None:
     run(world, DB)
     begin(world)
-    leases = Leases()
+    leases = MoveLeases()
     assert leases.expire(world.snapshot, 0) == []
     advance(world, MoveStep.RENEW)
     assert leases.expire(world.snapshot, LEASE_S) == []

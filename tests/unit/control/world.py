@@ -184,10 +184,10 @@ class World:
             return None
         if state < TaskState.ASSIGNED:
             return None
-        wish = min(task.desired_state, TaskState.SHUTDOWN)
-        if state >= wish:
+        desired = min(task.desired_state, TaskState.SHUTDOWN)
+        if state >= desired:
             return None
-        return c.ReportStatus(task.id, node.id, TaskStatus(wish, self.now))
+        return c.ReportStatus(task.id, node.id, TaskStatus(desired, self.now))
 
     def tasks(self) -> list[Task]:
         """Return all tasks, by name."""

@@ -18,7 +18,7 @@ from cluster.ca.certificates import new_request, read_identity_untrusted
 from cluster.ca.files import CertificateDirectory
 from cluster.ca.tls import pinning_context
 from cluster.control import standalone
-from cluster.control.standalone import MakeContainer, RemoveContainer, StartContainer
+from cluster.control.standalone import CreateContainer, RemoveContainer, StartContainer
 from cluster.dispatch import write_budget
 from cluster.dispatch.client import SessionClient
 from cluster.dispatch.connections import WORKER_CONNECTIONS_MAX, PortLimits
@@ -319,7 +319,7 @@ async def test_a_manager_tells_its_time(world: World) -> None:
 async def test_workers_ask_for_containers_of_their_own(world: World) -> None:
     manager, worker = Manager(world), world.certify(Role.WORKER)
     bind = Mount(MountKind.BIND, "/docker.sock", ENGINE_SOCKETS[0])
-    request = MakeContainer(TaskId("1" * 25), "box", TaskSpec("alpine", mounts=(bind,)))
+    request = CreateContainer(TaskId("1" * 25), "box", TaskSpec("alpine", mounts=(bind,)))
     async with running(manager), worker.peers() as peers:
         await world.add_node(worker, Role.WORKER)
         await peers.change_container([manager.at], request)
@@ -389,13 +389,15 @@ async def test_invalid_container_is_rejected_before_raft(
         await world.add_node(worker, Role.WORKER)
         before = world.snapshot()
         with pytest.raises(InvalidArgumentError):
-            await peers.change_container([manager.at], MakeContainer(TaskId("1" * 25), name, spec))
+            await peers.change_container(
+                [manager.at], CreateContainer(TaskId("1" * 25), name, spec)
+            )
         assert world.snapshot() is before
 
 
 async def test_container_is_rejected_when_its_node_was_removed(world: World) -> None:
     manager, worker = Manager(world), world.certify(Role.WORKER)
-    request = MakeContainer(TaskId("1" * 25), "box", TaskSpec("alpine"))
+    request = CreateContainer(TaskId("1" * 25), "box", TaskSpec("alpine"))
     async with running(manager), worker.peers() as peers:
         await world.add_node(worker, Role.WORKER)
         await world.propose(DeleteNode(worker.node, timestamp=world.clock()))
@@ -403,8 +405,8 @@ async def test_container_is_rejected_when_its_node_was_removed(world: World) -> 
             await peers.change_container([manager.at], request)
 
 
-def container_request(number: int) -> MakeContainer:
-    return MakeContainer(TaskId(f"{number:025}"), f"box{number}", TaskSpec("alpine"))
+def container_request(number: int) -> CreateContainer:
+    return CreateContainer(TaskId(f"{number:025}"), f"box{number}", TaskSpec("alpine"))
 
 
 async def test_container_limit_holds_for_concurrent_requests(

@@ -336,7 +336,7 @@ async def test_heartbeats_are_answered_and_seen(served: Served) -> None:
     assert await end.expect(HeartbeatAck) == HeartbeatAck(5)
     sighting = served.server.sightings()[node]
     assert sighting.has_session
-    assert sighting.last_heard_at == pytest.approx(NOW, abs=5)
+    assert sighting.last_heartbeat_at == pytest.approx(NOW, abs=5)
     await wait_until(lambda: bool(served.reports and served.reports[-1].sightings))
     assert served.reports[-1].sightings[0].node == node
     await end.channel.close(CloseCode.NORMAL, "")
@@ -376,7 +376,7 @@ async def test_the_leader_joins_reports(served: Served) -> None:
     served.server.receive_sightings(NodeId("m2"), report)
     sighting = served.server.sightings()[node]
     assert sighting.has_session
-    assert sighting.last_heard_at == pytest.approx(NOW - 2.0, abs=0.5)
+    assert sighting.last_heartbeat_at == pytest.approx(NOW - 2.0, abs=0.5)
 
 
 async def test_a_silent_node_loses_its_session(served: Served) -> None:

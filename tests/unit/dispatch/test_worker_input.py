@@ -43,7 +43,7 @@ from cluster.cli.commands import top
 from cluster.control import standalone
 from cluster.control.batch import decide_all
 from cluster.control.certificates import allocation_key
-from cluster.control.standalone import MakeContainer, RemoveContainer, StartContainer
+from cluster.control.standalone import CreateContainer, RemoveContainer, StartContainer
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval, decide_removal
 from cluster.dispatch import messages as m
 from cluster.dispatch import requests as r
@@ -111,7 +111,7 @@ SAMPLES: list[Any] = [
     m.LogEnd(1),
     r.JoinRequest(WORLD.cluster.join_tokens.worker, CSR, REGISTRATION),
     r.RenewRequest(CSR),
-    r.ContainerCall(make=MakeContainer(NEW, "new", SPEC)),
+    r.ContainerCall(make=CreateContainer(NEW, "new", SPEC)),
     r.ContainerCall(start=StartContainer(CONTAINER)),
     r.ContainerCall(remove=RemoveContainer(CONTAINER)),
     VolumeRemoval("data", is_done=True),
@@ -386,20 +386,20 @@ def test_message_is_rejected_or_harmless_with_random_fields(
 @pytest.mark.parametrize("taken", [SERVICE, WORKER, NETWORK, TASK])
 def test_container_is_rejected_with_the_id_of_another_object(taken: str) -> None:
     with pytest.raises(InvalidArgumentError, match="no new id"):
-        handle(r.ContainerCall(MakeContainer(TaskId(taken), "new", SPEC)))
+        handle(r.ContainerCall(CreateContainer(TaskId(taken), "new", SPEC)))
 
 
 def test_container_is_rejected_with_two_addresses_in_one_network() -> None:
     spec = replace(SPEC, networks=SPEC.networks + ATTACHED.networks)
     with pytest.raises(InvalidArgumentError, match="multiple times"):
-        handle(r.ContainerCall(MakeContainer(NEW, "new", spec)))
+        handle(r.ContainerCall(CreateContainer(NEW, "new", spec)))
 
 
 @pytest.mark.parametrize("field", ["secrets", "configs"])
 def test_container_is_rejected_with_files_of_the_cluster(field: str) -> None:
     files: dict[str, Any] = {field: (FileReference(FileId("f" * 25), "key", "key"),)}
     with pytest.raises(InvalidArgumentError, match=field):
-        handle(r.ContainerCall(MakeContainer(NEW, "new", replace(SPEC, **files))))
+        handle(r.ContainerCall(CreateContainer(NEW, "new", replace(SPEC, **files))))
 
 
 STORED: dict[str, c.Change] = {

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.model.conditions import RECOVERY_S, Condition, ConditionTracker, Resource, Sample
+from cluster.model.conditions import (
+    RECOVERY_S,
+    Condition,
+    ConditionTracker,
+    Resource,
+    ResourceSample,
+)
 
 MIB, GIB = 1 << 20, 1 << 30
 
@@ -26,14 +32,14 @@ MIB, GIB = 1 << 20, 1 << 30
     ],
 )
 def test_resource_is_low(resource: Resource, free: int, limit: int, *, is_low: bool) -> None:
-    assert Sample(resource, limit - free, limit).is_low == is_low
+    assert ResourceSample(resource, limit - free, limit).is_low == is_low
 
 
 def test_condition_does_not_flap() -> None:
     tracker = ConditionTracker()
 
     def observe(used: int, now: float) -> frozenset[Condition]:
-        return tracker.observe([Sample(Resource.CONNTRACK_ENTRIES, used, 100)], now)
+        return tracker.observe([ResourceSample(Resource.CONNTRACK_ENTRIES, used, 100)], now)
 
     assert not observe(79, 0)
     assert observe(80, 1) == {Condition.CONNTRACK_PRESSURE}
@@ -46,5 +52,5 @@ def test_condition_does_not_flap() -> None:
 
 def test_condition_ends_when_its_resource_is_no_longer_measured() -> None:
     tracker = ConditionTracker()
-    assert tracker.observe([Sample(Resource.DISK_INODES, 100, 100)], 0)
+    assert tracker.observe([ResourceSample(Resource.DISK_INODES, 100, 100)], 0)
     assert not tracker.observe([], RECOVERY_S)

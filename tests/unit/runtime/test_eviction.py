@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.model.conditions import Resource, Sample
+from cluster.model.conditions import Resource, ResourceSample
 from cluster.runtime import eviction
 from cluster.runtime.base import Exit
 from cluster.runtime.eviction import HISTORY_SAMPLES_MAX, Pressure
@@ -42,7 +42,7 @@ def test_task_is_evicted_only_when_layers_caused_the_shortage(
 async def test_only_ended_tasks_lose_their_layers_and_can_restart(
     process_runtime: SupervisedRuntime, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    runtime, disk = process_runtime, Sample(Resource.DISK_BYTES, 920, 1000)
+    runtime, disk = process_runtime, ResourceSample(Resource.DISK_BYTES, 920, 1000)
     prepared, running, ended = execution("true"), execution(*FOREVER), execution("true")
     for task in (prepared, running, ended):
         await runtime.prepare(task)
@@ -51,8 +51,8 @@ async def test_only_ended_tasks_lose_their_layers_and_can_restart(
     def kept() -> set[str]:
         return {path.parent.name for path in tmp_path.glob("tasks/*/hosts")}
 
-    def sample_disk(_path: Path) -> tuple[Sample, Sample]:
-        return disk, Sample(Resource.DISK_INODES, 0, 0)
+    def sample_disk(_path: Path) -> tuple[ResourceSample, ResourceSample]:
+        return disk, ResourceSample(Resource.DISK_INODES, 0, 0)
 
     monkeypatch.setattr(eviction, "sample_disk", sample_disk)
     monkeypatch.setattr(eviction, "CHECK_INTERVAL_S", 0.001)

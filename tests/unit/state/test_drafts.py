@@ -38,7 +38,7 @@ from cluster.state.snapshot import Snapshot
 from cluster.store.replica import Replica, read_outcome
 
 
-def a_change(rng: Random) -> Change:
+def random_change(rng: Random) -> Change:
     """Return any change of few objects, so that many are refused."""
     name = f"x{rng.randrange(3)}"
     other = f"x{rng.randrange(3)}"
@@ -82,7 +82,7 @@ def test_one_after_another(seed: int) -> None:
     seen: list[tuple[Snapshot, dict[str, object]]] = []
     refused = 0
     for index in range(1, 200):
-        changes = [a_change(rng) for _ in range(rng.choice((1, 1, 1, 2)))]
+        changes = [random_change(rng) for _ in range(rng.choice((1, 1, 1, 2)))]
         outcome = replica.apply(index, encode_changes(changes))
         refusal: ClusterError | None = None
         try:

@@ -59,10 +59,10 @@ def test_a_certificate_is_renewed_when_a_third_of_its_life_is_left() -> None:
 
 
 def test_an_order_goes_on_at_once_and_after_trouble_later() -> None:
-    under_way = replace(ISSUED, order=Order("url", "finalize", b"key"))
-    assert due_at(5, under_way) == [under_way]
-    late = failed(under_way, "no route", 5, is_refused=False)
-    assert (late.order, late.retry_at, late.error) == (under_way.order, 5 + RETRY_S, "no route")
+    in_progress = replace(ISSUED, order=Order("url", "finalize", b"key"))
+    assert due_at(5, in_progress) == [in_progress]
+    late = failed(in_progress, "no route", 5, is_refused=False)
+    assert (late.order, late.retry_at, late.error) == (in_progress.order, 5 + RETRY_S, "no route")
     assert due_at(6, late) == []
     assert due_at(5 + RETRY_S, late) == [late]
 

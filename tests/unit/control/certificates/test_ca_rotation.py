@@ -21,7 +21,7 @@ from tests.unit.node.founded import MADE
 NOW = 1.7e9
 
 
-def told(snapshot: Snapshot, cluster: Cluster) -> Snapshot:
+def acknowledged(snapshot: Snapshot, cluster: Cluster) -> Snapshot:
     """Return the state after the only node has obeyed and said so."""
     (node,) = snapshot.nodes.values()
     description = replace(
@@ -45,7 +45,7 @@ def test_each_step_waits_for_all_nodes() -> None:
     snapshot = apply(snapshot, [PutCluster(begun)], 2)
     for _ in range(2):
         assert decide(snapshot, new_join_tokens) == []
-        snapshot = told(snapshot, cluster_of(snapshot))
+        snapshot = acknowledged(snapshot, cluster_of(snapshot))
         snapshot = apply(snapshot, decide(snapshot, new_join_tokens), 3)
     done = cluster_of(snapshot)
     assert (done.ca_certificate, done.ca_key) == (following.root.certificate, following.root.key)

@@ -7,7 +7,7 @@ from ipaddress import IPv4Address, IPv4Network
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.control.ipam.addresses import AddressPool, carve, parse_subnet
+from cluster.control.ipam.addresses import AddressPool, find_free_subnet, parse_subnet
 from cluster.model.network import SubnetSpec
 
 POOL = IPv4Network("10.0.0.0/23")
@@ -24,15 +24,15 @@ def test_carve_returns_the_lowest_subnet_clear_of_the_taken(
     expected = next(
         (s for s in POOL.subnets(new_prefix=length) if not any(s.overlaps(t) for t in taken)), None
     )
-    assert carve([POOL], length, taken) == expected
+    assert find_free_subnet([POOL], length, taken) == expected
 
 
 def test_carve_goes_on_to_the_next_pool() -> None:
     pools = [IPv4Network("10.0.0.0/24"), IPv4Network("10.9.0.0/30"), IPv4Network("10.5.0.0/23")]
-    first = carve(pools, 24, [])
+    first = find_free_subnet(pools, 24, [])
     assert first == pools[0]
-    assert carve(pools, 24, [pools[0]]) == IPv4Network("10.5.0.0/24")
-    assert carve(pools, 24, [pools[0], pools[2]]) is None
+    assert find_free_subnet(pools, 24, [pools[0]]) == IPv4Network("10.5.0.0/24")
+    assert find_free_subnet(pools, 24, [pools[0], pools[2]]) is None
 
 
 def all_of(pool: AddressPool) -> list[str]:
@@ -44,14 +44,18 @@ def test_addresses_go_around_from_the_recent_one() -> None:
     held = {int(subnet[1]), int(subnet[3])}
     pool = AddressPool(subnet, None, held, int(subnet[4]))
     assert all_of(pool) == ["10.0.0.5", "10.0.0.6", "10.0.0.2", "10.0.0.4"]
-    pool.give_back("10.0.0.2")
+    pool.release("10.0.0.2")
     assert all_of(pool) == ["10.0.0.2"]
 
 
 def test_addresses_stay_in_the_range() -> None:
     subnet = IPv4Network("10.0.0.0/24")
-    wish = SubnetSpec("10.0.0.0/24", ip_range="10.0.0.252/30")
-    assert all_of(AddressPool(subnet, wish, set(), 0)) == ["10.0.0.252", "10.0.0.253", "10.0.0.254"]
+    requested = SubnetSpec("10.0.0.0/24", ip_range="10.0.0.252/30")
+    assert all_of(AddressPool(subnet, requested, set(), 0)) == [
+        "10.0.0.252",
+        "10.0.0.253",
+        "10.0.0.254",
+    ]
 
 
 @settings(deadline=None)

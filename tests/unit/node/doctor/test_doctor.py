@@ -33,7 +33,7 @@ ALIVE = MemberView("b", State.ALIVE, "10.0.0.2", 7946, "10.0.0.2", 1, 5.0, round
 def test_ports_of_others() -> None:
     ports = {("tcp", 22): "sshd", ("tcp", 2377): "dockerd", ("udp", 4789): "", ("udp", 7947): "wg"}
     found = judge_ports(ports)
-    assert [verdict for verdict, _ in found] == [Severity.TROUBLE] * 2
+    assert [verdict for verdict, _ in found] == [Severity.ERROR] * 2
     assert found[0][1].startswith("dockerd has port 2377/tcp: stop it, or give `swarm init`")
     assert "--encrypted-path-port" in found[1][1]
     ((verdict, text),) = judge_ports({("udp", 4789): ""})
@@ -45,10 +45,10 @@ def test_ports_of_others() -> None:
     [
         (ALIVE, Severity.OK, "answers in 0.4 ms"),
         (replace(ALIVE, round_trip_s=None), Severity.OK, "lives"),
-        (replace(ALIVE, is_relay_only=True), Severity.TROUBLE, "ufw allow 7946/udp"),
+        (replace(ALIVE, is_relay_only=True), Severity.ERROR, "ufw allow 7946/udp"),
         (replace(ALIVE, state=State.SUSPECT), Severity.WARNING, "for some seconds"),
-        (replace(ALIVE, state=State.DEAD), Severity.TROUBLE, "hivewire daemon"),
-        (None, Severity.TROUBLE, "does not answer"),
+        (replace(ALIVE, state=State.DEAD), Severity.ERROR, "hivewire daemon"),
+        (None, Severity.ERROR, "does not answer"),
     ],
 )
 def test_members(view: MemberView | None, verdict: Severity, words: str) -> None:
@@ -65,7 +65,7 @@ def test_a_blocked_tunnel_is_named() -> None:
         return verdict, text
 
     verdict, text = judge(None)
-    assert verdict is Severity.TROUBLE
+    assert verdict is Severity.ERROR
     assert text.startswith("no handshake with node web2 ever")
     assert "--dport 7947" in text
     assert "any more" in judge(100.0)[1]
@@ -79,21 +79,21 @@ def test_a_blocked_tunnel_is_named() -> None:
 )
 def test_paths(longest: int, words: str) -> None:
     ((_, verdict, text),) = judge_path(NODE, Paths(1500, {2: longest}), 4789, "eth1")
-    assert verdict is (Severity.OK if longest == 1500 else Severity.TROUBLE)
+    assert verdict is (Severity.OK if longest == 1500 else Severity.ERROR)
     assert words in text
     assert judge_path(NODE, Paths(1500), 4789, "eth1") == []
 
 
 def test_clocks() -> None:
     found = [judge_clock(ahead_s)[1:] for ahead_s in (0.4, 5.0, -3600.0)]
-    assert [verdict for verdict, _ in found] == [Severity.OK, Severity.WARNING, Severity.TROUBLE]
+    assert [verdict for verdict, _ in found] == [Severity.OK, Severity.WARNING, Severity.ERROR]
     assert "3600 s behind" in found[2][1]
 
 
 def test_a_node_without_manager() -> None:
     session = ClientStats(None, 1, 3, "manager m1 at 10.0.0.1:2377 cannot be reached", 0)
     _, verdict, text = judge_session(session)
-    assert verdict is Severity.TROUBLE
+    assert verdict is Severity.ERROR
     assert text.endswith("10.0.0.1:2377 cannot be reached")
     assert judge_session(replace(session, manager=NodeId("m1")))[1] is Severity.OK
 

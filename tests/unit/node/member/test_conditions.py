@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.model.conditions import Condition, Resource, Sample
+from cluster.model.conditions import Condition, Resource, ResourceSample
 from cluster.model.finding import Severity
 from cluster.node.member.conditions import judge_nodes, judge_samples, measure
 from tests.unit.control.world import World
@@ -20,7 +20,7 @@ def test_disk_is_measured_before_the_data_root_exists(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("resource", "used", "verdict", "words"),
     [
-        (Resource.DISK_INODES, 950, Severity.TROUBLE, "50 of 1000 inodes free"),
+        (Resource.DISK_INODES, 950, Severity.ERROR, "50 of 1000 inodes free"),
         (Resource.DISK_INODES, 100, Severity.WARNING, "DiskPressure lasts"),
         (Resource.CONNTRACK_ENTRIES, 799, Severity.OK, "799 of 1000"),
         (Resource.CONNTRACK_ENTRIES, 800, Severity.WARNING, "nf_conntrack_max=2000"),
@@ -30,7 +30,9 @@ def test_disk_is_measured_before_the_data_root_exists(tmp_path: Path) -> None:
 def test_doctor_names_usage_and_remedy(
     resource: Resource, used: int, verdict: Severity, words: str
 ) -> None:
-    (finding,) = judge_samples("a", [Sample(resource, used, 1000)], {Condition.DISK_PRESSURE})
+    (finding,) = judge_samples(
+        "a", [ResourceSample(resource, used, 1000)], {Condition.DISK_PRESSURE}
+    )
     assert finding.verdict is verdict
     assert words in finding.text
 

@@ -24,7 +24,7 @@ from cluster.dispatch.client import ClientStats
 from cluster.dispatch.listener import PortStats
 from cluster.dispatch.server import ServerStats
 from cluster.dispatch.statuses import StatusStats
-from cluster.model.conditions import Condition, Resource, Sample
+from cluster.model.conditions import Condition, Resource, ResourceSample
 from cluster.model.ids import NodeId
 from cluster.model.task import TaskState
 from cluster.node.manager.runner import ManagerStats
@@ -82,7 +82,7 @@ def everything(fill: Filler) -> list[MetricFamily]:
             {"a.org": 1.9e9},
         ),
         conditions=ConditionStats(
-            tuple(fill.fill(Sample, resource=resource) for resource in Resource),
+            tuple(fill.fill(ResourceSample, resource=resource) for resource in Resource),
             frozenset({Condition.DISK_PRESSURE}),
         ),
         gossip=PeerStats(

@@ -57,12 +57,10 @@ class _Saved:
     statuses: dict[TaskId, TaskStatus] = field(default_factory=dict[TaskId, TaskStatus])
 
 
-class Machine:
+class Host:
     """One node. Processes outlive the daemon, and volumes outlive the power."""
 
-    def __init__(
-        self, node: NodeId, rng: Random, on_start: Callable[[Machine, Task], None]
-    ) -> None:
+    def __init__(self, node: NodeId, rng: Random, on_start: Callable[[Host, Task], None]) -> None:
         self.id = node
         self.volumes: dict[str, Rows] = {}
         self.processes: dict[TaskId, Process] = {}
@@ -79,7 +77,7 @@ class Machine:
         self._exits: dict[TaskId, Exit] = {}
         self._retired: set[TaskId] = set()
         self._saved = _Saved()
-        self._told: Assignment | None = None
+        self._received: Assignment | None = None
         self._runners: dict[TaskId, _Runner] = {}
 
     @property
@@ -96,7 +94,7 @@ class Machine:
         if is_orderly and self.has_daemon:
             self._save()
         self.has_daemon = self.announces_shutdown = self._is_shutting_down = False
-        self._told, self._runners, self.outbox = None, {}, {}
+        self._received, self._runners, self.outbox = None, {}, {}
 
     def power_off(self) -> None:
         self.stop_daemon()
@@ -117,7 +115,7 @@ class Machine:
             self._report(runner.local)
 
     def assign(self, assignment: Assignment) -> None:
-        self._told = assignment
+        self._received = assignment
         self._take(assignment)
 
     def tick(self, now: float) -> None:
@@ -132,12 +130,12 @@ class Machine:
             if not _is_idle(local):
                 while self._perform(runner, steps.next_step(self._view(runner))):
                     pass
-        if self._told is not None and self._rng.random() < 0.3:
+        if self._received is not None and self._rng.random() < 0.3:
             self._save()
 
     def _save(self) -> None:
         statuses = {task: it.local.status for task, it in self._runners.items()}
-        self._saved = _Saved(self._told or self._saved.assignment, statuses)
+        self._saved = _Saved(self._received or self._saved.assignment, statuses)
 
     def _take(self, assignment: Assignment, *, has_rebooted: bool = False) -> None:
         for task_id, runner in self._runners.items():
@@ -149,7 +147,7 @@ class Machine:
             local.task = task
             if status := local.missed_status:
                 self.outbox[task.id] = status
-        for task_id in self._unknown() if self._told is not None else ():
+        for task_id in self._unknown() if self._received is not None else ():
             self._signal(self.processes[task_id])
 
     def _adopt(self, task: Task, *, has_rebooted: bool) -> LocalTask:
@@ -168,9 +166,9 @@ class Machine:
 
     def _view(self, runner: _Runner) -> steps.TaskView:
         local, task = runner.local, runner.local.task
-        services = (self._told or self._saved.assignment).services
+        services = (self._received or self._saved.assignment).services
         others = (it.local for it in self._runners.values())
-        is_uncertain = self._told is None or bool(self._unknown())
+        is_uncertain = self._received is None or bool(self._unknown())
         return steps.TaskView(
             state=local.status.state,
             desired=task.desired_state,
