@@ -45,8 +45,7 @@ Ids, join tokens, certificates, VNIs, virtual IPs and the addresses of tasks are
 {nodes}
 
 With the package, set these options in `/etc/hivewire/config.toml` (keys are the flag names),
-and run
-`systemctl restart hivewire`. Unset DOCKER_HOST if it names the Swarm.
+and run `systemctl restart hivewire`. Unset DOCKER_HOST if it names the Swarm.
 On the first manager:
 
     hivewire swarm init {init}

@@ -19,7 +19,6 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING
 
 from cluster.api.backend.agent_view import AgentView
 from cluster.api.backend.cluster_store import RaftView
@@ -28,7 +27,10 @@ from cluster.api.backend.local_node import LocalGossip, LocalTasks, LocalTunnels
 from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequest
 from cluster.api.backend.node_context import EngineInfo, Membership
 from cluster.api.backend.remote_nodes import TaskLogLine
+from cluster.ca.tokens import new_token
+from cluster.control.standalone import ContainerRequest, decide
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval, decide_removal
+from cluster.dispatch.http_client import Reply
 from cluster.images.registry import Registry
 from cluster.images.relay import Relay
 from cluster.images.store import ImageStore
@@ -38,9 +40,18 @@ from cluster.model.errors import UnavailableError
 from cluster.model.finding import Finding
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.logs import LogOptions
+from cluster.node.doctor.connectivity_checks import check_cluster
+from cluster.node.doctor.host_checks import check_before_joining, check_machine
 from cluster.node.member import conditions, description
+from cluster.node.member.cluster_member import ClusterMember
 from cluster.node.member.lifecycle import MembershipLifecycle
+from cluster.node.metrics.catalog import families
+from cluster.node.metrics.process import read_process
+from cluster.node.process.fd_limits import share_out
+from cluster.node.storage.backup import format_key
 from cluster.node.storage.config import NodeConfig
+from cluster.node.storage.keystore import KeyStore
+from cluster.node.storage.state_file import MembershipRecord
 from cluster.runtime.base import LogLine
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.features import find_features, missing_programs
@@ -49,13 +60,6 @@ from cluster.state.snapshot import Snapshot
 from cluster.volumes.store import VolumeStore
 from dataplane.kernel import firewalls
 from dataplane.kernel.netns import run_in_namespace
-
-if TYPE_CHECKING:
-    from cluster.control.standalone import ContainerRequest
-    from cluster.dispatch.http_client import Reply
-    from cluster.node.member.cluster_member import ClusterMember
-    from cluster.node.storage.keystore import KeyStore
-    from cluster.node.storage.state_file import MembershipRecord
 
 
 class Node:
@@ -177,7 +181,6 @@ class Node:
         if member.manager is None:
             await member.agent.change_container(request)
             return
-        from cluster.control.standalone import decide
 
         snapshot = await self.fresh_snapshot()
         await self.propose(decide(snapshot, member.record.node, request, self.now()))
@@ -216,8 +219,6 @@ class Node:
 
     async def run_diagnostics(self) -> list[Finding]:
         """See `Backend`."""
-        from cluster.node.doctor.host_checks import check_before_joining, check_machine
-
         found = await asyncio.to_thread(
             check_machine, self._facts.hostname, self._config.node_namespace
         )
@@ -228,8 +229,6 @@ class Node:
         found += conditions.judge_samples(self._facts.hostname, samples, self._conditions)
         member = self._member
         if member is not None:
-            from cluster.node.doctor.connectivity_checks import check_cluster
-
             nodes = self.snapshot().nodes.values()
             found += conditions.judge_nodes(it for it in nodes if it.id != member.record.node)
             device = member.record.data_device
@@ -250,9 +249,6 @@ class Node:
 
     async def metrics(self) -> list[MetricFamily]:
         """See `Backend`."""
-        from cluster.node.metrics.catalog import families
-        from cluster.node.metrics.process import read_process
-
         member = self._member
         agent = None if member is None or member.agent is None else member.agent.stats()
         manager = None if member is None or member.manager is None else member.manager.stats()
@@ -277,8 +273,6 @@ class Node:
 
     def backup_key(self) -> str:
         """See `Backend`."""
-        from cluster.node.storage.backup import format_key
-
         cluster = self.snapshot().cluster
         if cluster is None:
             raise UnavailableError("this node does not have the cluster's state")
@@ -297,8 +291,6 @@ class Node:
 
     def new_join_token(self, cluster: Cluster) -> str:
         """See `Backend`."""
-        from cluster.ca.tokens import new_token
-
         return new_token(cluster.signer.certificate)
 
     async def service_logs(
@@ -339,8 +331,6 @@ class Node:
     def _new_member(
         self, record: MembershipRecord, vault: KeyStore, begin_anew: Callable[[], None]
     ) -> ClusterMember:
-        from cluster.node.member.cluster_member import ClusterMember
-        from cluster.node.process.fd_limits import share_out
 
         return ClusterMember(
             config=self._config,

@@ -15,14 +15,11 @@ import logging
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from cluster.aio.task_group import TaskGroup, causes
 from cluster.consensus.errors import StorageError, VoterRemovedError
+from cluster.node.manager.runner import Manager
 from cluster.node.storage.bootstrap import forget_managing
-
-if TYPE_CHECKING:
-    from cluster.node.manager.runner import Manager  # workers do without
 
 logger = logging.getLogger(__name__)
 

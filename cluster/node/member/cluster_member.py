@@ -9,7 +9,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING
 
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.interfaces import Backend
@@ -24,6 +23,7 @@ from cluster.model.assignment import ClusterInfo
 from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.node import NodeDescription, Role
 from cluster.node.manager.backup_schedule import keep_backups
+from cluster.node.manager.runner import Manager
 from cluster.node.manager.supervisor import ManagerSupervisor
 from cluster.node.member.agent import Agent
 from cluster.node.member.shutdown import Shutdown
@@ -37,9 +37,6 @@ from cluster.node.storage.keystore import GOSSIP_SECRET, KeyStore
 from cluster.node.storage.state_file import MembershipRecord
 from cluster.runtime.cgroups import Cgroups
 from cluster.volumes.store import VolumeStore
-
-if TYPE_CHECKING:
-    from cluster.node.manager.runner import Manager
 
 logger = logging.getLogger(__name__)
 
@@ -279,7 +276,6 @@ class ClusterMember:
             forget_managing(self._config.data_root)
 
     def _new_manager(self, agent: Agent, contexts: TlsContexts, peers: ManagerClient) -> Manager:
-        from cluster.node.manager.runner import Manager  # noqa: PLC0415  (workers do without)
 
         return Manager(
             vault=self._vault,

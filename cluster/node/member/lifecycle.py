@@ -10,17 +10,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib
 import logging
 from collections.abc import AsyncGenerator, Callable
-from functools import cached_property, partial
+from functools import partial
 from random import Random
-from typing import TYPE_CHECKING
 
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequest
 from cluster.api.backend.node_context import EngineInfo, LocalState, ManagerPeer, Membership
 from cluster.api.http.errors import LOCKED
+from cluster.dispatch.admission import check_networks
 from cluster.model.errors import (
     ClusterError,
     FailedPreconditionError,
@@ -29,15 +28,14 @@ from cluster.model.errors import (
 )
 from cluster.model.ids import NodeId
 from cluster.node.member import addresses
+from cluster.node.member.cluster_member import ClusterMember
+from cluster.node.member.enrollment import Enrollment
 from cluster.node.storage import state_file
 from cluster.node.storage.config import NodeConfig
+from cluster.node.storage.keystore import KeyStore
+from cluster.node.storage.recovery import begin_anew
 from cluster.node.storage.state_file import MembershipRecord
 from dataplane.kernel.uplink import address_changes, own_addresses, own_networks
-
-if TYPE_CHECKING:
-    from cluster.node.member.cluster_member import ClusterMember
-    from cluster.node.member.enrollment import Enrollment
-    from cluster.node.storage.keystore import KeyStore
 
 logger = logging.getLogger(__name__)
 
@@ -53,7 +51,7 @@ ALREADY_IN = (
     "and join another one."
 )
 
-NewMember = Callable[[MembershipRecord, "KeyStore", Callable[[], None]], "ClusterMember"]
+NewMember = Callable[[MembershipRecord, KeyStore, Callable[[], None]], ClusterMember]
 """(membership, the node's secrets, what to call when another life must begin) -> its member."""
 
 
@@ -73,10 +71,10 @@ class MembershipLifecycle:
         self.present = asyncio.Event()
         """Set while there is a member."""
         self._config = config
-        self._engine = engine
         self._new_member = new_member
         self._clock = clock
-        self._rng = rng
+        self._vault = KeyStore(config.data_root)
+        self._enrolment = Enrollment(config, self._vault, engine, clock, rng)
         self._locked: MembershipRecord | None = None
         """The membership that nothing can be done with before the manager is unlocked."""
         self._between: MembershipRecord | None = None
@@ -218,18 +216,6 @@ class MembershipLifecycle:
         finally:
             await member.close()
 
-    @cached_property
-    def _vault(self) -> KeyStore:
-        from cluster.node.storage.keystore import KeyStore
-
-        return KeyStore(self._config.data_root)
-
-    @cached_property
-    def _enrolment(self) -> Enrollment:
-        from cluster.node.member.enrollment import Enrollment
-
-        return Enrollment(self._config, self._vault, self._engine, self._clock, self._rng)
-
     async def _begin_anew(self, request: InitRequest) -> NodeId:
         member = self.member
         if self._locked is not None:
@@ -243,7 +229,6 @@ class MembershipLifecycle:
                 "a majority of the managers answers, so nothing is lost: `docker node demote` makes"
                 " a worker of a manager, `docker node rm --force` removes a dead one"
             )
-        from cluster.node.storage.recovery import begin_anew
 
         record = addresses.move(member.record, request, own_addresses())
         await self._between_lives(partial(begin_anew, self._vault, record, self._clock()))
@@ -281,14 +266,10 @@ class MembershipLifecycle:
         if self.member is not None or self._joining.locked():
             raise FailedPreconditionError(ALREADY_IN)
         async with self._joining:
-            # Takes seconds where processors are slow: not out of the time that a member has.
-            importlib.import_module("cluster.node.member.cluster_member")
             yield
 
     def _clash(self, member: ClusterMember) -> str:
         """Return why this machine should not be in its cluster, by the networks that it uses."""
-        from cluster.dispatch.admission import check_networks
-
         pool = "" if member.agent is None else member.agent.gateway_pool
         try:
             if pool:

@@ -12,17 +12,14 @@ import logging
 import math
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
+from cluster.agent.worker import Worker
 from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.ids import NodeId
 from cluster.model.node import NodeDescription, NodeState
 from cluster.model.task import TaskState
-
-if TYPE_CHECKING:
-    from cluster.agent.worker import Worker
-    from cluster.node.manager.runner import Manager
-    from cluster.node.member.agent import Agent
+from cluster.node.manager.runner import Manager
+from cluster.node.member.agent import Agent
 
 logger = logging.getLogger(__name__)
 

@@ -14,17 +14,12 @@ from cluster.cli.main import main
 SLOW = ("aiohttp", "asyncio", "msgspec", "cryptography", "rich", "pyroute2", "cluster.api")
 
 
-MEMBERS_ONLY = ("gossip.protocol", "cryptography", "cluster.agent", "cluster.control.batch")
-MANAGERS_ONLY = ("pysyncobj", "cluster.control.batch", "cluster.dispatch.server")
-
-
 @pytest.mark.parametrize(
     ("module", "unneeded"),
     [
         ("cluster.cli.commands.service", SLOW),
+        ("cluster.cli.commands.daemon", ("aiohttp", "cluster.node.daemon")),
         ("cluster.cli.commands.stack", (*SLOW, "yaml", "cluster.compose")),
-        ("cluster.node.daemon", MEMBERS_ONLY),
-        ("cluster.node.member.cluster_member", MANAGERS_ONLY),
     ],
 )
 def test_start_imports_only_what_is_needed_at_once(module: str, unneeded: tuple[str, ...]) -> None:
