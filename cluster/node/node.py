@@ -156,7 +156,7 @@ class Node:
         member = self._member
         if member is None or member.agent is None:
             raise UnavailableError("this node has no managers yet")
-        async with member.agent.ask_managers(path) as reply:
+        async with member.agent.managers.get(path) as reply:
             yield reply
 
     async def connect_node(self, node: NodeId) -> socket.socket:
@@ -179,7 +179,7 @@ class Node:
                 "containers need a cluster: use `docker swarm init` or `docker swarm join` first"
             )
         if member.manager is None:
-            await member.agent.change_container(request)
+            await member.agent.managers.change_container(request)
             return
 
         snapshot = await self.fresh_snapshot()
@@ -191,7 +191,7 @@ class Node:
         if member is None or member.agent is None:
             raise UnavailableError("this node is locked or still starting")
         if member.manager is None:
-            return await member.agent.request_removal(removal)
+            return await member.agent.managers.request_removal(removal)
         permit, changes = decide_removal(await self.fresh_snapshot(), member.record.node, removal)
         if changes:
             await self.propose(changes)

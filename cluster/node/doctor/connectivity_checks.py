@@ -210,7 +210,9 @@ async def _ask_managers(
     async def ask(node: NodeInfo) -> list[Judgement]:
         try:
             # Whole seconds are told: in the middle, half a second is missing.
-            theirs = await agent.ask_time(ManagerAddress(node.id, node.manager_address)) + 0.5
+            theirs = (
+                await agent.managers.fetch_time(ManagerAddress(node.id, node.manager_address)) + 0.5
+            )
         except ClusterError as error:
             port = int(node.manager_address.rpartition(":")[2])
             text = f"{error}. There: start `hivewire daemon`; {_let_through('tcp', port)}"

@@ -7,7 +7,6 @@ import contextlib
 import logging
 import platform
 from collections.abc import AsyncGenerator, Callable
-from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from random import Random
@@ -17,29 +16,26 @@ from cluster.agent.worker import Worker, WorkerStats
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.agent_view import AgentView
 from cluster.api.backend.local_node import LocalGossip, LocalTasks, LocalTunnels
-from cluster.ca.tls import TlsContexts, node_of_untrusted
-from cluster.control.standalone import ContainerRequest
-from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
-from cluster.dispatch.admission import host_port
-from cluster.dispatch.assignments import managers_in
+from cluster.ca.tls import TlsContexts
 from cluster.dispatch.channel import Channel
 from cluster.dispatch.client import ClientStats, SessionClient
-from cluster.dispatch.http_client import Reply
 from cluster.dispatch.manager_client import ManagerClient
 from cluster.dispatch.messages import LogRecord, ManagerAddress, Registration
 from cluster.images.store import ImageStore
 from cluster.model.assignment import Assignment, ClusterInfo
-from cluster.model.errors import ClusterError, NotFoundError, UnavailableError
+from cluster.model.errors import NotFoundError, UnavailableError
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.logs import LogOptions
 from cluster.model.node import NodeDescription
 from cluster.model.task import TaskStatus
 from cluster.node.member.addresses import is_translated
 from cluster.node.member.conditions import ConditionMonitor, ConditionStats
+from cluster.node.member.gossip_peer import create_peer, probe_host
 from cluster.node.member.https_proxy import HttpsProxy, ProxyStats
+from cluster.node.member.manager_connections import ManagerConnections
 from cluster.node.process.boot import boot_id
 from cluster.node.storage import gossip_keys
-from cluster.node.storage.config import NodeConfig, Profile
+from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.keystore import KeyStore
 from cluster.node.storage.state_file import MembershipRecord
 from cluster.runtime.base import TaskRuntimeError
@@ -60,27 +56,18 @@ from dataplane.kernel.driver import KernelDriver
 from dataplane.kernel.names import RESOLVER_LISTENER
 from dataplane.kernel.uplink import own_addresses
 from dataplane.plan import NodePlan
-from gossip.core import GossipConfig
 from gossip.peer import Peer, PeerStats, State
 
 logger = logging.getLogger(__name__)
 
 WORKER_DIRECTORY = "worker"
 TASKS_DIRECTORY = "tasks"
-LOCAL_PROBE_S = 0.4
-"""Daemons that share a machine's processor probe each other less often than `local` would."""
-RESTART_S = 2.5
-"""A daemon that is back within this has not been dead for anybody, and stays READY. On one
-machine that many daemons share, a restart takes longer than a probe can tell."""
-LOCAL_SUSPICION_MULTIPLIER_MAX = 3
 REGISTER_AGAIN_S = 10.0
 """Least time between two registrations for news of the machine: each is a write to Raft."""
 KEEPALIVE_S = 25
 """Behind address translation, which forgets in 30 s at the earliest (WireGuard's advice)."""
 INVALIDATE_S = 60.0
 """Between two times that the driver takes nothing for granted (see `Driver.invalidate`)."""
-HOST_ANSWER_S = 1.0
-"""How long the host of a dead daemon may take to refuse a connection."""
 FIRST_RECORDS_S = 2.0
 """Longest wait of a restarted daemon for its tasks before it speaks to the others."""
 FIRST_RECORDS_POLL_S = 0.01
@@ -126,7 +113,7 @@ class Agent:
         self._config = config
         self._record = record
         self._contexts = contexts
-        self._peers = peers
+        self.managers = ManagerConnections(peers, record, self._heard_at, rng)
         self._has_news = asyncio.Event()
         """There is more to say at registration than was said."""
         self._trouble = ""
@@ -134,7 +121,6 @@ class Agent:
         self._on_facts = on_facts
         self._clock = clock
         self._rng = rng
-        self._known_managers = record.managers
         self.runtime = SupervisedRuntime(
             config.data_root / TASKS_DIRECTORY,
             images=images,
@@ -186,8 +172,6 @@ class Agent:
             rng=rng,
         )
         self._session: asyncio.Task[None] | None = None
-        self._manager: ManagerAddress | None = None
-        """Where the latest session was opened."""
         self._disconnected_at: float | None = clock()
         self.has_session = asyncio.Event()
         """Set once a manager has told this node what it is to run."""
@@ -198,7 +182,9 @@ class Agent:
             self._session = group.create_task(self.client.run())
             group.create_task(self.monitor.run(self.client.report_conditions))
             info = await self._info
-            peer = self._make_peer()
+            peer = create_peer(
+                self._record, self._config.profile, self._gossip_keys, self._contexts, self._rng
+            )
             worker = self._make_worker(peer)
             self.peer, self.worker = peer, worker
             self._tell(info)
@@ -265,17 +251,6 @@ class Agent:
         members = () if self.peer is None else self.peer.members()
         seen = {it.node_id for it in members}
         return frozenset(node.id for node in self.info.nodes if node.id not in seen)
-
-    def look_for(self, manager: str) -> str:
-        """Return the host where a manager may be that is not where it was; empty: nobody knows.
-
-        One that has moved can tell nobody in a session, but it gossips. If all have moved, they are
-        where the names lead that people use.
-        """
-        names = self._record.names
-        return self._heard_at(manager) or (
-            self._rng.choice(names).rpartition(":")[0] if names else ""
-        )
 
     @property
     def gateway_pool(self) -> str:
@@ -344,33 +319,13 @@ class Agent:
             worker.assignment(), self.runtime, worker.health, worker.execute, worker.subnet
         )
 
-    def ask_managers(self, path: str) -> AbstractAsyncContextManager[Reply]:
-        """See `Backend`."""
-        managers = [ManagerAddress(node, address) for node, address in self._known_managers]
-        return self._peers.reading(managers, path)
-
-    async def ask_time(self, manager: ManagerAddress) -> float:
-        """See `ManagerClient`."""
-        return await self._peers.ask_time(manager)
-
-    async def change_container(self, request: ContainerRequest) -> None:
-        """See `Backend`."""
-        managers = [ManagerAddress(node, address) for node, address in self._known_managers]
-        await self._peers.change_container(managers, request)
-
-    async def request_removal(self, removal: VolumeRemoval) -> RemovalPermit:
-        """See `Backend`."""
-        managers = [ManagerAddress(node, address) for node, address in self._known_managers]
-        return await self._peers.request_removal(managers, removal)
-
     # What the session brings (dispatch.client.Agent).
 
     async def informed(self, info: ClusterInfo) -> None:
         """Take the cluster's facts."""
         if not self._info.done():
             self._info.set_result(info)
-        managers = tuple((m.node, m.address) for m in managers_in(info))
-        self._known_managers = managers or self._known_managers
+        self.managers.update(info)
         self._on_facts(info)
         await self._running.wait()
         self._tell(info)
@@ -399,11 +354,7 @@ class Agent:
 
     async def dial_back(self, ticket: str) -> None:
         """Connect the session's manager to this node's API."""
-        try:
-            if self._manager is not None:
-                await self._peers.dial_back(self._manager, ticket, self._config.api_socket)
-        except (ClusterError, OSError) as error:
-            logger.warning("cannot dial back: error=%s", error)
+        await self.managers.dial_back(ticket, self._config.api_socket)
 
     # Inside.
 
@@ -415,38 +366,12 @@ class Agent:
         self._disconnected_at = self._disconnected_at or self._clock()
         if self._trouble:
             raise UnavailableError(self._trouble)
-        known, _, port = manager.address.rpartition(":")
-        first = self._heard_at(manager.node) or known
-        second = self.look_for(manager.node) or known
-        try:
-            return await self._open_session_at(manager.node, first, port)
-        except UnavailableError:
-            if second == first:
-                raise
-        return await self._open_session_at(manager.node, second, port)
-
-    async def _open_session_at(self, manager: NodeId, host: str, port: str) -> Channel:
-        address = host_port(host.strip("[]"), int(port))
-        self._manager = ManagerAddress(manager, address)
-        return await self._peers.open_session(self._manager)
+        return await self.managers.open_session(manager)
 
     def _heard_at(self, node: str) -> str:
         """Return the address that a node gossips from; empty: nobody has heard it."""
         members = () if self.peer is None else self.peer.members()
         return next((m.address for m in members if m.node_id == node and m.address), "")
-
-    def _make_peer(self) -> Peer:
-        return Peer(
-            node_id=self._record.node,
-            cluster_id=self._record.cluster,
-            data_address=self._record.data_address,
-            config=_gossip_config(self._config.profile),
-            keys=self._gossip_keys,
-            rng=self._rng,
-            server_ssl=lambda: self._contexts.gossip_server,
-            client_ssl=lambda: self._contexts.gossip_client,
-            node_of_untrusted=lambda der: node_of_untrusted(der, self._record.cluster),
-        )
 
     def _make_worker(self, peer: Peer) -> Worker:
         return Worker(
@@ -461,7 +386,7 @@ class Agent:
             wait_until_committed=self.client.wait_until_committed,
             state_directory=self._worker_directory,
             boot_id=self._boot_id,
-            host_answers=host_answers,
+            host_answers=probe_host,
             now=self._clock,
             edge_ports=self._proxy_ports(),
             on_yield=self._has_news.set,
@@ -510,19 +435,6 @@ class Agent:
         self.worker.set_cluster_info(info)
 
 
-async def host_answers(address: str, port: int) -> bool:
-    """Return whether a host answers at a TCP port, be it with a refusal."""
-    try:
-        async with asyncio.timeout(HOST_ANSWER_S):
-            _, writer = await asyncio.open_connection(address, port)
-    except ConnectionRefusedError:
-        return True
-    except (OSError, TimeoutError):
-        return False
-    writer.close()
-    return True
-
-
 def _network_names(assignment: Assignment) -> dict[str, str]:
     return {network.id: network.spec.name for network in assignment.networks.values()}
 
@@ -536,14 +448,3 @@ async def _wait_until_published(worker: Worker) -> None:
         async with asyncio.timeout(FIRST_RECORDS_S):
             while not worker.has_published:  # noqa: ASYNC110  (bounded, once, at the start)
                 await asyncio.sleep(FIRST_RECORDS_POLL_S)
-
-
-def _gossip_config(profile: Profile) -> GossipConfig:
-    if profile is Profile.LAN:
-        return GossipConfig.lan()
-    return replace(
-        GossipConfig.local(),
-        probe_interval_s=LOCAL_PROBE_S,
-        suspicion_floor_s=RESTART_S,
-        suspicion_max_multiplier=LOCAL_SUSPICION_MULTIPLIER_MAX,
-    )

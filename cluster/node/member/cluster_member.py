@@ -285,7 +285,7 @@ class ClusterMember:
             peers=peers,
             dead=agent.dead_nodes,
             unseen=agent.unseen_nodes,
-            locate=agent.look_for,
+            locate=agent.managers.locate,
             clock=self._clock,
             rng=self._rng,
             backend=self._backend,

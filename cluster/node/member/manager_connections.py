@@ -1,0 +1,109 @@
+"""Finds the managers, and opens the agent's sessions and requests to them.
+
+A manager whose address has changed cannot report that in a session, but it still gossips. Its
+gossip address is therefore tried first. If all managers have moved, the DNS names that were given
+to `swarm join` are the fallback.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+from random import Random
+
+from cluster.control.standalone import ContainerRequest
+from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
+from cluster.dispatch.admission import host_port
+from cluster.dispatch.assignments import managers_in
+from cluster.dispatch.channel import Channel
+from cluster.dispatch.http_client import Reply
+from cluster.dispatch.manager_client import ManagerClient
+from cluster.dispatch.messages import ManagerAddress
+from cluster.model.assignment import ClusterInfo
+from cluster.model.errors import ClusterError, UnavailableError
+from cluster.model.ids import NodeId
+from cluster.node.storage.state_file import MembershipRecord
+
+logger = logging.getLogger(__name__)
+
+
+class ManagerConnections:
+    """The managers that this node knows, and its connections to them."""
+
+    def __init__(
+        self,
+        client: ManagerClient,
+        record: MembershipRecord,
+        gossip_address: Callable[[str], str],
+        rng: Random,
+    ) -> None:
+        """Start with the managers in the stored membership.
+
+        Args:
+            client: TLS client for the managers' control port.
+            record: This node's membership.
+            gossip_address: Returns the IP address that a node gossips from, or "" if unknown.
+            rng: Chooses among the join names.
+        """
+        self._client = client
+        self._join_names = record.names
+        self._gossip_address = gossip_address
+        self._rng = rng
+        self._managers = [ManagerAddress(node, address) for node, address in record.managers]
+        self._session_manager: ManagerAddress | None = None
+
+    def update(self, info: ClusterInfo) -> None:
+        """Replace the known managers with those in `info`, unless it lists none."""
+        self._managers = list(managers_in(info)) or self._managers
+
+    def locate(self, manager: str) -> str:
+        """Return another host to try for the manager with this node ID, or "" if there is none."""
+        return self._gossip_address(manager) or (
+            self._rng.choice(self._join_names).rpartition(":")[0] if self._join_names else ""
+        )
+
+    async def open_session(self, manager: ManagerAddress) -> Channel:
+        """Open a session with a manager, trying at most two addresses.
+
+        Raises:
+            UnavailableError: If the manager is unreachable at both.
+        """
+        known, _, port = manager.address.rpartition(":")
+        first = self._gossip_address(manager.node) or known
+        second = self.locate(manager.node) or known
+        try:
+            return await self._open_session_at(manager.node, first, port)
+        except UnavailableError:
+            if second == first:
+                raise
+        return await self._open_session_at(manager.node, second, port)
+
+    async def dial_back(self, ticket: str, api_socket: Path) -> None:
+        """Open a reverse tunnel from the session's manager to this node's API; log any failure."""
+        try:
+            if self._session_manager is not None:
+                await self._client.dial_back(self._session_manager, ticket, api_socket)
+        except (ClusterError, OSError) as error:
+            logger.warning("failed to open a reverse tunnel to the manager: error=%s", error)
+
+    def get(self, path: str) -> AbstractAsyncContextManager[Reply]:
+        """Return a context manager for a manager's response to a read-only API request."""
+        return self._client.reading(self._managers, path)
+
+    async def fetch_time(self, manager: ManagerAddress) -> float:
+        """Return a manager's clock as Unix time, truncated to whole seconds."""
+        return await self._client.ask_time(manager)
+
+    async def change_container(self, request: ContainerRequest) -> None:
+        """Send a change of a standalone container on this node to a manager, which commits it."""
+        await self._client.change_container(self._managers, request)
+
+    async def request_removal(self, removal: VolumeRemoval) -> RemovalPermit:
+        """Request a manager's permission to delete one of this node's volumes."""
+        return await self._client.request_removal(self._managers, removal)
+
+    async def _open_session_at(self, manager: NodeId, host: str, port: str) -> Channel:
+        self._session_manager = ManagerAddress(manager, host_port(host.strip("[]"), int(port)))
+        return await self._client.open_session(self._session_manager)
