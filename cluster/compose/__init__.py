@@ -24,5 +24,4 @@ Modules:
         (pure).
     tree: What a Compose file says, with the place of every value, so that any complaint can name
         its line.
-    values: Durations, sizes and numbers of CPUs as people type them (pure).
 """

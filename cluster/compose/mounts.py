@@ -8,7 +8,7 @@ from typing import cast
 
 from cluster.compose.fields import STACK_LABEL, Json, given, labels, scoped, texts
 from cluster.compose.tree import YamlNode
-from cluster.compose.values import size_bytes
+from cluster.model.units import parse_size_bytes
 
 _SHM = "/dev/shm"  # noqa: S108
 _PROPAGATIONS = ("private", "rprivate", "shared", "rshared", "slave", "rslave")
@@ -22,7 +22,7 @@ def read_mounts(
     """Return the mounts of a service. volumes: the stack's own; home: what `~` stands for."""
     mounts = [_mount(item, volumes, stack, home) for item in service.at("volumes").items()]
     mounts += [_tmpfs(item) for item in texts(service.at("tmpfs"))]
-    shm_bytes = service.at("shm_size").read(size_bytes) if service.has("shm_size") else 0
+    shm_bytes = service.at("shm_size").read(parse_size_bytes) if service.has("shm_size") else 0
     if shm_bytes and all(posixpath.normpath(str(it["Target"])) != _SHM for it in mounts):
         mounts.append({"Type": "tmpfs", "Target": _SHM, "TmpfsOptions": {"SizeBytes": shm_bytes}})
     return mounts
@@ -84,7 +84,7 @@ def _long(node: YamlNode) -> Json:
                 NoCopy=volume.at("nocopy").flag(), Subpath=volume.at("subpath").text()
             ),
             TmpfsOptions=given(
-                SizeBytes=tmpfs.at("size").read(size_bytes) if tmpfs.has("size") else 0,
+                SizeBytes=tmpfs.at("size").read(parse_size_bytes) if tmpfs.has("size") else 0,
                 Mode=tmpfs.at("mode").number(),
             ),
         ),
@@ -141,7 +141,7 @@ def _tmpfs(node: YamlNode) -> Json:
     for word in filter(None, words.split(",")):
         key, _, value = word.partition("=")
         if key == "size":
-            options["SizeBytes"] = node.with_value(value).read(size_bytes)
+            options["SizeBytes"] = node.with_value(value).read(parse_size_bytes)
         elif key == "mode":
             options["Mode"] = node.with_value(value).read(lambda text: int(text, 8))
     return {"Type": "tmpfs", "Target": target, **given(TmpfsOptions=options)}

@@ -23,7 +23,7 @@ from cluster.compose.mounts import is_external, outer_name, read_mounts
 from cluster.compose.ports import read_ports
 from cluster.compose.project import Project
 from cluster.compose.tree import Problem, Problems, YamlNode
-from cluster.compose.values import duration_ns, nano_cpus, size_bytes
+from cluster.model.units import parse_duration_ns, parse_nano_cpus, parse_size_bytes
 
 DEFAULT_NETWORK = "default"
 NODE_NETWORKS = ("host", "none", "bridge")
@@ -170,12 +170,12 @@ def _health(node: YamlNode) -> Json:
 
 
 def _duration(node: YamlNode) -> int:
-    return 0 if node.is_null else node.read(duration_ns)
+    return 0 if node.is_null else node.read(parse_duration_ns)
 
 
 def _chosen(key: str, node: YamlNode) -> Json:
     """Return a duration whose default is not 0, so that `0s` must be sent."""
-    return {} if node.is_null else {key: node.read(duration_ns)}
+    return {} if node.is_null else {key: node.read(parse_duration_ns)}
 
 
 def _privileges(node: YamlNode) -> Json:
@@ -234,13 +234,13 @@ def _resources(node: YamlNode, resources: YamlNode) -> Json:
     limits, reserved = resources.at("limits"), resources.at("reservations")
     return given(
         Limits=given(
-            NanoCPUs=_first(nano_cpus, limits.at("cpus"), node.at("cpus")),
-            MemoryBytes=_first(size_bytes, limits.at("memory"), node.at("mem_limit")),
+            NanoCPUs=_first(parse_nano_cpus, limits.at("cpus"), node.at("cpus")),
+            MemoryBytes=_first(parse_size_bytes, limits.at("memory"), node.at("mem_limit")),
             Pids=_first(int, limits.at("pids"), node.at("pids_limit")),
         ),
         Reservations=given(
-            NanoCPUs=_first(nano_cpus, reserved.at("cpus")),
-            MemoryBytes=_first(size_bytes, reserved.at("memory"), node.at("mem_reservation")),
+            NanoCPUs=_first(parse_nano_cpus, reserved.at("cpus")),
+            MemoryBytes=_first(parse_size_bytes, reserved.at("memory"), node.at("mem_reservation")),
             GenericResources=[
                 {"DiscreteResourceSpec": {
                     "Kind": item.at("discrete_resource_spec").at("kind").text(),

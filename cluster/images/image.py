@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from cluster.model.container import HealthCheck
+from cluster.model.units import human_size
 
 
 class ImageError(Exception):
@@ -39,7 +40,7 @@ class Progress:
         """Say it to people."""
         if not self.received_bytes:
             return self.status
-        return f"{self.status}, {self.received_bytes / 1e6:.1f} MB"
+        return f"{self.status}, {human_size(self.received_bytes)}"
 
 
 OnProgress = Callable[[Progress], object]

@@ -15,8 +15,8 @@ from itertools import count
 from cluster.api.docker_json.fields import Fields
 from cluster.migration.review import Note
 from cluster.migration.script import repeated, used_secrets
-from cluster.migration.service import duration
 from cluster.migration.source import Source
+from cluster.model.units import exact_duration
 
 _CONTROL_PORT = 12377
 _GOSSIP_PORT = 17946
@@ -122,12 +122,17 @@ def _settings(swarm: Fields) -> Iterator[str]:
     for pool in swarm.texts("DefaultAddrPool"):
         yield from ("--default-addr-pool", pool)
     history = spec.fields("Orchestration").integer("TaskHistoryRetentionLimit", 5, minimum=-(2**63))
-    heartbeat = duration(spec.fields("Dispatcher").integer("HeartbeatPeriod"))
+    heartbeat = exact_duration(spec.fields("Dispatcher").integer("HeartbeatPeriod"))
+    expiry = exact_duration(spec.fields("CAConfig").integer("NodeCertExpiry"))
     for option, value, default in (
         ("--default-addr-pool-mask-length", str(swarm.integer("SubnetSize") or 24), "24"),
         ("--task-history-limit", str(history), "5"),
         ("--dispatcher-heartbeat", heartbeat, "5s"),
-        ("--cert-expiry", duration(spec.fields("CAConfig").integer("NodeCertExpiry")), "2160h"),
+        (
+            "--cert-expiry",
+            expiry,
+            "2160h",
+        ),
     ):
         if value not in (default, "0s"):
             yield from (option, value)

@@ -9,9 +9,7 @@ from decimal import Decimal
 
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.compose.fields import IMAGE_LABEL, STACK_LABEL, given
-
-_TIME_UNITS = {"h": 3600 * 10**9, "m": 60 * 10**9, "s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}
-_SIZE_UNITS = {"G": 2**30, "M": 2**20, "K": 2**10, "": 1}
+from cluster.model.units import exact_duration, exact_size
 
 
 def write_service(spec: Fields) -> Json:
@@ -61,17 +59,10 @@ def extra_hosts(container: Fields) -> list[str]:
     return [f"{name}:{words[0]}" for words in lines for name in words[1:]]
 
 
-def duration(nanoseconds: int) -> str:
-    """Return a duration as people write it: `90s`."""
-    return _in_largest_unit(nanoseconds, _TIME_UNITS) if nanoseconds else "0s"
-
-
-def _in_largest_unit(number: int, units: dict[str, int]) -> str:
-    return next(f"{number // size}{unit}" for unit, size in units.items() if number % size == 0)
-
-
 def _durations(fields: Fields, **keys: str) -> Json:
-    return {name: duration(fields.integer(key)) for name, key in keys.items() if fields.has(key)}
+    return {
+        name: exact_duration(fields.integer(key)) for name, key in keys.items() if fields.has(key)
+    }
 
 
 def _health(check: Fields) -> Json:
@@ -125,7 +116,7 @@ def _resources(resources: Fields) -> Json:
     generic = (item.fields("DiscreteResourceSpec") for item in resources.items("GenericResources"))
     return given(
         cpus=cpus and f"{Decimal(cpus) / 10**9:f}",
-        memory=memory and _in_largest_unit(memory, _SIZE_UNITS),
+        memory=memory and exact_size(memory),
         **renamed(resources, pids="Pids"),
         generic_resources=[
             {"discrete_resource_spec": renamed(item, kind="Kind", value="Value")}

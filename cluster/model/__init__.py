@@ -13,7 +13,6 @@ Modules:
     conditions: Node conditions: shortages of disk space and of room in kernel tables (pure).
     container: What a container has besides its command: mounts, secrets, health checks, limits
         (pure).
-    duration: Parses durations in the syntax of Go's `time.ParseDuration` (pure).
     errors: Errors of requests, split by who must act (pure).
     finding: What `hivewire doctor` finds out about a machine and its ways to the others (pure).
     health: How a task is, as its health check tells (pure).
@@ -32,6 +31,7 @@ Modules:
     templates: Placeholders that a task's node fills: the part of Go's templates that Swarm offers
         (pure).
     text: Makes untrusted text safe to print (pure).
+    units: Parses and formats durations, sizes and CPU counts (pure).
     user: People and programs that use the API over TCP (pure).
     version: The version of hivewire; a constant, because finding it in the installation costs a
         megabyte.

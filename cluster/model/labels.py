@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 
-from cluster.model.duration import parse_duration_ns
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.link_local import LINK_LOCAL_LABEL
+from cluster.model.units import parse_duration_ns
 
 NODE_BOUND_LABEL = "hivewire.node-bound"
 AT_MOST_ONE_LABEL = "hivewire.at-most-one"

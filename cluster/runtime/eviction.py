@@ -22,6 +22,7 @@ from pathlib import Path
 
 from cluster.linux.file_tree import TreeUsage, measure_tree, remove_tree
 from cluster.model.conditions import Resource, ResourceSample
+from cluster.model.units import human_size
 from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.oci import ETC_FILES
 from cluster.runtime.prepare import LAYER
@@ -154,7 +155,7 @@ def _choose(
 ) -> tuple[str, str] | None:
     """Return the task to evict and its error message."""
     if task := space.choose_victim({t: usage.allocated_bytes for t, usage in layers.items()}):
-        resource, used = "disk space", f"{layers[task].allocated_bytes >> 20} MiB"
+        resource, used = "disk space", human_size(layers[task].allocated_bytes)
     elif task := inodes.choose_victim({t: usage.inodes for t, usage in layers.items()}):
         resource, used = "inodes", f"{layers[task].inodes} inodes"
     else:

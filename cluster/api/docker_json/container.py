@@ -9,7 +9,7 @@ from ipaddress import IPv4Network, ip_address, ip_network
 
 from cluster.allocation.build import gateway_address
 from cluster.api.docker_json.fields import Json
-from cluster.api.docker_json.formats import duration, timestamp
+from cluster.api.docker_json.formats import timestamp
 from cluster.api.docker_json.health import health_view
 from cluster.images.image import Image, ImageConfig
 from cluster.model.assignment import Assignment
@@ -25,6 +25,7 @@ from cluster.model.task import (
     is_standalone,
     task_name,
 )
+from cluster.model.units import human_duration
 from dataplane.addressing import endpoint_mac
 
 
@@ -166,7 +167,7 @@ def _state(container: Container) -> Json:
 
 def _status_text(container: Container, now: float) -> str:
     status = container.task.status
-    since = duration(max(0.0, now - status.timestamp))
+    since = human_duration(max(0.0, now - status.timestamp))
     match container.state:
         case ContainerState.RUNNING:
             health = container.health.health

@@ -5,10 +5,12 @@ from __future__ import annotations
 import math
 import re
 import signal
+from contextlib import suppress
 from datetime import UTC, datetime
 
 from cluster.api.docker_json.fields import INT64_MAX
 from cluster.model.errors import InvalidArgumentError
+from cluster.model.units import parse_duration_ns
 
 NAME_LENGTH_MAX = 63
 """A DNS label's limit: a service's name is one."""
@@ -19,7 +21,6 @@ _SERVICE_NAME = re.compile(r"[a-zA-Z0-9](?:[-_]*[A-Za-z0-9])*")
 _DNS_NAME = re.compile(r"[a-zA-Z0-9_](?:[-.]*[A-Za-z0-9_])*")
 """Names of hosts and aliases; underscores are common in compose files."""
 _NETWORK_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]*")
-_AGO = re.compile(r"(?:(\d{1,6})h)?(?:(\d{1,6})m)?(?:(\d{1,6})s)?")
 
 
 def timestamp(unix_s: float) -> str:
@@ -72,37 +73,10 @@ def read_moment_untrusted(text: str, now: float) -> float:
     Raises:
         Invalid: it is neither.
     """
-    ago = _AGO.fullmatch(text)
-    if text and ago:
-        hours, minutes, seconds = (int(it or 0) for it in ago.groups())
-        return now - hours * 3600 - minutes * 60 - seconds
+    if text != "0":  # as in Docker, `0` is the Unix epoch and not a duration
+        with suppress(ValueError):
+            return now - parse_duration_ns(text) / 1e9
     return read_time_ns_untrusted(text) / 1e9
-
-
-_MINUTE_S, _HOUR_S, _DAY_S = 60, 3600, 86400
-
-
-def duration(seconds: float) -> str:
-    """Return a time span in words, as Docker says it: `5 minutes`, `About an hour`."""
-    if seconds < 1:
-        return "Less than a second"
-    if seconds < _MINUTE_S:
-        return f"{int(seconds)} second{'s' * (seconds >= 2)}"  # noqa: PLR2004
-    if seconds < _HOUR_S:
-        minutes = int(seconds // _MINUTE_S)
-        return "About a minute" if minutes == 1 else f"{minutes} minutes"
-    hours = int(seconds / _HOUR_S + 0.5)
-    if hours == 1:
-        return "About an hour"
-    for unit, days, units_min in (
-        ("year", 365, 2),
-        ("month", 30, 2),
-        ("week", 7, 2),
-        ("day", 1, 2),
-    ):
-        if hours >= days * 24 * units_min:
-            return f"{hours // 24 // days} {unit}s"
-    return f"{hours} hours"
 
 
 def nanoseconds(seconds: float) -> int:

@@ -6,18 +6,17 @@ readers of Docker's files would see (`tag` and the like) is warned of.
 
 from __future__ import annotations
 
-import re
+from contextlib import suppress
 
 from cluster.api.docker_json.fields import INT64_MAX, Fields
 from cluster.api.docker_json.formats import whole_number
 from cluster.model.container import LogDriver
 from cluster.model.errors import InvalidArgumentError, UnimplementedError
+from cluster.model.units import parse_size_bytes
 
 KEPT = ("json-file", "local")
 _WITHOUT_EFFECT = frozenset({"compress", "env", "env-regex", "labels", "labels-regex", "mode",
                              "max-buffer-size", "tag"})  # fmt: skip
-_SIZE = re.compile(r"(\d{1,18}(?:\.\d{1,18})?) ?([kmgtp]?)i?b?", re.IGNORECASE | re.ASCII)
-_UNITS = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "t": 10**12, "p": 10**15}
 _FILES_MAX = 1000
 
 
@@ -53,7 +52,7 @@ def log_warnings(task: Fields) -> list[str]:
 
 
 def _bytes(text: str) -> int:
-    match = _SIZE.fullmatch(text)
-    if match is None or not float(match[1]):
-        raise InvalidArgumentError(f"invalid max-size {text!r}: write 10m and the like")
-    return int(float(match[1]) * _UNITS[match[2].lower()])
+    with suppress(ValueError):
+        if size_bytes := parse_size_bytes(text, base=1000):
+            return size_bytes
+    raise InvalidArgumentError(f"invalid max-size {text!r}: expected a size such as 10m")

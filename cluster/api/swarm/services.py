@@ -51,6 +51,7 @@ from cluster.model.errors import (
     UnimplementedError,
 )
 from cluster.model.ids import ServiceId, is_same_name, new_id
+from cluster.model.labels import DURATION_LABELS
 from cluster.model.meta import Meta
 from cluster.model.service import Service, ServiceSpec, UpdateState, UpdateStatus
 from cluster.state.changes import ABSENT, DeleteService, PutService
@@ -270,12 +271,25 @@ def _check(
                 "rpc error: code = AlreadyExists desc = name conflicts with an existing object: "
                 f"service {other.spec.name} already exists"
             )
+    _check_duration_units(spec, snapshot)
     check_ingress(spec, snapshot)
     try:
         check_ports(spec, snapshot, service_id)
     except FailedPreconditionError as error:
         raise InvalidArgumentError(f"rpc error: code = InvalidArgument desc = {error}") from None
     check_web_names(spec, service_id, snapshot, now, is_rehearsal=is_rehearsal)
+
+
+def _check_duration_units(spec: ServiceSpec, snapshot: Snapshot) -> None:
+    """Reject the units `d` and `w` in labels while a 0.2 node, which cannot parse them, remains."""
+    if not any(it.description.engine_version.startswith("0.2.") for it in snapshot.nodes.values()):
+        return
+    for label in DURATION_LABELS:
+        if not {"d", "w"}.isdisjoint(text := spec.labels.get(label, "")):
+            raise FailedPreconditionError(
+                f"invalid label {label} {text!r}: nodes that run release 0.2 do not support the "
+                "units d and w; use hours, or finish the upgrade first"
+            )
 
 
 def _check_unchangeable(old: ServiceSpec, new: ServiceSpec) -> None:

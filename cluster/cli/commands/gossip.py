@@ -7,9 +7,10 @@ from datetime import UTC, datetime
 import click
 
 from cluster.cli.terminal.options import client, format_option
-from cluster.cli.terminal.output import Table, duration, show, time_fields
+from cluster.cli.terminal.output import Table, show, time_fields
 from cluster.client.api import segment
 from cluster.client.json_object import JsonObject
+from cluster.model.units import human_duration
 
 _API = "/hivewire/gossip"
 _MEMBERS = {
@@ -103,7 +104,7 @@ def _state(item: JsonObject) -> str:
     if item.text("SuspicionEnds"):
         ends = datetime.fromisoformat(item.text("SuspicionEnds"))
         left_s = max(0.0, (ends - datetime.now(UTC)).total_seconds())
-        return f"{state} (dead in {duration(left_s).lower()})"
+        return f"{state} (dead in {human_duration(left_s).lower()})"
     return f"{state} (relay only)" if item.flag("RelayOnly") else state
 
 

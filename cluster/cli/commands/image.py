@@ -13,6 +13,7 @@ from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.api import segment
 from cluster.client.errors import CliError, for_each
 from cluster.client.json_object import JsonObject, decode
+from cluster.model.units import human_size
 
 _HEADERS = {
     "Repository": "REPOSITORY", "Tag": "TAG", "ImageID": "IMAGE ID", "Created": "CREATED",
@@ -20,7 +21,6 @@ _HEADERS = {
 }  # fmt: skip
 _NONE = "<none>"
 _ALGORITHM = "sha256:"
-_UNITS = (("GB", 1e9), ("MB", 1e6), ("kB", 1e3))
 
 
 @click.group()
@@ -54,18 +54,10 @@ def _rows(item: JsonObject, *, is_full: bool) -> list[dict[str, str]]:
             "Tag": tag,
             "Digest": digests.get(repository, _NONE),
             **time_fields("Created", created),
-            "Size": size(item.number("Size")),
+            "Size": human_size(item.number("Size")),
         }
         for repository, _, tag in names or [(next(iter(digests), _NONE), "", _NONE)]
     ]
-
-
-def size(size_bytes: int) -> str:
-    """Return a size in Docker's words: `12.3MB`."""
-    for unit, factor in _UNITS:
-        if size_bytes >= factor:
-            return f"{size_bytes / factor:.3g}{unit}"
-    return f"{size_bytes}B"
 
 
 @image.command()
@@ -125,4 +117,4 @@ def prune(*, is_all: bool, force: bool) -> None:
     query = {"filters": {"dangling": ["false" if is_all else "true"]}}
     pruned = client().post("/images/prune", query)
     _print_removed(pruned.items("ImagesDeleted"))
-    click.echo(f"Total reclaimed space: {size(pruned.number('SpaceReclaimed'))}")
+    click.echo(f"Total reclaimed space: {human_size(pruned.number('SpaceReclaimed'))}")

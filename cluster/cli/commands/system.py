@@ -14,6 +14,7 @@ from cluster.cli.terminal.options import client, format_option
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.errors import DaemonUnreachableError
 from cluster.client.json_object import JsonObject, decode
+from cluster.model.units import human_size
 
 
 @click.command()
@@ -74,7 +75,7 @@ def _lines(engine: JsonObject) -> list[tuple[str, str]]:
         ("Version", engine.text("ServerVersion")),
         ("System", f"{engine.text('OperatingSystem')}, kernel {engine.text('KernelVersion')}"),
         ("CPUs", str(engine.number("NCPU"))),
-        ("Memory", f"{engine.number('MemTotal') / 2**30:.2f} GiB"),
+        ("Memory", human_size(engine.number("MemTotal"), is_binary=True)),
         ("Data", engine.text("DockerRootDir")),
         ("Swarm", swarm.text("LocalNodeState")),
     ]

@@ -20,10 +20,10 @@ from typing import Any
 import click
 
 from cluster.cli.terminal.options import client
-from cluster.cli.terminal.output import duration
 from cluster.client.api import Client
 from cluster.client.errors import CliError, DaemonUnreachableError
 from cluster.model.text import printable
+from cluster.model.units import human_duration
 
 Row = dict[str, Any]
 Tables = defaultdict[str, dict[str, Row]]
@@ -71,7 +71,7 @@ def render(
     counts = f"{len(tables['nodes'])} nodes, {len(tables['services'])} services"
     head = [(f"hivewire on {source['name']}: {counts}, {tasks.total()} tasks", "ok")]
     if since := source["stale_since"]:
-        age = duration(now - since).lower()
+        age = human_duration(now - since).lower()
         head.append((f"{source['notice']} This state is {age} old, or older.", "critical"))
     elif source["notice"]:
         head.append((source["notice"], "warning"))

@@ -7,7 +7,6 @@ from collections.abc import Iterable
 
 import click
 
-from cluster.cli.commands.image import size
 from cluster.cli.terminal.options import client, format_option, list_options
 from cluster.cli.terminal.output import Table, show, show_objects
 from cluster.cli.terminal.values import filters as parse_filters
@@ -16,6 +15,7 @@ from cluster.client.api import Client, segment
 from cluster.client.errors import CliError, for_each
 from cluster.client.json_object import JsonObject, decode
 from cluster.model.text import printable
+from cluster.model.units import human_size
 
 _HEADERS = {"Driver": "DRIVER", "Name": "VOLUME NAME"}
 _CLUSTER_HEADERS = {**_HEADERS, "Node": "NODE", "Owner": "OWNER", "Status": "STATUS"}
@@ -138,7 +138,7 @@ def show_move(events: Iterable[JsonObject], *, is_terminal: bool) -> None:
         status = printable(event.text("Status"))
         current, total = event.number("CurrentBytes"), event.number("TotalBytes")
         percent = 100 * current // (total or 1)
-        amount = f" {percent:3}% {size(current)}/{size(total)}" if total else ""
+        amount = f" {percent:3}% {human_size(current)}/{human_size(total)}" if total else ""
         if is_terminal and total:
             bar = ("=" * (_BAR_WIDTH * current // total)).ljust(_BAR_WIDTH)
             start = "\x1b[A\x1b[2K" if status == previous[0] else f"{status}\n"

@@ -12,10 +12,10 @@ import click
 from cluster.cli.terminal import template
 from cluster.client.json_object import JsonObject
 from cluster.model.text import printable
+from cluster.model.units import human_duration
 
 ID_LENGTH_SHORT = 12
 _GAP = 3
-_MINUTE, _HOUR, _DAY, _WEEK, _MONTH, _YEAR = 60, 3600, 86400, 604800, 2592000, 31536000
 
 Row = Mapping[str, str]
 
@@ -96,23 +96,9 @@ def ago(timestamp: str, now: datetime | None = None) -> str:
         then = datetime.fromisoformat(timestamp[:19]).replace(tzinfo=UTC)
     except ValueError:
         return ""
-    return f"{duration(((now or datetime.now(UTC)) - then).total_seconds())} ago"
+    return f"{human_duration(((now or datetime.now(UTC)) - then).total_seconds())} ago"
 
 
 def time_fields(name: str, timestamp: str) -> dict[str, str]:
     """Return the fields of an RFC 3339 time: `name` for people, `nameAt` for scripts."""
     return {name: ago(timestamp), f"{name}At": timestamp}
-
-
-def duration(seconds: float) -> str:
-    """Return a length of time in Docker's words: `About a minute`, `3 hours`."""
-    for limit, text in (
-        (1, "Less than a second"), (2, "1 second"), (_MINUTE, f"{int(seconds)} seconds"),
-        (2 * _MINUTE, "About a minute"), (_HOUR, f"{int(seconds // _MINUTE)} minutes"),
-        (2 * _HOUR, "About an hour"), (2 * _DAY, f"{int(seconds // _HOUR)} hours"),
-        (2 * _WEEK, f"{int(seconds // _DAY)} days"), (2 * _MONTH, f"{int(seconds // _WEEK)} weeks"),
-        (2 * _YEAR, f"{int(seconds // _MONTH)} months"),
-    ):  # fmt: skip
-        if seconds < limit:
-            return text
-    return f"{int(seconds // _YEAR)} years"

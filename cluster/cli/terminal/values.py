@@ -2,43 +2,37 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable, Sequence
-from decimal import Decimal
 from typing import TypeVar
 
 import click
 
-from cluster.model.duration import parse_duration_ns
+from cluster.model.units import parse_duration_ns, parse_nano_cpus, parse_size_bytes
 
-_SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([kmgt]?)i?b?", re.IGNORECASE)
-_CPUS = re.compile(r"\d{1,6}(?:\.\d{1,9})?")
-_SIZE_POWER = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4}
 PORT_MAX = 65535
 _F = TypeVar("_F", bound=Callable[..., object])
 
 
 def duration_ns(text: str) -> int:
-    """Return a Go duration (`1m30s`) as nanoseconds. Raises click.BadParameter."""
-    try:
-        return parse_duration_ns(text)
-    except ValueError as error:
-        raise click.BadParameter(str(error)) from None
+    """Convert an option such as `1m30s` to nanoseconds, or raise `click.BadParameter`."""
+    return _parse_option(parse_duration_ns, text)
 
 
 def size_bytes(text: str) -> int:
-    """Return a size (`64M`, `1g`) as bytes. Raises click.BadParameter."""
-    match = _SIZE.fullmatch(text.strip())
-    if match is None:
-        raise click.BadParameter(f"{text!r} is no size like 64M or 1g")
-    return int(Decimal(match[1]) * 1024 ** _SIZE_POWER[match[2].lower()])
+    """Convert an option such as `64M` to bytes, or raise `click.BadParameter`."""
+    return _parse_option(parse_size_bytes, text)
 
 
 def nano_cpus(text: str) -> int:
-    """Return a number of CPUs (`0.5`) as billionths. Raises click.BadParameter."""
-    if not _CPUS.fullmatch(text):
-        raise click.BadParameter(f"{text!r} is no number of CPUs like 0.5")
-    return int(Decimal(text) * 10**9)
+    """Convert an option such as `0.5` to billionths of a CPU, or raise `click.BadParameter`."""
+    return _parse_option(parse_nano_cpus, text)
+
+
+def _parse_option(parse: Callable[[str], int], text: str) -> int:
+    try:
+        return parse(text)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
 
 
 def host_and_port(text: str) -> tuple[str, int]:

@@ -23,6 +23,7 @@ from cluster.model.conditions import (
 )
 from cluster.model.finding import Finding, Severity
 from cluster.model.node import Node, current_conditions, node_name
+from cluster.model.units import human_size
 from cluster.runtime.eviction import sample_disk
 from dataplane.kernel import tables
 from dataplane.kernel.netns import run_in_namespace
@@ -136,7 +137,7 @@ def _usage(samples: Iterable[ResourceSample], condition: Condition) -> str:
 def _describe(sample: ResourceSample) -> str:
     used, limit = sample.used, sample.limit
     if sample.resource is Resource.DISK_BYTES:
-        return f"{(limit - used) >> 20} of {limit >> 20} MiB free"
+        return f"{human_size(limit - used)} of {human_size(limit)} free"
     if sample.resource is Resource.DISK_INODES:
         return f"{limit - used} of {limit} inodes free"
     return f"{used} of {limit} entries in use"

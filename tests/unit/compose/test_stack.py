@@ -178,7 +178,9 @@ services:
         ["10", "services.web.deploy.resources.limits.memory"],
         ["10", "services.web.deploy.mode"],
     ]
-    assert found[5].endswith("'soon' is no duration like 10s, 500ms or 1h30m")
+    assert found[5].endswith(
+        "invalid duration 'soon': expected a value such as 10s, 500ms or 1h30m"
+    )
 
 
 def test_a_duration_of_zero_is_not_the_default() -> None:

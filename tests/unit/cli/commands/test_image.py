@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import json
 
-import pytest
-
-from cluster.cli.commands.image import size
 from cluster.images.store import ImageStore
 from tests.prerequisites import IMAGES, requires
 from tests.unit.cli.conftest import Shell
@@ -34,10 +31,3 @@ async def test_images(outside: Shell, image_store: ImageStore) -> None:
     assert "No such image: nginx:1.27" in await outside.run("image", "rm", "nginx:1.27", code=1)
     await outside.run("image", "pull", "quay.io/shop/web")
     assert "Untagged: quay.io/shop/web:latest" in await outside.run("image", "prune", "-af")
-
-
-@pytest.mark.parametrize(
-    ("size_bytes", "text"), [(0, "0B"), (1234, "1.23kB"), (187_400_000, "187MB"), (2e9, "2GB")]
-)
-def test_sizes(size_bytes: int, text: str) -> None:
-    assert size(size_bytes) == text

@@ -8,7 +8,7 @@ import click
 import pytest
 
 from cluster.cli.terminal import template
-from cluster.cli.terminal.output import Table, ago, duration, image_name, show, show_objects
+from cluster.cli.terminal.output import Table, ago, image_name, show, show_objects
 from cluster.client.json_object import JsonObject
 
 TABLE = Table(
@@ -63,16 +63,6 @@ def test_values_in_templates() -> None:
     assert template.render("{{.M}}", value) == "map[a:<no value> b:true]"
     assert template.render("{{ title .S }}", value) == "X"
     assert template.render("{{json .}}", value) == '{"M":{"b":true,"a":null},"S":"x"}'
-
-
-@pytest.mark.parametrize(
-    ("seconds", "text"),
-    [(0.5, "Less than a second"), (1, "1 second"), (59, "59 seconds"), (61, "About a minute"),
-     (120, "2 minutes"), (3600, "About an hour"), (3 * 3600, "3 hours"), (3 * 86400, "3 days"),
-     (20 * 86400, "2 weeks"), (90 * 86400, "3 months"), (900 * 86400, "2 years")],
-)  # fmt: skip
-def test_durations(seconds: float, text: str) -> None:
-    assert duration(seconds) == text
 
 
 def test_ago() -> None:

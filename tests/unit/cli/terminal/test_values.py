@@ -17,7 +17,7 @@ def test_durations(text: str, ns: int) -> None:
     assert values.duration_ns(text) == ns
 
 
-@pytest.mark.parametrize("text", ["", "10", "s", "-1s", "1d", "1 s", "1h-5m", "1.s"])
+@pytest.mark.parametrize("text", ["", "10", "s", "-1s", "1y", "1 s", "1h-5m", "1.s"])
 def test_no_durations(text: str) -> None:
     with pytest.raises(click.BadParameter):
         values.duration_ns(text)
