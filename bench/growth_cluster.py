@@ -146,14 +146,14 @@ class SimulatedCluster:
             rng=self._rng,
         )
 
-        def evidence(since: float) -> LivenessInputs:
+        def liveness_inputs(since: float) -> LivenessInputs:
             live = {n: it for n, it in sessions.sightings().items() if n not in self._dead}
             return LivenessInputs(since, live, self._dead)
 
         leader = Leader(
             replica=self.replica,
             proposer=self.proposer,
-            evidence=evidence,
+            liveness_inputs=liveness_inputs,
             clock=time.monotonic,
             rng=self._rng,
         )

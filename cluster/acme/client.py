@@ -19,14 +19,14 @@ import aiohttp
 
 from cluster.acme.crypto import public_jwk, signed
 from cluster.acme.resources import Directory, parse_untrusted
-from cluster.acme.steps import AcmeError, ChallengeResponse
+from cluster.acme.steps import AcmeError, AcmeResponse
 from cluster.aio.http_body import read_limited
 from cluster.model.cluster import Acme
 
 NONCES_MAX = 10
 """Tries of one request: an authority may refuse any nonce."""
 REQUEST_S_MAX = 30.0
-ANSWER_BYTES_MAX = 128 * 1024
+RESPONSE_BYTES_MAX = 128 * 1024
 _TRANSIENT = frozenset({"serverInternal", "badNonce"})
 
 
@@ -45,13 +45,13 @@ class AcmeClient:
         self._directory = Directory("", "", "")
         self._account = self._nonce = ""
 
-    async def new_order(self, names: tuple[str, ...]) -> ChallengeResponse:
+    async def new_order(self, names: tuple[str, ...]) -> AcmeResponse:
         """Order a certificate; see `steps.AcmeAccount`."""
         await self._register()
         wanted = [{"type": "dns", "value": name} for name in names]
         return await self._post(self._directory.new_order, {"identifiers": wanted})
 
-    async def post(self, url: str, body: dict[str, object] | None) -> ChallengeResponse:
+    async def post(self, url: str, body: dict[str, object] | None) -> AcmeResponse:
         """Send a request; see `steps.AcmeAccount`."""
         await self._register()
         return await self._post(url, body)
@@ -71,18 +71,18 @@ class AcmeClient:
         answer = await self._post(self._directory.new_account, body)
         self._account = answer.location
 
-    async def _post(self, url: str, body: dict[str, object] | None) -> ChallengeResponse:
+    async def _post(self, url: str, body: dict[str, object] | None) -> AcmeResponse:
         payload = b"" if body is None else json.dumps(body).encode()
-        who: dict[str, object] = (
+        key_header: dict[str, object] = (
             {"kid": self._account} if self._account else {"jwk": public_jwk(self.account_key)}
         )
-        refusal = AcmeError("badNonce", "")
+        problem = AcmeError("badNonce", "")
         for _ in range(NONCES_MAX):
             header: dict[str, object] = {
                 "alg": "ES256",
                 "nonce": await self._take_nonce(),
                 "url": url,
-                **who,
+                **key_header,
             }
             jws = json.dumps(signed(self.account_key, header, payload))
             async with self._request("POST", url, jws) as response:
@@ -91,11 +91,11 @@ class AcmeClient:
                 if response.status < HTTPStatus.BAD_REQUEST:
                     is_json = "json" in response.content_type
                     location = response.headers.get("Location", "")
-                    return ChallengeResponse(_document(data) if is_json else {}, data, location)
-                refusal = _refusal(response, data)
-            if refusal.kind != "badNonce":
-                raise refusal
-        raise refusal
+                    return AcmeResponse(_document(data) if is_json else {}, data, location)
+                problem = _problem_error(response, data)
+            if problem.kind != "badNonce":
+                raise problem
+        raise problem
 
     async def _take_nonce(self) -> str:
         """Return a nonce that was not used yet."""
@@ -133,9 +133,9 @@ async def _read(response: aiohttp.ClientResponse) -> bytes:
     if HTTPStatus.MULTIPLE_CHOICES <= response.status < HTTPStatus.BAD_REQUEST:
         target = response.headers.get("Location", "")
         raise ValueError(f"invalid ACME response: the redirect to {target!r} is not followed")
-    data = await read_limited(response, ANSWER_BYTES_MAX)
+    data = await read_limited(response, RESPONSE_BYTES_MAX)
     if data is None:
-        raise ValueError(f"invalid ACME response: more than {ANSWER_BYTES_MAX} bytes")
+        raise ValueError(f"invalid ACME response: more than {RESPONSE_BYTES_MAX} bytes")
     return data
 
 
@@ -150,7 +150,7 @@ def _document(data: bytes) -> dict[str, Any]:
     return document  # pyright: ignore[reportUnknownVariableType]
 
 
-def _refusal(response: aiohttp.ClientResponse, data: bytes) -> AcmeError:
+def _problem_error(response: aiohttp.ClientResponse, data: bytes) -> AcmeError:
     """Return the authority's problem document (RFC 7807) as an error."""
     try:
         problem = _document(data)

@@ -27,7 +27,7 @@ _ACME_IDENTIFIER = x509.ObjectIdentifier("1.3.6.1.5.5.7.1.31")
 _OCTETS = b"\x04\x20"
 """DER: 32 bytes follow."""
 _COMMON_NAME_MAX = 64
-_CHALLENGE_LIFE = timedelta(days=7)
+_CHALLENGE_VALIDITY = timedelta(days=7)
 _CLOCK_SKEW = timedelta(hours=1)
 
 
@@ -77,7 +77,7 @@ def self_signed(name: str, *critical: x509.ExtensionType) -> bytes:
         .public_key(_load(key).public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - _CLOCK_SKEW)
-        .not_valid_after(now + _CHALLENGE_LIFE)
+        .not_valid_after(now + _CHALLENGE_VALIDITY)
         .add_extension(x509.SubjectAlternativeName([x509.DNSName(name)]), critical=False)
     )
     for extension in critical:

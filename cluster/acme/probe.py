@@ -16,7 +16,7 @@ from dataplane.ingress.proxy_protocol import LOCAL_HEADER
 from dataplane.ingress.responses import CHALLENGE_PATH
 
 PROBE_S_MAX = 3.0
-_TROUBLE = (OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError)
+_PROBE_ERRORS = (OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError)
 """Nobody answers, or another program does."""
 
 
@@ -37,15 +37,15 @@ async def answers_challenge(
                 own = ip_address(writer.get_extra_info("sockname")[0])
                 if any(own in ip_network(network) for network in balancers):
                     writer.write(LOCAL_HEADER)
-                ask = _ask_by_http if is_http else _ask_by_tls
-                return await ask(reader, writer, challenge)
+                probe = _probe_http if is_http else _probe_tls
+                return await probe(reader, writer, challenge)
             finally:
                 writer.transport.abort()
-    except _TROUBLE:
+    except _PROBE_ERRORS:
         return False
 
 
-async def _ask_by_http(
+async def _probe_http(
     reader: asyncio.StreamReader, writer: asyncio.StreamWriter, challenge: Challenge
 ) -> bool:
     path = f"{CHALLENGE_PATH}{challenge.credential.decode().partition('.')[0]}"
@@ -54,7 +54,7 @@ async def _ask_by_http(
     return await reader.readexactly(len(challenge.credential)) == challenge.credential
 
 
-async def _ask_by_tls(
+async def _probe_tls(
     _: asyncio.StreamReader, writer: asyncio.StreamWriter, challenge: Challenge
 ) -> bool:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -1,4 +1,4 @@
-"""One step of an order: `place`, then `answer`, then `collect` until the certificate is there.
+"""The steps of an ACME order.
 
 Each returns the certificate to store before the next step. Repeating a step does no harm.
 
@@ -51,7 +51,7 @@ class AcmeError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class ChallengeResponse:
+class AcmeResponse:
     """What an authority answers."""
 
     document: Mapping[str, Any] = field(default_factory=dict[str, Any])
@@ -68,29 +68,29 @@ class AcmeAccount(Protocol):
         """Return the account's private key, PEM."""
         ...
 
-    async def new_order(self, names: tuple[str, ...]) -> ChallengeResponse:
+    async def new_order(self, names: tuple[str, ...]) -> AcmeResponse:
         """Order a certificate."""
         ...
 
-    async def post(self, url: str, body: dict[str, object] | None) -> ChallengeResponse:
+    async def post(self, url: str, body: dict[str, object] | None) -> AcmeResponse:
         """Send a request; None: only read what is there."""
         ...
 
 
-async def place(
-    authority: AcmeAccount, certificate: AcmeCertificate, now: float, types: Sequence[ChallengeType]
+async def place_order(
+    account: AcmeAccount, certificate: AcmeCertificate, now: float, types: Sequence[ChallengeType]
 ) -> AcmeCertificate:
     """Order a certificate, and make what answers the challenges.
 
     types: of challenges that nodes can answer, the best first. One that has failed comes last.
     """
     types = sorted(types, key=lambda each: each is certificate.failed_challenge)
-    answer = await authority.new_order(certificate.names)
-    created = parse_untrusted({**answer.document, "location": answer.location}, NewOrder)
+    response = await account.new_order(certificate.names)
+    created = parse_untrusted({**response.document, "location": response.location}, NewOrder)
     challenges = tuple(
-        _challenge(authorization, authority.account_key, types)
+        _challenge(authorization, account.account_key, types)
         for authorization in await _authorizations(
-            authority, created.authorizations, certificate.names
+            account, created.authorizations, certificate.names
         )
         if authorization.status != "valid"
     )
@@ -98,17 +98,17 @@ async def place(
     return replace(certificate, order=order)
 
 
-async def answer(
-    authority: AcmeAccount, certificate: AcmeCertificate, order: Order
+async def request_validation(
+    account: AcmeAccount, certificate: AcmeCertificate, order: Order
 ) -> AcmeCertificate:
     """Ask the authority to validate the names. Every node must have the challenges by now."""
     for challenge in order.challenges:
-        await authority.post(challenge.url, {})
+        await account.post(challenge.url, {})
     return replace(certificate, order=replace(order, is_answered=True))
 
 
-async def collect(
-    authority: AcmeAccount, certificate: AcmeCertificate, order: Order, now: float
+async def poll_order(
+    account: AcmeAccount, certificate: AcmeCertificate, order: Order, now: float
 ) -> AcmeCertificate:
     """Look how far the order is, and fetch the certificate if it is issued.
 
@@ -116,22 +116,22 @@ async def collect(
         Refused: the names could not be validated, or the certificate is unusable.
         ValueError: a response is malformed.
     """
-    document = parse_untrusted((await authority.post(order.url, None)).document, OrderStatus)
+    document = parse_untrusted((await account.post(order.url, None)).document, OrderStatus)
     match document.status:
         case "ready":
             request = base64url(signing_request(certificate.names, order.key))
-            await authority.post(order.finalize, {"csr": request})
+            await account.post(order.finalize, {"csr": request})
             return certificate
         case "valid":
-            chain = (await authority.post(document.certificate or "", None)).data
+            chain = (await account.post(document.certificate or "", None)).data
             return _issued(certificate, order.key, chain, now)
         case "invalid":
-            raise AcmeError(INVALID, await _reason(authority, document, certificate.names))
+            raise AcmeError(INVALID, await _reason(account, document, certificate.names))
         case _:
             return certificate
 
 
-def file_of(credential: bytes) -> FileId:
+def credential_id(credential: bytes) -> FileId:
     """Return what nodes call a credential: other content has another id."""
     return FileId(f"acme-{blake2b(credential, digest_size=_DIGEST_BYTES).hexdigest()}")
 
@@ -145,7 +145,7 @@ def _issued(certificate: AcmeCertificate, key: bytes, chain: bytes, now: float) 
     credential = key + chain
     return replace(
         certificate,
-        file=file_of(credential),
+        file=credential_id(credential),
         credential=credential,
         expires_at=expires_at,
         renew_at=max(renewal_time(begins_at, expires_at), now + RENEWAL_INTERVAL_S_MIN),
@@ -172,27 +172,27 @@ def _challenge(
     proof = key_authorization(token, account_key)
     is_http = chosen is ChallengeType.HTTP
     credential = proof.encode() if is_http else challenge_credential(name, proof)
-    return Challenge(name, offered[chosen].url, file_of(credential), credential, chosen)
+    return Challenge(name, offered[chosen].url, credential_id(credential), credential, chosen)
 
 
 async def _authorizations(
-    authority: AcmeAccount, urls: Sequence[str], names: tuple[str, ...]
+    account: AcmeAccount, urls: Sequence[str], names: tuple[str, ...]
 ) -> list[Authorization]:
     """Fetch an order's authorizations, which must be for the names that were ordered."""
     if len(urls) > len(names):
         raise ValueError("invalid ACME order: more authorizations than names")
     found: list[Authorization] = []
     for url in urls:
-        authorization = parse_untrusted((await authority.post(url, None)).document, Authorization)
+        authorization = parse_untrusted((await account.post(url, None)).document, Authorization)
         if (name := authorization.identifier.value) not in names:
             raise ValueError(f"invalid ACME authorization: {name!r} was not ordered")
         found.append(authorization)
     return found
 
 
-async def _reason(authority: AcmeAccount, order: OrderStatus, names: tuple[str, ...]) -> str:
+async def _reason(account: AcmeAccount, order: OrderStatus, names: tuple[str, ...]) -> str:
     """Return why an order is invalid: the first challenge that failed says it."""
-    for authorization in await _authorizations(authority, order.authorizations, names):
+    for authorization in await _authorizations(account, order.authorizations, names):
         for challenge in authorization.challenges:
             if challenge.error is not None:
                 return f"{authorization.identifier.value}: {challenge.error.detail}"

@@ -64,8 +64,8 @@ class CertificateDirectory:
         self.path.chmod(0o700)
         write_private(self.ca_path, credentials.ca)
         write_next(self.certificate_path, credentials.certificate)
-        sealed = encrypt_key(credentials.key, self.passphrase) if self.passphrase else b""
-        write_next(self.key_path, sealed or credentials.key)
+        encrypted = encrypt_key(credentials.key, self.passphrase) if self.passphrase else b""
+        write_next(self.key_path, encrypted or credentials.key)
         sync_directory(self.path)
         self._finish()
 

@@ -22,23 +22,23 @@ from cluster.model.node import Role
 
 logger = logging.getLogger(__name__)
 
-LIFE_FRACTION_MIN = 0.5
-LIFE_FRACTION_MAX = 0.8
+LIFETIME_FRACTION_MIN = 0.5
+LIFETIME_FRACTION_MAX = 0.8
 RETRY_S_MIN = 1.0
 RETRY_S_MAX = 300.0
 RENEWALS_APART_S = 1.0
 """Least time between two renewals, whatever role the manager answers with."""
-_LOOK_S_MAX = 5.0
+_SLEEP_S_MAX = 5.0
 """Longest sleep: the wall clock may jump while we wait."""
 
 
-def renew_after_s(identity: PeerIdentity, wished: Role, now: float, fraction: float) -> float:
+def renew_after_s(identity: PeerIdentity, desired_role: Role, now: float, fraction: float) -> float:
     """Return the seconds until the certificate is to be renewed; 0: now.
 
     now: unix time. fraction: the point of its life, LIFE_FRACTION_MIN..LIFE_FRACTION_MAX, drawn
     once per certificate.
     """
-    if identity.role is not wished or now < identity.not_before:
+    if identity.role is not desired_role or now < identity.not_before:
         return 0.0
     issued = min(identity.not_before + BACKDATE_S, identity.not_after)
     return max(0.0, issued + fraction * (identity.not_after - issued) - now)
@@ -52,7 +52,7 @@ def retry_after_s(failures: int, rng: Random) -> float:
 async def keep_renewed(
     directory: CertificateDirectory,
     *,
-    wished_role: Callable[[], Role],
+    desired_role: Callable[[], Role],
     is_issuer_current: Callable[[], bool],
     changed: asyncio.Event,
     renew: Callable[[bytes], Awaitable[bytes]],
@@ -69,11 +69,11 @@ async def keep_renewed(
     clock: unix time, seconds.
     """
     _, identity = directory.load_at_any_time()
-    fraction = rng.uniform(LIFE_FRACTION_MIN, LIFE_FRACTION_MAX)
+    fraction = rng.uniform(LIFETIME_FRACTION_MIN, LIFETIME_FRACTION_MAX)
     failures = 0
     while True:
         changed.clear()
-        wait_s = renew_after_s(identity, wished_role(), clock(), fraction)
+        wait_s = renew_after_s(identity, desired_role(), clock(), fraction)
         wait_s = wait_s if is_issuer_current() else 0.0
         if wait_s <= 0:
             try:
@@ -83,7 +83,7 @@ async def keep_renewed(
                 logger.warning("certificate not renewed, will retry: error=%s", error)
                 await asyncio.sleep(retry_after_s(failures, rng))
                 continue
-            fraction = rng.uniform(LIFE_FRACTION_MIN, LIFE_FRACTION_MAX)
+            fraction = rng.uniform(LIFETIME_FRACTION_MIN, LIFETIME_FRACTION_MAX)
             wait_s = RENEWALS_APART_S
             logger.info(
                 "certificate renewed: role=%s not_after=%d", identity.role, identity.not_after
@@ -91,7 +91,7 @@ async def keep_renewed(
             on_renewed(identity)
         failures = 0
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(min(wait_s, _LOOK_S_MAX)):
+            async with asyncio.timeout(min(wait_s, _SLEEP_S_MAX)):
                 await changed.wait()
 
 

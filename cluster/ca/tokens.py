@@ -97,12 +97,12 @@ def is_same_token(left: str, right: str) -> bool:
     return hmac.compare_digest(left.encode(), right.encode())
 
 
-def _bytes_of(digits: str, size_bytes: int, what: str) -> bytes:
+def _bytes_of(digits: str, size_bytes: int, part: str) -> bytes:
     if not _DIGITS.issuperset(digits):
         raise InvalidArgumentError(
-            f"invalid join token: its {what} has characters that are no base36 digits"
+            f"invalid join token: its {part} has characters that are no base36 digits"
         )
     try:
         return int(digits, 36).to_bytes(size_bytes)
     except OverflowError as error:
-        raise InvalidArgumentError(f"invalid join token: its {what} is out of range") from error
+        raise InvalidArgumentError(f"invalid join token: its {part} is out of range") from error

@@ -14,7 +14,7 @@ from cluster.linux.file_tree import remove_tree
 from cluster.node.daemon import hold_data_root
 from cluster.node.member.agent import TASKS_DIRECTORY
 from cluster.node.storage import config_file
-from cluster.node.storage.config import NodeConfig, default_run_root
+from cluster.node.storage.config import NodeConfig
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.supervised import SupervisedRuntime
 from dataplane.kernel.driver import KernelDriver
@@ -33,7 +33,7 @@ async def clean(config: NodeConfig) -> None:
     """
     await _stop_tasks(config.data_root / TASKS_DIRECTORY)
     await KernelDriver(config.run_root).apply(NodePlan())
-    if config.run_root != default_run_root():
+    if config.run_root != NodeConfig().run_root:
         return  # A custom directory may also hold the sockets and files of other programs.
     for path in config.run_root.iterdir():
         if path.is_socket():

@@ -48,11 +48,11 @@ def run_daemon(config: NodeConfig) -> None:
     try:
         if problems := [*preflight.missing(), *seccomp.missing()]:
             raise FailedPreconditionError("; ".join(problems))
-        hindrances = run_in_namespace(
+        limitations = run_in_namespace(
             config.node_namespace, lambda: [*preflight.degraded(), *firewalls.dropping()]
         )
-        for hindrance in [*hindrances, *missing_programs()]:
-            logger.warning("%s", hindrance)
+        for limitation in [*limitations, *missing_programs()]:
+            logger.warning("%s", limitation)
         for name, value in tables.raise_limits(os.cpu_count() or 1).items():
             logger.info("kernel limit raised: name=%s value=%d", name, value)
         files_max = open_files.raise_limit()
@@ -79,7 +79,7 @@ async def _run(config: NodeConfig, files_max: int) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
     node = Node(config, files_max - (tcp_port.DESCRIPTORS_MAX if config.api_listen else 0))
-    http_log.shorten()
+    http_log.install_filters()
     memory_tuning.after_start()
     serving = serve(
         node,

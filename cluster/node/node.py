@@ -41,13 +41,13 @@ from cluster.model.finding import Finding
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.logs import LogOptions
 from cluster.node.doctor.connectivity_checks import check_cluster
-from cluster.node.doctor.host_checks import check_before_joining, check_machine
+from cluster.node.doctor.host_checks import check_before_joining, check_host
 from cluster.node.member import conditions, description
 from cluster.node.member.cluster_member import ClusterMember
 from cluster.node.member.lifecycle import MembershipLifecycle
 from cluster.node.metrics.catalog import families
 from cluster.node.metrics.process import read_process
-from cluster.node.process.fd_limits import share_out
+from cluster.node.process.fd_limits import divide_fd_limit
 from cluster.node.storage.backup import format_key
 from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.keystore import KeyStore
@@ -71,13 +71,13 @@ class Node:
         self._files_max = files_max
         self._cgroups = Cgroups.detect()
         features = find_features(self._cgroups, is_rootless=config.node_namespace is not None)
-        self._facts = description.describe(config, features=features)
+        self._engine_info = description.describe(config, features=features)
         self.images = ImageStore(config.image_root, _registry(config.registry_relay))
         """See `Backend`."""
         self._rng = secrets.SystemRandom()
         self.volumes = VolumeStore(config.data_root, self.now)
-        self._lives = MembershipLifecycle(
-            config, self._facts, self._new_member, self.now, self._rng
+        self._lifecycle = MembershipLifecycle(
+            config, self._engine_info, self._new_member, self.now, self._rng
         )
 
     async def run(self) -> None:
@@ -86,7 +86,7 @@ class Node:
         Raises:
             CorruptMembershipError, CertificateError: this node cannot go on.
         """
-        await self._lives.run()
+        await self._lifecycle.run()
 
     async def announce_restart(self) -> None:
         """See `ClusterMember.announce_restart`."""
@@ -97,15 +97,15 @@ class Node:
 
     def membership(self) -> Membership:
         """See `Backend`."""
-        return self._lives.membership()
+        return self._lifecycle.membership()
 
     async def wait_until_ready(self) -> None:
         """See `Backend`."""
-        await self._lives.settled()
+        await self._lifecycle.wait_for_restart()
 
     def engine_info(self) -> EngineInfo:
         """See `Backend`."""
-        return self._facts
+        return self._engine_info
 
     async def warnings(self) -> Sequence[str]:
         """See `Backend`."""
@@ -135,7 +135,7 @@ class Node:
         """See `Backend`."""
         member = self._member
         if member is None:
-            yield self._lives.present
+            yield self._lifecycle.present
             return
         if member.manager is None:
             yield asyncio.Event() if member.started.is_set() else member.started
@@ -220,20 +220,22 @@ class Node:
     async def run_diagnostics(self) -> list[Finding]:
         """See `Backend`."""
         found = await asyncio.to_thread(
-            check_machine, self._facts.hostname, self._config.node_namespace
+            check_host, self._engine_info.hostname, self._config.node_namespace
         )
-        found += await asyncio.to_thread(check_before_joining, self._facts.hostname, self._config)
+        found += await asyncio.to_thread(
+            check_before_joining, self._engine_info.hostname, self._config
+        )
         samples = await asyncio.to_thread(
             conditions.measure, self._config.data_root, self._config.node_namespace
         )
-        found += conditions.judge_samples(self._facts.hostname, samples, self._conditions)
+        found += conditions.diagnose_samples(self._engine_info.hostname, samples, self._conditions)
         member = self._member
         if member is not None:
             nodes = self.snapshot().nodes.values()
-            found += conditions.judge_nodes(it for it in nodes if it.id != member.record.node)
+            found += conditions.diagnose_nodes(it for it in nodes if it.id != member.record.node)
             device = member.record.data_device
             found += await check_cluster(
-                member, self._facts.hostname, device, self.now, self._config.node_namespace
+                member, self._engine_info.hostname, device, self.now, self._config.node_namespace
             )
         return found
 
@@ -256,20 +258,20 @@ class Node:
 
     async def swarm_init(self, request: InitRequest) -> NodeId:
         """See `Backend`."""
-        return await self._lives.init(request)
+        return await self._lifecycle.init(request)
 
     async def swarm_join(self, request: JoinRequest) -> None:
         """See `Backend`."""
-        await self._lives.join(request)
+        await self._lifecycle.join(request)
 
     async def swarm_leave(self, *, force: bool) -> None:
         """See `Backend`."""
         del force  # the API has asked for it where it matters
-        await self._lives.leave()
+        await self._lifecycle.leave()
 
     async def swarm_unlock(self, key: str) -> None:
         """See `Backend`."""
-        await self._lives.unlock(key)
+        await self._lifecycle.unlock(key)
 
     def backup_key(self) -> str:
         """See `Backend`."""
@@ -287,7 +289,7 @@ class Node:
 
     async def restore(self, request: RestoreRequest) -> NodeId:
         """See `Backend`."""
-        return await self._lives.restore(request)
+        return await self._lifecycle.restore(request)
 
     def new_join_token(self, cluster: Cluster) -> str:
         """See `Backend`."""
@@ -321,7 +323,7 @@ class Node:
 
     @property
     def _member(self) -> ClusterMember | None:
-        return self._lives.member
+        return self._lifecycle.member
 
     @property
     def _conditions(self) -> frozenset[Condition]:
@@ -329,16 +331,16 @@ class Node:
         return frozenset() if agent is None else agent.monitor.stats.conditions
 
     def _new_member(
-        self, record: MembershipRecord, vault: KeyStore, begin_anew: Callable[[], None]
+        self, record: MembershipRecord, keystore: KeyStore, restart_member: Callable[[], None]
     ) -> ClusterMember:
 
         return ClusterMember(
             config=self._config,
-            descriptors=share_out(self._files_max),
+            fd_budget=divide_fd_limit(self._files_max),
             record=record,
-            vault=vault,
+            keystore=keystore,
             describe=partial(
-                description.describe_node, self._facts, self._config.run_root, record.address
+                description.describe_node, self._engine_info, self._config.run_root, record.address
             ),
             cgroups=self._cgroups,
             images=self.images,
@@ -346,7 +348,7 @@ class Node:
             clock=self.now,
             rng=self._rng,
             backend=self,
-            begin_anew=begin_anew,
+            restart_member=restart_member,
         )
 
 

@@ -258,7 +258,7 @@ def daemon(
         node_namespace=node_namespace,
     )
     memory_tuning.before_imports()
-    with memory_tuning.without_public_authorities():
+    with memory_tuning.without_system_ca_bundle():
         # Slow to import; `--help` and the first stage of a rootless daemon do not need it.
         from cluster.node.daemon import run_daemon  # noqa: PLC0415
     run_daemon(config)

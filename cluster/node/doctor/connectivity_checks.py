@@ -28,10 +28,10 @@ from dataplane.kernel import tailscale
 from dataplane.kernel.netns import run_in_namespace
 from gossip.peer import MemberView, State
 
-Judgement = tuple[str, Severity, str]
+CheckResult = tuple[str, Severity, str]
 """What was checked, and the result, as in a `Finding`."""
 
-CLOCKS_DIFFER_S, CLOCKS_DIFFER_S_MAX = 2.0, 10.0
+CLOCK_SKEW_WARNING_S, CLOCK_SKEW_S_MAX = 2.0, 10.0
 """From where on that is worth a warning, and trouble: gossip calls clocks wrong then."""
 CONNECT_S = 2.0
 CONNECTIONS_MAX = 50
@@ -54,7 +54,7 @@ async def check_cluster(
     """
     found = [
         Finding(hostname, "cluster", Severity.ERROR, error)
-        for error in (member.error, member.manager_error, member.trouble)
+        for error in (member.error, member.manager_error, member.address_error)
         if error
     ]
     agent = member.agent
@@ -66,7 +66,7 @@ async def check_cluster(
             "address translation, where this node does not reach others that are behind one as well"
         )
         found.append(Finding(hostname, "address", Severity.WARNING, text))
-    found.append(Finding(hostname, *judge_session(await _wait_for_session(agent))))
+    found.append(Finding(hostname, *diagnose_session(await _wait_for_session(agent))))
     if member.manager is not None and member.manager.raft_view().leader is None:
         text = "they have no leader: start so many managers that more than half of them run"
         found.append(Finding(hostname, "managers", Severity.ERROR, text))
@@ -78,31 +78,31 @@ async def check_cluster(
     found += [Finding(hostname, "firewall", Severity.ERROR, text) for text in blocked]
     await agent.driver.greet_tunnels()
     async with TaskGroup() as group:
-        clocks = group.create_task(_ask_managers(agent, others, now))
+        clocks = group.create_task(_check_managers(agent, others, now))
         streams = group.create_task(_try_streams(alive.values()))
         measuring = group.create_task(agent.driver.measure_paths())
-        shaking = group.create_task(_wait_for_tunnels(agent, alive.keys()))
+        handshakes = group.create_task(_wait_for_tunnels(agent, alive.keys()))
     # Tailscale's rule also drops the replies to the path probes.
-    paths, tunnels = None if blocked else measuring.result(), shaking.result()
+    paths, tunnels = None if blocked else measuring.result(), handshakes.result()
     for node in others:
-        judged = [judge_member(node, views.get(node.id)), *clocks.result().get(node.id, ())]
+        results = [diagnose_member(node, views.get(node.id)), *clocks.result().get(node.id, ())]
         if node.id in alive:
-            judged += judge_stream(node, is_open=streams.result()[node.id])
-            judged += judge_path(node, paths, agent.info.data_path_port, device)
-            judged += judge_tunnel(node, tunnels, agent.info.encrypted_path_port)
-        found += summarise(node.hostname, judged)
+            results += diagnose_stream(node, is_open=streams.result()[node.id])
+            results += diagnose_path(node, paths, agent.info.data_path_port, device)
+            results += diagnose_tunnel(node, tunnels, agent.info.encrypted_path_port)
+        found += summarize(node.hostname, results)
     return found
 
 
-def summarise(hostname: str, judged: Iterable[Judgement]) -> list[Finding]:
+def summarize(hostname: str, results: Iterable[CheckResult]) -> list[Finding]:
     """Return one finding for all that is well with a node, and one for each thing that is not."""
-    judged = list(judged)
-    found = [Finding(hostname, *each) for each in judged if each[1] is not Severity.OK]
-    well = "; ".join(text for _, verdict, text in judged if verdict is Severity.OK)
-    return [Finding(hostname, "link", Severity.OK, well), *found] if well else found
+    results = list(results)
+    found = [Finding(hostname, *each) for each in results if each[1] is not Severity.OK]
+    passed = "; ".join(text for _, verdict, text in results if verdict is Severity.OK)
+    return [Finding(hostname, "link", Severity.OK, passed), *found] if passed else found
 
 
-def judge_session(session: ClientStats) -> Judgement:
+def diagnose_session(session: ClientStats) -> CheckResult:
     """Return whether this node has a manager."""
     if session.manager is not None:
         return "managers", Severity.OK, "this node has a session with one"
@@ -112,11 +112,11 @@ def judge_session(session: ClientStats) -> Judgement:
     return "managers", Severity.ERROR, text
 
 
-def judge_clock(ahead_s: float) -> Judgement:
+def diagnose_clock(ahead_s: float) -> CheckResult:
     """Return whether a manager's clock and this node's agree; ahead_s: the manager's."""
-    if abs(ahead_s) < CLOCKS_DIFFER_S:
+    if abs(ahead_s) < CLOCK_SKEW_WARNING_S:
         return "clock", Severity.OK, "its clock agrees"
-    verdict = Severity.WARNING if abs(ahead_s) < CLOCKS_DIFFER_S_MAX else Severity.ERROR
+    verdict = Severity.WARNING if abs(ahead_s) < CLOCK_SKEW_S_MAX else Severity.ERROR
     direction = "ahead of" if ahead_s > 0 else "behind"
     text = (
         f"its clock is {abs(ahead_s):.0f} s {direction} this node's. Where it is wrong, as root: "
@@ -125,31 +125,31 @@ def judge_clock(ahead_s: float) -> Judgement:
     return "clock", verdict, text
 
 
-def judge_member(node: NodeInfo, view: MemberView | None) -> Judgement:
+def diagnose_member(node: NodeInfo, view: MemberView | None) -> CheckResult:
     """Return whether a node answers this one."""
-    way = _let_through("udp", node.gossip_port)
+    hint = _firewall_hint("udp", node.gossip_port)
     if view is None or view.state in (State.DEAD, State.LEFT):
-        text = f"does not answer. There: start the machine, or `hivewire daemon`; {way}"
+        text = f"does not answer. There: start the machine, or `hivewire daemon`; {hint}"
         return "gossip", Severity.ERROR, text
     if view.state is State.SUSPECT:
         return "gossip", Severity.WARNING, "has not answered for some seconds"
     if view.is_relay_only:
-        text = f"answers other nodes, and not this one. Here and there: {way}"
+        text = f"answers other nodes, and not this one. Here and there: {hint}"
         return "gossip", Severity.ERROR, text
     if view.round_trip_s is None:
         return "gossip", Severity.OK, "lives"
     return "gossip", Severity.OK, f"answers in {view.round_trip_s * 1000:.1f} ms"
 
 
-def judge_stream(node: NodeInfo, *, is_open: bool) -> list[Judgement]:
+def diagnose_stream(node: NodeInfo, *, is_open: bool) -> list[CheckResult]:
     """Return what is wrong with a node's gossip port for streams."""
     if is_open:
         return []
-    text = f"takes no connections for gossip. There: {_let_through('tcp', node.gossip_port)}"
+    text = f"takes no connections for gossip. There: {_firewall_hint('tcp', node.gossip_port)}"
     return [("gossip", Severity.ERROR, text)]
 
 
-def judge_path(node: NodeInfo, paths: Paths | None, port: int, device: str) -> list[Judgement]:
+def diagnose_path(node: NodeInfo, paths: Paths | None, port: int, device: str) -> list[CheckResult]:
     """Return what the way to a node carries, if that was measured."""
     if paths is None or node.index not in paths.longest:
         return []
@@ -157,21 +157,21 @@ def judge_path(node: NodeInfo, paths: Paths | None, port: int, device: str) -> l
     if longest >= paths.wanted:
         return [("data", Severity.OK, f"{longest} bytes pass")]
     if longest:
-        mend = f"ip link set {device or 'DEVICE'} mtu {longest}"
+        remedy = f"ip link set {device or 'DEVICE'} mtu {longest}"
         text = (
             f"datagrams of {longest} bytes pass, and none of {paths.wanted}: large packets are cut "
-            f"or lost. As root, here and likewise there: `{mend}`"
+            f"or lost. As root, here and likewise there: `{remedy}`"
         )
     else:
         text = (
             "nothing comes back through the tunnel: networks and published ports do not reach it. "
-            f"Here and there: {_let_through('udp', port)}; and let pings through. "
+            f"Here and there: {_firewall_hint('udp', port)}; and let pings through. "
             "`hivewire doctor` there may name the rule that drops them"
         )
     return [("data", Severity.ERROR, text)]
 
 
-def judge_tunnel(node: NodeInfo, tunnels: LocalTunnels | None, port: int) -> list[Judgement]:
+def diagnose_tunnel(node: NodeInfo, tunnels: LocalTunnels | None, port: int) -> list[CheckResult]:
     """Return whether encrypted networks reach a node, if it shares any with this one."""
     if tunnels is None or node.id not in tunnels.by_node:
         return []
@@ -181,12 +181,12 @@ def judge_tunnel(node: NodeInfo, tunnels: LocalTunnels | None, port: int) -> lis
     since = "ever" if state is TunnelState.SILENT else "any more"
     text = (
         f"no handshake with node {node.hostname} {since}: encrypted networks do not reach it. "
-        f"Here and there: {_let_through('udp', port)}"
+        f"Here and there: {_firewall_hint('udp', port)}"
     )
     return [("encryption", Severity.ERROR, text)]
 
 
-def _let_through(protocol: str, port: int) -> str:
+def _firewall_hint(protocol: str, port: int) -> str:
     """Return how to open a port."""
     command = f"iptables -I INPUT -p {protocol} --dport {port} -j ACCEPT"
     name = f"{port}/{protocol}"
@@ -202,12 +202,12 @@ async def _wait_for_session(agent: Agent) -> ClientStats:
     return agent.client.stats()
 
 
-async def _ask_managers(
+async def _check_managers(
     agent: Agent, others: Iterable[NodeInfo], now: Callable[[], float]
-) -> Mapping[NodeId, list[Judgement]]:
+) -> Mapping[NodeId, list[CheckResult]]:
     """Return what other managers' ports and clocks are like."""
 
-    async def ask(node: NodeInfo) -> list[Judgement]:
+    async def ask(node: NodeInfo) -> list[CheckResult]:
         try:
             # Whole seconds are told: in the middle, half a second is missing.
             theirs = (
@@ -215,9 +215,9 @@ async def _ask_managers(
             )
         except ClusterError as error:
             port = int(node.manager_address.rpartition(":")[2])
-            text = f"{error}. There: start `hivewire daemon`; {_let_through('tcp', port)}"
+            text = f"{error}. There: start `hivewire daemon`; {_firewall_hint('tcp', port)}"
             return [("managers", Severity.ERROR, text)]
-        return [judge_clock(theirs - now())]
+        return [diagnose_clock(theirs - now())]
 
     async with TaskGroup() as group:
         asked = {n.id: group.create_task(ask(n)) for n in others if n.manager_address}
@@ -226,11 +226,11 @@ async def _ask_managers(
 
 async def _try_streams(nodes: Iterable[NodeInfo]) -> Mapping[NodeId, bool]:
     """Return whose gossip ports take connections."""
-    room = asyncio.Semaphore(CONNECTIONS_MAX)
+    slots = asyncio.Semaphore(CONNECTIONS_MAX)
 
     async def connects(node: NodeInfo) -> bool:
         try:
-            async with room, asyncio.timeout(CONNECT_S):
+            async with slots, asyncio.timeout(CONNECT_S):
                 _, writer = await asyncio.open_connection(node.address, node.gossip_port)
         except (OSError, TimeoutError):
             return False

@@ -28,7 +28,7 @@ from dataplane.plan import VXLAN_PORT
 Ports = Mapping[tuple[str, int], str]
 """Protocol and number -> the program that listens; empty: not known."""
 
-_ELSEWHERE: Mapping[tuple[str, int], str] = {
+_PORT_REMEDIES: Mapping[tuple[str, int], str] = {
     ("tcp", CONTROL_PORT): "give `swarm init` or `swarm join` --listen-addr 0.0.0.0:PORT",
     ("tcp", GOSSIP_PORT): "start `hivewire daemon` with --gossip-port PORT",
     ("udp", GOSSIP_PORT): "start `hivewire daemon` with --gossip-port PORT",
@@ -40,7 +40,7 @@ _GOSSIP = (("tcp", GOSSIP_PORT), ("udp", GOSSIP_PORT))
 _TUNNELS = (("udp", VXLAN_PORT), ("udp", ENCRYPTED_PATH_PORT))
 
 
-def check_machine(hostname: str, node: Path | None = None) -> list[Finding]:
+def check_host(hostname: str, node: Path | None = None) -> list[Finding]:
     """Return what a node has here, and what it lacks; node: see `NodeConfig.node_namespace`."""
     found = run_in_namespace(node, lambda: list(_check_all(is_rootless=node is not None)))
     return [Finding(hostname, check, verdict, text) for check, verdict, text in found]
@@ -49,8 +49,8 @@ def check_machine(hostname: str, node: Path | None = None) -> list[Finding]:
 def check_without_daemon(data_root: Path) -> list[Finding]:
     """Return the same of a machine where no daemon runs, and whether one can start."""
     hostname = socket.gethostname()
-    found = check_machine(hostname)
-    found += conditions.judge_samples(hostname, conditions.measure(data_root, None))
+    found = check_host(hostname)
+    found += conditions.diagnose_samples(hostname, conditions.measure(data_root, None))
     is_member = (data_root / state_file.FILE_NAME).exists()
     if is_member:
         text = "this machine is in a cluster, and its daemon does not run: start `hivewire daemon`"
@@ -73,20 +73,20 @@ def _check_ports(hostname: str, ignored: Container[tuple[str, int]]) -> list[Fin
         text = f"cannot find out who has the ports that a node needs: {error}"
         return [Finding(hostname, "ports", Severity.WARNING, text)]
     ports = {port: program for port, program in ports.items() if port not in ignored}
-    return [Finding(hostname, "ports", *each) for each in judge_ports(ports)]
+    return [Finding(hostname, "ports", *each) for each in diagnose_ports(ports)]
 
 
-def judge_ports(ports: Ports) -> list[tuple[Severity, str]]:
+def diagnose_ports(ports: Ports) -> list[tuple[Severity, str]]:
     """Return which of a node's ports other programs have."""
     taken = [
-        f"{program} has port {number}/{protocol}: stop it, or {_ELSEWHERE[protocol, number]}"
+        f"{program} has port {number}/{protocol}: stop it, or {_PORT_REMEDIES[protocol, number]}"
         for (protocol, number), program in sorted(ports.items())
         # The kernel's tunnels share their ports, with Docker's and others', too.
-        if program and (protocol, number) in _ELSEWHERE
+        if program and (protocol, number) in _PORT_REMEDIES
     ]
     if taken:
         return [(Severity.ERROR, text) for text in taken]
-    names = ", ".join(f"{number}/{protocol}" for protocol, number in _ELSEWHERE)
+    names = ", ".join(f"{number}/{protocol}" for protocol, number in _PORT_REMEDIES)
     return [(Severity.OK, f"no other program has {names}")]
 
 

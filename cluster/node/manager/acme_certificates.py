@@ -17,7 +17,14 @@ import aiohttp
 from cluster.acme.client import REQUEST_S_MAX, AcmeClient
 from cluster.acme.crypto import new_key
 from cluster.acme.probe import answers_challenge
-from cluster.acme.steps import INVALID, AcmeAccount, AcmeError, answer, collect, place
+from cluster.acme.steps import (
+    INVALID,
+    AcmeAccount,
+    AcmeError,
+    place_order,
+    poll_order,
+    request_validation,
+)
 from cluster.aio.reconcile import reconcile
 from cluster.control.certificates import acme_certificates as control
 from cluster.model.acme_certificate import AcmeCertificate, Challenge, ChallengeType
@@ -32,12 +39,12 @@ from cluster.store.replica import Replica
 
 logger = logging.getLogger(__name__)
 
-SPREAD_S_MAX = 60.0
+PROPAGATION_S_MAX = 60.0
 """So long an order waits for all nodes. Then it goes on: another program may have port 443 on one,
 or a firewall may be in between, and the authority needs only those that the name leads to."""
 ORDER_S_MAX = 3600.0
 """An order that is still incomplete after this time is abandoned."""
-_TROUBLE = (aiohttp.ClientError, OSError, TimeoutError, ValueError, LookupError)
+_REQUEST_ERRORS = (aiohttp.ClientError, OSError, TimeoutError, ValueError, LookupError)
 """Nobody answers, or not as RFC 8555 says."""
 Probe = Callable[[str, Challenge], Awaitable[bool]]
 
@@ -123,31 +130,31 @@ class AcmeCertificates:
                 retry_s=error.retry_s,
                 is_invalid=error.kind == INVALID,
             )
-        except _TROUBLE as error:
+        except _REQUEST_ERRORS as error:
             reason = f"{cluster.spec.acme.directory}: {str(error) or type(error).__name__}"
             return control.failed(certificate, reason, now, is_refused=False)
         self._client = client
         return changed
 
     async def advance(
-        self, authority: AcmeAccount, certificate: AcmeCertificate, now: float
+        self, account: AcmeAccount, certificate: AcmeCertificate, now: float
     ) -> AcmeCertificate:
         """Return the certificate after its next step."""
         order = certificate.order
         if order is None:
             types = usable_challenges(self._replica.snapshot())
-            return await place(authority, certificate, now, types)
+            return await place_order(account, certificate, now, types)
         if now > order.begun_at + ORDER_S_MAX:
             raise AcmeError("timeout", f"the order did not complete in {ORDER_S_MAX:.0f} seconds")
         if order.is_answered:
-            return await collect(authority, certificate, order, now)
+            return await poll_order(account, certificate, order, now)
         missing = await self._missing(order.challenges)
-        if missing and now < order.begun_at + SPREAD_S_MAX:
+        if missing and now < order.begun_at + PROPAGATION_S_MAX:
             return certificate
         if missing:
             names = ",".join(node.description.hostname for node in missing)
             logger.warning("nodes do not answer challenges, going on without: nodes=%s", names)
-        return await answer(authority, certificate, order)
+        return await request_validation(account, certificate, order)
 
     async def _answers(self, address: str, challenge: Challenge) -> bool:
         services = self._replica.snapshot().services.values()

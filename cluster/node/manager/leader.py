@@ -39,7 +39,7 @@ class Leader:
         *,
         replica: Replica,
         proposer: Proposer,
-        evidence: Callable[[float], LivenessInputs],
+        liveness_inputs: Callable[[float], LivenessInputs],
         clock: Callable[[], float],
         rng: Random,
     ) -> None:
@@ -50,7 +50,7 @@ class Leader:
         """
         self._replica = replica
         self._proposer = proposer
-        self._evidence = evidence
+        self._liveness_inputs = liveness_inputs
         self._clock = clock
         self._rng = rng
         self._alive: tuple[object, float] = (None, 0.0)
@@ -67,12 +67,12 @@ class Leader:
 
         def decide_liveness(snapshot: Snapshot) -> Sequence[Change]:
             now = self._clock()
-            nodes, looked_at = self._alive
-            if snapshot.nodes is nodes and 0 <= now - looked_at < LIVENESS_PERIOD_S:
+            nodes, checked_at = self._alive
+            if snapshot.nodes is nodes and 0 <= now - checked_at < LIVENESS_PERIOD_S:
                 return ()  # a task has changed
             self._alive = (snapshot.nodes, now)
             started_at = now - (monotonic() - begun)  # the wall clock may have been set since
-            return monitor.decide(snapshot, self._evidence(started_at), now)
+            return monitor.decide(snapshot, self._liveness_inputs(started_at), now)
 
         with (
             self._replica.watch() as tasks_changed,

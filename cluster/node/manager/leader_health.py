@@ -16,9 +16,9 @@ from cluster.model.errors import ClusterError
 
 logger = logging.getLogger(__name__)
 
-PATIENCE_S = 5.0
+REPORT_TIMEOUT_S = 5.0
 """How old a report may be: they come once a second, and one that is lost takes 3 s."""
-PATIENCE_S_MAX = 320.0
+REPORT_TIMEOUT_S_MAX = 320.0
 CHECK_S = 1.0
 MISSES_MAX = 2
 """Looks in a row that find too few reports. More than one: after a standstill of this process, what
@@ -49,23 +49,23 @@ class LeaderHealthCheck:
         self._others = others
         self._reporting = reporting
         self._hand_over = hand_over
-        self._patience_s = PATIENCE_S
+        self._timeout_s = REPORT_TIMEOUT_S
 
     async def lead(self) -> None:
         """Hand over whenever no majority reports here; run this while leading, until cancelled."""
-        await asyncio.sleep(self._patience_s)
+        await asyncio.sleep(self._timeout_s)
         misses = 0
         while True:
             others = {*self._others()}
-            unheard = others - {*self._reporting(self._patience_s)}
-            if is_majority_heard(len(others), len(unheard)):
-                misses, self._patience_s = 0, PATIENCE_S
+            silent = others - {*self._reporting(self._timeout_s)}
+            if is_majority_reporting(len(others), len(silent)):
+                misses, self._timeout_s = 0, REPORT_TIMEOUT_S
             else:
                 misses += 1
             if misses >= MISSES_MAX:
                 misses = 0
-                self._patience_s = min(2.0 * self._patience_s, PATIENCE_S_MAX)
-                logger.warning("handing over: managers do not report here: %s", sorted(unheard))
+                self._timeout_s = min(2.0 * self._timeout_s, REPORT_TIMEOUT_S_MAX)
+                logger.warning("handing over: managers do not report here: %s", sorted(silent))
                 try:
                     await self._hand_over()
                 except ClusterError as error:
@@ -73,6 +73,6 @@ class LeaderHealthCheck:
             await asyncio.sleep(CHECK_S)
 
 
-def is_majority_heard(others: int, unheard: int) -> bool:
+def is_majority_reporting(others: int, silent: int) -> bool:
     """Tell whether a leader and those of the `others` that it hears are a majority of managers."""
-    return is_majority(1 + others - unheard, 1 + others)
+    return is_majority(1 + others - silent, 1 + others)

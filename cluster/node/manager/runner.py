@@ -39,13 +39,13 @@ from cluster.model.logs import LogOptions
 from cluster.node.manager.acme_certificates import AcmeCertificates
 from cluster.node.manager.leader import Leader
 from cluster.node.manager.leader_health import LeaderHealthCheck
-from cluster.node.manager.voter_cleanup import take_votes_back
+from cluster.node.manager.voter_cleanup import remove_stale_voters
 from cluster.node.process import open_files
 from cluster.node.process.fd_limits import FdBudget
 from cluster.node.storage.bootstrap import (
     RAFT_DIRECTORY,
     data_key,
-    forget_bootstrap,
+    delete_bootstrap,
     load_bootstrap,
 )
 from cluster.node.storage.keystore import KeyStore
@@ -57,7 +57,7 @@ from cluster.store.replica import Replica
 logger = logging.getLogger(__name__)
 
 RAFT_JOIN_RETRY_S = 0.5
-LOCK_LOOK_S = 1.0
+LOCK_CHECK_S = 1.0
 """Least time between two looks at the cluster's unlock key."""
 MAX_LOG_TASKS = 1000
 """Tasks whose output one request may read."""
@@ -85,9 +85,9 @@ class Manager:
     def __init__(
         self,
         *,
-        vault: KeyStore,
+        keystore: KeyStore,
         record: MembershipRecord,
-        descriptors: FdBudget,
+        fd_budget: FdBudget,
         contexts: TlsContexts,
         peers: ManagerClient,
         dead: Callable[[], Collection[NodeId]],
@@ -105,8 +105,8 @@ class Manager:
         Raises:
             StorageFailure: the log is damaged.
         """
-        self._vault = vault
-        self._data_root = vault.root
+        self._keystore = keystore
+        self._data_root = keystore.root
         self._record = record
         self._peers = peers
         self._dead = dead
@@ -118,7 +118,7 @@ class Manager:
         self.ready = asyncio.Event()
         """Set once this manager has a vote and has caught up."""
         self.replica = Replica()
-        directory = vault.root / RAFT_DIRECTORY
+        directory = keystore.root / RAFT_DIRECTORY
         disk = ReservedDirectory(directory)
         self.raft = RaftNode(
             node_id=record.node,
@@ -128,14 +128,14 @@ class Manager:
             address=(record.address, record.control_port),
             machine=self.replica,
             client_context=lambda: contexts.raft,
-            data_key=data_key(vault),
+            data_key=data_key(keystore),
             initial=self._initial(directory),
             rng=rng,
             locate=locate,
         )
         self.proposer = Proposer(self.raft)
-        if descriptors.sessions < INDEX_MAX:
-            logger.warning("serves %d nodes at most; %s", descriptors.sessions, open_files.MEND)
+        if fd_budget.sessions < INDEX_MAX:
+            logger.warning("serves %d nodes at most; %s", fd_budget.sessions, open_files.REMEDY)
         admission = Admission(
             replica=self.replica,
             propose=self.proposer.propose,
@@ -149,9 +149,9 @@ class Manager:
             forward=self._report_to_leader,
             clock=clock,
             rng=rng,
-            sessions_max=descriptors.sessions,
+            sessions_max=fd_budget.sessions,
         )
-        self._hearing = LeaderHealthCheck(
+        self._leader_health = LeaderHealthCheck(
             others=lambda: self.raft.members().keys() - {record.node},
             reporting=self.sessions.reporting,
             hand_over=self.raft.transfer_leadership,
@@ -165,7 +165,7 @@ class Manager:
             admission=admission,
             sessions=self.sessions,
             dial_backs=dial_backs,
-            raft_join=self._let_into_raft,
+            raft_join=self._add_voter,
             read_barrier=self.raft.read_barrier,
             has_caught_up=self.ready.is_set,
             clock=clock,
@@ -180,7 +180,7 @@ class Manager:
             replica=self.replica,
             cluster=record.cluster,
             clock=clock,
-            limits=descriptors.port,
+            limits=fd_budget.port,
         )
         self.admission = admission
 
@@ -203,7 +203,7 @@ class Manager:
                 group.create_task(self._lead())
                 await self._become_member()
                 self.ready.set()
-                await self._keep_lock()
+                await self._apply_autolock()
         finally:
             await self._port.close()
 
@@ -230,7 +230,7 @@ class Manager:
             },
         )
 
-    async def has_others(self) -> bool:
+    async def has_quorum_with_peers(self) -> bool:
         """Return whether it is part of a majority of several managers; waits to find out."""
         if len(self.raft.members()) <= 1:
             return False
@@ -282,7 +282,7 @@ class Manager:
         """Return once this manager has a vote, its own state, and a leader above it."""
         while not await self._has_vote():
             try:
-                await self._ask_for_vote()
+                await self._request_raft_join()
                 await self.raft.read_barrier()
                 break
             except ClusterError as error:
@@ -292,19 +292,19 @@ class Manager:
         if first:
             if self.replica.snapshot().cluster is None:
                 await self.proposer.propose(first)
-            forget_bootstrap(self._data_root)
+            delete_bootstrap(self._data_root)
 
-    async def _keep_lock(self) -> None:
+    async def _apply_autolock(self) -> None:
         """Seal this node's secrets as the cluster wishes, from when it knows that."""
         with self.replica.watch() as changed:
             while True:
                 changed.clear()
                 cluster = self.replica.snapshot().cluster
                 try:
-                    self._vault.lock_with(cluster.unlock_key if cluster else b"")
+                    self._keystore.lock_with(cluster.unlock_key if cluster else b"")
                 except OSError as error:
                     logger.warning("secrets not sealed anew, will retry: error=%s", error)
-                await asyncio.sleep(LOCK_LOOK_S)
+                await asyncio.sleep(LOCK_CHECK_S)
                 await changed.wait()
 
     async def _has_vote(self) -> bool:
@@ -318,7 +318,7 @@ class Manager:
             return False
         return True
 
-    async def _ask_for_vote(self) -> None:
+    async def _request_raft_join(self) -> None:
         own = host_port(self._record.address, self._record.control_port)
         refusals: list[str] = []
         for node, address in self._record.managers:
@@ -332,9 +332,7 @@ class Manager:
                 return
         raise UnavailableError("; ".join(refusals) or "no manager is known")
 
-    async def _let_into_raft(
-        self, identity: PeerIdentity, address: str
-    ) -> tuple[ManagerAddress, ...]:
+    async def _add_voter(self, identity: PeerIdentity, address: str) -> tuple[ManagerAddress, ...]:
         await self.raft.add_member(identity.node, _split(address))
         return tuple(
             ManagerAddress(NodeId(node), host_port(*where))
@@ -364,12 +362,12 @@ class Manager:
                     term = self.raft.term
                     async with TaskGroup() as group:
                         leading = group.create_task(self._run_leader())
-                        hearing = group.create_task(self._hearing.lead())
+                        health_check = group.create_task(self._leader_health.lead())
                         while self.raft.is_leader and self.raft.term == term:
                             await changed.wait()
                             changed.clear()
                         leading.cancel()
-                        hearing.cancel()
+                        health_check.cancel()
                     logger.info("no longer leading: term=%d", term)
                 else:
                     await changed.wait()
@@ -384,16 +382,16 @@ class Manager:
         leader = Leader(
             replica=self.replica,
             proposer=self.proposer,
-            evidence=self._evidence,
+            liveness_inputs=self._liveness_inputs,
             clock=self._clock,
             rng=self._rng,
         )
         async with TaskGroup() as group:
             group.create_task(leader.run())
             group.create_task(AcmeCertificates(self.replica, self.proposer, self._clock).run())
-            group.create_task(take_votes_back(self.replica, self.raft))
+            group.create_task(remove_stale_voters(self.replica, self.raft))
 
-    def _evidence(self, started_at: float) -> LivenessInputs:
+    def _liveness_inputs(self, started_at: float) -> LivenessInputs:
         # No leader saw the nodes fall silent during a loss of quorum, so it counts as a cold start.
         is_recovering = asyncio.get_running_loop().time() < self._recovering_until
         unseen = self.replica.snapshot().nodes if is_recovering else self._unseen()

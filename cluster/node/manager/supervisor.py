@@ -19,16 +19,16 @@ from pathlib import Path
 from cluster.aio.task_group import TaskGroup, causes
 from cluster.consensus.errors import StorageError, VoterRemovedError
 from cluster.node.manager.runner import Manager
-from cluster.node.storage.bootstrap import forget_managing
+from cluster.node.storage.bootstrap import delete_manager_state
 
 logger = logging.getLogger(__name__)
 
 RETRY_S = 5.0
 """Between two looks at a disk that has refused the manager."""
-ROOM_BYTES = 1024 * 1024
+FREE_BYTES_MIN = 1024 * 1024
 """What the disk must take first: with less, the manager would stop again soon, and its elections
 disturb the others."""
-_ROOM_FILE = "room"
+_PROBE_FILE = "room"
 
 
 class ManagerSupervisor:
@@ -47,7 +47,7 @@ class ManagerSupervisor:
         """None: it has not begun yet, or has stopped."""
         self.error = ""
         """Why it has stopped, for people; empty: it has not."""
-        self.begun = asyncio.Event()
+        self.started = asyncio.Event()
         """Set when `manager` or `error` is there."""
         self.ready = asyncio.Event()
         """Set once a manager had a vote."""
@@ -58,20 +58,20 @@ class ManagerSupervisor:
             can_begin = False
             try:
                 self.manager = self._new_manager()
-                self.begun.set()
+                self.started.set()
                 await self._run(self.manager)
-            except* VoterRemovedError as said:
-                logger.info("%s; beginning anew", causes(said)[0])
-                forget_managing(self._data_root)
+            except* VoterRemovedError as removal:
+                logger.info("%s; beginning anew", causes(removal)[0])
+                delete_manager_state(self._data_root)
                 can_begin = True
             except* (StorageError, OSError) as failures:
-                self._take(causes(failures))
+                self._record_failure(causes(failures))
             finally:
                 self.manager = None
-            self.begun.set()
+            self.started.set()
             while not can_begin:
                 await asyncio.sleep(RETRY_S)
-                can_begin = await asyncio.to_thread(has_room, self._data_root)
+                can_begin = await asyncio.to_thread(has_free_space, self._data_root)
 
     async def _run(self, manager: Manager) -> None:
         async with TaskGroup() as group:
@@ -82,7 +82,7 @@ class ManagerSupervisor:
             self.error = ""
             self.ready.set()
 
-    def _take(self, failures: list[BaseException]) -> None:
+    def _record_failure(self, failures: list[BaseException]) -> None:
         error = (
             f"the manager of this node has stopped: {'; '.join(map(str, failures))}; its tasks go "
             "on, and it is back by itself once its disk takes data"
@@ -92,12 +92,12 @@ class ManagerSupervisor:
         self.error = error
 
 
-def has_room(directory: Path) -> bool:
-    """Return whether a directory's disk takes `ROOM_BYTES`; waits for it."""
-    path = directory / _ROOM_FILE
+def has_free_space(directory: Path) -> bool:
+    """Return whether a directory's disk takes `FREE_BYTES_MIN`; waits for it."""
+    path = directory / _PROBE_FILE
     try:
         with path.open("wb", buffering=0) as file:
-            if file.write(bytes(ROOM_BYTES)) < ROOM_BYTES:
+            if file.write(bytes(FREE_BYTES_MIN)) < FREE_BYTES_MIN:
                 return False
             os.fsync(file.fileno())
     except OSError:

@@ -24,7 +24,7 @@ RETRY_S = 1.0
 """After a vote could not be taken back: the others may have no majority without it."""
 
 
-def unwanted_votes(snapshot: Snapshot, members: AbstractSet[str]) -> list[NodeId]:
+def stale_voters(snapshot: Snapshot, members: AbstractSet[str]) -> list[NodeId]:
     """Return the members of Raft that are to be managers no more (pure)."""
     if snapshot.cluster is None:  # it is being founded
         return []
@@ -32,13 +32,13 @@ def unwanted_votes(snapshot: Snapshot, members: AbstractSet[str]) -> list[NodeId
     return sorted(map(NodeId, members - managers))
 
 
-async def take_votes_back(replica: Replica, raft: RaftNode) -> None:
+async def remove_stale_voters(replica: Replica, raft: RaftNode) -> None:
     """Keep Raft's members to the managers of the replicated state, until cancelled."""
     with replica.watch() as changed:
         while True:
             changed.clear()
             retry_s = None
-            for node in unwanted_votes(replica.snapshot(), raft.members().keys()):
+            for node in stale_voters(replica.snapshot(), raft.members().keys()):
                 try:
                     await raft.remove_member(node)
                     logger.info("no manager any more: node=%s", node)

@@ -28,7 +28,7 @@ Interfaces = Mapping[str, tuple[str, ...]]
 
 
 def split_address(
-    text: str, interfaces: Interfaces, *, what: str, may_be_translated: bool = False
+    text: str, interfaces: Interfaces, *, label: str, allow_nat: bool = False
 ) -> tuple[str, int]:
     """Return (IP address, port) of `host[:port]` or `interface[:port]`; the port's default: 2377.
 
@@ -42,22 +42,22 @@ def split_address(
     if not colon:
         host, digits = text, str(CONTROL_PORT)
     if not digits.isdigit() or not 0 < int(digits) <= _PORT_MAX:
-        raise InvalidArgumentError(f"invalid {what} {text!r}: {digits!r} is not a port")
+        raise InvalidArgumentError(f"invalid {label} {text!r}: {digits!r} is not a port")
     host = interfaces.get(host, (host,))[0]
     try:
         address = ipaddress.IPv4Address(host)
     except ValueError as error:
         raise InvalidArgumentError(
-            f"invalid {what} {text!r}: must be an IPv4 address or network interface"
+            f"invalid {label} {text!r}: must be an IPv4 address or network interface"
         ) from error
     is_own = str(address) in chain(*interfaces.values())
-    if not (is_own or address.is_unspecified or address.is_loopback or may_be_translated):
-        raise InvalidArgumentError(f"{what} {address} is not on any interface of this machine")
+    if not (is_own or address.is_unspecified or address.is_loopback or allow_nat):
+        raise InvalidArgumentError(f"{label} {address} is not on any interface of this machine")
     return str(address), int(digits)
 
 
 def choose_advertised(
-    asked: str, listen: tuple[str, int], interfaces: Interfaces
+    requested: str, listen: tuple[str, int], interfaces: Interfaces
 ) -> tuple[str, int]:
     """Return the (address, port) that the other nodes are told.
 
@@ -65,13 +65,13 @@ def choose_advertised(
         Invalid: what was asked for is no address, or nothing was asked for and there is more than
             one address, or none, to choose.
     """
-    if asked:
+    if requested:
         address, port = split_address(
-            asked, interfaces, what="advertise address", may_be_translated=True
+            requested, interfaces, label="advertise address", allow_nat=True
         )
         if ipaddress.IPv4Address(address).is_unspecified:
             raise InvalidArgumentError("advertise address must be a non-zero IP address")
-        return address, port if ":" in asked else listen[1]
+        return address, port if ":" in requested else listen[1]
     if not ipaddress.IPv4Address(listen[0]).is_unspecified:
         return listen
     found = sorted(
@@ -93,26 +93,26 @@ def choose_advertised(
     return found[0][1], listen[1]
 
 
-def choose_data_path(asked: str, advertised: str, interfaces: Interfaces) -> str:
+def choose_data_path(requested: str, advertised: str, interfaces: Interfaces) -> str:
     """Return the address that encapsulated traffic leaves from and comes to.
 
     Raises:
         Invalid: it is not an address of this machine.
     """
-    if not asked:
+    if not requested:
         return advertised
-    if ":" in asked:
+    if ":" in requested:
         raise InvalidArgumentError(
-            f"invalid data path address {asked!r}: it has no port of its own"
+            f"invalid data path address {requested!r}: it has no port of its own"
         )
-    address, _ = split_address(asked, interfaces, what="data path address")
+    address, _ = split_address(requested, interfaces, label="data path address")
     if ipaddress.IPv4Address(address).is_unspecified:
         raise InvalidArgumentError("data path address must be a non-zero IP address")
     return address
 
 
 def choose_gateway_pool(
-    asked: str, address_pools: Sequence[str], in_use: Sequence[ipaddress.IPv4Network]
+    requested: str, address_pools: Sequence[str], in_use: Sequence[ipaddress.IPv4Network]
 ) -> str:
     """Return the gateway pool of a new cluster: what was asked for, or the first that is free.
 
@@ -123,12 +123,12 @@ def choose_gateway_pool(
     """
     small = [ipaddress.IPv4Network(text) for text in address_pools]
     taken = [*in_use, *(p for p in small if p.prefixlen >= GATEWAY_POOL_PREFIX_LENGTH)]
-    if asked:
-        if other := clash(ipaddress.IPv4Network(asked), taken):
+    if requested:
+        if other := clash(ipaddress.IPv4Network(requested), taken):
             raise InvalidArgumentError(
-                f"gateway address pool {asked} overlaps {other}, which is in use already"
+                f"gateway address pool {requested} overlaps {other}, which is in use already"
             )
-        return asked
+        return requested
     free = [pool for pool in GATEWAY_POOLS if clash(pool, taken) is None]
     if not free:
         raise InvalidArgumentError(
@@ -144,7 +144,7 @@ def device_of(address: str, interfaces: Interfaces) -> str:
     return next((name for name, held in interfaces.items() if address in held), "")
 
 
-def is_name(address: str) -> bool:
+def is_dns_name(address: str) -> bool:
     """Return whether the host of `host:port` is a name, which may lead elsewhere some day."""
     try:
         ipaddress.ip_address(address.rpartition(":")[0].strip("[]"))
@@ -153,7 +153,7 @@ def is_name(address: str) -> bool:
     return False
 
 
-def is_translated(address: str, interfaces: Interfaces) -> bool:
+def is_behind_nat(address: str, interfaces: Interfaces) -> bool:
     """Return whether an address can lead to this machine by address translation only."""
     is_loopback = ipaddress.IPv4Address(address).is_loopback
     return not (is_loopback or device_of(address, interfaces))
@@ -203,7 +203,7 @@ def move(
     host, _, digits = record.listen.rpartition(":")
     listen = host, int(digits)
     if request.listen_address != InitRequest().listen_address:
-        listen = split_address(request.listen_address, interfaces, what="listen address")
+        listen = split_address(request.listen_address, interfaces, label="listen address")
     address, control_port = record.address, record.control_port
     data_address = record.data_address
     if request.advertise_address:
@@ -223,7 +223,7 @@ def move(
     )
 
 
-def refuse_taken(host: str, port: int, *, protocol: str, option: str = "") -> None:
+def check_port_free(host: str, port: int, *, protocol: str, option: str = "") -> None:
     """Find out whether a port (`tcp` or `udp`) can be had: a node that cannot have it cannot live.
 
     option: what names another port.

@@ -28,7 +28,7 @@ from cluster.model.ids import NodeId, TaskId
 from cluster.model.logs import LogOptions
 from cluster.model.node import NodeDescription
 from cluster.model.task import TaskStatus
-from cluster.node.member.addresses import is_translated
+from cluster.node.member.addresses import is_behind_nat
 from cluster.node.member.conditions import ConditionMonitor, ConditionStats
 from cluster.node.member.gossip_peer import create_peer, probe_host
 from cluster.node.member.https_proxy import HttpsProxy, ProxyStats
@@ -80,7 +80,7 @@ class AgentStats:
     session: ClientStats
     driver: DriverStats
     dns: DnsStats
-    edge: ProxyStats
+    proxy: ProxyStats
     conditions: ConditionStats
     gossip: PeerStats | None
     """None, here and below: a manager has not told the cluster's facts yet."""
@@ -94,7 +94,7 @@ class Agent:
         self,
         *,
         config: NodeConfig,
-        vault: KeyStore,
+        keystore: KeyStore,
         record: MembershipRecord,
         describe: Callable[[], NodeDescription],
         cgroups: Cgroups,
@@ -102,7 +102,7 @@ class Agent:
         volumes: VolumeStore,
         contexts: TlsContexts,
         peers: ManagerClient,
-        on_facts: Callable[[ClusterInfo], None],
+        on_cluster_info: Callable[[ClusterInfo], None],
         clock: Callable[[], float],
         rng: Random,
     ) -> None:
@@ -113,12 +113,12 @@ class Agent:
         self._config = config
         self._record = record
         self._contexts = contexts
-        self.managers = ManagerConnections(peers, record, self._heard_at, rng)
-        self._has_news = asyncio.Event()
+        self.managers = ManagerConnections(peers, record, self._gossip_address, rng)
+        self._needs_registration = asyncio.Event()
         """There is more to say at registration than was said."""
-        self._trouble = ""
+        self._address_error = ""
         """Why the others cannot reach this node; empty: they can."""
-        self._on_facts = on_facts
+        self._on_cluster_info = on_cluster_info
         self._clock = clock
         self._rng = rng
         self.runtime = SupervisedRuntime(
@@ -133,22 +133,22 @@ class Agent:
         self.driver = KernelDriver(
             config.run_root,
             node=config.node_namespace,
-            keepalive_s=KEEPALIVE_S if is_translated(record.address, own_addresses()) else 0,
-            on_new_key=self._has_news.set,
+            keepalive_s=KEEPALIVE_S if is_behind_nat(record.address, own_addresses()) else 0,
+            on_new_key=self._needs_registration.set,
         )
-        self._gossip_keys = gossip_keys.load(vault)
-        self._companion = DnsController(config.run_root, self._open_resolver)
-        self._edge = HttpsProxy(config.run_root, config.node_namespace)
+        self._gossip_keys = gossip_keys.load(keystore)
+        self._dns = DnsController(config.run_root, self._open_resolver)
+        self._proxy = HttpsProxy(config.run_root, config.node_namespace)
         self._info: asyncio.Future[ClusterInfo] = asyncio.get_running_loop().create_future()
-        remembered = StateFile(self._worker_directory).load()
-        if remembered.info is not None:
-            self._info.set_result(remembered.info)
+        saved = StateFile(self._worker_directory).load()
+        if saved.info is not None:
+            self._info.set_result(saved.info)
         self._boot_id = boot_id(config.run_root)
-        self.has_rebooted = remembered.predates(self._boot_id)
-        self._is_restart = remembered.assignment is not None
-        self.info = remembered.info or ClusterInfo(record.cluster)
+        self.has_rebooted = saved.predates(self._boot_id)
+        self._is_restart = saved.assignment is not None
+        self.info = saved.info or ClusterInfo(record.cluster)
         """The cluster's facts, as a manager told them last."""
-        self._network_names = _network_names(remembered.assignment or Assignment())
+        self._network_names = _network_names(saved.assignment or Assignment())
         self._running = asyncio.Event()
         self.peer: Peer | None = None
         self.worker: Worker | None = None
@@ -187,9 +187,9 @@ class Agent:
             )
             worker = self._make_worker(peer)
             self.peer, self.worker = peer, worker
-            self._tell(info)
-            group.create_task(self._companion.run())
-            group.create_task(self._edge.run())
+            self._apply_cluster_info(info)
+            group.create_task(self._dns.run())
+            group.create_task(self._proxy.run())
             group.create_task(worker.run())
             group.create_task(self.runtime.watch_disk())
             group.create_task(self.driver.run())
@@ -206,18 +206,18 @@ class Agent:
             )
             self._running.set()
 
-    async def set_trouble(self, reason: str) -> None:
+    async def set_address_error(self, reason: str) -> None:
         """Take why the others cannot reach this node; empty: they can.
 
         It has no session meanwhile: the managers must not take it for ready.
         """
-        self._trouble = reason
+        self._address_error = reason
         if reason:
             await self.client.hang_up()
 
     def announce(self) -> None:
         """Register again soon: there is more to say of this node."""
-        self._has_news.set()
+        self._needs_registration.set()
 
     async def close(self) -> None:
         """Let go of everything without touching what runs."""
@@ -262,8 +262,8 @@ class Agent:
         return AgentStats(
             session=self.client.stats(),
             driver=self.driver.stats(),
-            dns=self._companion.stats(),
-            edge=self._edge.stats(),
+            dns=self._dns.stats(),
+            proxy=self._proxy.stats(),
             conditions=self.monitor.stats,
             gossip=None if self.peer is None else self.peer.stats(),
             worker=None if self.worker is None else self.worker.stats(),
@@ -306,8 +306,8 @@ class Agent:
             self._disconnected_at,
             lambda: ((scope, e.owner, e.record) for scope in scopes for e in scopes[scope]),
             KernelMeter(config.run_root, config.node_namespace, self.worker.plan() or NodePlan()),
-            self._edge.routes,
-            self._edge.stats().expiries,
+            self._proxy.routes,
+            self._proxy.stats().expiries,
         )
 
     def local_tasks(self) -> LocalTasks | None:
@@ -326,9 +326,9 @@ class Agent:
         if not self._info.done():
             self._info.set_result(info)
         self.managers.update(info)
-        self._on_facts(info)
+        self._on_cluster_info(info)
         await self._running.wait()
-        self._tell(info)
+        self._apply_cluster_info(info)
 
     async def assigned(self, assignment: Assignment) -> None:
         """Take everything that this node is to run."""
@@ -364,11 +364,11 @@ class Agent:
 
     async def _open_session(self, manager: ManagerAddress) -> Channel:
         self._disconnected_at = self._disconnected_at or self._clock()
-        if self._trouble:
-            raise UnavailableError(self._trouble)
+        if self._address_error:
+            raise UnavailableError(self._address_error)
         return await self.managers.open_session(manager)
 
-    def _heard_at(self, node: str) -> str:
+    def _gossip_address(self, node: str) -> str:
         """Return the address that a node gossips from; empty: nobody has heard it."""
         members = () if self.peer is None else self.peer.members()
         return next((m.address for m in members if m.node_id == node and m.address), "")
@@ -381,7 +381,7 @@ class Agent:
             driver=self.driver,
             gossip=peer,
             apply_names=self._apply_names,
-            apply_edges=self._edge.apply,
+            apply_edges=self._proxy.apply,
             report=self._report,
             wait_until_committed=self.client.wait_until_committed,
             state_directory=self._worker_directory,
@@ -389,7 +389,7 @@ class Agent:
             host_answers=probe_host,
             now=self._clock,
             edge_ports=self._proxy_ports(),
-            on_yield=self._has_news.set,
+            on_yield=self._needs_registration.set,
         )
 
     def _proxy_ports(self) -> frozenset[tuple[str, int]]:
@@ -409,13 +409,13 @@ class Agent:
     async def _register_again(self) -> None:
         """Begin another session when the managers should know more of this machine."""
         while True:
-            await self._has_news.wait()
-            self._has_news.clear()
+            await self._needs_registration.wait()
+            self._needs_registration.clear()
             await self.client.hang_up()
             await asyncio.sleep(REGISTER_AGAIN_S)
 
     async def _apply_names(self, plan: NodePlan, *, is_early: bool) -> None:
-        await self._companion.apply(plan, is_early=is_early)
+        await self._dns.apply(plan, is_early=is_early)
 
     def _open_resolver(self, sandbox_id: str) -> Sockets:
         """Return a resolver's sockets in a sandbox, whose firewall leads to them."""
@@ -426,11 +426,11 @@ class Agent:
     def _report(self, task: TaskId, status: TaskStatus) -> None:
         self.client.report({task: status})
 
-    def _tell(self, info: ClusterInfo) -> None:
+    def _apply_cluster_info(self, info: ClusterInfo) -> None:
         """Bring gossip and worker up to date with the cluster's facts."""
         if self.peer is None or self.worker is None:
             return
-        self.peer.set_list(gossip_keys.listed(info))
+        self.peer.set_list(gossip_keys.member_entries(info))
         self.info = info
         self.worker.set_cluster_info(info)
 

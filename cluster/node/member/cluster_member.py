@@ -26,12 +26,12 @@ from cluster.node.manager.backup_schedule import keep_backups
 from cluster.node.manager.runner import Manager
 from cluster.node.manager.supervisor import ManagerSupervisor
 from cluster.node.member.agent import Agent
-from cluster.node.member.shutdown import Shutdown
-from cluster.node.member.trust import Trust
+from cluster.node.member.shutdown import ShutdownCoordinator
+from cluster.node.member.trust import TrustManager
 from cluster.node.process.fd_limits import FdBudget
 from cluster.node.storage import state_file
-from cluster.node.storage.backup import Backup, seal
-from cluster.node.storage.bootstrap import forget_managing
+from cluster.node.storage.backup import Backup, encrypt_backup
+from cluster.node.storage.bootstrap import delete_manager_state
 from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.keystore import GOSSIP_SECRET, KeyStore
 from cluster.node.storage.state_file import MembershipRecord
@@ -57,9 +57,9 @@ class ClusterMember:
         self,
         *,
         config: NodeConfig,
-        descriptors: FdBudget,
+        fd_budget: FdBudget,
         record: MembershipRecord,
-        vault: KeyStore,
+        keystore: KeyStore,
         describe: Callable[[], NodeDescription],
         cgroups: Cgroups,
         images: ImageStore,
@@ -67,7 +67,7 @@ class ClusterMember:
         clock: Callable[[], float],
         rng: Random,
         backend: Backend,
-        begin_anew: Callable[[], None],
+        restart_member: Callable[[], None],
     ) -> None:
         """Get ready; nothing runs yet.
 
@@ -76,13 +76,13 @@ class ClusterMember:
         """
         self.record = record
         self.agent: Agent | None = None
-        self.shutdown: Shutdown | None = None
-        self._managing: ManagerSupervisor | None = None
-        self._manages: asyncio.Task[None] | None = None
+        self.shutdown: ShutdownCoordinator | None = None
+        self._supervisor: ManagerSupervisor | None = None
+        self._supervisor_task: asyncio.Task[None] | None = None
         self._config = config
-        self._descriptors = descriptors
-        self._vault = vault
-        self._certificates = vault.certificates
+        self._fd_budget = fd_budget
+        self._keystore = keystore
+        self._certificates = keystore.certificates
         self._describe = describe
         self._cgroups = cgroups
         self._images = images
@@ -90,12 +90,12 @@ class ClusterMember:
         self._clock = clock
         self._rng = rng
         self._backend = backend
-        self._begin_anew = begin_anew
+        self._restart_member = restart_member
         self.started = asyncio.Event()
         """Set once `agent` is there, and `manager` on one."""
         self.error = ""
         """Why this node takes no part any more, for people; empty: it does."""
-        self.trouble = ""
+        self.address_error = ""
         """What is wrong with this machine's addresses, for people; empty: nothing."""
         self._unsaved = asyncio.Event()
         """`record` is newer than what is on the disk."""
@@ -111,86 +111,88 @@ class ClusterMember:
         contexts = tls_contexts(self._certificates, self.record.cluster)
         async with http_session() as session, TaskGroup() as group:
             peers = ManagerClient(session, contexts)
-            trust = Trust(
+            trust = TrustManager(
                 certificates=self._certificates,
                 credentials=credentials,
                 identity=identity,
                 contexts=contexts,
                 renew=partial(self._renew, peers, identity),
                 announce=self._announce,
-                begin_anew=self._begin_anew,
+                restart_member=self._restart_member,
                 clock=self._clock,
                 rng=self._rng,
             )
             self.agent = Agent(
                 config=self._config,
-                vault=self._vault,
+                keystore=self._keystore,
                 record=self.record,
-                describe=lambda: shutdown.described(trust.described(self._describe())),
+                describe=lambda: shutdown.annotate(trust.annotate(self._describe())),
                 cgroups=self._cgroups,
                 images=self._images,
                 volumes=self._volumes,
                 contexts=contexts,
                 peers=peers,
-                on_facts=partial(self._take_facts, trust),
+                on_cluster_info=partial(self._update_cluster_info, trust),
                 clock=self._clock,
                 rng=self._rng,
             )
-            shutdown: Shutdown = Shutdown(self.record.node, self.agent, lambda: self.manager)
+            shutdown: ShutdownCoordinator = ShutdownCoordinator(
+                self.record.node, self.agent, lambda: self.manager
+            )
             self.shutdown = shutdown
             group.create_task(shutdown.run())
             if identity.role is Role.MANAGER:
-                self._managing = ManagerSupervisor(
+                self._supervisor = ManagerSupervisor(
                     partial(self._new_manager, self.agent, contexts, peers),
                     self._config.data_root,
                 )
-                self._manages = group.create_task(self._managing.run())
+                self._supervisor_task = group.create_task(self._supervisor.run())
                 if self._config.backups is not None:
                     group.create_task(keep_backups(self._config.backups, self.backup, self._clock))
             else:
-                self._vault.lock_with(b"")  # it may have been a locked manager
-                forget_managing(self._config.data_root)
+                self._keystore.lock_with(b"")  # it may have been a locked manager
+                delete_manager_state(self._config.data_root)
             group.create_task(self.agent.run())
-            group.create_task(self._obey_removal(self.agent))
+            group.create_task(self._stop_when_removed(self.agent))
             group.create_task(trust.run())
-            self._saving = group.create_task(self._keep_record())
-            if self._managing is not None:
-                await self._managing.begun.wait()
+            self._saving = group.create_task(self._save_record())
+            if self._supervisor is not None:
+                await self._supervisor.started.wait()
             self.started.set()
 
     @property
     def is_manager(self) -> bool:
         """Whether this node is a manager by its certificate, even if it cannot manage now."""
-        return self._managing is not None
+        return self._supervisor is not None
 
     @property
     def manager(self) -> Manager | None:
         """This node's manager; None: it is none, or its manager has stopped."""
-        return None if self._managing is None else self._managing.manager
+        return None if self._supervisor is None else self._supervisor.manager
 
     @property
     def manager_error(self) -> str:
         """Why this node's manager has stopped, while all else goes on; empty: it has not."""
-        return "" if self._managing is None else self._managing.error
+        return "" if self._supervisor is None else self._supervisor.error
 
     @property
     def is_ready(self) -> bool:
         """Whether this node does all that it is in the cluster for."""
         if not self.started.is_set() or self.agent is None:
             return False
-        if self._managing is None or self.manager_error:
+        if self._supervisor is None or self.manager_error:
             return True
         return self.manager is not None and self.manager.ready.is_set()
 
     async def wait_until_ready(self) -> None:
         """Return when a manager has a vote, and a worker its first assignment."""
         await self.started.wait()
-        if self._managing is not None:
-            await self._managing.ready.wait()
+        if self._supervisor is not None:
+            await self._supervisor.ready.wait()
         if self.agent is not None:
             await self.agent.has_session.wait()
 
-    def remember(self, record: MembershipRecord) -> None:
+    def update_record(self, record: MembershipRecord) -> None:
         """Go by `record` from now on; it is on the disk as soon as that takes it."""
         if record != self.record:
             self.record = record
@@ -211,11 +213,11 @@ class ClusterMember:
             raise UnavailableError("this manager has not caught up with the others yet, try again")
         remains, encode = manager.raft.remains(), manager.replica.dump()
         credentials, _ = self._certificates.load_at_any_time()
-        secret = self._vault.read(GOSSIP_SECRET)
+        secret = self._keystore.read(GOSSIP_SECRET)
 
         def make() -> bytes:
             made = Backup(self._clock(), self.record, credentials, secret, remains, encode())
-            return seal(made, cluster.effective_backup_key)
+            return encrypt_backup(made, cluster.effective_backup_key)
 
         return await asyncio.to_thread(make)
 
@@ -251,36 +253,36 @@ class ClusterMember:
         if self.agent is not None:
             await self.agent.close()
 
-    async def set_trouble(self, reason: str, *, is_cut_off: bool) -> None:
+    async def set_address_error(self, reason: str, *, is_cut_off: bool) -> None:
         """Take what is wrong with this machine's addresses; empty: nothing.
 
         is_cut_off: the others cannot reach it.
         """
-        if reason and reason != self.trouble:
+        if reason and reason != self.address_error:
             logger.error("wrong addresses: %s", reason)
-        elif self.trouble and not reason:
+        elif self.address_error and not reason:
             logger.info("the addresses are right again")
-        self.trouble = reason
+        self.address_error = reason
         if self.agent is not None:
-            await self.agent.set_trouble(reason if is_cut_off else "")
+            await self.agent.set_address_error(reason if is_cut_off else "")
 
-    async def _obey_removal(self, agent: Agent) -> None:
+    async def _stop_when_removed(self, agent: Agent) -> None:
         """Stop everything once the managers have removed this node: its tasks run elsewhere."""
         await agent.client.removed.wait()
         self.error = "this node was removed from the swarm: leave it, and join again"
         logger.error("removed from the cluster, stopping all tasks: node=%s", self.record.node)
         await agent.leave()
-        if self._manages is not None:
-            self._manages.cancel()
-            await asyncio.wait([self._manages])
-            forget_managing(self._config.data_root)
+        if self._supervisor_task is not None:
+            self._supervisor_task.cancel()
+            await asyncio.wait([self._supervisor_task])
+            delete_manager_state(self._config.data_root)
 
     def _new_manager(self, agent: Agent, contexts: TlsContexts, peers: ManagerClient) -> Manager:
 
         return Manager(
-            vault=self._vault,
+            keystore=self._keystore,
             record=self.record,
-            descriptors=self._descriptors,
+            fd_budget=self._fd_budget,
             contexts=contexts,
             peers=peers,
             dead=agent.dead_nodes,
@@ -311,12 +313,12 @@ class ClusterMember:
         if self.agent is not None:
             self.agent.announce()
 
-    def _take_facts(self, trust: Trust, info: ClusterInfo) -> None:
+    def _update_cluster_info(self, trust: TrustManager, info: ClusterInfo) -> None:
         if managers := tuple((m.node, m.address) for m in managers_in(info)):
-            self.remember(replace(self.record, managers=managers))
-        trust.take(info)
+            self.update_record(replace(self.record, managers=managers))
+        trust.update(info)
 
-    async def _keep_record(self) -> None:
+    async def _save_record(self) -> None:
         """Keep the record on the disk, as soon as that takes it."""
         while True:
             await self._unsaved.wait()

@@ -97,7 +97,7 @@ class ConditionMonitor:
         self.stats = ConditionStats(samples, conditions)
 
 
-def judge_samples(
+def diagnose_samples(
     hostname: str, samples: Collection[ResourceSample], reported: Collection[Condition] = ()
 ) -> Iterator[Finding]:
     """Yield a finding for the disk and each table that was measured (pure).
@@ -121,7 +121,7 @@ def judge_samples(
         yield Finding(hostname, check, verdict, text)
 
 
-def judge_nodes(nodes: Iterable[Node]) -> Iterator[Finding]:
+def diagnose_nodes(nodes: Iterable[Node]) -> Iterator[Finding]:
     """Yield a warning for each of the other nodes that reports a condition (pure)."""
     for node in nodes:
         if conditions := current_conditions(node):

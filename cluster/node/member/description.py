@@ -11,7 +11,7 @@ from cluster.api.backend.node_context import EngineInfo
 from cluster.dispatch.messages import MACHINE_FACTS_MAX
 from cluster.model.node import Feature, ListeningPort, NodeDescription
 from cluster.model.version import VERSION
-from cluster.node.member.addresses import is_translated
+from cluster.node.member.addresses import is_behind_nat
 from cluster.node.storage.config import NodeConfig
 from dataplane.ingress.client import edge_ports
 from dataplane.kernel.listeners import listening_programs
@@ -44,24 +44,24 @@ def describe(config: NodeConfig, *, features: frozenset[Feature]) -> EngineInfo:
     )
 
 
-def describe_node(facts: EngineInfo, run_root: Path, address: str = "") -> NodeDescription:
+def describe_node(engine: EngineInfo, run_root: Path, address: str = "") -> NodeDescription:
     """Return the same facts as a node registers them, with the networks that it uses now.
 
     run_root: this node's. address: that it names to others; empty: as they see it.
     """
     interfaces = own_addresses()
-    features = facts.features
-    if address and is_translated(address, interfaces):
+    features = engine.features
+    if address and is_behind_nat(address, interfaces):
         features -= {Feature.CLEAR_NETWORKS}
     widest = sorted(own_networks(), key=lambda network: network.prefixlen)[:MACHINE_FACTS_MAX]
     return NodeDescription(
-        hostname=facts.hostname,
+        hostname=engine.hostname,
         os="linux",
-        architecture=facts.architecture,
-        nano_cpus=facts.cpus * 1_000_000_000,
-        memory_bytes=facts.memory_bytes,
-        engine_version=facts.version,
-        engine_labels=facts.labels,
+        architecture=engine.architecture,
+        nano_cpus=engine.cpus * 1_000_000_000,
+        memory_bytes=engine.memory_bytes,
+        engine_version=engine.version,
+        engine_labels=engine.labels,
         features=features,
         networks=tuple(map(str, widest)),
         addresses=tuple(sorted(chain(*interfaces.values())))[:MACHINE_FACTS_MAX],

@@ -37,33 +37,33 @@ class Enrollment:
     def __init__(
         self,
         config: NodeConfig,
-        vault: KeyStore,
+        keystore: KeyStore,
         engine: EngineInfo,
         clock: Callable[[], float],
         rng: Random,
     ) -> None:
         """clock: tells the Unix time, seconds."""
         self._config = config
-        self._vault = vault
-        self._certificates = vault.certificates
+        self._keystore = keystore
+        self._certificates = keystore.certificates
         self._engine = engine
         self._clock = clock
         self._rng = rng
         self._pending_request: CertificateRequest | None = None
 
-    def found_cluster(self, request: InitRequest) -> NodeId:
+    def create_cluster(self, request: InitRequest) -> NodeId:
         """Make a new cluster of this one node, and return its id.
 
         Raises:
             Invalid: addresses that make no sense here. FailedPrecondition: a port is taken.
         """
         interfaces = own_addresses()
-        listen = addresses.split_address(request.listen_address, interfaces, what="listen address")
+        listen = addresses.split_address(request.listen_address, interfaces, label="listen address")
         address, port = addresses.choose_advertised(request.advertise_address, listen, interfaces)
         data_address = addresses.choose_data_path(request.data_path_address, address, interfaces)
-        addresses.refuse_taken(*listen, protocol="tcp")
-        self._refuse_taken_gossip_port()
-        self._refuse_taken_data_port(request.data_path_port, request.encrypted_path_port)
+        addresses.check_port_free(*listen, protocol="tcp")
+        self._check_gossip_port()
+        self._check_data_port(request.data_path_port, request.encrypted_path_port)
         description = self._describe(address)
         if Feature.CLEAR_NETWORKS not in description.features:
             request = replace(request, encrypts_networks=True)
@@ -109,7 +109,7 @@ class Enrollment:
             Unavailable: no manager answered.
         """
         interfaces = own_addresses()
-        listen = addresses.split_address(request.listen_address, interfaces, what="listen address")
+        listen = addresses.split_address(request.listen_address, interfaces, label="listen address")
         advertised = ""
         port = listen[1]
         if request.advertise_address:
@@ -121,7 +121,7 @@ class Enrollment:
             data_address = addresses.choose_data_path(
                 request.data_path_address, advertised, interfaces
             )
-        self._refuse_taken_gossip_port()
+        self._check_gossip_port()
         # The same key until a join went well: an attempt whose answer was lost is the same
         # node when it is made again.
         csr = self._pending_request or new_request()
@@ -145,7 +145,7 @@ class Enrollment:
             self._pending_request = None
             raise
         response = joined.response
-        if not response.is_ingress_encrypted and addresses.is_translated(
+        if not response.is_ingress_encrypted and addresses.is_behind_nat(
             response.address, interfaces
         ):
             raise InvalidArgumentError(
@@ -153,7 +153,7 @@ class Enrollment:
                 "interfaces: behind address translation a node can be in encrypted networks only, "
                 "so make the cluster with `hivewire swarm init --encrypt`"
             )
-        self._refuse_taken_data_port(response.data_path_port, response.encrypted_path_port)
+        self._check_data_port(response.data_path_port, response.encrypted_path_port)
         self._pending_request = None
         self.clear_leftovers()
         self._certificates.save(joined.credentials)
@@ -169,7 +169,9 @@ class Enrollment:
                 device=addresses.device_of(response.address, interfaces),
                 data_device=addresses.device_of(data_address or response.address, interfaces),
                 managers=tuple((m.node, m.address) for m in response.managers),
-                names=tuple(filter(addresses.is_name, map(with_port, request.remote_addresses))),
+                names=tuple(
+                    filter(addresses.is_dns_name, map(with_port, request.remote_addresses))
+                ),
             ),
         )
 
@@ -183,30 +185,30 @@ class Enrollment:
         backup = open_untrusted(request.data, request.key)
         interfaces = own_addresses()
         record, advertise = backup.record, request.advertise_address
-        if not advertise and addresses.is_translated(record.address, interfaces):
+        if not advertise and addresses.is_behind_nat(record.address, interfaces):
             listen = ("0.0.0.0", record.control_port)  # noqa: S104  (as by `swarm init`)
             advertise, _ = addresses.choose_advertised("", listen, interfaces)
-        wish = InitRequest(advertise_address=advertise)
-        record = addresses.move(record, wish, interfaces)
+        init_request = InitRequest(advertise_address=advertise)
+        record = addresses.move(record, init_request, interfaces)
         host, _, port = record.listen.rpartition(":")
-        addresses.refuse_taken(host, int(port), protocol="tcp")
-        self._refuse_taken_gossip_port()
+        addresses.check_port_free(host, int(port), protocol="tcp")
+        self._check_gossip_port()
         self.clear_leftovers()
         data_root = self._config.data_root
         try:
-            recovery.restore(self._vault, record, backup, self._clock())
+            recovery.restore(self._keystore, record, backup, self._clock())
         except StorageError as failure:
             raise FailedPreconditionError(f"the backup was not restored: {failure}") from failure
-        self._vault.write(GOSSIP_SECRET, backup.gossip_secret)
+        self._keystore.write(GOSSIP_SECRET, backup.gossip_secret)
         self._certificates.save(backup.credentials)
         state_file.save(data_root, record)
         return record.node
 
-    def disown(self, record: MembershipRecord) -> None:
+    def discard_identity(self, record: MembershipRecord) -> None:
         """Throw away who a locked manager was: it can stop its tasks then, and leave."""
-        worthless, request, now = new_root_ca(self._clock()), new_request(), self._clock()
+        throwaway_ca, request, now = new_root_ca(self._clock()), new_request(), self._clock()
         certificate = issue(
-            worthless,
+            throwaway_ca,
             request.csr,
             node=record.node,
             role=Role.WORKER,
@@ -214,30 +216,30 @@ class Enrollment:
             now=now,
             validity_s=0.0,
         )
-        self._vault.discard()
-        self._certificates.save(Credentials(worthless.certificate, certificate, request.key))
+        self._keystore.discard()
+        self._certificates.save(Credentials(throwaway_ca.certificate, certificate, request.key))
 
-    def forget(self) -> None:
+    def delete(self) -> None:
         """Forget the membership, and with it the key."""
-        state_file.forget(self._config.data_root)
+        state_file.delete(self._config.data_root)
         self._certificates.remove()
-        self._vault.forget(GOSSIP_SECRET)
+        self._keystore.delete(GOSSIP_SECRET)
 
     def clear_leftovers(self) -> None:
         """Forget what an earlier membership has left on disk."""
         shutil.rmtree(self._config.data_root / "worker", ignore_errors=True)
-        bootstrap.forget_managing(self._config.data_root)
+        bootstrap.delete_manager_state(self._config.data_root)
 
     def _describe(self, address: str) -> NodeDescription:
         described = facts.describe_node(self._engine, self._config.run_root, address)
-        return replace(described, gossip_key=gossip_keys.load(self._vault).public)
+        return replace(described, gossip_key=gossip_keys.load(self._keystore).public)
 
-    def _refuse_taken_gossip_port(self) -> None:
+    def _check_gossip_port(self) -> None:
         anywhere = "0.0.0.0"  # noqa: S104  (as gossip listens: identity is the key)
         for protocol in ("udp", "tcp"):
-            addresses.refuse_taken(anywhere, self._config.gossip_port, protocol=protocol)
+            addresses.check_port_free(anywhere, self._config.gossip_port, protocol=protocol)
 
-    def _refuse_taken_data_port(self, clear: int, encrypted: int) -> None:
+    def _check_data_port(self, clear: int, encrypted: int) -> None:
         """Find out whether the overlay's UDP port can be had; another VXLAN device may have it.
 
         A node without root has its VXLAN devices in a network of its own: only the other counts.
@@ -245,4 +247,4 @@ class Enrollment:
         is_rootless = self._config.node_namespace is not None
         port = encrypted if is_rootless else clear
         option = f"`swarm init --{'encrypted' if is_rootless else 'data'}-path-port`"
-        addresses.refuse_taken("0.0.0.0", port, protocol="udp", option=option)  # noqa: S104
+        addresses.check_port_free("0.0.0.0", port, protocol="udp", option=option)  # noqa: S104

@@ -25,9 +25,9 @@ from dataplane.kernel.node import prepare_for_edge
 
 logger = logging.getLogger(__name__)
 
-LOOK_S = 10.0
+POLL_S = 10.0
 """Between two times that the edge is asked for its numbers: scrapes must not wait for it."""
-WARN_AGAIN_S = 600.0
+WARNING_INTERVAL_S = 600.0
 """Between two warnings of the same name and reason."""
 WARNINGS_MAX = 20
 """At one look."""
@@ -42,7 +42,7 @@ _WARNINGS = {
 
 @dataclass(frozen=True, slots=True)
 class ProxyStats:
-    """What the edge counts, at most `LOOK_S` ago."""
+    """What the edge counts, at most `POLL_S` ago."""
 
     routes: tuple[RouteStats, ...] = ()
     expiries: Mapping[str, float] = field(default_factory=dict[str, float])
@@ -55,48 +55,48 @@ class HttpsProxy:
     def __init__(self, run_root: Path, node_namespace: Path | None = None) -> None:
         """Use the run directory; nothing happens before `apply`. See `NodeConfig`."""
         self._node = node_namespace
-        self._keeper = ProxyController(run_root, self._start)
+        self._controller = ProxyController(run_root, self._start)
         self._routes: tuple[RouteStats, ...] = ()
         self._expiries: dict[str, float] = {}
         self._ports: tuple[ProxyPort, ...] = ()
         self._warned: dict[tuple[str, Failure], float] = {}
         """When, by name and reason."""
 
-    async def apply(self, edges: HttpsRoutes, contents: Contents) -> None:
+    async def apply(self, routes: HttpsRoutes, contents: Contents) -> None:
         """Let the edge do this; contents: secrets that are here.
 
         Raises:
             OSError: it cannot be done now.
         """
-        if not secrets_named(edges.ports) <= contents.keys():
+        if not secrets_named(routes.ports) <= contents.keys():
             return  # they went with their service: the next plan has no route for it
-        if edges.ports:
+        if routes.ports:
             run_in_namespace(self._node, prepare_for_edge)
-        found = credentials(edges.ports, contents)
-        await self._keeper.apply(edges.ports, found, edges.transparency)
-        self._ports, self._expiries = edges.ports, expiries(edges.ports, found)
+        found = credentials(routes.ports, contents)
+        await self._controller.apply(routes.ports, found, routes.transparency)
+        self._ports, self._expiries = routes.ports, expiries(routes.ports, found)
 
     async def run(self) -> None:
         """Keep the edge, and ask for its numbers again and again."""
         async with TaskGroup() as group:
-            group.create_task(self._keeper.run())
-            group.create_task(self._ask())
+            group.create_task(self._controller.run())
+            group.create_task(self._poll_stats())
 
     async def routes(self) -> tuple[RouteStats, ...]:
         """Return what the edge has counted until now."""
-        return await self._keeper.stats() if self._ports else ()
+        return await self._controller.stats() if self._ports else ()
 
-    async def _ask(self) -> None:
+    async def _poll_stats(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             before = self._routes
             self._routes = await self.routes()
             if before:  # else nobody knows since when it counts
-                self.warn(unserved(before, self._routes), asyncio.get_running_loop().time())
+                self.warn(new_failures(before, self._routes), asyncio.get_running_loop().time())
 
     def warn(self, found: Mapping[tuple[str, Failure], int], now: float) -> None:
         """Log whose clients got no replica; now: monotonic seconds."""
-        self._warned = {k: at for k, at in self._warned.items() if at > now - WARN_AGAIN_S}
+        self._warned = {k: at for k, at in self._warned.items() if at > now - WARNING_INTERVAL_S}
         new = [key for key in found if key not in self._warned]
         routes = (route for port in self._ports for route in port.routes)
         forwarded = {route.name for route in routes if route.speech is ProtocolMode.FORWARD}
@@ -114,7 +114,7 @@ class HttpsProxy:
         return ProxyStats(self._routes, self._expiries)
 
 
-def unserved(
+def new_failures(
     before: Iterable[RouteStats], after: Iterable[RouteStats]
 ) -> dict[tuple[str, Failure], int]:
     """Return how many clients of which names got no replica between two looks, and why.

@@ -33,7 +33,7 @@ from cluster.node.member.enrollment import Enrollment
 from cluster.node.storage import state_file
 from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.keystore import KeyStore
-from cluster.node.storage.recovery import begin_anew
+from cluster.node.storage.recovery import force_new_cluster
 from cluster.node.storage.state_file import MembershipRecord
 from dataplane.kernel.uplink import address_changes, own_addresses, own_networks
 
@@ -42,11 +42,11 @@ logger = logging.getLogger(__name__)
 JOIN_TIMEOUT_S = 20.0
 """Swarm's: then the join goes on in the background (moby daemon/cluster/swarm.go)."""
 INIT_TIMEOUT_S = 20.0
-SETTLE_S = 3.0
+RESTART_WAIT_S = 3.0
 """How long who asks waits for a manager that begins anew."""
 ADDRESSES_SETTLE_S = 0.5
 """An address that is replaced is gone for a moment."""
-ALREADY_IN = (
+ALREADY_IN_SWARM = (
     'This node is already part of a swarm. Use "docker swarm leave" to leave this swarm '
     "and join another one."
 )
@@ -73,11 +73,11 @@ class MembershipLifecycle:
         self._config = config
         self._new_member = new_member
         self._clock = clock
-        self._vault = KeyStore(config.data_root)
-        self._enrolment = Enrollment(config, self._vault, engine, clock, rng)
+        self._keystore = KeyStore(config.data_root)
+        self._enrollment = Enrollment(config, self._keystore, engine, clock, rng)
         self._locked: MembershipRecord | None = None
         """The membership that nothing can be done with before the manager is unlocked."""
-        self._between: MembershipRecord | None = None
+        self._restarting: MembershipRecord | None = None
         """The membership whose next life is about to begin."""
         self._changed = asyncio.Event()
         """The membership on disk has come or gone, or its next life is to begin."""
@@ -85,7 +85,7 @@ class MembershipLifecycle:
         """There is none."""
         self._absent.set()
         self._joining = asyncio.Lock()
-        self._work: tuple[Callable[[], None], asyncio.Future[None]] | None = None
+        self._pending_work: tuple[Callable[[], None], asyncio.Future[None]] | None = None
         """What is to be done before the next life."""
 
     async def run(self) -> None:
@@ -96,17 +96,17 @@ class MembershipLifecycle:
         """
         while True:
             self._changed.clear()
-            await self._do_work()
+            await self._run_pending_work()
             record = state_file.load(self._config.data_root)
-            if record is None or self._vault.is_locked:
+            if record is None or self._keystore.is_locked:
                 if record is not None:
                     logger.warning("this manager is locked: `docker swarm unlock` opens it")
-                self._locked, self._between = record, None
+                self._locked, self._restarting = record, None
                 self._absent.set()
                 await self._changed.wait()
                 continue
             self._locked = None
-            await self._live(self._new_member(record, self._vault, self._changed.set))
+            await self._run_member(self._new_member(record, self._keystore, self._changed.set))
 
     # What the API asks (see `Backend`).
 
@@ -116,7 +116,7 @@ class MembershipLifecycle:
         if self._locked is not None:
             return Membership(LocalState.LOCKED, self._locked.node, address=self._locked.address)
         if member is None:
-            following = self._between
+            following = self._restarting
             return Membership(LocalState.PENDING, following.node) if following else Membership()
         record = member.record
         state = LocalState.ACTIVE if member.is_ready else LocalState.PENDING
@@ -128,35 +128,35 @@ class MembershipLifecycle:
             is_manager=member.manager is not None,
             address=record.address,
             managers=tuple(ManagerPeer(node, address) for node, address in record.managers),
-            error=member.error or member.manager_error or member.trouble,
+            error=member.error or member.manager_error or member.address_error,
         )
 
-    async def settled(self) -> None:
+    async def wait_for_restart(self) -> None:
         """See `Backend`."""
         with contextlib.suppress(UnavailableError):
-            await self._wait_until_ready(SETTLE_S)
+            await self._wait_until_ready(RESTART_WAIT_S)
 
     async def init(self, request: InitRequest) -> NodeId:
         """See `Backend`."""
         if request.is_forced:
-            return await self._begin_anew(request)
-        async with self._one_at_a_time():
-            node = self._enrolment.found_cluster(request)
+            return await self._force_new_cluster(request)
+        async with self._enrolling():
+            node = self._enrollment.create_cluster(request)
             self._changed.set()
             await self._wait_until_ready(INIT_TIMEOUT_S)
             return node
 
     async def join(self, request: JoinRequest) -> None:
         """See `Backend`."""
-        async with self._one_at_a_time():
-            await self._enrolment.join_cluster(request)
+        async with self._enrolling():
+            await self._enrollment.join_cluster(request)
             self._changed.set()
             await self._wait_until_ready(JOIN_TIMEOUT_S)
 
     async def restore(self, request: RestoreRequest) -> NodeId:
         """See `Backend`."""
-        async with self._one_at_a_time():
-            node = await asyncio.to_thread(self._enrolment.restore, request)
+        async with self._enrolling():
+            node = await asyncio.to_thread(self._enrollment.restore, request)
             self._changed.set()
             await self._wait_until_ready(INIT_TIMEOUT_S)
             return node
@@ -164,44 +164,44 @@ class MembershipLifecycle:
     async def leave(self) -> None:
         """See `Backend`."""
         if self._locked is not None:
-            self._enrolment.disown(self._locked)
+            self._enrollment.discard_identity(self._locked)
             self._changed.set()
-        if self._locked is not None or self._between is not None:
+        if self._locked is not None or self._restarting is not None:
             await self.present.wait()
         member = self.member
         if member is None:
             return
         await member.started.wait()
         await member.leave()
-        self._enrolment.forget()
+        self._enrollment.delete()
         self._changed.set()
         await self._absent.wait()
-        self._enrolment.clear_leftovers()
+        self._enrollment.clear_leftovers()
 
     async def unlock(self, key: str) -> None:
         """See `Backend`."""
         if self._locked is not None:
-            self._vault.open(key)
+            self._keystore.open(key)
             self._changed.set()
             await self._wait_until_ready(INIT_TIMEOUT_S)
 
     # Inside.
 
-    async def _do_work(self) -> None:
-        if self._work is None:
+    async def _run_pending_work(self) -> None:
+        if self._pending_work is None:
             return
-        (work, done), self._work = self._work, None
+        (work, done), self._pending_work = self._pending_work, None
         try:
             await asyncio.to_thread(work)
             done.set_result(None)
         except (ClusterError, OSError) as error:
             done.set_exception(error)
 
-    async def _live(self, member: ClusterMember) -> None:
+    async def _run_member(self, member: ClusterMember) -> None:
         """Hold a member until its life is over."""
         with contextlib.suppress(InvalidArgumentError):  # `_follow_addresses` says it
-            member.remember(addresses.follow(member.record, own_addresses()))
-        self.member, self._between = member, None
+            member.update_record(addresses.follow(member.record, own_addresses()))
+        self.member, self._restarting = member, None
         self._absent.clear()
         self.present.set()
         try:
@@ -209,14 +209,14 @@ class MembershipLifecycle:
                 running = group.create_task(member.run())
                 following = group.create_task(self._follow_addresses(member))
                 await self._changed.wait()
-                self._between, self.member = member.record, None
+                self._restarting, self.member = member.record, None
                 self.present.clear()
                 running.cancel()
                 following.cancel()
         finally:
             await member.close()
 
-    async def _begin_anew(self, request: InitRequest) -> NodeId:
+    async def _force_new_cluster(self, request: InitRequest) -> NodeId:
         member = self.member
         if self._locked is not None:
             raise UnavailableError(LOCKED)
@@ -224,21 +224,23 @@ class MembershipLifecycle:
             raise FailedPreconditionError(
                 "--force-new-cluster is for a manager that has lost the others: this node is none"
             )
-        if member.manager is not None and await member.manager.has_others():
+        if member.manager is not None and await member.manager.has_quorum_with_peers():
             raise FailedPreconditionError(
                 "a majority of the managers answers, so nothing is lost: `docker node demote` makes"
                 " a worker of a manager, `docker node rm --force` removes a dead one"
             )
 
         record = addresses.move(member.record, request, own_addresses())
-        await self._between_lives(partial(begin_anew, self._vault, record, self._clock()))
+        await self._run_while_stopped(
+            partial(force_new_cluster, self._keystore, record, self._clock())
+        )
         await self._wait_until_ready(INIT_TIMEOUT_S)
         return record.node
 
-    async def _between_lives(self, work: Callable[[], None]) -> None:
+    async def _run_while_stopped(self, work: Callable[[], None]) -> None:
         """Do something to what is on the disk, in a thread, while this node takes no part."""
         done = asyncio.get_running_loop().create_future()
-        self._work = (work, done)
+        self._pending_work = (work, done)
         self._changed.set()
         await done
 
@@ -250,9 +252,9 @@ class MembershipLifecycle:
             try:
                 record = addresses.follow(member.record, own_addresses())
             except InvalidArgumentError as error:
-                await member.set_trouble(str(error), is_cut_off=True)
+                await member.set_address_error(str(error), is_cut_off=True)
                 continue
-            await member.set_trouble(self._clash(member), is_cut_off=False)
+            await member.set_address_error(self._gateway_pool_conflict(member), is_cut_off=False)
             if record != member.record:
                 logger.warning(
                     "this machine's address changed: address=%s data_address=%s",
@@ -262,13 +264,13 @@ class MembershipLifecycle:
                 self._changed.set()  # `run` takes them, and needs no room on the disk for that
 
     @contextlib.asynccontextmanager
-    async def _one_at_a_time(self) -> AsyncGenerator[None]:
+    async def _enrolling(self) -> AsyncGenerator[None]:
         if self.member is not None or self._joining.locked():
-            raise FailedPreconditionError(ALREADY_IN)
+            raise FailedPreconditionError(ALREADY_IN_SWARM)
         async with self._joining:
             yield
 
-    def _clash(self, member: ClusterMember) -> str:
+    def _gateway_pool_conflict(self, member: ClusterMember) -> str:
         """Return why this machine should not be in its cluster, by the networks that it uses."""
         pool = "" if member.agent is None else member.agent.gateway_pool
         try:

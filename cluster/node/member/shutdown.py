@@ -34,7 +34,7 @@ RELAY_S = 0.3
 POLL_S = 0.05
 
 
-class Shutdown:
+class ShutdownCoordinator:
     """The shutdown and reboot state of one member."""
 
     def __init__(self, node: NodeId, agent: Agent, manager: Callable[[], Manager | None]) -> None:
@@ -44,7 +44,7 @@ class Shutdown:
         self._manager = manager
         self._has_just_rebooted = agent.has_rebooted
 
-    def described(self, description: NodeDescription) -> NodeDescription:
+    def annotate(self, description: NodeDescription) -> NodeDescription:
         """Return the node's description with this state added."""
         return replace(
             description, is_shutting_down=self.has_begun, has_just_rebooted=self._has_just_rebooted

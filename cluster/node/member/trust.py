@@ -22,11 +22,11 @@ from cluster.model.node import NodeDescription, Role
 
 logger = logging.getLogger(__name__)
 
-APART_S = 5.0
+RESTART_JITTER_S = 5.0
 """All nodes hear at once that an old root is over: so long they take to begin anew, one by one."""
 
 
-class Trust:
+class TrustManager:
     """One life's certificate and contexts. `run` it."""
 
     def __init__(
@@ -38,7 +38,7 @@ class Trust:
         contexts: TlsContexts,
         renew: Callable[[bytes, Role], Awaitable[bytes]],
         announce: Callable[[], None],
-        begin_anew: Callable[[], None],
+        restart_member: Callable[[], None],
         clock: Callable[[], float],
         rng: Random,
     ) -> None:
@@ -53,7 +53,7 @@ class Trust:
         self._identity = identity
         self._renew = renew
         self._announce = announce
-        self._begin_anew = begin_anew
+        self._restart_member = restart_member
         self._clock = clock
         self._rng = rng
         self._credentials = credentials
@@ -70,7 +70,7 @@ class Trust:
             group.create_task(
                 keep_renewed(
                     self._certificates,
-                    wished_role=lambda: self._role,
+                    desired_role=lambda: self._role,
                     is_issuer_current=self._is_issuer_current,
                     changed=self._changed,
                     renew=lambda request: self._renew(request, self._role),
@@ -80,22 +80,22 @@ class Trust:
                 )
             )
 
-    def described(self, node: NodeDescription) -> NodeDescription:
+    def annotate(self, node: NodeDescription) -> NodeDescription:
         """Return what the managers are told of this node, with what it trusts."""
         trusted = sha256(self._credentials.ca).digest()
         return replace(node, trusted=trusted, issuer=self._own_issuer())
 
-    def take(self, info: ClusterInfo) -> None:
+    def update(self, info: ClusterInfo) -> None:
         """Obey the managers."""
         role = next((node.role for node in info.nodes if node.id == self._identity.node), None)
-        wish = (role or self._role, info.issuer)
-        if wish != (self._role, self._issuer):
-            self._role, self._issuer = wish
+        desired = (role or self._role, info.issuer)
+        if desired != (self._role, self._issuer):
+            self._role, self._issuer = desired
             self._changed.set()
         if info.ca not in (b"", self._credentials.ca):
-            self._take_roots(info.ca)
+            self._update_roots(info.ca)
 
-    def _take_roots(self, roots: bytes) -> None:
+    def _update_roots(self, roots: bytes) -> None:
         before, following = self._credentials.ca, replace(self._credentials, ca=roots)
         try:
             self._certificates.save(following)
@@ -111,9 +111,9 @@ class Trust:
 
     async def _drop_roots(self) -> None:
         await self._has_fewer_roots.wait()
-        await asyncio.sleep(self._rng.uniform(0.0, APART_S))
+        await asyncio.sleep(self._rng.uniform(0.0, RESTART_JITTER_S))
         logger.info("an old root certificate is over")
-        self._begin_anew()
+        self._restart_member()
 
     def _is_issuer_current(self) -> bool:
         return self._issuer in (b"", self._own_issuer())
@@ -128,4 +128,4 @@ class Trust:
             self._announce()
             return
         logger.info("this node has a new role: role=%s", renewed.role)
-        self._begin_anew()
+        self._restart_member()

@@ -16,12 +16,12 @@ from cluster.node.member.agent import AgentStats
 from cluster.node.metrics.agent import DNS, DRIVER, SESSION, WORKER
 from cluster.node.metrics.conditions import CONDITIONS
 from cluster.node.metrics.gossip import GOSSIP
-from cluster.node.metrics.https_proxy import EDGE
+from cluster.node.metrics.https_proxy import HTTPS_PROXY
 from cluster.node.metrics.manager import CLUSTER, PORT, RAFT, SESSIONS
 from cluster.node.metrics.process import PROCESS, ProcessStats
 from cluster.node.metrics.tunnels import TUNNELS
 
-CATALOGUE: tuple[tuple[str, Sequence[Metric[Any]]], ...] = (
+CATALOG: tuple[tuple[str, Sequence[Metric[Any]]], ...] = (
     ("Process", PROCESS),
     ("Node conditions", CONDITIONS),
     ("Gossip", GOSSIP),
@@ -29,7 +29,7 @@ CATALOGUE: tuple[tuple[str, Sequence[Metric[Any]]], ...] = (
     ("Tasks and data plane", (*WORKER, *DRIVER)),
     ("Tunnels of encrypted networks", TUNNELS),
     ("DNS", DNS),
-    ("Names on the web", EDGE),
+    ("Names on the web", HTTPS_PROXY),
     ("Raft", RAFT),
     ("Control port and sessions (managers)", (*PORT, *SESSIONS)),
     ("The cluster, as a manager sees it", CLUSTER),
@@ -50,7 +50,7 @@ def families(
         found += collect(SESSION, agent.session)
         found += collect(DRIVER, agent.driver)
         found += collect(DNS, agent.dns)
-        found += collect(EDGE, agent.edge)
+        found += collect(HTTPS_PROXY, agent.proxy)
         found += [] if agent.gossip is None else collect(GOSSIP, agent.gossip)
         found += [] if agent.worker is None else collect(WORKER, agent.worker)
     if tunnels is not None:

@@ -48,7 +48,7 @@ def _expiries(stats: ProxyStats) -> dict[str, float]:
     return ends
 
 
-EDGE: tuple[Metric[ProxyStats], ...] = (
+HTTPS_PROXY: tuple[Metric[ProxyStats], ...] = (
     Metric(
         MetricKind.COUNTER,
         "hivewire_edge_connections_total",

@@ -19,7 +19,7 @@ logger = logging.getLogger(__name__)
 
 UPLINK = "uplink"
 """Device of pasta's in the node's network."""
-LOOK_S = 1.0
+POLL_S = 1.0
 """Between two looks whether it is there."""
 RETRY_S = 30.0
 """Before the next attempt where one has failed: a machine may have no network for long."""
@@ -34,20 +34,20 @@ def open_first(node: Path) -> None:
     node: the node's network namespace.
     """
     if not is_open(node):
-        _try(node)
+        _start_pasta(node)
 
 
 async def keep(node: Path) -> None:
     """Open the way out again whenever it is gone, until cancelled; it goes on then."""
     was_open = is_open(node)
     while True:
-        await asyncio.sleep(LOOK_S if was_open else RETRY_S)
+        await asyncio.sleep(POLL_S if was_open else RETRY_S)
         if is_open(node):
             was_open = True
             continue
         if was_open:
             logger.warning("pasta has ended, starting another")
-        was_open = await asyncio.to_thread(_try, node)
+        was_open = await asyncio.to_thread(_start_pasta, node)
 
 
 def is_open(node: Path) -> bool:
@@ -59,7 +59,7 @@ def is_open(node: Path) -> bool:
     return True
 
 
-def _try(node: Path) -> bool:
+def _start_pasta(node: Path) -> bool:
     """Start pasta, by which tasks reach the machine's network, but nothing on the machine itself.
 
     Returns whether it serves.
@@ -73,8 +73,8 @@ def _try(node: Path) -> bool:
         logger.warning("tasks cannot reach the network, will retry: error=%s", error)
         return False
     if started.returncode:
-        said = " ".join(started.stderr.split())
-        logger.warning("tasks cannot reach the network, will retry: pasta says: %s", said)
+        stderr = " ".join(started.stderr.split())
+        logger.warning("tasks cannot reach the network, will retry: pasta says: %s", stderr)
     return started.returncode == 0
 
 

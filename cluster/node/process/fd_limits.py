@@ -1,6 +1,6 @@
 """The budget of descriptors: how many files and sockets each part of a daemon may hold at a time.
 
-`share_out` divides what the process may open (see `open_files`):
+`divide_fd_limit` divides what the process may open (see `open_files`):
 
 | part | share |
 |---|---|
@@ -38,7 +38,7 @@ class FdBudget:
         return self.own + gossip + CONNECTIONS_MAX + METRICS_CONNECTIONS_MAX + self.port.total
 
 
-def share_out(limit: int) -> FdBudget:
+def divide_fd_limit(limit: int) -> FdBudget:
     """Return the budget of a process that may have `limit` descriptors, at least 1024."""
     most = PortLimits()
     own = limit // 4

@@ -21,7 +21,7 @@ _REASON_CHARS_MAX = 100
 """Of the first line; aiohttp quotes what the stranger has sent below it."""
 LINES, LINES_PER_S = 500, 2.0
 """Lines about callers that are logged at once, and for each second that passes: 30 MB a day."""
-ABOUT_CALLERS = (
+CLIENT_LOGGERS = (
     "aiohttp.server",
     "cluster.dispatch.handlers",
     "cluster.dispatch.listener",
@@ -36,26 +36,26 @@ class RateLimitedLog(logging.Filter):
         super().__init__()
         self._clock = clock
         self._budget = TokenBucket(rate=LINES_PER_S, most=LINES)
-        self._left_out = 0
+        self._suppressed = 0
 
     def filter(self, record: logging.LogRecord) -> bool:
         """See `logging.Filter`."""
         if record.levelno > logging.INFO:
             return True
         if not self._budget.take(1, now=self._clock()):
-            self._left_out += 1
+            self._suppressed += 1
             return False
-        if self._left_out:
+        if self._suppressed:
             arguments = record.args
             if not arguments or not isinstance(arguments, tuple):
                 record.msg, arguments = "%s", (record.getMessage(),)
             record.msg = f"{record.msg} suppressed=%d"
-            record.args = (*arguments, self._left_out)
-            self._left_out = 0
+            record.args = (*arguments, self._suppressed)
+            self._suppressed = 0
         return True
 
 
-class _CallersFaults(logging.Filter):
+class _ClientErrorFilter(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         error = record.exc_info[1] if record.exc_info else None
         if isinstance(error, HttpProcessingError):
@@ -65,17 +65,17 @@ class _CallersFaults(logging.Filter):
         return True
 
 
-def _make_line(record: logging.LogRecord, what: str, why: str) -> None:
+def _make_line(record: logging.LogRecord, message: str, detail: str) -> None:
     record.levelno, record.levelname = logging.INFO, logging.getLevelName(logging.INFO)
-    reason = why.partition("\n")[0][:_REASON_CHARS_MAX]
-    record.msg = f"{what}: reason=%r"
+    reason = detail.partition("\n")[0][:_REASON_CHARS_MAX]
+    record.msg = f"{message}: reason=%r"
     record.args = (reason,)
     record.exc_info = None
 
 
-def shorten() -> None:
+def install_filters() -> None:
     """Let the servers of this process log so from now on."""
-    logging.getLogger("aiohttp.server").addFilter(_CallersFaults())
+    logging.getLogger("aiohttp.server").addFilter(_ClientErrorFilter())
     lines = RateLimitedLog(time.monotonic)
-    for name in ABOUT_CALLERS:
+    for name in CLIENT_LOGGERS:
         logging.getLogger(name).addFilter(lines)

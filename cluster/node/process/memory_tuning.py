@@ -18,7 +18,7 @@ from contextlib import contextmanager
 
 _M_ARENA_MAX = -8
 """malloc.h."""
-_AUTHORITIES = ("SSL_CERT_FILE", "SSL_CERT_DIR")
+_CA_VARIABLES = ("SSL_CERT_FILE", "SSL_CERT_DIR")
 """Where OpenSSL looks for them (SSL_CTX_set_default_verify_paths(3))."""
 _YOUNG_OBJECTS_MAX = 10_000
 """Containers made and not freed before cycles among them are looked for; CPython's 700 are all
@@ -42,15 +42,15 @@ def before_imports() -> None:
 
 
 @contextmanager
-def without_public_authorities() -> Generator[None]:
+def without_system_ca_bundle() -> Generator[None]:
     """Hide the machine's list of certificate authorities while modules are imported.
 
     aiohttp reads it when it is imported (2 MB, and 0.15 s on a slow machine), for requests to
     public servers. A daemon makes none in this way: it trusts its cluster's authority only, and
     managers that order certificates read the list then.
     """
-    kept = {name: os.environ.get(name) for name in _AUTHORITIES}
-    os.environ.update(dict.fromkeys(_AUTHORITIES, os.devnull))
+    kept = {name: os.environ.get(name) for name in _CA_VARIABLES}
+    os.environ.update(dict.fromkeys(_CA_VARIABLES, os.devnull))
     try:
         yield
     finally:

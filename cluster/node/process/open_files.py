@@ -1,6 +1,6 @@
 """How many files and sockets this process may open (getrlimit(2), RLIMIT_NOFILE).
 
-`descriptors` shares them out among the parts of a member.
+`fd_budget` shares them out among the parts of a member.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from cluster.model.errors import FailedPreconditionError
 LIMIT_MIN = 1024
 """The lowest that any Linux sets by itself."""
 LIMIT_MAX = 65_536
-MEND = "raise LimitNOFILE in the daemon's unit, or `ulimit -Hn`"
+REMEDY = "raise LimitNOFILE in the daemon's unit, or `ulimit -Hn`"
 
 
 def raise_limit() -> int:
@@ -25,7 +25,7 @@ def raise_limit() -> int:
     limit = LIMIT_MAX if hard == resource.RLIM_INFINITY else min(hard, LIMIT_MAX)
     if limit < LIMIT_MIN:
         raise FailedPreconditionError(
-            f"this process may open {limit} files, a daemon needs {LIMIT_MIN}: {MEND}"
+            f"this process may open {limit} files, a daemon needs {LIMIT_MIN}: {REMEDY}"
         )
     if soft < limit:
         resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))

@@ -38,7 +38,7 @@ HOLDER_FILE = "namespaces.pid"
 """In the run directory; locked by the process whose pid it has."""
 NODE_FILE = "node"
 """Beside it: the node's network namespace, for who is in the mount namespace."""
-LOOK_S = 1.0
+CHECK_S = 1.0
 """Between two looks whether somebody holds them."""
 _START_S_MAX = 10.0
 _POLL_S = 0.01
@@ -70,7 +70,7 @@ def enter(run_root: Path, command: Sequence[str]) -> NoReturn:
     with (run_root / HOLDER_FILE).open("a+") as file:
         holder = _find_holder(file) or _start_holder(file, node)
     into = ["nsenter", "--target", str(holder), "--user", "--mount", "--preserve-credentials"]
-    os.execvp(into[0], [*into, "env", f"--chdir={working_folder()}", *command, str(node)])  # noqa: S606
+    os.execvp(into[0], [*into, "env", f"--chdir={working_directory()}", *command, str(node)])  # noqa: S606
 
 
 async def keep(run_root: Path) -> None:
@@ -79,7 +79,7 @@ async def keep(run_root: Path) -> None:
     Else the next daemon would make new ones, and reach none of the tasks.
     """
     while True:
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(CHECK_S)
         try:
             await asyncio.to_thread(_hold_again, run_root)
         except (OSError, FailedPreconditionError) as error:
@@ -101,13 +101,13 @@ def release(run_root: Path) -> None:
             os.kill(holder, signal.SIGTERM)
 
 
-def working_folder() -> str:
+def working_directory() -> str:
     """Return where relative paths begin; `/` where this user may not be, as after su(1)."""
     try:
-        folder = str(Path.cwd())
+        directory = str(Path.cwd())
     except FileNotFoundError:
         return "/"
-    return folder if os.access(folder, os.X_OK) else "/"
+    return directory if os.access(directory, os.X_OK) else "/"
 
 
 def _find_holder(file: TextIO) -> int:
@@ -125,15 +125,15 @@ def _start_holder(file: TextIO, node: Path) -> int:
 
     node: where the network namespace is mounted.
     """
-    if trouble := user_namespace_trouble():
-        raise FailedPreconditionError(trouble)
-    forget_earlier(node.parent)
+    if problem := user_namespace_trouble():
+        raise FailedPreconditionError(problem)
+    remove_stale_files(node.parent)
     node.touch(mode=0o600)
     namespaces = ["unshare", *user_namespace(), "--mount", "--net", "--propagation", "slave"]
     return _hold(file, [*namespaces, "sh", "-c", _HOLD, str(node)])
 
 
-def forget_earlier(run_root: Path) -> None:
+def remove_stale_files(run_root: Path) -> None:
     """Remove by what the next daemon would find processes and networks of earlier namespaces.
 
     It reaches none of them. The sidecars, which run as other users, may live on; they end with

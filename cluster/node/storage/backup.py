@@ -47,7 +47,7 @@ def format_key(key: bytes) -> str:
     return _KEY_START + base36(int.from_bytes(key), _KEY_DIGITS)
 
 
-def seal(backup: Backup, key: bytes) -> bytes:
+def encrypt_backup(backup: Backup, key: bytes) -> bytes:
     """Return the file."""
     return seal_file(FileKind.BACKUP, key, msgspec.msgpack.encode(backup))
 

@@ -113,23 +113,23 @@ def load_bootstrap(data_root: Path) -> tuple[Change, ...]:
         return ()
 
 
-def forget_bootstrap(data_root: Path) -> None:
+def delete_bootstrap(data_root: Path) -> None:
     """Delete the kept transaction: it is committed, the CA's key is in Raft now."""
     (data_root / BOOTSTRAP_FILE).unlink(missing_ok=True)
     sync_directory(data_root)
 
 
-def forget_managing(data_root: Path) -> None:
+def delete_manager_state(data_root: Path) -> None:
     """Delete what only managers have: the cluster's state, with its secrets and the CA's key."""
     for name in (DATA_KEY, BOOTSTRAP_FILE):  # without its key, the rest cannot be read
         (data_root / name).unlink(missing_ok=True)
     shutil.rmtree(data_root / RAFT_DIRECTORY, ignore_errors=True)
 
 
-def data_key(vault: KeyStore) -> bytes:
+def data_key(keystore: KeyStore) -> bytes:
     """Return the key that this manager's log is encrypted with, made when there is none."""
-    key = vault.read(DATA_KEY)
+    key = keystore.read(DATA_KEY)
     if not key:
         key = secrets.token_bytes(DATA_KEY_BYTES)
-        vault.write(DATA_KEY, key)
+        keystore.write(DATA_KEY, key)
     return key

@@ -20,22 +20,22 @@ logger = logging.getLogger(__name__)
 _SECRET_BYTES = 32
 
 
-def load(vault: KeyStore) -> SecretKeys:
+def load(keystore: KeyStore) -> SecretKeys:
     """Return this node's keys; makes their secret if there is none that can be read."""
     try:
-        secret = vault.read(GOSSIP_SECRET)
+        secret = keystore.read(GOSSIP_SECRET)
     except OSError:
         secret = b""
     if len(secret) != _SECRET_BYTES:
         secret = secrets.token_bytes(_SECRET_BYTES)
         try:
-            vault.write(GOSSIP_SECRET, secret)
+            keystore.write(GOSSIP_SECRET, secret)
         except OSError as error:  # a full disk, at the first start after an upgrade
             logger.warning("secret not kept, the next start makes another: error=%s", error)
     return SecretKeys(secret)
 
 
-def listed(info: ClusterInfo) -> list[MemberEntry]:
+def member_entries(info: ClusterInfo) -> list[MemberEntry]:
     """Return the nodes that gossip; one of an older version has no key for it."""
     return [
         MemberEntry(node.id, node.address, node.gossip_port, node.data_address, node.gossip_key)

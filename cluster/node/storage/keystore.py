@@ -46,7 +46,7 @@ class KeyStore:
             return False
         # What `lock_with` has only begun, or almost undone, locks nothing.
         return self.certificates.is_encrypted or any(
-            _is_sealed(self._content(name)) for name in (GOSSIP_SECRET, DATA_KEY)
+            _is_encrypted(self._content(name)) for name in (GOSSIP_SECRET, DATA_KEY)
         )
 
     def open(self, unlock_key: str) -> None:
@@ -57,13 +57,13 @@ class KeyStore:
         """
         try:
             wanted = parse_unlock_key(unlock_key)
-            key = _open((self.root / LOCK_FILE).read_bytes(), wanted)
+            key = _decrypt((self.root / LOCK_FILE).read_bytes(), wanted)
         except (InvalidArgumentError, StorageError) as error:
             raise InvalidArgumentError(
                 "swarm could not be unlocked: invalid key provided"
             ) from error
         self._take_key(key)
-        self._reseal(key)
+        self._reencrypt(key)
         self._unlock_key = wanted
 
     def lock_with(self, unlock_key: bytes) -> None:
@@ -78,28 +78,28 @@ class KeyStore:
         if unlock_key:
             key = self._key or secrets.token_bytes(KEY_BYTES)
             write_private(lock, seal_file(FileKind.SECRET, unlock_key, key))
-            self._reseal(key)
+            self._reencrypt(key)
         else:
-            self._reseal(b"")
-            self.forget(LOCK_FILE)
+            self._reencrypt(b"")
+            self.delete(LOCK_FILE)
         self._unlock_key = unlock_key
 
     def discard(self) -> None:
         """Throw away all that is sealed: nobody has the key. Raises OSError."""
         self.certificates.remove()
-        self.forget(GOSSIP_SECRET, DATA_KEY, LOCK_FILE)
+        self.delete(GOSSIP_SECRET, DATA_KEY, LOCK_FILE)
 
     def read(self, name: str) -> bytes:
         """Return a secret; empty: there is none. Raises OSError."""
         content = self._content(name)
-        return _open(content, self._key) if _is_sealed(content) else content
+        return _decrypt(content, self._key) if _is_encrypted(content) else content
 
     def write(self, name: str, secret: bytes) -> None:
         """Keep a secret. Raises OSError."""
         content = seal_file(FileKind.SECRET, self._key, secret) if self._key else secret
         write_private(self.root / name, content)
 
-    def forget(self, *names: str) -> None:
+    def delete(self, *names: str) -> None:
         """Remove secrets. Raises OSError."""
         for name in names:
             (self.root / name).unlink(missing_ok=True)
@@ -113,7 +113,7 @@ class KeyStore:
         self._key = key
         self.certificates.passphrase = key.hex().encode()
 
-    def _reseal(self, key: bytes) -> None:
+    def _reencrypt(self, key: bytes) -> None:
         """Write everything anew, sealed with this key; empty: plain."""
         held = {name: self.read(name) for name in (GOSSIP_SECRET, DATA_KEY)}
         credentials = None
@@ -127,10 +127,10 @@ class KeyStore:
             self.certificates.save(credentials)
 
 
-def _open(sealed: bytes, key: bytes) -> bytes:
+def _decrypt(encrypted: bytes, key: bytes) -> bytes:
     """Return what is sealed. Raises StorageFailure: another key, or damage."""
-    return open_file(FileKind.SECRET, key, "the secret", sealed)
+    return open_file(FileKind.SECRET, key, "the secret", encrypted)
 
 
-def _is_sealed(content: bytes) -> bool:
+def _is_encrypted(content: bytes) -> bool:
     return content.startswith(FileKind.SECRET.value)

@@ -38,7 +38,7 @@ from cluster.volumes.catalog import data_directory
 logger = logging.getLogger(__name__)
 
 
-def begin_anew(vault: KeyStore, record: MembershipRecord, now: float) -> None:
+def force_new_cluster(keystore: KeyStore, record: MembershipRecord, now: float) -> None:
     """Rewrite what this manager has on its disk, so that it leads a cluster of one manager.
 
     record: where it is reached from now on. now: unix time, seconds.
@@ -49,14 +49,14 @@ def begin_anew(vault: KeyStore, record: MembershipRecord, now: float) -> None:
     replica = Replica()
     try:
         remains = salvage(
-            DiskDirectory(vault.root / RAFT_DIRECTORY),
+            DiskDirectory(keystore.root / RAFT_DIRECTORY),
             node_id=record.node,
             cluster_id=record.cluster,
-            data_key=data_key(vault),
+            data_key=data_key(keystore),
             machine=replica,
         )
-        _revive(vault, record, remains, replica, now)
-        state_file.save(vault.root, record)
+        _revive(keystore, record, remains, replica, now)
+        state_file.save(keystore.root, record)
     except StorageError as failure:
         raise FailedPreconditionError(
             f"this manager cannot begin anew: {failure}; do it on another one"
@@ -64,7 +64,7 @@ def begin_anew(vault: KeyStore, record: MembershipRecord, now: float) -> None:
     logger.warning("this manager is the only one now: index=%d", remains.index)
 
 
-def restore(vault: KeyStore, record: MembershipRecord, backup: Backup, now: float) -> None:
+def restore(keystore: KeyStore, record: MembershipRecord, backup: Backup, now: float) -> None:
     """Write the consensus of a manager that begins with what is in a backup.
 
     Raises:
@@ -73,17 +73,17 @@ def restore(vault: KeyStore, record: MembershipRecord, backup: Backup, now: floa
     replica = Replica()
     found(
         Bootstrap(),
-        directory=DiskDirectory(vault.root / RAFT_DIRECTORY),
+        directory=DiskDirectory(keystore.root / RAFT_DIRECTORY),
         node_id=record.node,
         cluster_id=record.cluster,
         disk_id=new_disk_id(),
         address=(record.address, record.control_port),
         sessions=Sessions(replica, sessions_max=1),
-        data_key=data_key(vault),
+        data_key=data_key(keystore),
     )
     replica.restore(backup.state)
-    changes = pause_if_volumes_are_missing(replica.snapshot(), record.node, vault.root)
-    _revive(vault, record, backup.remains, replica, now, changes=changes)
+    changes = pause_if_volumes_are_missing(replica.snapshot(), record.node, keystore.root)
+    _revive(keystore, record, backup.remains, replica, now, changes=changes)
 
 
 def pause_if_volumes_are_missing(
@@ -116,7 +116,7 @@ def pause_if_volumes_are_missing(
 
 
 def _revive(
-    vault: KeyStore,
+    keystore: KeyStore,
     record: MembershipRecord,
     remains: RecoveredState,
     replica: Replica,
@@ -126,11 +126,11 @@ def _revive(
 ) -> None:
     cluster = replica.snapshot().cluster
     revive(
-        DiskDirectory(vault.root / RAFT_DIRECTORY),
+        DiskDirectory(keystore.root / RAFT_DIRECTORY),
         remains,
         node_id=record.node,
         cluster_id=record.cluster,
-        data_key=data_key(vault),
+        data_key=data_key(keystore),
         address=(record.address, record.control_port),
         machine=replica,
         command=encode_changes([PutCluster(cluster), *changes] if cluster else []),

@@ -58,7 +58,7 @@ def save(data_root: Path, record: MembershipRecord) -> None:
     write_private(data_root / FILE_NAME, msgspec.json.format(msgspec.json.encode(record)))
 
 
-def forget(data_root: Path) -> None:
+def delete(data_root: Path) -> None:
     """Forget the membership."""
     (data_root / FILE_NAME).unlink(missing_ok=True)
     sync_directory(data_root)

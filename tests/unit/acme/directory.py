@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from cluster.acme.crypto import new_key
-from cluster.acme.steps import ChallengeResponse
+from cluster.acme.steps import AcmeResponse
 
 ISSUED_AT = datetime(2020, 1, 1, tzinfo=UTC)
 EXPIRES_AT = datetime(2120, 1, 1, tzinfo=UTC)
@@ -31,15 +31,15 @@ class Directory:
     chain: bytes = b""
     names: tuple[str, ...] = ()
 
-    async def new_order(self, names: tuple[str, ...]) -> ChallengeResponse:
+    async def new_order(self, names: tuple[str, ...]) -> AcmeResponse:
         self.requests.append("order")
         self.names = names
-        return ChallengeResponse(
+        return AcmeResponse(
             {"authorizations": [f"authorization {n}" for n in names], "finalize": "finalize"},
             location="the order",
         )
 
-    async def post(self, url: str, body: dict[str, object] | None) -> ChallengeResponse:
+    async def post(self, url: str, body: dict[str, object] | None) -> AcmeResponse:
         self.requests.append(url)
         kind, _, name = url.partition(" ")
         match kind:
@@ -47,7 +47,7 @@ class Directory:
                 challenge = {"type": "tls-alpn-01", "url": f"challenge {name}", "token": "t"}
                 if self.status == "invalid":
                     challenge["error"] = {"detail": "nobody answers"}  # type: ignore[assignment]
-                return ChallengeResponse(
+                return AcmeResponse(
                     {
                         "status": "valid" if name in self.validated else "pending",
                         "identifier": {"value": name},
@@ -58,7 +58,7 @@ class Directory:
                     }
                 )
             case "the":
-                return ChallengeResponse({
+                return AcmeResponse({
                     "status": self.status, "certificate": "certificate",
                     "authorizations": [f"authorization {n}" for n in self.names],
                 })  # fmt: skip
@@ -66,12 +66,12 @@ class Directory:
                 assert body is not None
                 self.chain = issue(str(body["csr"]))
                 self.status = "valid"
-                return ChallengeResponse()
+                return AcmeResponse()
             case "certificate":
-                return ChallengeResponse(data=self.chain)
+                return AcmeResponse(data=self.chain)
             case _:
                 assert body == {}
-                return ChallengeResponse()
+                return AcmeResponse()
 
 
 def issue(request: str) -> bytes:

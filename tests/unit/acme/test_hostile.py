@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from cluster.acme import probe
 from cluster.acme.client import AcmeClient
 from cluster.acme.crypto import base64url, new_key, self_signed, signing_request
-from cluster.acme.steps import AcmeError, ChallengeResponse, collect, place
+from cluster.acme.steps import AcmeError, AcmeResponse, place_order, poll_order
 from cluster.control.certificates import acme_certificates as control
 from cluster.model.acme_certificate import AcmeCertificate, Challenge, ChallengeType
 from cluster.model.cluster import Acme, Cluster, ClusterSpec, JoinTokens
@@ -289,27 +289,29 @@ _VALUES = st.recursive(
 
 @given(st.dictionaries(_FIELDS, _VALUES, max_size=2))
 def test_any_document_is_rejected_or_storable(fields: dict[str, Any]) -> None:
-    response = ChallengeResponse({
+    response = AcmeResponse({
         "status": "pending", "authorizations": ["a"], "finalize": "f",
         "identifier": {"value": "a.org"},
         "challenges": [{"type": "http-01", "url": "u", "token": "t"}], **fields,
     }, location="order")  # fmt: skip
 
     class Fuzzed(Directory):
-        async def new_order(self, names: tuple[str, ...]) -> ChallengeResponse:
+        async def new_order(self, names: tuple[str, ...]) -> AcmeResponse:
             self.names = names
             return response
 
-        async def post(self, url: str, body: dict[str, object] | None) -> ChallengeResponse:
+        async def post(self, url: str, body: dict[str, object] | None) -> AcmeResponse:
             del url, body
             return response
 
     try:
-        placed = asyncio.run(place(Fuzzed(), AcmeCertificate(NAMES), 0.0, tuple(ChallengeType)))
+        placed = asyncio.run(
+            place_order(Fuzzed(), AcmeCertificate(NAMES), 0.0, tuple(ChallengeType))
+        )
     except (AcmeError, ValueError):
         return
     changes = [PutCertificate(placed)]
     assert list(decode_changes(encode_changes(changes))) == changes
     assert placed.order is not None
     with contextlib.suppress(AcmeError, ValueError):
-        asyncio.run(collect(Fuzzed(), placed, placed.order, 0.0))
+        asyncio.run(poll_order(Fuzzed(), placed, placed.order, 0.0))

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.utils import encode_dss_signature
 
 from cluster.acme.crypto import key_authorization, new_key, public_jwk, signed
-from cluster.acme.steps import AcmeError, answer, collect, place
+from cluster.acme.steps import AcmeError, place_order, poll_order, request_validation
 from cluster.model.acme_certificate import AcmeCertificate, ChallengeType, Order
 from cluster.state.changes import PutCertificate
 from cluster.state.codec import decode_changes, encode_changes
@@ -35,17 +35,19 @@ def stored(certificate: AcmeCertificate) -> tuple[AcmeCertificate, Order]:
 
 async def test_an_order_from_the_first_step_to_the_last() -> None:
     directory = Directory()
-    placed, order = stored(await place(directory, AcmeCertificate(NAMES, failures=2), 7.0, BOTH))
+    placed, order = stored(
+        await place_order(directory, AcmeCertificate(NAMES, failures=2), 7.0, BOTH)
+    )
     assert [challenge.name for challenge in order.challenges] == [*NAMES]
     assert (order.begun_at, order.is_answered) == (7.0, False)
 
-    answered, order = stored(await answer(directory, placed, order))
+    answered, order = stored(await request_validation(directory, placed, order))
     assert directory.requests[-2:] == ["challenge a.org", "challenge b.org"]
-    assert await collect(directory, answered, order, NOW) == answered  # not validated yet
+    assert await poll_order(directory, answered, order, NOW) == answered  # not validated yet
 
     directory.status = "ready"
-    assert await collect(directory, answered, order, NOW) == answered
-    issued = await collect(directory, answered, order, NOW)
+    assert await poll_order(directory, answered, order, NOW) == answered
+    issued = await poll_order(directory, answered, order, NOW)
     assert (issued.order, issued.failures, issued.error) == (None, 0, "")
     assert issued.expires_at == EXPIRES_AT.timestamp()
     third = (EXPIRES_AT - ISSUED_AT).total_seconds() / 3
@@ -55,7 +57,7 @@ async def test_an_order_from_the_first_step_to_the_last() -> None:
 
 async def test_names_that_the_authority_remembers_need_no_challenge() -> None:
     placed, order = stored(
-        await place(Directory(validated={"a.org"}), AcmeCertificate(NAMES), 0, BOTH)
+        await place_order(Directory(validated={"a.org"}), AcmeCertificate(NAMES), 0, BOTH)
     )
     assert [challenge.name for challenge in order.challenges] == ["b.org"]
     assert b"PRIVATE" not in repr(placed).encode()
@@ -63,15 +65,15 @@ async def test_names_that_the_authority_remembers_need_no_challenge() -> None:
 
 async def test_why_a_name_could_not_be_validated() -> None:
     directory = Directory()
-    placed, order = stored(await place(directory, AcmeCertificate(NAMES), 0, BOTH))
+    placed, order = stored(await place_order(directory, AcmeCertificate(NAMES), 0, BOTH))
     directory.status = "invalid"
     with pytest.raises(AcmeError, match=r"a\.org: nobody answers"):
-        await collect(directory, placed, order, NOW)
+        await poll_order(directory, placed, order, NOW)
 
 
 async def test_what_answers_a_challenge_is_as_rfc_8737_says() -> None:
     directory = Directory()
-    _, order = stored(await place(directory, AcmeCertificate(NAMES), 0, BOTH))
+    _, order = stored(await place_order(directory, AcmeCertificate(NAMES), 0, BOTH))
     credential = order.challenges[0].credential
     certificate = x509.load_pem_x509_certificate(credential)
     proof = certificate.extensions.get_extension_for_oid(
@@ -85,13 +87,13 @@ async def test_what_answers_a_challenge_is_as_rfc_8737_says() -> None:
 async def test_the_other_challenge_follows_one_that_failed() -> None:
     failed = AcmeCertificate(NAMES, failed_challenge=ChallengeType.TLS_ALPN)
     directory = Directory()
-    placed, order = stored(await place(directory, failed, 0, BOTH))
+    placed, order = stored(await place_order(directory, failed, 0, BOTH))
     assert {challenge.type for challenge in order.challenges} == {ChallengeType.HTTP}
     token, _, thumbprint = order.challenges[0].credential.decode().partition(".")
     assert (token, len(thumbprint)) == ("t", 43)
-    await answer(directory, placed, order)
+    await request_validation(directory, placed, order)
     assert directory.requests[-2:] == ["http a.org", "http b.org"]
-    _, order = stored(await place(directory, failed, 0, BOTH[:1]))
+    _, order = stored(await place_order(directory, failed, 0, BOTH[:1]))
     assert {challenge.type for challenge in order.challenges} == {ChallengeType.TLS_ALPN}
 
 

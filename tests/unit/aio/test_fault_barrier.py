@@ -56,11 +56,12 @@ async def test_leader_schedules_other_services_when_one_fails(
 ) -> None:
     world = World(tmp_path, lambda: START)
 
-    def evidence(_: float) -> LivenessInputs:
+    def liveness_inputs(_: float) -> LivenessInputs:
         return LivenessInputs(START, {}, ())
 
     leader = Leader(
-        replica=world.replica, proposer=world.proposer, evidence=evidence, clock=world.clock,
+        replica=world.replica, proposer=world.proposer,
+        liveness_inputs=liveness_inputs, clock=world.clock,
         rng=Random(1),
     )  # fmt: skip
     node = make_node(NodeId("w" * 25), "w1", Role.WORKER)

@@ -18,17 +18,19 @@ from cluster.model.node import Role
 from tests.unit.virtual_time import virtual
 
 NOW = 1_800_000_000.0
-LIFE_S = 90 * 24 * 3600.0
+LIFETIME_S = 90 * 24 * 3600.0
 NODE = NodeId("n" * 25)
 CLUSTER = ClusterId("c" * 25)
-FRESH = PeerIdentity(NODE, Role.WORKER, CLUSTER, NOW - BACKDATE_S, NOW + LIFE_S)
+FRESH = PeerIdentity(NODE, Role.WORKER, CLUSTER, NOW - BACKDATE_S, NOW + LIFETIME_S)
 
 
 def test_renewed_at_the_given_part_of_its_life() -> None:
-    assert renew_after_s(FRESH, Role.WORKER, NOW, 0.5) == pytest.approx(LIFE_S / 2)
-    assert renew_after_s(FRESH, Role.WORKER, NOW + LIFE_S / 2, 0.8) == pytest.approx(LIFE_S * 0.3)
-    assert renew_after_s(FRESH, Role.WORKER, NOW + LIFE_S * 0.6, 0.5) == 0
-    assert renew_after_s(FRESH, Role.WORKER, NOW + 2 * LIFE_S, 0.8) == 0
+    assert renew_after_s(FRESH, Role.WORKER, NOW, 0.5) == pytest.approx(LIFETIME_S / 2)
+    assert renew_after_s(FRESH, Role.WORKER, NOW + LIFETIME_S / 2, 0.8) == pytest.approx(
+        LIFETIME_S * 0.3
+    )
+    assert renew_after_s(FRESH, Role.WORKER, NOW + LIFETIME_S * 0.6, 0.5) == 0
+    assert renew_after_s(FRESH, Role.WORKER, NOW + 2 * LIFETIME_S, 0.8) == 0
 
 
 def test_an_hour_long_certificate_is_not_renewed_at_birth() -> None:
@@ -53,7 +55,9 @@ async def test_the_loop_renews_for_a_new_role_and_survives_failures(tmp_path: Pa
     directory = CertificateDirectory(tmp_path)
 
     def certificate(csr: bytes, role: Role) -> bytes:
-        return issue(root, csr, node=NODE, role=role, cluster=CLUSTER, now=NOW, validity_s=LIFE_S)
+        return issue(
+            root, csr, node=NODE, role=role, cluster=CLUSTER, now=NOW, validity_s=LIFETIME_S
+        )
 
     first = new_request()
     directory.save(Credentials(root.certificate, certificate(first.csr, Role.WORKER), first.key))
@@ -72,7 +76,7 @@ async def test_the_loop_renews_for_a_new_role_and_survives_failures(tmp_path: Pa
         loop = group.create_task(
             keep_renewed(
                 directory,
-                wished_role=lambda: Role.MANAGER,
+                desired_role=lambda: Role.MANAGER,
                 is_issuer_current=lambda: True,
                 changed=asyncio.Event(),
                 renew=renew,
@@ -92,11 +96,13 @@ async def test_the_loop_renews_for_a_new_role_and_survives_failures(tmp_path: Pa
 
 @virtual
 async def test_a_certificate_from_a_clock_that_was_ahead_is_replaced(tmp_path: Path) -> None:
-    root, directory, now = new_root_ca(NOW), CertificateDirectory(tmp_path), NOW + 2 * LIFE_S
+    root, directory, now = new_root_ca(NOW), CertificateDirectory(tmp_path), NOW + 2 * LIFETIME_S
     role, renewed = Role.MANAGER, list[PeerIdentity]()
 
     async def renew(csr: bytes) -> bytes:
-        return issue(root, csr, node=NODE, role=role, cluster=CLUSTER, now=now, validity_s=LIFE_S)
+        return issue(
+            root, csr, node=NODE, role=role, cluster=CLUSTER, now=now, validity_s=LIFETIME_S
+        )
 
     first = new_request()
     directory.save(Credentials(root.certificate, await renew(first.csr), first.key))
@@ -104,7 +110,7 @@ async def test_a_certificate_from_a_clock_that_was_ahead_is_replaced(tmp_path: P
         loop = group.create_task(
             keep_renewed(
                 directory,
-                wished_role=lambda: role,
+                desired_role=lambda: role,
                 is_issuer_current=lambda: True,
                 changed=asyncio.Event(),
                 renew=renew,

@@ -13,14 +13,14 @@ from cluster.model.finding import Severity
 from cluster.model.ids import NodeId
 from cluster.model.node import NodeState, Role
 from cluster.node.doctor.connectivity_checks import (
-    judge_clock,
-    judge_member,
-    judge_path,
-    judge_session,
-    judge_tunnel,
-    summarise,
+    diagnose_clock,
+    diagnose_member,
+    diagnose_path,
+    diagnose_session,
+    diagnose_tunnel,
+    summarize,
 )
-from cluster.node.doctor.host_checks import judge_ports
+from cluster.node.doctor.host_checks import diagnose_ports
 from dataplane.driver import Paths, Tunnel
 from gossip.peer import MemberView, State
 
@@ -32,11 +32,11 @@ ALIVE = MemberView("b", State.ALIVE, "10.0.0.2", 7946, "10.0.0.2", 1, 5.0, round
 
 def test_ports_of_others() -> None:
     ports = {("tcp", 22): "sshd", ("tcp", 2377): "dockerd", ("udp", 4789): "", ("udp", 7947): "wg"}
-    found = judge_ports(ports)
+    found = diagnose_ports(ports)
     assert [verdict for verdict, _ in found] == [Severity.ERROR] * 2
     assert found[0][1].startswith("dockerd has port 2377/tcp: stop it, or give `swarm init`")
     assert "--encrypted-path-port" in found[1][1]
-    ((verdict, text),) = judge_ports({("udp", 4789): ""})
+    ((verdict, text),) = diagnose_ports({("udp", 4789): ""})
     assert (verdict, "4789/udp" in text) == (Severity.OK, True)
 
 
@@ -52,7 +52,7 @@ def test_ports_of_others() -> None:
     ],
 )
 def test_members(view: MemberView | None, verdict: Severity, words: str) -> None:
-    found = judge_member(NODE, view)
+    found = diagnose_member(NODE, view)
     assert found[:2] == ("gossip", verdict)
     assert words in found[2]
 
@@ -61,7 +61,7 @@ def test_a_blocked_tunnel_is_named() -> None:
     def judge(handshake_at: float | None) -> tuple[Severity, str]:
         tunnel = Tunnel(b"", handshake_at, 0, 0)
         tunnels = LocalTunnels(1000.0, True, {NODE.id: tunnel})
-        ((_, verdict, text),) = judge_tunnel(NODE, tunnels, 7947)
+        ((_, verdict, text),) = diagnose_tunnel(NODE, tunnels, 7947)
         return verdict, text
 
     verdict, text = judge(None)
@@ -70,7 +70,7 @@ def test_a_blocked_tunnel_is_named() -> None:
     assert "--dport 7947" in text
     assert "any more" in judge(100.0)[1]
     assert judge(900.0)[0] is Severity.OK
-    assert judge_tunnel(NODE, LocalTunnels(1000.0, True), 7947) == []
+    assert diagnose_tunnel(NODE, LocalTunnels(1000.0, True), 7947) == []
 
 
 @pytest.mark.parametrize(
@@ -78,29 +78,29 @@ def test_a_blocked_tunnel_is_named() -> None:
     [(1500, "1500 bytes pass"), (1420, "`ip link set eth1 mtu 1420`"), (0, "ufw allow 4789/udp")],
 )
 def test_paths(longest: int, words: str) -> None:
-    ((_, verdict, text),) = judge_path(NODE, Paths(1500, {2: longest}), 4789, "eth1")
+    ((_, verdict, text),) = diagnose_path(NODE, Paths(1500, {2: longest}), 4789, "eth1")
     assert verdict is (Severity.OK if longest == 1500 else Severity.ERROR)
     assert words in text
-    assert judge_path(NODE, Paths(1500), 4789, "eth1") == []
+    assert diagnose_path(NODE, Paths(1500), 4789, "eth1") == []
 
 
 def test_clocks() -> None:
-    found = [judge_clock(ahead_s)[1:] for ahead_s in (0.4, 5.0, -3600.0)]
+    found = [diagnose_clock(ahead_s)[1:] for ahead_s in (0.4, 5.0, -3600.0)]
     assert [verdict for verdict, _ in found] == [Severity.OK, Severity.WARNING, Severity.ERROR]
     assert "3600 s behind" in found[2][1]
 
 
 def test_a_node_without_manager() -> None:
     session = ClientStats(None, 1, 3, "manager m1 at 10.0.0.1:2377 cannot be reached", 0)
-    _, verdict, text = judge_session(session)
+    _, verdict, text = diagnose_session(session)
     assert verdict is Severity.ERROR
     assert text.endswith("10.0.0.1:2377 cannot be reached")
-    assert judge_session(replace(session, manager=NodeId("m1")))[1] is Severity.OK
+    assert diagnose_session(replace(session, manager=NodeId("m1")))[1] is Severity.OK
 
 
 def test_what_is_well_takes_one_line() -> None:
-    well = [("gossip", Severity.OK, "lives"), ("data", Severity.OK, "1500 bytes pass")]
-    found = summarise("web2", [*well, ("clock", Severity.WARNING, "wrong")])
+    passed = [("gossip", Severity.OK, "lives"), ("data", Severity.OK, "1500 bytes pass")]
+    found = summarize("web2", [*passed, ("clock", Severity.WARNING, "wrong")])
     assert [(f.check, f.text) for f in found] == [
         ("link", "lives; 1500 bytes pass"),
         ("clock", "wrong"),

@@ -13,7 +13,7 @@ from cluster.model.https import Https
 from cluster.model.ids import ClusterId, NodeId, ServiceId
 from cluster.model.node import Node, NodeDescription, NodeSpec, NodeState, Role
 from cluster.model.service import Service, ServiceSpec, TaskSpec
-from cluster.node.manager.acme_certificates import SPREAD_S_MAX, AcmeCertificates
+from cluster.node.manager.acme_certificates import PROPAGATION_S_MAX, AcmeCertificates
 from cluster.state.changes import PutCluster, PutNode, PutService
 from cluster.store.proposer import Proposer
 from cluster.store.replica import Replica
@@ -42,7 +42,7 @@ async def test_validation_waits_for_the_nodes_that_are_up(caplog: pytest.LogCapt
     placed = await loop.advance(directory, AcmeCertificate(("a.org",)), 5.0)
     assert await loop.advance(directory, placed, 6.0) == placed
     assert sorted(asked) == ["a", "late"]
-    answered = await loop.advance(directory, placed, 5.0 + SPREAD_S_MAX)
+    answered = await loop.advance(directory, placed, 5.0 + PROPAGATION_S_MAX)
     assert answered.order is not None
     assert answered.order.is_answered
     assert "going on without: nodes=late" in caplog.text

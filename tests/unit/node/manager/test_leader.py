@@ -35,7 +35,7 @@ async def test_a_cluster_of_an_older_version_gets_a_key_for_its_allocations() ->
     leader = Leader(
         replica=replica,
         proposer=proposer,
-        evidence=lambda at: LivenessInputs(at, {}, frozenset()),
+        liveness_inputs=lambda at: LivenessInputs(at, {}, frozenset()),
         clock=lambda: 1_800_000_000.0,
         rng=Random(1),
     )
@@ -59,7 +59,7 @@ async def test_a_silent_node_gets_its_grace_however_the_clock_is_set(step_s: int
     leader = Leader(
         replica=replica,
         proposer=proposer,
-        evidence=lambda at: LivenessInputs(at, {}, frozenset()),
+        liveness_inputs=lambda at: LivenessInputs(at, {}, frozenset()),
         clock=lambda: epoch + asyncio.get_running_loop().time(),
         rng=Random(1),
     )
@@ -109,7 +109,7 @@ async def test_slot_gets_one_task_although_proposals_commit_after_their_timeout(
     leader = Leader(
         replica=replica,
         proposer=Proposer(disk),
-        evidence=lambda at: LivenessInputs(
+        liveness_inputs=lambda at: LivenessInputs(
             at, {node.id: LivenessSample(node.id, epoch + loop.time(), True)}, ()
         ),
         clock=lambda: epoch + loop.time(),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cluster.model.ids import NodeId
 from cluster.model.node import Node, NodeDescription, NodeSpec, Role
-from cluster.node.manager.voter_cleanup import unwanted_votes
+from cluster.node.manager.voter_cleanup import stale_voters
 from cluster.state.snapshot import Snapshot
 from tests.unit.node.founded import MADE
 
@@ -15,7 +15,7 @@ def test_only_managers_vote() -> None:
         NodeId(i): Node(NodeId(i), NodeSpec(role), NodeDescription(i)) for i, role in roles.items()
     }
     snapshot = Snapshot(cluster=MADE.cluster, nodes=nodes)
-    assert unwanted_votes(snapshot, {"a", "b", "removed"}) == [
+    assert stale_voters(snapshot, {"a", "b", "removed"}) == [
         "b",
         "removed",
     ]

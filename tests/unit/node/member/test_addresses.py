@@ -40,8 +40,8 @@ ELSEWHERE = "192.0.2.7"
         ("", "172.16.0.9"),
     ],
 )
-def test_data_path_is_any_address_of_this_machine(asked: str, chosen: str) -> None:
-    assert addresses.choose_data_path(asked, "172.16.0.9", INTERFACES) == chosen
+def test_data_path_is_any_address_of_this_machine(requested: str, chosen: str) -> None:
+    assert addresses.choose_data_path(requested, "172.16.0.9", INTERFACES) == chosen
 
 
 def test_data_path_of_another_machine_is_refused() -> None:
@@ -57,15 +57,15 @@ def test_data_path_of_another_machine_is_refused() -> None:
         ("192.168.7.1:99", ("192.168.7.1", 99)),
     ],
 )
-def test_any_address_of_this_machine_is_advertised(asked: str, chosen: tuple[str, int]) -> None:
-    assert addresses.choose_advertised(asked, ANYWHERE, INTERFACES) == chosen
+def test_any_address_of_this_machine_is_advertised(requested: str, chosen: tuple[str, int]) -> None:
+    assert addresses.choose_advertised(requested, ANYWHERE, INTERFACES) == chosen
 
 
 def test_an_address_that_is_translated_is_advertised_and_kept() -> None:
     assert addresses.choose_advertised(ELSEWHERE, ANYWHERE, INTERFACES) == (ELSEWHERE, 2377)
-    assert addresses.is_translated(ELSEWHERE, INTERFACES)
-    assert not addresses.is_translated("10.0.0.2", INTERFACES)
-    assert not addresses.is_translated("127.0.0.9", INTERFACES)
+    assert addresses.is_behind_nat(ELSEWHERE, INTERFACES)
+    assert not addresses.is_behind_nat("10.0.0.2", INTERFACES)
+    assert not addresses.is_behind_nat("127.0.0.9", INTERFACES)
     record = replace(RECORD, address=ELSEWHERE, data_address=ELSEWHERE, device="", data_device="")
     assert addresses.follow(record, INTERFACES) == record
 
@@ -97,12 +97,12 @@ def test_a_cluster_takes_a_gateway_pool_that_its_first_machine_does_not_use(
 
 def test_a_gateway_pool_that_was_asked_for_must_be_free() -> None:
     networks = [IPv4Network("10.16.3.0/24")]
-    asked = "10.32.0.0/12"
-    assert addresses.choose_gateway_pool(asked, ("10.0.0.0/8",), networks) == asked
+    requested = "10.32.0.0/12"
+    assert addresses.choose_gateway_pool(requested, ("10.0.0.0/8",), networks) == requested
     with pytest.raises(InvalidArgumentError, match=r"overlaps 10\.16\.3\.0/24"):
         addresses.choose_gateway_pool("10.16.0.0/12", ("10.0.0.0/8",), networks)
     with pytest.raises(InvalidArgumentError, match=r"overlaps 10\.33\.0\.0/16"):
-        addresses.choose_gateway_pool(asked, ("10.33.0.0/16",), networks)
+        addresses.choose_gateway_pool(requested, ("10.33.0.0/16",), networks)
 
 
 RECORD = MembershipRecord(
@@ -174,11 +174,11 @@ async def test_init_with_a_taken_port_changes_nothing(tmp_path: Path, kind: str)
             NodeConfig(data_root=tmp_path, run_root=tmp_path, gossip_port=gossip),
             LIMIT_MIN,
         )
-        wish = InitRequest(
+        request = InitRequest(
             listen_address=f"127.0.0.1:{control}", advertise_address=f"127.0.0.1:{control}"
         )
         with pytest.raises(ConflictError, match=f"port {taken}/.* is taken"):
-            await node.swarm_init(wish)
+            await node.swarm_init(request)
     check_unchanged(node, tmp_path)
 
 
@@ -194,13 +194,13 @@ async def test_the_udp_port_that_a_node_uses_outside_must_be_free(
         other.bind(("127.0.0.1", 0))
         taken = int(other.getsockname()[1])
         free = InitRequest(listen_address=f"127.0.0.1:{free_port()}", advertise_address="127.0.0.1")
-        wish = (
+        request = (
             replace(free, encrypted_path_port=taken)
             if is_rootless
             else replace(free, data_path_port=taken)
         )
         with pytest.raises(ConflictError, match=f"port {taken}/udp .* is taken"):
-            await Node(config, LIMIT_MIN).swarm_init(wish)
+            await Node(config, LIMIT_MIN).swarm_init(request)
     check_unchanged(Node(config, LIMIT_MIN), tmp_path)
 
 
@@ -209,11 +209,11 @@ async def test_join_with_an_address_of_another_machine_asks_no_manager(tmp_path:
     with socket.create_server(("127.0.0.1", 0)) as manager:
         manager.setblocking(False)
         remote = (f"127.0.0.1:{manager.getsockname()[1]}",)
-        for wish in (
+        for request in (
             JoinRequest(remote, "SWMTKN-1-x", listen_address=ELSEWHERE),
             JoinRequest(remote, "SWMTKN-1-x", data_path_address=ELSEWHERE),
         ):
             with pytest.raises(ClusterError, match=r"192.0.2.7 is not on any"):
-                await node.swarm_join(wish)
+                await node.swarm_join(request)
         with pytest.raises(BlockingIOError):
             manager.accept()

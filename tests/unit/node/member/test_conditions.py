@@ -8,7 +8,7 @@ import pytest
 
 from cluster.model.conditions import Condition, Resource, ResourceSample
 from cluster.model.finding import Severity
-from cluster.node.member.conditions import judge_nodes, judge_samples, measure
+from cluster.node.member.conditions import diagnose_nodes, diagnose_samples, measure
 from tests.unit.control.world import World
 
 
@@ -30,7 +30,7 @@ def test_disk_is_measured_before_the_data_root_exists(tmp_path: Path) -> None:
 def test_doctor_names_usage_and_remedy(
     resource: Resource, used: int, verdict: Severity, words: str
 ) -> None:
-    (finding,) = judge_samples(
+    (finding,) = diagnose_samples(
         "a", [ResourceSample(resource, used, 1000)], {Condition.DISK_PRESSURE}
     )
     assert finding.verdict is verdict
@@ -41,5 +41,5 @@ def test_doctor_names_other_nodes_unless_they_are_down() -> None:
     world = World()
     world.handle("node a\nnode b conditions=NeighborPressure")
     world.handle("node c conditions=DiskPressure state=down")
-    (finding,) = judge_nodes(world.snapshot.nodes.values())
+    (finding,) = diagnose_nodes(world.snapshot.nodes.values())
     assert (finding.node, finding.verdict) == ("b", Severity.WARNING)

@@ -8,11 +8,11 @@ import pytest
 
 from cluster.acme.crypto import validity
 from cluster.node.member.https_proxy import (
-    WARN_AGAIN_S,
+    WARNING_INTERVAL_S,
     WARNINGS_MAX,
     HttpsProxy,
     expiries,
-    unserved,
+    new_failures,
 )
 from dataplane.ingress.messages import Failure, RouteStats
 from dataplane.ingress.routes import Credential, ProtocolMode, ProxyPort, ProxyRoute
@@ -31,23 +31,23 @@ def test_clients_without_a_replica_since_the_last_look() -> None:
         counted("c.org", connection_refused=4),
         counted("acme-tls/1 a.org", no_replica=1),
     )
-    assert unserved(before, after) == {
+    assert new_failures(before, after) == {
         ("a.org", Failure.NO_REPLICA): 3,
         ("c.org", Failure.CONNECTION_REFUSED): 4,
     }
 
 
 def test_warnings_are_few(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    edge = HttpsProxy(tmp_path)
-    edge.warn({("a.org", Failure.CONNECTION_REFUSED): 4}, 0.0)
+    proxy = HttpsProxy(tmp_path)
+    proxy.warn({("a.org", Failure.CONNECTION_REFUSED): 4}, 0.0)
     assert caplog.messages == [
         "its tasks do not listen on the port of label hivewire.https.port: name=a.org clients=4"
     ]
     many = {(f"{number}.org", Failure.NO_REPLICA): 1 for number in range(2 * WARNINGS_MAX)}
     for at, number in ((1.0, WARNINGS_MAX), (2.0, 2 * WARNINGS_MAX), (3.0, 2 * WARNINGS_MAX)):
-        edge.warn(many, at)
+        proxy.warn(many, at)
         assert len(caplog.messages) == 1 + number
-    edge.warn({("a.org", Failure.CONNECTION_REFUSED): 4}, WARN_AGAIN_S)
+    proxy.warn({("a.org", Failure.CONNECTION_REFUSED): 4}, WARNING_INTERVAL_S)
     assert len(caplog.messages) == 2 + 2 * WARNINGS_MAX
 
 

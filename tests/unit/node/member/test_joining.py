@@ -45,19 +45,19 @@ async def test_a_key_whose_node_was_removed_is_replaced(tmp_path: Path) -> None:
         LIMIT_MIN,
     )
     async with running(Manager(world)) as manager:
-        wish = JoinRequest(
+        request = JoinRequest(
             (manager.address,), world.cluster.join_tokens.worker, listen_address="127.0.0.1:2377"
         )
         known = set(world.snapshot().nodes)
         for _ in range(2):  # the second time, by another key
             proposer.loses = True
             with pytest.raises(UnavailableError, match="the outcome is unknown"):
-                await node.swarm_join(wish)
+                await node.swarm_join(request)
             proposer.loses = False
             (ghost,) = set(world.snapshot().nodes) - known
             await world.propose(DeleteNode(ghost, timestamp=world.clock()))
             with pytest.raises(ForbiddenError, match=f"node {ghost} was removed .* join again"):
-                await node.swarm_join(wish)
+                await node.swarm_join(request)
 
 
 def test_a_new_token_names_the_root_that_signs(tmp_path: Path) -> None:

@@ -31,8 +31,8 @@ from cluster.node.manager.runner import ManagerStats
 from cluster.node.member.agent import AgentStats
 from cluster.node.member.conditions import ConditionStats
 from cluster.node.member.https_proxy import ProxyStats
-from cluster.node.metrics.catalog import CATALOGUE, families
-from cluster.node.metrics.https_proxy import EDGE, NAMES_MAX
+from cluster.node.metrics.catalog import CATALOG, families
+from cluster.node.metrics.https_proxy import HTTPS_PROXY, NAMES_MAX
 from cluster.node.metrics.process import ProcessStats, read_process
 from cluster.node.metrics.tunnels import NODES_MAX
 from cluster.state.snapshot import Snapshot
@@ -43,8 +43,8 @@ from gossip.peer import PeerStats
 from gossip.views import Counters, GossipStats, ShellCounters
 
 DOCUMENT = Path(__file__).parents[4] / "docs" / "metrics.md"
-SUBJECTS = (*CATALOGUE, ("API", API))
-NOT_TOLD = {"ticks"}
+SUBJECTS = (*CATALOG, ("API", API))
+NOT_EXPORTED = {"ticks"}
 """Counts that tell an operator nothing."""
 
 
@@ -62,7 +62,7 @@ class Filler:
             if field.name not in given and hints[field.name] in (int, float):
                 number = next(self._next)
                 given[field.name] = number
-                if field.name not in NOT_TOLD:
+                if field.name not in NOT_EXPORTED:
                     self.numbers[number] = f"{kind.__name__}.{field.name}"
         return kind(**given)
 
@@ -72,7 +72,7 @@ def everything(fill: Filler) -> list[MetricFamily]:
         session=fill.fill(ClientStats, manager=NodeId("m"), last_error=""),
         driver=fill.fill(DriverStats),
         dns=fill.fill(DnsStats),
-        edge=ProxyStats(
+        proxy=ProxyStats(
             (
                 fill.fill(RouteStats, port=443, name="a.org", failures={"handshake": 4}),
                 RouteStats(443, "", failures={"unknown_name": 2}),
@@ -125,37 +125,41 @@ def values(found: list[MetricFamily]) -> Mapping[str, float]:
 
 def test_everything_that_is_counted_is_told() -> None:
     fill = Filler()
-    told = {round(value) for value in values(everything(fill)).values()}
+    series = {round(value) for value in values(everything(fill)).values()}
     in_ms = {number for number, name in fill.numbers.items() if name.endswith("_ms")}
-    untold = {fill.numbers[n] for n in fill.numbers.keys() - told - in_ms}
-    assert not untold, "add them to cluster/node/metrics"
+    missing = {fill.numbers[n] for n in fill.numbers.keys() - series - in_ms}
+    assert not missing, "add them to cluster/node/metrics"
 
 
 def test_both_formats_parse_and_agree() -> None:
     found = everything(Filler())
     text = {s.name: s.value for f in parse_text(render(found)) for s in f.samples}
-    opened = {s.name: s.value for f in parse_open(render(found, is_open=True)) for s in f.samples}
+    opened = {
+        s.name: s.value for f in parse_open(render(found, is_openmetrics=True)) for s in f.samples
+    }
     assert text == opened
 
 
 def test_values() -> None:
-    told = values(everything(Filler()))
-    assert told["hivewire_worker_tasks[('state', 'running')]"] == 5
-    assert told["hivewire_worker_tasks[('state', 'failed')]"] == 0
-    assert told["hivewire_raft_sessions[('direction', 'out')]"] == 2
-    assert told["hivewire_raft_refused_total[('reason', 'full')]"] == 2
-    assert told["hivewire_session_connected"] == 1
-    assert told["hivewire_cluster_state_index"] == 12
-    assert told["hivewire_edge_connections_total[('name', '')]"] == 3
-    assert told["hivewire_edge_failures_total[('name', ''), ('reason', 'unknown_name')]"] == 3
-    assert told["hivewire_edge_failures_total[('name', 'a.org'), ('reason', 'handshake')]"] == 4
-    assert told["hivewire_edge_certificate_expiry_timestamp_seconds[('name', 'a.org')]"] == 1.9e9
+    series = values(everything(Filler()))
+    assert series["hivewire_worker_tasks[('state', 'running')]"] == 5
+    assert series["hivewire_worker_tasks[('state', 'failed')]"] == 0
+    assert series["hivewire_raft_sessions[('direction', 'out')]"] == 2
+    assert series["hivewire_raft_refused_total[('reason', 'full')]"] == 2
+    assert series["hivewire_session_connected"] == 1
+    assert series["hivewire_cluster_state_index"] == 12
+    assert series["hivewire_edge_connections_total[('name', '')]"] == 3
+    assert series["hivewire_edge_failures_total[('name', ''), ('reason', 'unknown_name')]"] == 3
+    assert series["hivewire_edge_failures_total[('name', 'a.org'), ('reason', 'handshake')]"] == 4
+    assert series["hivewire_edge_certificate_expiry_timestamp_seconds[('name', 'a.org')]"] == 1.9e9
 
 
 def test_many_names_are_few_labels() -> None:
     names = [f"{number:04}.org" for number in range(NAMES_MAX + 5)]
     routes = tuple(RouteStats(443, name, 1, 1, {"handshake": 1}) for name in names)
-    found = collect(EDGE, ProxyStats(routes, {name: 9.0 + at for at, name in enumerate(names)}))
+    found = collect(
+        HTTPS_PROXY, ProxyStats(routes, {name: 9.0 + at for at, name in enumerate(names)})
+    )
     assert {len(family.samples) for family in found} == {NAMES_MAX + 1}
     last = {family.name: family.samples[-1][1] for family in found}
     assert last == {
@@ -167,30 +171,30 @@ def test_many_names_are_few_labels() -> None:
 
 
 def test_a_node_that_never_answered_is_seen() -> None:
-    told = values(everything(Filler()))
-    assert told["hivewire_tunnel_nodes[('state', 'silent')]"] == 1
+    series = values(everything(Filler()))
+    assert series["hivewire_tunnel_nodes[('state', 'silent')]"] == 1
     stamp = "hivewire_tunnel_last_handshake_timestamp_seconds"
-    assert told[f"{stamp}[('hostname', 'web1'), ('node', 'b')]"] == 0
-    assert told[f"{stamp}[('hostname', 'web2'), ('node', 'c')]"] == 1.7e9
-    assert told["hivewire_tunnel_dropped_total[('reason', 'mac')]"] == 3
+    assert series[f"{stamp}[('hostname', 'web1'), ('node', 'b')]"] == 0
+    assert series[f"{stamp}[('hostname', 'web2'), ('node', 'c')]"] == 1.7e9
+    assert series["hivewire_tunnel_dropped_total[('reason', 'mac')]"] == 3
 
 
 def test_series_of_tunnels_are_limited() -> None:
     nodes = [NodeId(f"{number:05}") for number in range(5000)]
     tunnel = Tunnel(b"", 1.0, 1, 1)
     local = LocalTunnels(1.0, True, dict.fromkeys(nodes, tunnel), dict.fromkeys(nodes, "n"))
-    told = values(families(read_process(), None, None, local))
-    assert sum("node'" in name for name in told) == 3 * NODES_MAX
-    assert told["hivewire_tunnel_nodes[('state', 'answered')]"] == 5000
+    series = values(families(read_process(), None, None, local))
+    assert sum("node'" in name for name in series) == 3 * NODES_MAX
+    assert series["hivewire_tunnel_nodes[('state', 'answered')]"] == 5000
 
 
 def test_outside_a_cluster_the_process_is_told() -> None:
-    told = values(families(read_process(), None, None))
-    assert told["process_resident_memory_bytes"] > 1 << 20
-    assert 0 < told["process_open_fds"] < 10_000
-    assert told["process_cpu_seconds_total"] > 0
-    assert told["process_start_time_seconds"] > 1e9
-    assert not any(name.startswith("hivewire_gossip") for name in told)
+    series = values(families(read_process(), None, None))
+    assert series["process_resident_memory_bytes"] > 1 << 20
+    assert 0 < series["process_open_fds"] < 10_000
+    assert series["process_cpu_seconds_total"] > 0
+    assert series["process_start_time_seconds"] > 1e9
+    assert not any(name.startswith("hivewire_gossip") for name in series)
 
 
 def test_names_are_unique_and_units_are_base_units() -> None:

@@ -94,5 +94,5 @@ def test_every_alert_names_commands_that_exist() -> None:
 def test_degraded_services(options: str, state: str, degraded: int) -> None:
     world = World()
     world.handle(f"cluster\nnode a\nservice web {options}\ndecide\nreport web.1#1 {state}\ndecide")
-    told = values(collect(CLUSTER, world.snapshot))
-    assert told["hivewire_cluster_services_degraded"] == degraded
+    series = values(collect(CLUSTER, world.snapshot))
+    assert series["hivewire_cluster_services_degraded"] == degraded

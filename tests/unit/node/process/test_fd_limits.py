@@ -6,13 +6,13 @@ import pytest
 
 from cluster.dispatch.admission import INDEX_MAX
 from cluster.dispatch.connections import PortLimits
-from cluster.node.process.fd_limits import share_out
+from cluster.node.process.fd_limits import divide_fd_limit
 from cluster.node.process.open_files import LIMIT_MAX, LIMIT_MIN
 
 
 @pytest.mark.parametrize("limit", [LIMIT_MIN, 4096, 20_000, LIMIT_MAX])
 def test_the_parts_are_no_more_than_the_whole(limit: int) -> None:
-    budget = share_out(limit)
+    budget = divide_fd_limit(limit)
     assert budget.total <= limit
     assert budget.own >= 256
     assert 0 < budget.sessions < budget.port.workers
@@ -20,10 +20,10 @@ def test_the_parts_are_no_more_than_the_whole(limit: int) -> None:
 
 
 def test_a_thousand_nodes_need_no_more_than_4096() -> None:
-    assert share_out(4096).sessions >= 1000
+    assert divide_fd_limit(4096).sessions >= 1000
 
 
 def test_the_usual_limit_is_enough_for_the_largest_cluster() -> None:
-    budget = share_out(LIMIT_MAX)
+    budget = divide_fd_limit(LIMIT_MAX)
     assert budget.port == PortLimits()
     assert budget.sessions >= INDEX_MAX

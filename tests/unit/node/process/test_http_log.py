@@ -17,9 +17,9 @@ LOGGER = logging.getLogger("aiohttp.server")
 
 @pytest.fixture
 def caplog(caplog: pytest.LogCaptureFixture) -> Generator[pytest.LogCaptureFixture]:
-    loggers = [logging.getLogger(name) for name in http_log.ABOUT_CALLERS]
+    loggers = [logging.getLogger(name) for name in http_log.CLIENT_LOGGERS]
     before = [list(logger.filters) for logger in loggers]
-    http_log.shorten()
+    http_log.install_filters()
     yield caplog
     for logger, filters in zip(loggers, before, strict=True):
         logger.filters[:] = filters

@@ -13,14 +13,14 @@ import pytest
 from cluster.model.version import VERSION
 from cluster.node.process.memory_tuning import (
     after_start,
-    without_public_authorities,
+    without_system_ca_bundle,
 )
 
 
 def test_public_authorities_are_hidden_for_a_while_only(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SSL_CERT_FILE", "/etc/mine.pem")
     monkeypatch.delenv("SSL_CERT_DIR", raising=False)
-    with without_public_authorities():
+    with without_system_ca_bundle():
         context = ssl.create_default_context()
         assert context.cert_store_stats() == {"x509": 0, "crl": 0, "x509_ca": 0}
     assert os.environ["SSL_CERT_FILE"] == "/etc/mine.pem"

@@ -20,7 +20,7 @@ from cluster.model.errors import InvalidArgumentError, UnavailableError
 from cluster.model.node import Availability
 from cluster.model.volume import VolumeBinding
 from cluster.node.manager.backup_schedule import keep_backups, name_of
-from cluster.node.storage.backup import Backup, format_key, open_untrusted, seal
+from cluster.node.storage.backup import Backup, encrypt_backup, format_key, open_untrusted
 from cluster.node.storage.config import BackupPlan
 from cluster.node.storage.recovery import pause_if_volumes_are_missing
 from cluster.node.storage.state_file import MembershipRecord
@@ -46,12 +46,12 @@ RECORD = MembershipRecord(
 STATE = encode_snapshot(apply(Snapshot(), MADE.changes, 3))
 BACKUP = Backup(1.7e9, RECORD, MADE.credentials, b"s" * 32, RecoveredState(3, 1, ("disk",)), STATE)
 KEY = MADE.cluster.effective_backup_key
-SEALED = seal(BACKUP, KEY)
+ENCRYPTED = encrypt_backup(BACKUP, KEY)
 
 
 def test_round_trip() -> None:
-    assert open_untrusted(SEALED, f" {format_key(KEY)}\n") == BACKUP
-    assert MADE.cluster.ca_key not in SEALED
+    assert open_untrusted(ENCRYPTED, f" {format_key(KEY)}\n") == BACKUP
+    assert MADE.cluster.ca_key not in ENCRYPTED
 
 
 @pytest.mark.parametrize(
@@ -65,14 +65,14 @@ def test_round_trip() -> None:
 )
 def test_wrong_keys(key: str, why: str) -> None:
     with pytest.raises(InvalidArgumentError, match=why):
-        open_untrusted(SEALED, key)
+        open_untrusted(ENCRYPTED, key)
 
 
-@given(st.integers(0, len(SEALED) - 1), st.integers(1, 255))
+@given(st.integers(0, len(ENCRYPTED) - 1), st.integers(1, 255))
 def test_a_damaged_file_is_refused(place: int, bits: int) -> None:
-    damaged = bytearray(SEALED)
+    damaged = bytearray(ENCRYPTED)
     damaged[place] ^= bits
-    for data in (bytes(damaged), SEALED[:place]):
+    for data in (bytes(damaged), ENCRYPTED[:place]):
         with pytest.raises(InvalidArgumentError, match="cannot be used"):
             open_untrusted(data, format_key(KEY))
 

@@ -15,7 +15,7 @@ FILE = "gossip.secret"
 def test_the_secret_is_kept_until_it_is_forgotten(tmp_path: Path) -> None:
     first = gossip_keys.load(KeyStore(tmp_path)).public
     assert gossip_keys.load(KeyStore(tmp_path)).public == first
-    KeyStore(tmp_path).forget(GOSSIP_SECRET)
+    KeyStore(tmp_path).delete(GOSSIP_SECRET)
 
     assert gossip_keys.load(KeyStore(tmp_path)).public != first
 

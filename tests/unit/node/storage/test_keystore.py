@@ -9,7 +9,7 @@ import pytest
 
 from cluster.ca.unlock_keys import KEY_BYTES, format_unlock_key
 from cluster.model.errors import InvalidArgumentError
-from cluster.node.storage import keystore as vaults
+from cluster.node.storage import keystore as keystore_module
 from cluster.node.storage.keystore import DATA_KEY, GOSSIP_SECRET, KeyStore
 from tests.unit.node.founded import MADE
 
@@ -18,7 +18,7 @@ SECRETS = {GOSSIP_SECRET: b"g" * 32, DATA_KEY: b"d" * 32}
 
 
 @pytest.fixture
-def vault(tmp_path: Path) -> KeyStore:
+def keystore(tmp_path: Path) -> KeyStore:
     made = KeyStore(tmp_path)
     for name, secret in SECRETS.items():
         made.write(name, secret)
@@ -39,28 +39,28 @@ def check(root: Path, *keys: bytes) -> None:
     assert found.certificates.load_at_any_time()[0] == MADE.credentials
 
 
-def test_another_key_opens_what_the_first_has_sealed(vault: KeyStore) -> None:
+def test_another_key_opens_what_the_first_has_sealed(keystore: KeyStore) -> None:
     for key in (FIRST, SECOND):
-        vault.lock_with(key)
-        everything = b"".join(p.read_bytes() for p in vault.root.rglob("*") if p.is_file())
+        keystore.lock_with(key)
+        everything = b"".join(p.read_bytes() for p in keystore.root.rglob("*") if p.is_file())
         assert not any(secret in everything for secret in SECRETS.values())
         assert b"BEGIN PRIVATE KEY" not in everything
-        assert KeyStore(vault.root).is_locked
-        check(vault.root, key)
+        assert KeyStore(keystore.root).is_locked
+        check(keystore.root, key)
     with pytest.raises(InvalidArgumentError, match="invalid key provided"):
-        KeyStore(vault.root).open(format_unlock_key(FIRST))
-    vault.lock_with(b"")
-    assert not KeyStore(vault.root).is_locked
-    check(vault.root)
+        KeyStore(keystore.root).open(format_unlock_key(FIRST))
+    keystore.lock_with(b"")
+    assert not KeyStore(keystore.root).is_locked
+    check(keystore.root)
 
 
 @pytest.mark.parametrize("writes", range(5))
 @pytest.mark.parametrize("change", [(b"", FIRST), (FIRST, SECOND), (FIRST, b"")])
 def test_a_change_that_is_cut_off_loses_nothing(
-    vault: KeyStore, change: tuple[bytes, bytes], writes: int, monkeypatch: pytest.MonkeyPatch
+    keystore: KeyStore, change: tuple[bytes, bytes], writes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before, after = change
-    vault.lock_with(before)
+    keystore.lock_with(before)
     left = writes
 
     def write(path: Path, content: bytes) -> None:
@@ -70,8 +70,8 @@ def test_a_change_that_is_cut_off_loses_nothing(
         left -= 1
         path.write_bytes(content)
 
-    monkeypatch.setattr(vaults, "write_private", write)
+    monkeypatch.setattr(keystore_module, "write_private", write)
     with suppress(OSError):
-        vault.lock_with(after)
+        keystore.lock_with(after)
     monkeypatch.undo()
-    check(vault.root, before or after, after or before)
+    check(keystore.root, before or after, after or before)
