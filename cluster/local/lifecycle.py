@@ -16,6 +16,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TextIO
 
+import psutil
+
 from cluster.linux.file_tree import remove_tree
 from cluster.linux.user_namespace import lowest_port, user_namespace
 from cluster.local.control import ControlRequest, send_request
@@ -315,16 +317,15 @@ def _kill_and_wait(pid: int) -> None:
 
 def _children(pid: int) -> list[int]:
     try:
-        listed = Path(f"/proc/{pid}/task/{pid}/children").read_text()
-    except OSError:
+        return [child.pid for child in psutil.Process(pid).children()]
+    except psutil.Error:
         return []
-    return [int(child) for child in listed.split()]
 
 
 def _is_alive(pid: int) -> bool:
     with contextlib.suppress(ChildProcessError):
         os.waitpid(pid, os.WNOHANG)
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except OSError:
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    except psutil.Error:
         return False

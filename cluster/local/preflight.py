@@ -26,13 +26,12 @@ def unmet_requirement() -> str:
             return f"{program} is not on PATH: install the package {package}"
     if find_nft() is None:
         return "nftables is missing: install the package nftables"
-    command = ["unshare", *NAMESPACE_OPTIONS]
-    if os.geteuid() != 0:
-        if trouble := user_namespace_trouble():
-            return trouble
-        command.append("--map-root-user")
+    is_rootless = os.geteuid() != 0
+    command = ["unshare", *NAMESPACE_OPTIONS, *(["--map-root-user"] if is_rootless else [])]
     command += ["ip", "link", "set", "lo", "up"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode:
-        return f"failed to set up a network namespace ({done.stderr.strip()}). {_PRIVILEGES}"
-    return ""
+    if not done.returncode:
+        return ""
+    if is_rootless and (problem := user_namespace_trouble()):
+        return problem
+    return f"failed to set up a network namespace ({done.stderr.strip()}). {_PRIVILEGES}"
