@@ -1,11 +1,10 @@
-"""The Engine API client.
+"""Client for the Docker Engine API, used by the CLI and by local clusters.
 
 Modules:
-    api: Talking to the daemon: HTTP over its socket, with the standard library only.
-    endpoint: Finds the daemon as Docker's clients do, and connects to it: a unix socket, or TCP
-        with TLS.
-    errors: Prints a command's error and sets its exit code.
-    json_object: Reading what the API answered: paths into JSON, absent is empty (pure).
+    api: Blocking HTTP client for the Engine API.
+    endpoint: Locates the daemon as Docker's clients do, and connects over a Unix socket or TLS.
+    errors: Errors that end a command, and their exit codes.
+    json_object: Lenient access to decoded JSON by dotted path (pure).
     objects: Typed views of Engine API objects, limited to the fields that local clusters read
         (pure).
 """

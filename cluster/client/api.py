@@ -1,7 +1,6 @@
-"""Talking to the daemon: HTTP over its socket, with the standard library only.
+"""Blocking HTTP client for the Engine API.
 
-`http.client` and not aiohttp, because a command must start fast: aiohttp's import costs more than
-the whole command.
+Uses `http.client`, because importing aiohttp takes longer than most commands do.
 """
 
 from __future__ import annotations
@@ -25,11 +24,22 @@ API_PREFIX = "/v1.51"
 _OK_MAX = 299
 
 Query = Mapping[str, str | Mapping[str, list[str]]]
-"""Values that are mappings are sent as Docker's filters."""
+"""Query parameters. A value that is a mapping is encoded as Docker's JSON filters."""
 
 
 class Client:
-    """Calls the daemon; one connection for each call."""
+    """Engine API client that opens a new connection for each request.
+
+    The request methods share these arguments:
+
+    - `path`: URL path without the API version prefix.
+    - `query`: Query parameters.
+    - `body`: Bytes, an iterator over the chunks of a tar stream, or a value to send as JSON.
+    - `headers`: Additional request headers.
+
+    They raise `ApiError` if the response has an error status, and `DaemonUnreachableError` if the
+    connection fails or is interrupted.
+    """
 
     def __init__(
         self,
@@ -39,7 +49,17 @@ class Client:
         timeout_s: float | None = None,
         prefix: str = API_PREFIX,
     ) -> None:
-        """See `Endpoint`. timeout_s: for each part of an answer; None: as long as it takes."""
+        """Configure the client without connecting.
+
+        Args:
+            host: URL of the daemon, `unix:///PATH` or `tcp://HOST:PORT`.
+            certificates: Directory with the TLS client files. See `Endpoint`.
+            timeout_s: Timeout of each socket operation, or None to wait indefinitely.
+            prefix: API version prefix of every path.
+
+        Raises:
+            CliError: If the URL is invalid or the TLS files cannot be loaded.
+        """
         self._host = host
         self._prefix = prefix
         self._endpoint = Endpoint(host, certificates)
@@ -48,7 +68,7 @@ class Client:
     def get(
         self, path: str, query: Query | None = None, headers: Mapping[str, str] | None = None
     ) -> JsonObject:
-        """Return what GET answers."""
+        """Send a GET request and return the JSON response. See `Client` for the arguments."""
         return self._call("GET", path, query, headers=headers)
 
     def post(
@@ -58,11 +78,11 @@ class Client:
         body: object = None,
         headers: Mapping[str, str] | None = None,
     ) -> JsonObject:
-        """Return what POST answers."""
+        """Send a POST request and return the JSON response. See `Client` for the arguments."""
         return self._call("POST", path, query, body, headers)
 
     def delete(self, path: str, query: Query | None = None) -> JsonObject:
-        """Return what DELETE answers."""
+        """Send a DELETE request and return the JSON response."""
         return self._call("DELETE", path, query)
 
     @contextmanager
@@ -75,7 +95,14 @@ class Client:
         body: object = None,
         headers: Mapping[str, str] | None = None,
     ) -> Generator[http.client.HTTPResponse]:
-        """Lend a response, to be read piece by piece."""
+        """Send a request and yield the open response, so that its body can be read incrementally.
+
+        See `Client` for the arguments.
+
+        Raises:
+            ApiError: If the response has an error status.
+            DaemonUnreachableError: If the connection fails or is interrupted.
+        """
         connection = self._connect()
         try:
             yield self._send(connection, method, path, query, body=body, headers=headers)
@@ -146,8 +173,8 @@ class Client:
 
     def _connection_lost(self, error: Exception) -> DaemonUnreachableError:
         is_cut = isinstance(error, http.client.IncompleteRead)
-        why = "its answer is incomplete; the node's log may say why" if is_cut else error
-        return DaemonUnreachableError(f"the daemon at {self._host} broke off: {why}")
+        why = "the response is incomplete; check the node's log" if is_cut else error
+        return DaemonUnreachableError(f"lost the connection to the daemon at {self._host}: {why}")
 
     def _connect(self) -> http.client.HTTPConnection:
         connection = http.client.HTTPConnection("localhost")
@@ -175,7 +202,7 @@ class Client:
             payload = json.dumps(body).encode()
             sent["Content-Type"] = "application/json"
         try:
-            with suppress(BrokenPipeError):  # refused before the body's end: the answer says why
+            with suppress(BrokenPipeError):  # rejected early: the response contains the error
                 connection.request(method, self._prefix + path + _encode(query), payload, sent)
         except OSError as error:
             raise self._connection_lost(error) from error
@@ -186,7 +213,7 @@ class Client:
 
 
 class _UnbufferedResponse(http.client.HTTPResponse):
-    """Reads nothing beyond its head."""
+    """Response that reads no further than its headers, leaving the rest in the socket."""
 
     def begin(self) -> None:
         self.fp = io.BufferedReader(self.fp.detach(), buffer_size=1)
@@ -194,7 +221,7 @@ class _UnbufferedResponse(http.client.HTTPResponse):
 
 
 def segment(name: str) -> str:
-    """Return a name as one segment of a path."""
+    """Percent-encode a name for use as one segment of a URL path."""
     return quote(name, safe="")
 
 

@@ -1,7 +1,8 @@
-"""Finds the daemon as Docker's clients do, and connects to it: a unix socket, or TCP with TLS.
+"""Locates the daemon as Docker's clients do, and connects over a Unix socket or TLS.
 
-In this order: `--host`, `--context`, HIVEWIRE_HOST, DOCKER_HOST, DOCKER_CONTEXT, this machine's
-socket. The choice of `docker context use` does not count: it usually names a Docker Engine.
+The order of precedence is `--host`, `--context`, HIVEWIRE_HOST, DOCKER_HOST, DOCKER_CONTEXT, and
+the local default socket. The context selected by `docker context use` is ignored, because it
+usually refers to a Docker Engine.
 """
 
 from __future__ import annotations
@@ -26,13 +27,16 @@ _HOSTNAME_MISMATCH = (62, 64)
 
 
 def resolve_host(host: str, context: str) -> tuple[str, Path | None]:
-    """Return the daemon's URL, and the directory of a context's certificates.
+    """Select the daemon from the `--host` and `--context` options and the environment.
+
+    Returns:
+        The daemon's URL, and the context's certificate directory or None if no context is used.
 
     Raises:
-        Failure: there is no such context.
+        CliError: If both options are given, or the context does not exist.
     """
     if host and context:
-        raise CliError("--host and --context both name a daemon: give one of them")
+        raise CliError("conflicting options: either specify --host or --context, not both")
     if context in ("", "default"):
         host = host or os.environ.get("HIVEWIRE_HOST") or os.environ.get("DOCKER_HOST", "")
     context = context or os.environ.get("DOCKER_CONTEXT") or "default"
@@ -47,15 +51,21 @@ def resolve_host(host: str, context: str) -> tuple[str, Path | None]:
 
 
 class Endpoint:
-    """Where one daemon listens."""
+    """Address and TLS settings of one daemon."""
 
     def __init__(self, url: str, certificates: Path | None) -> None:
-        """certificates: for TCP; None: DOCKER_CERT_PATH, or ~/.docker. Raises Failure."""
+        """Parse the URL and, for TCP, load the TLS client files.
+
+        Args:
+            url: `unix:///PATH` or `tcp://HOST:PORT`.
+            certificates: Directory with the TLS files. None means DOCKER_CERT_PATH, or `~/.docker`.
+
+        Raises:
+            CliError: If the URL is invalid or the files cannot be loaded.
+        """
         self._url = url
         scheme, _, self._path = url.partition("://")
-        invalid = CliError(
-            f"invalid host {url!r}: only unix:///PATH and tcp://HOST:PORT are offered"
-        )
+        invalid = CliError(f"invalid host {url!r}: expected unix:///PATH or tcp://HOST:PORT")
         if scheme not in ("unix", "tcp") or not self._path:
             raise invalid
         self._tls: ssl.SSLContext | None = None
@@ -71,7 +81,15 @@ class Endpoint:
             self._tls = _tls_context(certificates or usual)
 
     def connect(self, *, can_half_close: bool = False) -> socket.socket:
-        """Return a connected, blocking socket. Raises DaemonUnreachable."""
+        """Connect to the daemon and return a blocking socket.
+
+        Args:
+            can_half_close: The caller needs `shutdown(SHUT_WR)`. Python's TLS sockets do not
+                support it, so a TLS connection is then relayed through a plain socket pair.
+
+        Raises:
+            DaemonUnreachableError: If the connection or the TLS handshake fails.
+        """
         try:
             if self._tls is None:
                 return _connect_unix(self._path)
@@ -88,17 +106,21 @@ class Endpoint:
     def _explain(self, error: OSError) -> str:
         if self._tls is None:
             return (
-                f"({error.strerror}). Is the daemon running? DOCKER_HOST chooses it; "
+                f"({error.strerror}). Is the daemon running? Set DOCKER_HOST to select a "
+                "daemon; "
                 "`hivewire local status` lists the sockets of a local cluster."
             )
         if not isinstance(error, ssl.SSLCertVerificationError):
             return (
-                f"({error.strerror or error}). Only managers answer there, with "
-                "`hivewire daemon --api-listen` and after `hivewire user add`."
+                f"({error.strerror or error}). TCP access requires a manager started with "
+                "`hivewire daemon --api-listen`, and a user created with `hivewire user add`."
             )
         if error.verify_code in _HOSTNAME_MISMATCH:
-            return f"by that name: start it with `hivewire daemon --api-name {self._address[0]}`."
-        return f"({error.verify_message}). Are these the certificates of another cluster?"
+            return (
+                "(its certificate is not valid for that name). "
+                f"Start it with `hivewire daemon --api-name {self._address[0]}`."
+            )
+        return f"({error.verify_message}). The client certificates may be for another cluster."
 
 
 def _docker_directory() -> Path:
@@ -112,8 +134,8 @@ def _tls_context(directory: Path) -> ssl.SSLContext:
         context.load_cert_chain(directory / CERTIFICATE_FILE, directory / KEY_FILE)
     except OSError as error:
         raise CliError(
-            f"tcp:// needs {CA_FILE}, {CERTIFICATE_FILE} and {KEY_FILE} in {directory} "
-            f"({error.strerror}): `hivewire user add` writes them, DOCKER_CERT_PATH says where"
+            f"failed to load {CA_FILE}, {CERTIFICATE_FILE} and {KEY_FILE} from {directory}: "
+            f"{error.strerror}. Create them with `hivewire user add`, and set DOCKER_CERT_PATH"
         ) from error
     return context
 
@@ -125,7 +147,7 @@ def _connect_unix(path: str) -> socket.socket:
 
 
 def _bridged(tcp: socket.socket, context: ssl.SSLContext, host: str) -> socket.socket:
-    """Return a plain socket whose bytes a thread carries over TLS; takes `tcp` over."""
+    """Return a plain socket that a background thread relays over TLS. Takes ownership of `tcp`."""
     import asyncio  # noqa: PLC0415  (slow to import, and few commands need it)
 
     from cluster.aio.tls_bridge import TlsBridge  # noqa: PLC0415

@@ -1,4 +1,4 @@
-"""Prints a command's error and sets its exit code."""
+"""Errors that end a command, and their exit codes."""
 
 from __future__ import annotations
 
@@ -10,28 +10,33 @@ import click
 from cluster.model.text import printable
 
 EXIT_ERROR = 1
-"""The daemon refused, or the command failed."""
+"""Exit code when the daemon rejects a request or the command fails."""
 EXIT_USAGE = 2
-"""The command line makes no sense (click's own)."""
+"""Exit code for an invalid command line, set by click."""
 EXIT_UNREACHABLE = 125
-"""No daemon answers."""
+"""Exit code when the daemon is unreachable."""
 EXIT_INTERRUPTED = 130
-"""Ctrl-C."""
+"""Exit code after Ctrl-C (128 + SIGINT)."""
 
 
 class CliError(click.ClickException):
-    """Ends the command with a message and exit code 1."""
+    """Error that ends the command with a message and exit code 1."""
 
     exit_code = EXIT_ERROR
 
     def show(self, file: IO[Any] | None = None) -> None:
-        """Print the message as it is: it says itself whose error it is."""
+        """Print the message without click's `Error:` prefix and without control characters."""
         lines = self.format_message().split("\n")  # may quote an untrusted node
         click.echo("\n".join(map(printable, lines)), file=file, err=file is None)
 
 
 class ApiError(CliError):
-    """The daemon answered with an error."""
+    """Error response from the daemon.
+
+    Attributes:
+        status: HTTP status code.
+        reason: The daemon's error message, without the `Error response from daemon` prefix.
+    """
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(f"Error response from daemon: {message}")
@@ -40,16 +45,16 @@ class ApiError(CliError):
 
 
 class DaemonUnreachableError(CliError):
-    """Nothing answers at the socket, or it broke off."""
+    """The connection to the daemon failed or was interrupted."""
 
     exit_code = EXIT_UNREACHABLE
 
 
 def for_each(names: Iterable[str], action: Callable[[str], object]) -> None:
-    """Call `action` with each name; what the daemon refuses is said at the end.
+    """Call `action` with each name, continuing after API errors.
 
     Raises:
-        Failure: with all refusals.
+        CliError: After the last name, if any request was rejected. It lists every error.
     """
     failures: list[str] = []
     for name in names:

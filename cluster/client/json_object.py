@@ -1,4 +1,4 @@
-"""Reading what the API answered: paths into JSON, absent is empty (pure)."""
+"""Lenient access to decoded JSON by dotted path (pure)."""
 
 from __future__ import annotations
 
@@ -7,17 +7,21 @@ from typing import cast
 
 
 class JsonObject:
-    """One JSON object; `text("Spec.Name")` and the like never fail on what is absent."""
+    """A decoded JSON value whose accessors take a dotted path such as `Spec.Name`.
+
+    If a path is missing or has another type, the accessors return an empty value instead of
+    raising.
+    """
 
     def __init__(self, value: object) -> None:
         self._value = value
 
     def raw(self) -> object:
-        """Return the decoded JSON itself."""
+        """Return the underlying decoded JSON value."""
         return self._value
 
     def get(self, path: str) -> object:
-        """Return the value at a dotted path, None when it is absent; the empty path is all."""
+        """Return the value at a dotted path, or None if it is missing. `""` selects the root."""
         value = self._value
         for key in path.split(".") if path else ():
             if not isinstance(value, dict):
@@ -26,40 +30,44 @@ class JsonObject:
         return value
 
     def text(self, path: str) -> str:
-        """Return a string; empty when absent."""
+        """Return the string at `path`, or an empty string if there is none."""
         value = self.get(path)
         return value if isinstance(value, str) else ""
 
     def number(self, path: str) -> int:
-        """Return a number; 0 when absent."""
+        """Return the number at `path` as an integer, or 0 if there is none."""
         value = self.get(path)
         return int(value) if isinstance(value, int | float) else 0
 
     def flag(self, path: str) -> bool:
-        """Return a boolean; False when absent."""
+        """Return whether the value at `path` is `true`."""
         return self.get(path) is True
 
     def at(self, path: str) -> JsonObject:
-        """Return the document at a path."""
+        """Return the value at `path`, wrapped in a `JsonObject`."""
         return JsonObject(self.get(path))
 
     def items(self, path: str = "") -> list[JsonObject]:
-        """Return a list of documents; empty when absent."""
+        """Return the elements of the array at `path`, or an empty list if there is none."""
         value = self.get(path)
         if not isinstance(value, list):
             return []
         return [JsonObject(item) for item in cast("list[object]", value)]
 
     def texts(self, path: str) -> list[str]:
-        """Return a list of strings; empty when absent."""
+        """Return the array of strings at `path`, or an empty list if there is none."""
         return [item.text("") for item in self.items(path)]
 
     def fields(self, path: str = "") -> dict[str, object]:
-        """Return the object at a path as a new dict; empty when absent."""
+        """Return a shallow copy of the object at `path`, or an empty dict if there is none."""
         value = self.get(path)
         return dict(cast("dict[str, object]", value)) if isinstance(value, dict) else {}
 
 
 def decode(body: bytes) -> JsonObject:
-    """Return the document in a response body. Raises ValueError: it is no JSON."""
+    """Parse a JSON response body.
+
+    Raises:
+        ValueError: If the body is not valid JSON.
+    """
     return JsonObject(json.loads(body))

@@ -1,25 +1,24 @@
-"""A cluster of several nodes on one machine: every node a real daemon in its own network namespace.
+"""Runs a multi-node cluster on one host, with each daemon in its own network namespace.
 
-`hivewire local up` starts one supervisor in new network, mount and PID namespaces (and, without
-root, in a new user namespace). It is process 1 of them, makes a bridge and one network namespace
-per node, and starts the daemons. When it ends, the kernel ends everything in it: nothing can be
-left behind. A forwarder outside listens on one 127.0.x.y address per node and gets connections
-made inside through the supervisor, as open sockets.
+`hivewire local up` starts a supervisor as PID 1 of new network, mount and PID namespaces, plus a
+user namespace when rootless. The supervisor creates a bridge and one network namespace per node,
+and starts the daemons. When it exits, the kernel kills every process in its PID namespace, so none
+is left behind.
+
+A forwarder in the host's network namespace listens on one 127.0.x.y address per node. For each
+client, it receives a connected socket from the supervisor.
 
 Modules:
-    bootstrap: A local cluster through its daemons' API: forms it, and follows its published ports.
-    control: The supervisor's socket: one JSON request a connection, one JSON answer, perhaps with a
-        socket.
-    daemons: The daemons of a local cluster and what they run in, as its process 1 sees them.
-    forward: The forwarder of a local cluster: published ports on one 127.0.x.y address per node.
+    bootstrap: Forms a local cluster through the Engine API, and tracks its published ports.
+    control: Protocol and client of the supervisor's control socket.
+    daemons: Creates the network of a local cluster, and starts and kills its daemons.
+    forward: Forwards a local cluster's published ports from one 127.0.x.y address per node.
     host_network: Reserves one of the host's 127.0.x.0/24 networks for a local cluster.
-    layout: Names, addresses and paths of a local cluster (pure but for reading and writing its
-        file).
-    lifecycle: Starting and ending a local cluster, from outside its namespaces.
-    preflight: Checks that this machine can run a local cluster, before anything is created.
-    smoke_test: The trial of a new local cluster: one task, reached through a published port of
-        every node.
-    supervisor: Process 1 of a local cluster's namespaces: starts all that is in them, and answers
-        for it.
-    whoami: A small web service: answers with its task's name and the client's address, as JSON.
+    layout: Node names, addresses and file paths of a local cluster.
+    lifecycle: Starts and stops a local cluster from outside its namespaces.
+    preflight: Checks that this host can run a local cluster, before anything is created.
+    smoke_test: Checks that a new local cluster can run a task and reach it through every node.
+    supervisor: PID 1 of a local cluster: starts the daemons and serves the control socket.
+    whoami: Minimal HTTP and UDP server that responds with its task name and the client address as
+        JSON.
 """

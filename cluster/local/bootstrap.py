@@ -1,4 +1,4 @@
-"""A local cluster through its daemons' API: forms it, and follows its published ports."""
+"""Forms a local cluster through the Engine API, and tracks its published ports."""
 
 from __future__ import annotations
 
@@ -15,22 +15,25 @@ from cluster.model.errors import ClusterError
 
 START_TIMEOUT_S = 60.0
 REPLACEMENT_DELAY_S = 2
-"""Far below the default, so that experiments with failures show their result quickly."""
+"""Delay before a failed node's tasks are replaced. It is short, to make failure tests quick."""
 CLUSTER_SPEC = {"Orchestration": {"ReplacementDelay": REPLACEMENT_DELAY_S * 10**9}}
 JOINS_AT_ONCE = 8
-"""All of them at once, on few cores, would make each wait longer than it has patience."""
+"""Limit on concurrent joins. With more, joins time out on a host with few CPU cores."""
 PORTS_TIMEOUT_S = 2.0
 PORTS_PAUSE_S_MIN, PORTS_PAUSE_S_MAX = 0.25, 4.0
 _SERVICE_EVENTS = {"filters": {"type": ["service"]}}
 
 
 async def form_cluster(cluster: LocalCluster) -> None:
-    """Make the cluster on the first node and let all others join; what fails is its `error`."""
+    """Initialize a swarm on the first node, join the others, and run the smoke test.
+
+    Sets `cluster.ready` on success and `cluster.error` on failure.
+    """
     try:
         async with asyncio.timeout(START_TIMEOUT_S):
             await _form(cluster)
     except TimeoutError:
-        cluster.error = f"the cluster was not ready in {START_TIMEOUT_S:.0f} s"
+        cluster.error = f"the cluster was not ready after {START_TIMEOUT_S:.0f} s"
     except ClusterError as error:
         cluster.error = str(error)
 
@@ -38,10 +41,10 @@ async def form_cluster(cluster: LocalCluster) -> None:
 async def _form(cluster: LocalCluster) -> None:
     first, *others = cluster.layout.nodes
     await asyncio.gather(*(_wait_for_api(cluster, node) for node in cluster.layout.nodes))
-    cluster.report(f"{len(cluster.layout.nodes)} daemons answer")
+    cluster.report(f"{len(cluster.layout.nodes)} daemons started")
     init = {"ListenAddr": "0.0.0.0:2377", "AdvertiseAddr": first.address, "Spec": CLUSTER_SPEC}
     await cluster.call(first, lambda api: api.post("/swarm/init", body=init))
-    cluster.report(f"{first.name} made the cluster")
+    cluster.report(f"{first.name} initialized the cluster")
     tokens = (await cluster.get(first, "/swarm", Swarm)).join_tokens
 
     slots = asyncio.Semaphore(JOINS_AT_ONCE)
@@ -63,7 +66,7 @@ async def _form(cluster: LocalCluster) -> None:
     await _wait_until_ready(cluster, first)
     cluster.report("all nodes are ready")
     await run_smoke_test(cluster, first)
-    cluster.report("a task was reached through a published port of each")
+    cluster.report("smoke test passed: a published port works on every node")
     cluster.ready = True
 
 
@@ -71,7 +74,7 @@ async def _wait_for_api(cluster: LocalCluster, node: LocalNode) -> None:
     while True:
         if node.name not in cluster.pids:
             why = fatal_error(cluster.layout, node) or f"see {cluster.layout.log(node)}"
-            raise ClusterError(f"the daemon of {node.name} ended: {why}")
+            raise ClusterError(f"the daemon of {node.name} exited: {why}")
         with contextlib.suppress(ClusterError):
             await cluster.call(node, lambda api: api.get("/version"))
             return
@@ -87,7 +90,10 @@ async def _wait_until_ready(cluster: LocalCluster, first: LocalNode) -> None:
 
 
 async def watch_ports(cluster: LocalCluster) -> None:
-    """Keep the list of published ports as any manager tells it, for the forwarder."""
+    """Keep the cluster's lists of published ports current, using any running manager.
+
+    The forwarder polls these lists. Runs until canceled.
+    """
     while True:
         for node in cluster.layout.nodes:
             if node.is_manager and node.name in cluster.pids and cluster.ready:
@@ -97,10 +103,13 @@ async def watch_ports(cluster: LocalCluster) -> None:
 
 
 async def _follow_ports(cluster: LocalCluster, node: LocalNode) -> None:
-    """Look at the ports after every event, and ever more seldom without one.
+    """Refresh the ports after each service event, and with exponential backoff in between.
+
+    Returns when the manager closes the event stream.
 
     Raises:
-        ClusterError, TimeoutError: the node does not answer any more.
+        ClusterError: If a request to the manager fails.
+        OSError: If the event stream fails.
     """
     pause_s = PORTS_PAUSE_S_MIN
     loop = asyncio.get_running_loop()
@@ -138,7 +147,7 @@ def _ingress_ports(services: list[Service]) -> list[tuple[str, int]]:
 
 
 def _host_ports(tasks: list[Task], names: Mapping[str, str]) -> list[tuple[str, str, int]]:
-    """Return the ports of host mode with their nodes; names: node id -> name."""
+    """Return the host-mode ports as (node name, protocol, port). `names` maps node IDs to names."""
     found = {
         (names[task.node], port.protocol, port.published)
         for task in tasks

@@ -1,6 +1,7 @@
-"""The supervisor's socket: one JSON request a connection, one JSON answer, perhaps with a socket.
+"""Protocol and client of the supervisor's control socket.
 
-Only the owner of the directory (0700) reaches it.
+Each connection carries one JSON request and one JSON response, optionally with a file descriptor.
+Only the owner of the cluster's directory (mode 0700) can connect.
 """
 
 from __future__ import annotations
@@ -17,66 +18,66 @@ from cluster.model.errors import ClusterError, UnavailableError
 ANSWER_BYTES_MAX = 1 << 20
 TIMEOUT_S = 120.0
 STOP_TIMEOUT_S = 5.0
-"""A supervisor that does not take the wish to stop in time is killed."""
+"""Timeout of a `stop` request, after which the supervisor is killed."""
 
 
 class ControlRequest(msgspec.Struct, omit_defaults=True):
-    """What can be asked of the supervisor."""
+    """A command for the supervisor of a local cluster."""
 
     do: str
-    """`status`, `stop`, `kill`, `start`, `connect` or `ports`."""
+    """Command name: `status`, `stop`, `kill`, `start`, `connect` or `ports`."""
     node: str = ""
     tasks: bool = False
-    """kill: the node's tasks too."""
+    """For `kill`, whether to kill the node's tasks as well as its daemon."""
     protocol: str = "tcp"
     port: int = 0
     listen_errors: list[str] = msgspec.field(name="unheard", default_factory=list[str])
-    """ports: what the forwarder cannot listen for, and why; one text a port."""
+    """For `ports`, one error message for each port that the forwarder failed to bind."""
     source: str = ""
-    """connect: address on the bridge to connect from; empty: any."""
+    """For `connect`, the source address on the bridge. Empty lets the kernel choose."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
-    """One daemon, as its supervisor sees it."""
+    """Addresses and process state of one node of a local cluster."""
 
     name: str
     address: str
     host_address: str
     socket: str
     pid: int
-    """As seen inside; 0: it does not run."""
+    """The daemon's PID in the cluster's PID namespace, or 0 if it is not running."""
 
 
 class ControlResponse(msgspec.Struct, omit_defaults=True):
-    """What the supervisor answers."""
+    """The supervisor's response to a `ControlRequest`."""
 
     error: str = ""
     ready: bool = False
-    """The cluster is formed."""
+    """Whether all nodes have joined and the smoke test has passed."""
     progress: list[str] = []
-    """What has been done since the start, for people."""
+    """Human-readable startup progress messages, oldest first."""
     nodes: list[NodeStatus] = []
     ports: list[tuple[str, int]] = []
-    """Published on every node: (protocol, port)."""
+    """Ingress ports, which are published on every node, as (protocol, port)."""
     host_ports: list[tuple[str, str, int]] = []
-    """Published where a task runs: (node's name, protocol, port)."""
+    """Host-mode ports, as (node name, protocol, port)."""
     listen_errors: list[str] = msgspec.field(name="unheard", default_factory=list[str])
-    """What the forwarder could not listen for, as it last said."""
+    """The forwarder's most recently reported errors for ports that it failed to bind."""
 
 
 def ports_at(response: ControlResponse, node: str) -> list[tuple[str, int]]:
-    """Return the published ports, (protocol, port), that answer at the node's addresses."""
+    """Return the ingress and host-mode ports published on a node, as sorted (protocol, port)."""
     own = [(protocol, port) for name, protocol, port in response.host_ports if name == node]
     return sorted({*response.ports, *own})
 
 
 def send_request(path: Path, request: ControlRequest) -> ControlResponse:
-    """Ask the supervisor at `path` and return its answer.
+    """Send a request to the supervisor's control socket at `path` and return the response.
 
     Raises:
-        Unavailable: it does not run.
-        ClusterError: it refused.
+        UnavailableError: If the supervisor is not running.
+        ClusterError: If the supervisor reports an error.
     """
     response, received = send_request_with_socket(path, request)
     if received is not None:
@@ -87,7 +88,14 @@ def send_request(path: Path, request: ControlRequest) -> ControlResponse:
 def send_request_with_socket(
     path: Path, request: ControlRequest
 ) -> tuple[ControlResponse, socket.socket | None]:
-    """Like `send_request`; also return the socket that came with the answer, if any."""
+    """Send a request to the supervisor, and return the response and any socket passed with it.
+
+    The caller must close the socket.
+
+    Raises:
+        UnavailableError: If the supervisor is not running.
+        ClusterError: If the supervisor reports an error.
+    """
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
         connection.settimeout(STOP_TIMEOUT_S if request.do == "stop" else TIMEOUT_S)
         try:
@@ -98,14 +106,16 @@ def send_request_with_socket(
                 data += chunk
         except OSError as error:
             raise UnavailableError(
-                f"the local cluster's supervisor does not answer ({error}): "
-                f"{command_for('down', path.parent)} clears away what is left"
+                f"failed to reach the local cluster's supervisor: {error}. "
+                f"Run {command_for('down', path.parent)} to clean up"
             ) from error
     received = socket.socket(fileno=descriptors[0]) if descriptors else None
     try:
         response = msgspec.json.decode(data, type=ControlResponse)
     except msgspec.MsgspecError as error:
-        raise UnavailableError("the local cluster's supervisor ended while answering") from error
+        raise UnavailableError(
+            "the local cluster's supervisor exited during the request"
+        ) from error
     if response.error:
         raise ClusterError(response.error)
     return response, received

@@ -1,4 +1,7 @@
-"""The daemons of a local cluster and what they run in, as its process 1 sees them."""
+"""Creates the network of a local cluster, and starts and kills its daemons.
+
+This code runs in the supervisor, which is PID 1 of the cluster's namespaces.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class LocalCluster:
-    """What the supervisor knows of its daemons."""
+    """The supervisor's state of a running local cluster."""
 
     layout: Layout
     pids: dict[str, int] = field(default_factory=dict[str, int])
@@ -48,18 +51,18 @@ class LocalCluster:
     ready: bool = False
     error: str = ""
     ports: list[tuple[str, int]] = field(default_factory=list[tuple[str, int]])
-    """Published on every node: (protocol, port)."""
+    """Ingress ports, which are published on every node, as (protocol, port)."""
     host_ports: list[tuple[str, str, int]] = field(default_factory=list[tuple[str, str, int]])
-    """Published where a task runs: (node's name, protocol, port)."""
+    """Host-mode ports, as (node name, protocol, port)."""
     listen_errors: list[str] = field(default_factory=list[str])
-    """What the forwarder cannot listen for."""
+    """Error messages for the ports that the forwarder failed to bind."""
 
     def namespace(self, node: LocalNode) -> Path:
-        """Return where a node's network namespace is mounted."""
+        """Return the path at which a node's network namespace is mounted."""
         return self.layout.data_root(node) / "node.netns"
 
     def report(self, text: str) -> None:
-        """Tell whoever waits for the cluster how far it is."""
+        """Log a startup progress message and queue it for `hivewire local up` to print."""
         logger.info("%s", text)
         self.progress.append(text)
 
@@ -85,18 +88,28 @@ class LocalCluster:
     async def get(
         self, node: LocalNode, path: str, kind: type[T], timeout_s: float = API_TIMEOUT_S
     ) -> T:
-        """Send `GET path` to a node and decode the response as `kind`. See `call` for details."""
+        """Send a GET request to a node's Engine API and decode the response.
+
+        Args:
+            node: Node whose daemon receives the request.
+            path: URL path.
+            kind: Type to decode the JSON body into.
+            timeout_s: Socket timeout.
+
+        Raises:
+            ClusterError: If the daemon is unreachable, or its response is an error or malformed.
+        """
         return await self.call(
             node, lambda api: msgspec.json.decode(api.request("GET", path), type=kind), timeout_s
         )
 
 
 def create_underlay(cluster: LocalCluster) -> None:
-    """Make the bridge and a namespace with one interface per node.
+    """Create the cluster's bridge, and a network namespace with one interface for each node.
 
-    Everybody's hardware address is set everywhere: what the kernel learns by itself, for all
-    namespaces of a machine together, is 1,024 addresses at most (arp(7), gc_thresh3), and nodes
-    that know each other are 33 at most with these.
+    All neighbor entries are static. The kernel limits dynamic entries to 1,024 across all
+    namespaces of a host (`gc_thresh3` in arp(7)), which is enough for a full mesh of only about 33
+    nodes.
     """
     lines = [
         "link set lo up",
@@ -116,7 +129,8 @@ def create_underlay(cluster: LocalCluster) -> None:
         ]
     _ip(lines)
     write_sysctl("net/bridge/bridge-nf-call-iptables", "0")
-    # There is no way out: whoever tries is told so at once, and does not wait for an answer.
+    # The bridge has no outbound route. With forwarding on, outbound connections fail immediately
+    # with an ICMP error instead of timing out.
     write_sysctl("net/ipv4/ip_forward", "1")
     known = dict.fromkeys((UNDERLAY_GATEWAY, *UNDERLAY_CLIENTS), UNDERLAY_MAC)
     known |= {node.address: node.mac for node in cluster.layout.nodes}
@@ -141,7 +155,7 @@ def _ip(lines: list[str]) -> None:
 
 
 def start_daemon(cluster: LocalCluster, node: LocalNode) -> None:
-    """Start the node's daemon in its namespace; it must not be running."""
+    """Start a node's daemon in its network namespace. The daemon must not already be running."""
     root = cluster.layout.data_root(node)
     cores = len(os.sched_getaffinity(0))
     arguments = [
@@ -175,7 +189,7 @@ def start_daemon(cluster: LocalCluster, node: LocalNode) -> None:
 
 
 def reap(cluster: LocalCluster) -> None:
-    """Collect every ended child: daemons, and whatever became ours as process 1."""
+    """Reap all exited children: daemons, and orphans that were reparented to PID 1."""
     with contextlib.suppress(ChildProcessError):
         while True:
             pid, status = os.waitpid(-1, os.WNOHANG)
@@ -184,12 +198,12 @@ def reap(cluster: LocalCluster) -> None:
             for name, known in list(cluster.pids.items()):
                 if known == pid:
                     code = os.waitstatus_to_exitcode(status)
-                    logger.warning("daemon ended: node=%s code=%d", name, code)
+                    logger.warning("daemon exited: node=%s code=%d", name, code)
                     del cluster.pids[name]
 
 
 def kill(cluster: LocalCluster, node: LocalNode, *, tasks: bool) -> None:
-    """Kill -9 the node's daemon and, when asked, every process of its tasks."""
+    """Send SIGKILL to a node's daemon and, if `tasks` is true, to its tasks."""
     victims = _task_processes(cluster.layout.data_root(node)) if tasks else []
     daemon = cluster.pids.get(node.name)
     for pid in [*([daemon] if daemon else []), *victims]:
@@ -198,7 +212,7 @@ def kill(cluster: LocalCluster, node: LocalNode, *, tasks: bool) -> None:
 
 
 def _task_processes(data_root: Path) -> list[int]:
-    """Return the supervisors of the node's tasks: processes with an open file below its state."""
+    """Return the PIDs of a node's shims, identified by an open file under its data root."""
     mark = f"{data_root}/"
     found: list[int] = []
     for entry in Path("/proc").iterdir():

@@ -1,10 +1,11 @@
-"""The forwarder of a local cluster: published ports on one 127.0.x.y address per node.
+"""Forwards a local cluster's published ports from one 127.0.x.y address per node.
 
-Runs in the host's network namespace as `python -m cluster.local.forward DIRECTORY`. It asks the
-supervisor which ports are published and for sockets connected inside, and copies bytes. It ends
-when the supervisor does. The service sees the bridge's own address as client. Ports of host mode
-answer at the addresses of those nodes that run a task. The nodes' images come from registries
-through here, too (`cluster.images.relay`).
+Runs in the host's network namespace as `python -m cluster.local.forward DIRECTORY`, and exits when
+the supervisor does. It polls the supervisor for the published ports, requests a socket connected
+inside the cluster for each client, and relays the data. Services therefore see the bridge's address
+as the client address. Host-mode ports are forwarded only for nodes that run a task.
+
+The process also relays the nodes' registry requests (see `cluster.images.relay`).
 """
 
 from __future__ import annotations
@@ -37,17 +38,17 @@ logger = logging.getLogger(__name__)
 
 POLL_S = 0.25
 CONNECTIONS_MAX = 1024
-"""Forwarded TCP connections at once; further ones are refused."""
+"""Limit on concurrent forwarded TCP connections. Additional connections are closed."""
 UDP_CLIENTS_MAX = 1024
-"""UDP clients remembered; the oldest is forgotten."""
+"""Limit on tracked UDP clients per port. The least recently used client is evicted."""
 UDP_QUEUE_MAX = 256
-"""Datagrams of one port waiting to be forwarded."""
+"""Limit on queued datagrams per port."""
 LISTEN_ERRORS_MAX = 50
-"""Ports that the supervisor is told of as not listened for."""
+"""Limit on the bind errors that are reported to the supervisor."""
 CHUNK_BYTES = 64 * 1024
 
 Listener = tuple[str, str, int]
-"""(node's name, protocol, port)."""
+"""Key of a listening socket: (node name, protocol, port)."""
 _Address = tuple[str, int]
 
 
@@ -56,17 +57,17 @@ class _Closable(Protocol):
 
 
 class Forwarder:
-    """Listens where nodes publish."""
+    """Listens on the host for each node's published ports and relays traffic into the cluster."""
 
     def __init__(self, control: Path) -> None:
         self._control = control
         self._open: dict[Listener, _Closable] = {}
         self._failed: dict[Listener, str] = {}
-        """What cannot be listened for, and why."""
+        """Error message for each listener that failed to bind."""
         self._connections = 0
 
     async def run(self) -> None:
-        """Follow the supervisor until it is gone."""
+        """Open and close listeners to match the published ports, until the supervisor exits."""
         async with TaskGroup() as group:
             while True:
                 request = ControlRequest(do="ports", listen_errors=self._listen_errors())
@@ -94,7 +95,7 @@ class Forwarder:
                 self._failed.pop(key, None)
             except OSError as error:
                 if key not in self._failed:
-                    logger.warning("cannot listen, will retry: address=%s port=%s error=%s",
+                    logger.warning("failed to listen, retrying: address=%s port=%s error=%s",
                                    desired[key].host_address, key[2], error)  # fmt: skip
                 where = f"port {key[2]}/{key[1]} of {desired[key].host_address}"
                 self._failed[key] = f"{where}: {os.strerror(error.errno or 0)}"
@@ -119,7 +120,9 @@ class Forwarder:
         request = ControlRequest(do="connect", node=name, protocol=protocol, port=port)
         _, inside = await asyncio.to_thread(send_request_with_socket, self._control, request)
         if inside is None:
-            raise UnavailableError("the supervisor sent no socket")
+            raise UnavailableError(
+                "failed to connect to the published port: the supervisor returned no socket"
+            )
         inside.setblocking(False)
         return inside
 
@@ -166,9 +169,9 @@ class _UdpListener:
 
 
 class _UdpForward(asyncio.DatagramProtocol):
-    """One published UDP port of one node: a connected socket inside for every client.
+    """Forwards one published UDP port of one node, with a connected socket for each client.
 
-    Datagrams wait in a bounded queue for one worker, which makes the sockets in turn.
+    Datagrams wait in a bounded queue. A single worker drains it and opens sockets as needed.
     """
 
     def __init__(
@@ -181,17 +184,17 @@ class _UdpForward(asyncio.DatagramProtocol):
         self.transport: asyncio.DatagramTransport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Remember the listening transport."""
+        """Store the listening transport."""
         # Not isinstance: CPython's own transport became a DatagramTransport only in 3.12.
         self.transport = cast("asyncio.DatagramTransport", transport)
 
     def datagram_received(self, data: bytes, addr: _Address) -> None:
-        """Queue it; a full queue drops it, as UDP may."""
+        """Queue a client's datagram, or drop it if the queue is full."""
         with contextlib.suppress(asyncio.QueueFull):
             self.arrived.put_nowait((data, addr))
 
     async def run(self) -> None:
-        """Forward what arrives until cancelled."""
+        """Forward queued datagrams until canceled."""
         try:
             while True:
                 data, client = await self.arrived.get()
@@ -216,21 +219,21 @@ class _UdpForward(asyncio.DatagramProtocol):
 
 
 class _UdpReturn(asyncio.DatagramProtocol):
-    """What comes back for one client."""
+    """Receives the service's replies for one UDP client."""
 
     def __init__(self, forward: _UdpForward, client: _Address) -> None:
         self._forward = forward
         self._client = client
 
     def datagram_received(self, data: bytes, addr: _Address) -> None:
-        """Hand it to the client."""
+        """Send a reply to the client from the listening socket."""
         del addr
         if self._forward.transport is not None:
             self._forward.transport.sendto(data, self._client)
 
 
 def main() -> None:
-    """Entry point."""
+    """Run the forwarder for the cluster directory given as the first argument."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s %(message)s")
     asyncio.run(_run(load(Path(sys.argv[1]))))
 

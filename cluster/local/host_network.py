@@ -1,8 +1,8 @@
 """Reserves one of the host's 127.0.x.0/24 networks for a local cluster.
 
-Local clusters of all users share the host's loopback addresses. A cluster holds a network by the
-name of an abstract unix socket (unix(7)), which the kernel gives to one holder in a network
-namespace and frees when the last process that inherited the socket has ended, also by kill -9.
+The local clusters of all users share the host's loopback addresses. A cluster reserves a network by
+binding an abstract Unix socket (unix(7)). The name is exclusive within a network namespace, and the
+kernel releases it when the last process that holds the socket exits, even after SIGKILL.
 """
 
 from __future__ import annotations
@@ -15,24 +15,32 @@ from cluster.local.layout import HOST_NETWORKS_MAX
 from cluster.model.errors import UnavailableError
 
 RELEASE_TIMEOUT_S = 3.0
-"""A forwarder notices within a fraction of a second that its cluster is gone."""
+"""Time allowed for the forwarder to detect that its cluster has stopped and to exit."""
 
 
 def reserve_network() -> tuple[int, socket.socket]:
-    """Return the lowest network that nobody holds, and the socket that holds it now.
+    """Reserve the lowest free 127.0.x.0/24 network.
+
+    Returns:
+        The third octet `x`, and a socket that holds the reservation until it is closed.
 
     Raises:
-        Unavailable: there is none.
+        UnavailableError: If all networks are reserved.
     """
     for network in range(HOST_NETWORKS_MAX):
         holder = _try_to_hold(network)
         if holder is not None:
             return network, holder
-    raise UnavailableError(f"{HOST_NETWORKS_MAX} local clusters run on this machine: end one first")
+    raise UnavailableError(
+        f"this host already runs {HOST_NETWORKS_MAX} local clusters: stop one first"
+    )
 
 
 def wait_until_free(network: int) -> None:
-    """Return once nobody holds the network, or after RELEASE_TIMEOUT_S (another cluster may)."""
+    """Wait up to `RELEASE_TIMEOUT_S` for a network's reservation to be released.
+
+    A timeout is not an error, because another cluster may have reserved the network meanwhile.
+    """
     deadline = time.monotonic() + RELEASE_TIMEOUT_S
     while time.monotonic() < deadline:
         holder = _try_to_hold(network)

@@ -1,4 +1,7 @@
-"""Names, addresses and paths of a local cluster (pure but for reading and writing its file)."""
+"""Node names, addresses and file paths of a local cluster.
+
+The module is pure, except for reading and writing the layout file and reading logs.
+"""
 
 from __future__ import annotations
 
@@ -12,86 +15,87 @@ import msgspec
 from cluster.model.errors import InvalidArgumentError
 
 NODES_MAX = 50
-"""Daemons of one local cluster; 127.0.0.101..150 are their addresses on the host."""
+"""Limit on nodes per local cluster. They use 127.0.x.101 to 127.0.x.150 on the host."""
 HOST_NETWORKS_MAX = 64
-"""Local clusters at once on one machine, whosever they are: the second has 127.0.1.101.., ..."""
+"""Limit on concurrent local clusters per host, across all users. Each uses one 127.0.x.0/24."""
 DIRECTORY_CHARS_MAX = 80
-"""A unix socket's path holds 108 bytes (unix(7)), and ours are a few levels below."""
+"""Limit on the directory's path length, so that socket paths below it fit 108 bytes (unix(7))."""
 NODES_PER_CORE_MAX = 8
-"""With more, a daemon waits for its turn for so long that others must be patient with it."""
+"""Number of daemons per CPU core above which scheduling delays require longer gossip timeouts."""
 LOG_TAIL_BYTES_MAX = 16 * 1024
-"""End of a node's log that is searched for why its daemon gave up."""
+"""Number of bytes at the end of a node's log that are searched for a fatal error."""
 UNDERLAY_PREFIX = "198.18.0."
-"""RFC 2544 benchmarking range: never routed anywhere."""
+"""Prefix of the bridge's addresses, from the unrouted benchmarking range of RFC 2544."""
 UNDERLAY_GATEWAY = UNDERLAY_PREFIX + "254"
 UNDERLAY_CLIENTS = tuple(f"{UNDERLAY_PREFIX}{host}" for host in range(201, 210))
-"""More addresses of the bridge, for clients that want to be told apart."""
+"""Additional addresses of the bridge, which give test clients distinct source addresses."""
 UNDERLAY_MAC = "02:42:c6:12:00:fe"
-"""The bridge's own; nodes have the same but for the last byte."""
+"""MAC address of the bridge. The nodes' addresses differ from it only in the last byte."""
 
 
 @dataclass(frozen=True, slots=True)
 class LocalNode:
-    """One daemon of a local cluster."""
+    """Name, role and addresses of one node of a local cluster."""
 
     name: str
-    """`m1`.. for managers, `w1`.. for workers."""
+    """Hostname: `m1`, `m2`, ... for managers and `w1`, `w2`, ... for workers."""
     number: int
-    """1.. over all nodes."""
+    """Position among all nodes, starting at 1. The node's addresses are derived from it."""
     is_manager: bool
     host_network: int = 0
-    """See `Layout.host_network`."""
+    """Third octet of `host_address`. See `Layout.host_network`."""
 
     @property
     def address(self) -> str:
-        """Its address on the cluster's bridge."""
+        """The node's IP address on the cluster's bridge."""
         return f"{UNDERLAY_PREFIX}{self.number}"
 
     @property
     def mac(self) -> str:
-        """Its hardware address on the cluster's bridge."""
+        """The node's MAC address on the cluster's bridge."""
         return f"{UNDERLAY_MAC[:-2]}{self.number:02x}"
 
     @property
     def host_address(self) -> str:
-        """Where its published ports answer on the host."""
+        """The loopback address at which the host reaches the node's published ports."""
         return f"127.0.{self.host_network}.{100 + self.number}"
 
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """A local cluster on disk; written once by `local up`."""
+    """Configuration and file paths of a local cluster, saved once by `hivewire local up`."""
 
     directory: Path
     managers: int
     workers: int
     host_network: int = 0
-    """Third number of the nodes' addresses on the host: no other running local cluster has it."""
+    """Third octet of the nodes' 127.0.x.y host addresses, unique among running local clusters."""
     published_port_min: int = 1
-    """Lower ports cannot be had on the host by who runs the cluster."""
+    """Lowest port that the user who runs the cluster is allowed to bind on the host."""
     shared: tuple[str, ...] = ()
-    """Folders that tasks may read: see `hivewire daemon --share`."""
+    """Host directories that tasks may read. See `hivewire daemon --share`."""
     is_host_writable: bool = False
-    """See `hivewire daemon --host-writable`."""
+    """Whether tasks may modify the host's files. See `hivewire daemon --host-writable`."""
 
     @property
     def nodes(self) -> tuple[LocalNode, ...]:
-        """All nodes, managers first; the first one makes the cluster."""
+        """All nodes, managers first. The first node initializes the cluster."""
         managers = [(f"m{i}", i, True) for i in range(1, self.managers + 1)]
         workers = [(f"w{i}", self.managers + i, False) for i in range(1, self.workers + 1)]
         return tuple(LocalNode(*node, self.host_network) for node in managers + workers)
 
     def node(self, name: str) -> LocalNode:
-        """Return the node of this name.
+        """Return the node with the given name.
 
         Raises:
-            Invalid: there is none.
+            InvalidArgumentError: If the cluster has no such node.
         """
         for node in self.nodes:
             if node.name == name:
                 return node
         raise InvalidArgumentError(
-            f"no node {name!r} in this local cluster: {[n.name for n in self.nodes]}"
+            f"no node {name!r} in this local cluster: expected one of "
+            f"{', '.join(node.name for node in self.nodes)}"
         )
 
     def data_root(self, node: LocalNode) -> Path:
@@ -103,46 +107,46 @@ class Layout:
         return self.data_root(node) / "tasks"
 
     def socket(self, node: LocalNode) -> Path:
-        """Return the node's API socket."""
+        """Return the path of the node's Engine API socket."""
         return self.data_root(node) / "api.sock"
 
     def log(self, node: LocalNode) -> Path:
-        """Return the node's log file."""
+        """Return the path of the node's daemon log."""
         return self.directory / f"{node.name}.log"
 
     @property
     def images(self) -> Path:
-        """Where the images are that all nodes share."""
+        """Directory of the image store that all nodes share."""
         return self.directory / "images"
 
     @property
     def registry_relay(self) -> Path:
-        """Socket at which the forwarder asks registries for the nodes."""
+        """Unix socket on which the forwarder relays the nodes' registry requests."""
         return self.directory / "registries.sock"
 
     @property
     def control_socket(self) -> Path:
-        """Where the supervisor listens."""
+        """Path of the supervisor's control socket."""
         return self.directory / "supervisor.sock"
 
     @property
     def supervisor_log(self) -> Path:
-        """Log of supervisor and forwarder."""
+        """Log file shared by the supervisor and the forwarder."""
         return self.directory / "supervisor.log"
 
     @property
     def forwarder_lock(self) -> Path:
-        """Locked by `local up` and then by the forwarder, as long as they live."""
+        """Lock file held by `hivewire local up` during startup, and then by the forwarder."""
         return self.directory / "forwarder.lock"
 
     @property
     def file(self) -> Path:
-        """Where this value is kept; its presence says that the cluster exists."""
+        """File that stores this layout. Its presence marks the directory as a local cluster."""
         return self.directory / "local.json"
 
 
 def fatal_error(layout: Layout, node: LocalNode) -> str:
-    """Return why the node's daemon gave up, if that is the last that it wrote into its log."""
+    """Return the message of a node's last log line if it is CRITICAL, else an empty string."""
     try:
         with layout.log(node).open("rb") as log:
             log.seek(max(0, log.seek(0, os.SEEK_END) - LOG_TAIL_BYTES_MAX))
@@ -150,7 +154,7 @@ def fatal_error(layout: Layout, node: LocalNode) -> str:
     except OSError:
         return ""
     record = lines[-1].partition(" CRITICAL ")[2] if lines else ""
-    return record.partition(" ")[2]  # behind the logger's name
+    return record.partition(" ")[2]  # skips the logger name
 
 
 class _File(msgspec.Struct):
@@ -163,31 +167,40 @@ class _File(msgspec.Struct):
 
 
 def make_layout(directory: Path, managers: int, workers: int) -> Layout:
-    """Return the layout asked for.
+    """Validate the parameters of a new local cluster and return its layout.
+
+    Args:
+        directory: Directory for all of the cluster's files.
+        managers: Number of manager nodes.
+        workers: Number of worker nodes.
 
     Raises:
-        Invalid: impossible numbers of nodes, or a path too long for a unix socket or with blanks.
+        InvalidArgumentError: If a node count is out of range, or the path contains whitespace or is
+            too long for Unix sockets.
     """
     if managers < 1 or workers < 0 or managers + workers > NODES_MAX:
         raise InvalidArgumentError(
-            f"a local cluster has 1 manager or more and at most {NODES_MAX} nodes"
+            f"invalid node count: expected at least 1 manager and at most {NODES_MAX} nodes"
         )
     if len(str(directory.absolute())) > DIRECTORY_CHARS_MAX:
         raise InvalidArgumentError(
-            f"the directory's path is too long for unix sockets: {directory}"
+            f"invalid directory '{directory}': the path is too long for Unix sockets "
+            f"(at most {DIRECTORY_CHARS_MAX} characters)"
         )
     if any(character.isspace() for character in str(directory.absolute())):
-        raise InvalidArgumentError(f"the directory's path must not contain blanks: {directory}")
+        raise InvalidArgumentError(
+            f"invalid directory '{directory}': the path must not contain whitespace"
+        )
     return Layout(directory.absolute(), managers, workers)
 
 
 def profile(nodes: int, cores: int) -> str:
-    """Return the gossip profile (`gossip.core`) for so many nodes that share so many cores."""
+    """Return the gossip timing profile for `nodes` daemons that share `cores` CPU cores."""
     return "local" if nodes <= NODES_PER_CORE_MAX * cores else "lan"
 
 
 def save(layout: Layout) -> None:
-    """Write the layout into its directory, which is made (0700)."""
+    """Write the layout file, creating the cluster's directory with mode 0700 if necessary."""
     layout.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     stored = _File(
         layout.managers,
@@ -201,16 +214,16 @@ def save(layout: Layout) -> None:
 
 
 def load(directory: Path) -> Layout:
-    """Return the layout kept in `directory`.
+    """Read the layout of the local cluster in `directory`.
 
     Raises:
-        Invalid: there is no local cluster there.
+        InvalidArgumentError: If the layout file is missing or unreadable.
     """
     try:
         stored = msgspec.json.decode((directory / "local.json").read_bytes(), type=_File)
     except (OSError, msgspec.MsgspecError) as error:
         raise InvalidArgumentError(
-            f"no local cluster in {directory}: name another `--dir`, or run "
+            f"no local cluster in {directory}: specify another `--dir`, or run "
             f"{command_for('up', directory)}"
         ) from error
     return Layout(
@@ -225,16 +238,16 @@ def load(directory: Path) -> Layout:
 
 
 def command_for(verb: str, directory: Path) -> str:
-    """Return the command that does `verb` to the cluster in `directory`, for messages.
+    """Return the `hivewire local VERB` command for a cluster, quoted for use in a message.
 
-    It names the directory where the command would otherwise reach another cluster.
+    The command includes `--dir` unless `directory` is the default.
     """
     named = directory.absolute() != default_directory()
     return f"`hivewire local {verb}{f' --dir {shlex.quote(str(directory))}' if named else ''}`"
 
 
 def default_directory() -> Path:
-    """Return where a local cluster lives when no directory is named."""
+    """Return the current user's default directory for a local cluster."""
     if os.geteuid() == 0:
         return Path("/var/lib/hivewire-local")
     state = os.environ.get("XDG_STATE_HOME") or str(Path.home() / ".local/state")

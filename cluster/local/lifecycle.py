@@ -1,4 +1,4 @@
-"""Starting and ending a local cluster, from outside its namespaces."""
+"""Starts and stops a local cluster from outside its namespaces."""
 
 from __future__ import annotations
 
@@ -33,16 +33,17 @@ from cluster.model.errors import (
 from cluster.runtime.cgroups import Cgroups
 
 NOT_FORWARDED = (
-    "published ports do not answer on this machine (this cluster's `local up` was killed before it "
-    "was done, or its forwarder has ended)"
+    "published ports are not forwarded to this host (`local up` was interrupted, or the "
+    "forwarder "
+    "has exited)"
 )
 START_TIMEOUT_S = 90.0
 FORWARDER_TIMEOUT_S = 10.0
-"""Then the cluster is used without: `local status` says so if it has ended."""
+"""Time to wait for the forwarder. Startup then continues, and `local status` reports a failure."""
 STOP_TIMEOUT_S = 15.0
 LAST_LINES = 5
-"""Of its log are shown when the supervisor ends by itself."""
-_REMEDY = "name a new directory"
+"""Number of log lines that are shown when the supervisor exits unexpectedly."""
+_REMEDY = "specify a new directory"
 
 
 def start(
@@ -54,14 +55,20 @@ def start(
     shared: Sequence[Path] = (),
     is_host_writable: bool = False,
 ) -> Layout:
-    """Start a local cluster and return its layout once all its nodes are ready.
+    """Start a local cluster and return its layout once all nodes are ready.
 
-    progress: is told every step, one line each.
-    shared: folders that tasks may read, beside the current one and our own programs.
-    is_host_writable: tasks see and change what their user may on this machine.
+    Args:
+        directory: Directory for all of the cluster's files.
+        managers: Number of manager nodes.
+        workers: Number of worker nodes.
+        progress: Called with one line of text for each startup step.
+        shared: Host directories that tasks may read, in addition to the working directory and the
+            Python and hivewire installations.
+        is_host_writable: Let tasks read and modify all host files that their user can.
 
     Raises:
-        ClusterError: there is one already, or it did not come up (then nothing is left).
+        ClusterError: If a cluster is already running in `directory`, or startup fails. A failed
+            startup leaves only the logs behind.
     """
     if problem := unmet_requirement():
         raise FailedPreconditionError(problem)
@@ -71,11 +78,11 @@ def start(
         if _is_running(layout):
             problem = "" if is_forwarded(layout) else f", but {NOT_FORWARDED}"
             raise ClusterError(
-                f"a local cluster runs in {directory}{problem}: "
-                f"{command_for('down', directory)} first"
+                f"a local cluster is already running in {directory}{problem}: "
+                f"run {command_for('down', directory)} first"
             )
-        progress(f"deleting the cluster that ended in {directory}, and its services")
-        with contextlib.suppress(InvalidArgumentError):  # what a power loss left of its file
+        progress(f"deleting the stopped cluster in {directory}, including its services")
+        with contextlib.suppress(InvalidArgumentError):  # a power loss may truncate the file
             stop(load(directory))
     network, holder = reserve_network()
     with holder, _hold_lock(layout) as lock:
@@ -99,16 +106,16 @@ def start(
         except ClusterError:
             holder.close()
             stop(layout, keep_logs=True)
-            progress(f"the cluster is gone; its logs are in {layout.directory}")
+            progress(f"the cluster was removed; its logs are in {layout.directory}")
             raise
         _spawn_forwarder(layout, holder, lock)
     return layout
 
 
 def _shared_by_default() -> list[Path]:
-    """Return where this Python and hivewire are, and the folder that they are called in.
+    """Return the directories of Python and hivewire, and the working directory.
 
-    Not a whole home directory, nor what contains it: there are keys in it.
+    The home directory and its ancestors are excluded, because they contain private keys.
     """
     directories = [Path(sys.prefix), Path(sys.base_prefix), Path(__file__).resolve().parents[2]]
     with contextlib.suppress(FileNotFoundError):
@@ -118,9 +125,10 @@ def _shared_by_default() -> list[Path]:
 
 
 def is_forwarded(layout: Layout) -> bool:
-    """Return whether published ports answer on the host, or a `local up` sees to that.
+    """Return whether the cluster's port forwarder is running or about to be started.
 
-    False: it was killed before it had come so far, or the forwarder has ended.
+    The result is false if `local up` was killed before it started the forwarder, or the forwarder
+    has exited.
     """
     try:
         with layout.forwarder_lock.open() as lock:
@@ -133,10 +141,10 @@ def is_forwarded(layout: Layout) -> bool:
 
 
 def stop(layout: Layout, *, keep_logs: bool = False) -> None:
-    """End a local cluster, whatever is left of it, and delete what it kept (but its logs).
+    """Stop a local cluster, even a partially started one, and delete its files.
 
-    Everything in it dies with process 1 of its PID namespace; only files and control groups
-    outlive that, and are removed here.
+    All of its processes die with PID 1 of its namespace. Only files and cgroups remain after that,
+    and are removed here. If `keep_logs` is true, the log files are preserved.
     """
     with contextlib.suppress(ClusterError):
         send_request(layout.control_socket, ControlRequest(do="stop"))
@@ -154,7 +162,7 @@ def stop(layout: Layout, *, keep_logs: bool = False) -> None:
 
 
 def _delete_tree(directory: Path) -> None:
-    """Delete a directory, also what tasks of an ordinary user's cluster left as other users."""
+    """Delete a directory, including files that rootless tasks created under subordinate UIDs."""
     remove_tree(directory, ignore_errors=True)
     if directory.exists():
         command = [
@@ -170,23 +178,27 @@ def _delete_tree(directory: Path) -> None:
 
 
 def _claim_directory(layout: Layout) -> None:
-    """Make the directory. Raise Invalid if others can write to it, or have files there.
+    """Create the cluster's directory and check that it is safe to use.
 
-    Our logs would go where somebody's links lead, and `stop` deletes the directory whole.
+    Another user's symlinks could redirect the logs, and `stop` deletes the entire directory.
+
+    Raises:
+        InvalidArgumentError: If it is world-writable, or contains unrelated or other users' files.
     """
     directory = layout.directory
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     owners = {path.lstat().st_uid for path in (directory, *directory.iterdir())}
     if owners | {directory.stat().st_uid} != {os.geteuid()}:
         raise InvalidArgumentError(
-            f"{directory}, or what is in it, belongs to another user: {_REMEDY}"
+            f"{directory} or a file in it belongs to another user: {_REMEDY}"
         )
     if directory.stat().st_mode & stat.S_IWOTH:
-        raise InvalidArgumentError(f"all users may write to {directory}: {_REMEDY}")
+        raise InvalidArgumentError(f"{directory} is writable by all users: {_REMEDY}")
     found = {path.name for path in layout.directory.glob("*")}
     if found and not found & {layout.file.name, layout.supervisor_log.name}:
         raise InvalidArgumentError(
-            f"{layout.directory} is not empty, and `hivewire local down` deletes all of it: {_REMEDY}"
+            f"{layout.directory} is not empty, and `hivewire local down` would delete its "
+            f"contents: {_REMEDY}"
         )
 
 
@@ -199,10 +211,10 @@ def _remove_groups(layout: Layout) -> None:
 
 
 def _hold_lock(layout: Layout) -> TextIO:
-    """Return the lock file, locked until its last holder has ended.
+    """Open and lock the forwarder's lock file. The lock lasts until its last holder exits.
 
     Raises:
-        ClusterError: another `local up` is under way there.
+        ClusterError: If another `local up` holds the lock.
     """
     layout.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     lock = layout.forwarder_lock.open("w")
@@ -210,7 +222,7 @@ def _hold_lock(layout: Layout) -> TextIO:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError as error:
         lock.close()
-        raise ClusterError(f"another `local up` is under way in {layout.directory}") from error
+        raise ClusterError(f"another `local up` is in progress in {layout.directory}") from error
     return lock
 
 
@@ -225,14 +237,14 @@ def _is_running(layout: Layout) -> bool:
 
 
 def kill_supervisor(layout: Layout) -> None:
-    """Kill the supervisor, and with it every process and namespace of the cluster; files stay."""
+    """Kill the supervisor, and with it the processes and namespaces of the cluster. Files stay."""
     holder = _holder(layout)
     if holder is not None:
         _kill_and_wait(holder)
 
 
 def spawn_supervisor(layout: Layout) -> int:
-    """Start the supervisor, which starts all daemons; return the pid of its `unshare`."""
+    """Start the supervisor in new namespaces, and return the PID of its `unshare` parent."""
     command = ["unshare", *NAMESPACE_OPTIONS, *user_namespace()]
     command += [sys.executable, "-P", "-m", "cluster.local.supervisor", str(layout.directory)]
     pid = _spawn(layout, command)
@@ -241,9 +253,9 @@ def spawn_supervisor(layout: Layout) -> int:
 
 
 def _spawn_forwarder(layout: Layout, *held: socket.socket | TextIO) -> None:
-    """Start the forwarder; return once nodes reach registries through it."""
+    """Start the forwarder and wait until its registry relay is listening."""
     for it in held:
-        os.set_inheritable(it.fileno(), True)  # the forwarder holds it from now on, until it ends
+        os.set_inheritable(it.fileno(), True)  # the forwarder holds it until it exits
     _spawn(layout, [sys.executable, "-P", "-m", "cluster.local.forward", str(layout.directory)])
     deadline = time.monotonic() + FORWARDER_TIMEOUT_S
     while not layout.registry_relay.exists() and time.monotonic() < deadline:
@@ -251,10 +263,10 @@ def _spawn_forwarder(layout: Layout, *held: socket.socket | TextIO) -> None:
 
 
 def _spawn(layout: Layout, command: list[str]) -> int:
-    """Start a process that outlives this one, with the supervisor's log as its output.
+    """Start a detached process that writes to the supervisor's log, and return its PID.
 
-    It takes neither the caller's folder nor its PYTHONPATH and the like: either could hold a
-    `cluster.py`, which would run in place of ours, as root where root calls.
+    The process inherits neither the working directory nor the PYTHON* variables. Either could
+    supply a `cluster.py` that would shadow this package, possibly as root.
     """
     environment = {k: v for k, v in os.environ.items() if not k.startswith("PYTHON")}
     # Some Python builds lack posix_spawn(setsid=True).
@@ -274,7 +286,7 @@ def _wait_until_ready(layout: Layout, supervisor: int, progress: Callable[[str],
     while time.monotonic() < deadline:
         if not _is_alive(supervisor):
             lines = layout.supervisor_log.read_text(errors="replace").splitlines()
-            raise ClusterError("\n  ".join(["the supervisor ended:", *lines[-LAST_LINES:]]))
+            raise ClusterError("\n  ".join(["the supervisor exited:", *lines[-LAST_LINES:]]))
         with contextlib.suppress(UnavailableError):
             response = send_request(layout.control_socket, ControlRequest(do="status"))
             for line in response.progress[shown:]:
@@ -283,7 +295,7 @@ def _wait_until_ready(layout: Layout, supervisor: int, progress: Callable[[str],
             if response.ready:
                 return
         time.sleep(0.05)
-    raise ClusterError(f"the cluster was not ready in {START_TIMEOUT_S:.0f} s")
+    raise ClusterError(f"the cluster was not ready after {START_TIMEOUT_S:.0f} s")
 
 
 def _pid_file(layout: Layout) -> Path:
@@ -291,12 +303,16 @@ def _pid_file(layout: Layout) -> Path:
 
 
 def _start_time(pid: int) -> str:
-    """Return when a process started, in clock ticks since boot (proc(5), field 22)."""
+    """Return a process's start time in clock ticks since boot (proc(5), field 22).
+
+    The PID file stores this value to detect PID reuse. psutil's `create_time` is unsuitable,
+    because it changes when the system clock is set.
+    """
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19]
 
 
 def _holder(layout: Layout) -> int | None:
-    """Return the pid of the `unshare` that holds the cluster, if it still runs."""
+    """Return the PID of the cluster's `unshare` process, or None if it is not running."""
     try:
         pid, started = _pid_file(layout).read_text().split()
         return int(pid) if _start_time(int(pid)) == started else None
@@ -305,7 +321,7 @@ def _holder(layout: Layout) -> int | None:
 
 
 def _kill_and_wait(pid: int) -> None:
-    """Kill `unshare`; its child, process 1 of the cluster, is killed with it (--kill-child)."""
+    """Kill `unshare` and its child, which is PID 1 of the cluster, and wait for both to exit."""
     inner = _children(pid)
     for victim in [*inner, pid]:
         with contextlib.suppress(ProcessLookupError):

@@ -1,4 +1,4 @@
-"""Checks that this machine can run a local cluster, before anything is created."""
+"""Checks that this host can run a local cluster, before anything is created."""
 
 from __future__ import annotations
 
@@ -13,14 +13,15 @@ NAMESPACE_OPTIONS = ("--net", "--mount", "--pid", "--fork", "--mount-proc", "--k
 """Options of unshare(1) for the namespaces that contain a local cluster."""
 _PACKAGES = {"ip": "iproute2", "unshare": "util-linux"}
 _PRIVILEGES = (
-    "A local cluster needs CAP_SYS_ADMIN and CAP_NET_ADMIN, which a container lacks by default. "
+    "A local cluster needs CAP_SYS_ADMIN and CAP_NET_ADMIN, which a container lacks by "
+    "default. "
     'Start the container with `docker run --privileged` (in devcontainer.json: "privileged": '
-    "true), or run hivewire on a Linux host or VM, where an ordinary user is sufficient"
+    "true), or run hivewire on a Linux host or VM, where root is not required"
 )
 
 
 def unmet_requirement() -> str:
-    """Return why no local cluster can run here and the remedy, or an empty string if one can."""
+    """Return the first unmet host requirement and its remedy, or an empty string if none."""
     for program, package in _PACKAGES.items():
         if shutil.which(program) is None:
             return f"{program} is not on PATH: install the package {package}"

@@ -1,7 +1,7 @@
-"""The trial of a new local cluster: one task, reached through a published port of every node.
+"""Checks that a new local cluster can run a task and reach it through every node.
 
-A kernel or a security module may refuse something that no daemon needs before its first task.
-Nothing is left of a trial that succeeds: its service and its task are gone.
+The kernel or a security module may deny an operation that daemons first need when they start a
+task. After a successful test, the service and its task are removed.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def _spec(*, is_host_writable: bool) -> dict[str, object]:
         "Image": "host",
         "Command": [sys.executable, "-I", "-S", whoami.__file__, str(_TARGET_PORT)],
     }
-    if is_host_writable:  # nothing is shared then: our own files may be in root's home
+    if is_host_writable:  # no directories are shared, and hivewire may be in root's home
         container["User"] = "0"
     return {
         "Name": NAME,
@@ -39,10 +39,10 @@ def _spec(*, is_host_writable: bool) -> dict[str, object]:
 
 
 async def run_smoke_test(cluster: LocalCluster, manager: LocalNode) -> None:
-    """Return once every node has led a connection to a task, and that is gone again.
+    """Run a test service, connect to its published port on every node, and remove it.
 
     Raises:
-        ClusterError: one did not; with the task's own words, if it has any.
+        ClusterError: If the task fails or is unreachable. The message includes the task's error.
     """
     spec = _spec(is_host_writable=cluster.layout.is_host_writable)
     await cluster.call(manager, lambda api: api.post("/services/create", body=spec))
@@ -54,27 +54,29 @@ async def run_smoke_test(cluster: LocalCluster, manager: LocalNode) -> None:
                 missing = await _unreachable_nodes(cluster, manager, missing)
     except TimeoutError:
         tasks = [task.status for task in await _tasks(cluster, manager)]
-        why = ", ".join(status.error or f"it is {status.state}" for status in tasks)
+        why = ", ".join(status.error or f"the task is {status.state}" for status in tasks)
         nodes = ", ".join(node.name for node in missing)
-        raise ClusterError(f"no task can be reached through {nodes}: {why}") from None
+        raise ClusterError(f"failed to reach a test task through {nodes}: {why}") from None
     await cluster.call(manager, lambda api: api.delete(f"/services/{NAME}"))
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(TIMEOUT_S):
-            while await _tasks(cluster, manager):  # noqa: ASYNC110  (they are another process's)
+            while await _tasks(cluster, manager):  # noqa: ASYNC110  (polls the daemon)
                 await asyncio.sleep(PAUSE_S)
 
 
 async def _unreachable_nodes(
     cluster: LocalCluster, manager: LocalNode, nodes: list[LocalNode]
 ) -> list[LocalNode]:
-    """Return those of `nodes` whose published port leads to no task yet.
+    """Return the subset of `nodes` whose published port does not accept connections yet.
 
     Raises:
-        ClusterError: the task has ended.
+        ClusterError: If the test task has exited or was rejected.
     """
     for task in await _tasks(cluster, manager):
         if task.status.state in _TERMINAL_STATES:
-            raise ClusterError(f"no task can run here: {task.status.error or task.status.state}")
+            raise ClusterError(
+                f"failed to run a test task: {task.status.error or task.status.state}"
+            )
     service = await cluster.get(manager, f"/services/{NAME}", Service)
     ports = service.endpoint.ports
     if not ports:

@@ -1,8 +1,9 @@
-"""Process 1 of a local cluster's namespaces: starts all that is in them, and answers for it.
+"""PID 1 of a local cluster: starts the daemons and serves the control socket.
 
-Run as `python -m cluster.local.supervisor DIRECTORY` by `unshare` (see `cluster.cli.commands.local`).
-Invariant: it holds nothing outside its namespaces but files below DIRECTORY, so that its death is
-the cluster's end.
+`cluster.local.lifecycle` runs it under `unshare` as `python -m cluster.local.supervisor DIRECTORY`.
+
+Invariant: its only resources outside its namespaces are files under DIRECTORY, so the cluster ends
+when this process exits.
 """
 
 from __future__ import annotations
@@ -49,10 +50,19 @@ def connect_inside(node: LocalNode, request: ControlRequest) -> socket.socket:
 async def handle_request(
     cluster: LocalCluster, request: ControlRequest, stop: asyncio.Event
 ) -> tuple[ControlResponse, socket.socket | None]:
-    """Do what was asked.
+    """Execute a control request.
+
+    Args:
+        cluster: State of the running cluster.
+        request: Command to execute.
+        stop: Event that a `stop` request sets.
+
+    Returns:
+        The response and, for `connect`, the socket to pass to the client.
 
     Raises:
-        ClusterError, OSError: it cannot be done.
+        ClusterError: If the request is invalid in the current state.
+        OSError: If a connection or process cannot be created.
     """
     match request.do:
         case "status":
@@ -66,13 +76,13 @@ async def handle_request(
         case "kill":
             node = cluster.layout.node(request.node)
             kill(cluster, node, tasks=request.tasks)
-            while node.name in cluster.pids:  # noqa: ASYNC110  (the kernel is quick; bounded)
+            while node.name in cluster.pids:  # noqa: ASYNC110  (the caller sets a timeout)
                 await asyncio.sleep(0.005)
             return ControlResponse(), None
         case "start":
             node = cluster.layout.node(request.node)
             if node.name in cluster.pids:
-                raise FailedPreconditionError(f"{node.name} is running")
+                raise FailedPreconditionError(f"{node.name} is already running")
             start_daemon(cluster, node)
             return ControlResponse(), None
         case "connect":
@@ -104,7 +114,7 @@ def _status(cluster: LocalCluster) -> ControlResponse:
 
 
 async def serve(cluster: LocalCluster, stop: asyncio.Event) -> None:
-    """Answer on the control socket until cancelled."""
+    """Accept and handle connections on the control socket until canceled."""
     loop = asyncio.get_running_loop()
     path = cluster.layout.control_socket
     path.unlink(missing_ok=True)
@@ -147,7 +157,7 @@ async def _handle_connection(
 
 
 async def run(directory: Path) -> None:
-    """Run the cluster in `directory` until told to stop."""
+    """Run the cluster in `directory` until SIGTERM or a `stop` request."""
     cluster = LocalCluster(load(directory))
     create_underlay(cluster)
     loop = asyncio.get_running_loop()
@@ -169,7 +179,7 @@ async def run(directory: Path) -> None:
 
 
 def main() -> None:
-    """Entry point."""
+    """Run the supervisor for the cluster directory given as the first argument."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s %(message)s")
     asyncio.run(run(Path(sys.argv[1])))
 

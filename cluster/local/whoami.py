@@ -1,8 +1,8 @@
-"""A small web service: answers with its task's name and the client's address, as JSON.
+"""Minimal HTTP and UDP server that responds with its task name and the client address as JSON.
 
-It is run as a file by an isolated interpreter (`python -I -S whoami.py PORT`), so it imports
-nothing but the standard library. SIGTERM: it takes no new connection, finishes the requests it has
-and ends with 0, as a service that wants no failed request must.
+It runs as a script in an isolated interpreter (`python -I -S whoami.py PORT`), so it may import
+only the standard library. On SIGTERM it stops accepting connections, finishes the requests in
+progress, and exits with code 0.
 """
 
 from __future__ import annotations

@@ -2,9 +2,9 @@
 
 Modules:
     api: Shortcuts for the Engine API requests that the demo, the tests and the benchmarks make.
-    probe: The demo's other service: looks a service up by name and calls it, and prints what it
-        saw.
-    registry: A registry for tests: answers every image name and tag on loopback, without internet.
-    steps: `make demo`: a real local cluster, real traffic, and plain words on what it proved.
+    probe: Demo task that resolves a service name, calls the service, and prints the results.
+    registry: Test registry on loopback that serves an image for any name and tag, without internet
+        access.
+    steps: The steps of the demo, run against a real local cluster with real traffic.
     traffic: Sends HTTP requests to the published ports of a local cluster. All calls block.
 """

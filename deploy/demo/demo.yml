@@ -10,7 +10,7 @@ services:
       test: wget -q -O /dev/null http://127.0.0.1/
     deploy:
       replicas: 2
-      labels: {hivewire.node-bound: "false"}  # every start fills the volume, so replicas may move
+      labels: {hivewire.node-bound: "false"}  # the volume is refilled at each start
 volumes:
   site:
 secrets:

@@ -1,6 +1,6 @@
-"""The demo's other service: looks a service up by name and calls it, and prints what it saw.
+"""Demo task that resolves a service name, calls the service, and prints the results.
 
-Run as a file: `python -I -S probe.py NAME PORT`. Prints one JSON object and ends.
+It runs as a script, `python -I -S probe.py NAME PORT`, prints one JSON object, and exits.
 """
 
 from __future__ import annotations

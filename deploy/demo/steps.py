@@ -1,6 +1,6 @@
-"""`make demo`: a real local cluster, real traffic, and plain words on what it proved.
+"""The steps of the demo, run against a real local cluster with real traffic.
 
-Each step is a claim; the demo prints what it measured and ends with 0 only if every claim holds.
+Each step checks one property and prints its measurements. The demo succeeds only if all pass.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from deploy.demo.traffic import HTTPS_HOSTNAME, PORT, Load, WhoamiResponse, fetc
 
 REPLICAS = 3
 SPREAD = 5
-"""Replicas while a worker is killed: one per node."""
+"""Number of replicas when a worker is killed: one per node."""
 REQUESTS = 300
 RESCHEDULE_S_MAX = 8.0
 FAILOVER_S_MAX = 3.0
@@ -52,11 +52,11 @@ T = TypeVar("T")
 
 
 class DemoError(Exception):
-    """A claim does not hold."""
+    """A check of the demo failed."""
 
 
 class Demo:
-    """The steps, on one running cluster."""
+    """The demo's steps, which run in order on one cluster."""
 
     def __init__(self, layout: Layout) -> None:
         self._layout = layout
@@ -64,19 +64,21 @@ class Demo:
         self._clients = itertools.cycle(UNDERLAY_CLIENTS)
 
     def deploy(self) -> None:
-        """Make a network and a web service with three replicas on it."""
+        """Create an overlay network and a web service with three replicas."""
         body = {"Name": "shop", "Driver": "overlay", "CheckDuplicate": True}
         self._api.call("POST", "/networks/create", body)
-        report("overlay network `shop` made")
+        report("created overlay network `shop`")
         started = time.monotonic()
         self._create("web", [whoami.__file__, "80"], replicas=REPLICAS, publish=PORT)
         self._wait_for_replicas("web", REPLICAS)
-        report(f"service `web`: {REPLICAS} replicas run after {time.monotonic() - started:.2f} s")
+        report(
+            f"service `web`: {REPLICAS} replicas running after {time.monotonic() - started:.2f} s"
+        )
 
     def balance(self) -> None:
-        """Send requests to every node and count who answered."""
+        """Check that every node distributes requests evenly across the replicas."""
         nodes = self._layout.nodes
-        self._wait_until("every node sends to every replica", self._every_node_reaches_all_replicas)
+        self._wait_until("every node reaches every replica", self._every_node_reaches_all_replicas)
         per_node = REQUESTS // len(nodes)
         total: collections.Counter[str] = collections.Counter()
         for node in nodes:
@@ -93,17 +95,17 @@ class Demo:
         report(f"{REQUESTS} requests over {len(nodes)} nodes -> {_shown(total)}: exact round robin")
 
     def client_address(self) -> None:
-        """Show that the service sees the client's own address through every node."""
+        """Check that the client's source address is preserved through every node."""
         for client in UNDERLAY_CLIENTS[:3]:
             for node in self._layout.nodes:
                 for _ in range(3):
                     seen = self._request(node, source=client).client
                     check(seen == client, f"{client} through {node.name} was seen as {seen}")
-        report(f"the service sees its clients' own addresses ({', '.join(UNDERLAY_CLIENTS[:3])}) "
-            "through every node, also when the replica is on another one")  # fmt: skip
+        report(f"client addresses ({', '.join(UNDERLAY_CLIENTS[:3])}) are preserved "
+"through every node, even when the replica runs on another node")  # fmt: skip
 
     def https(self) -> None:
-        """Serve by a name with TLS, and ask for it with a client that verifies the certificate."""
+        """Publish an HTTPS hostname, and check that every node serves a valid certificate."""
         pair = self_signed(HTTPS_HOSTNAME)
         secret = {"Name": "site", "Data": base64.b64encode(pair).decode()}
         self._api.call("POST", "/secrets/create", secret)
@@ -114,14 +116,14 @@ class Demo:
         verifying.load_verify_locations(cadata=pair[pair.index(b"-----BEGIN CERT") :].decode())
         for node in self._layout.nodes:
             asked = partial(fetch, self._layout, node, next(self._clients), 443, verifying)
-            answered = self._wait_until(f"{node.name} answers with TLS", asked)
-            check(b'"task"' in answered, f"{node.name} answers {answered!r}")
+            answered = self._wait_until(f"{node.name} serves HTTPS", asked)
+            check(b'"task"' in answered, f"unexpected response from {node.name}: {answered!r}")
         report(f"https://{HTTPS_HOSTNAME}/ is served by every node with a verified certificate")
 
     def discovery(self) -> None:
-        """Let a task of another service look the first one up and call it."""
+        """Check that a task of another service can resolve and call the web service."""
         self._create("probe", [probe.__file__, "web", "80"], replicas=1, restart="none")
-        output = self._wait_until("the probe has printed", lambda: self._logs("probe"))
+        output = self._wait_until("the probe prints its result", lambda: self._logs("probe"))
         check("{" in output, f"the probe failed: {output[-1000:]}")
         seen = json.loads(output[output.index("{") :])
         check(len(seen["vip"]) == 1, f"`web` should resolve to one VIP: {seen}")
@@ -131,7 +133,7 @@ class Demo:
         report(f"  tasks.web -> {', '.join(seen['tasks'])}; 6 calls to the VIP -> 2 per replica")
 
     def stack(self) -> None:
-        """Deploy a Compose file as people write them."""
+        """Deploy a Compose file with an image, a volume, a secret and a health check."""
         if absent := [it for it in ("crun", "skopeo", "busybox") if not shutil.which(it)]:
             report(f"skipped the stack with container images: {', '.join(absent)} not installed")
             return
@@ -147,30 +149,32 @@ class Demo:
                 capture_output=True, text=True, check=False,
             )  # fmt: skip
         check(deployed.returncode == 0, f"the stack failed: {deployed.stderr[-1000:]}")
-        report(f"stack `hello` of {STACK.name}: an image, a volume, a secret and a health check; its "
-            f"replicas are healthy after {time.monotonic() - started:.2f} s")  # fmt: skip
+        report(f"stack `hello` ({STACK.name}: an image, a volume, a secret and a health check) "
+f"is healthy after {time.monotonic() - started:.2f} s")  # fmt: skip
         for node in self._layout.nodes:
             seen = fetch(self._layout, node, next(self._clients), STACK_PORT).decode()
-            check(seen == greeting, f"{node.name} answers {seen!r}")
-        report("every node answers with what the secret says")
+            check(seen == greeting, f"unexpected response from {node.name}: {seen!r}")
+        report("every node serves the content of the secret")
 
     def scaling(self) -> None:
-        """Scale up and down while requests flow."""
+        """Check that no request fails while the service is scaled up and down."""
         with self._load() as load:
             for replicas in (6, 2):
                 started = time.monotonic()
                 self._api.scale("web", replicas)
                 self._wait_for_replicas("web", replicas)
-                self._wait_until(f"{replicas} answer", partial(load.is_answered_by, replicas))
+                self._wait_until(
+                    f"{replicas} replicas respond", partial(load.is_answered_by, replicas)
+                )
                 report(f"scaled web to {replicas}: {time.monotonic() - started:.2f} s")
         check(
             not load.failures,
             f"{len(load.failures)} failed, first: {[text for _, text in load.failures[:3]]}",
         )
-        report(f"{load.count} requests flowed meanwhile, {len(load.failures)} failed")
+        report(f"{load.count} requests sent during scaling, {len(load.failures)} failed")
 
     def kill_worker(self) -> None:
-        """Kill a worker with its tasks: its replicas come back elsewhere."""
+        """Kill a worker and its tasks, and check that the replicas are rescheduled in time."""
         self._api.scale("web", SPREAD)
         self._wait_for_replicas("web", SPREAD)
         workers = [n for n in self._layout.nodes if not n.is_manager]
@@ -189,10 +193,10 @@ class Demo:
         took = time.monotonic() - started
         report(f"kill -9 of {victim.name} and its {len(lost)} tasks: "
             f"{SPREAD} replicas again after {took:.2f} s (fast `local` timers)")  # fmt: skip
-        check(took <= RESCHEDULE_S_MAX, f"that is more than {RESCHEDULE_S_MAX} s")
+        check(took <= RESCHEDULE_S_MAX, f"rescheduling took more than {RESCHEDULE_S_MAX} s")
 
     def kill_leader(self) -> None:
-        """Kill the leading manager: another one leads and takes a write."""
+        """Kill the leader, and check that another manager accepts a write in time."""
         leader = next(n for n, v in self._api.nodes().items() if v.manager and v.manager.leader)
         others = [n for n in self._layout.nodes if n.is_manager and n.name != leader]
         started = time.monotonic()
@@ -205,12 +209,12 @@ class Demo:
             self._api.call("POST", "/networks/create", body)
             return True
 
-        self._wait_until("a manager takes a write", is_written)
+        self._wait_until("a manager accepts a write", is_written)
         took = time.monotonic() - started
         now = next(n for n, v in self._api.nodes().items() if v.manager and v.manager.leader)
-        report(f"kill -9 of the leading manager {leader}: {now} leads and took a write "
-            f"after {took:.2f} s (fast `local` timers)")  # fmt: skip
-        check(took <= FAILOVER_S_MAX, f"that is more than {FAILOVER_S_MAX} s")
+        report(f"kill -9 of the leader {leader}: {now} took over and accepted a write "
+f"after {took:.2f} s (fast `local` timers)")  # fmt: skip
+        check(took <= FAILOVER_S_MAX, f"failover took more than {FAILOVER_S_MAX} s")
 
     def _create(
         self, name: str, arguments: list[str], *, replicas: int, publish: int = 0,
@@ -251,7 +255,8 @@ class Demo:
             except (ClusterError, OSError, msgspec.MsgspecError) as error:
                 last = error
             time.sleep(0.05)
-        raise DemoError(f"not in {STEP_TIMEOUT_S:.0f} s: {what}" + (f" ({last})" if last else ""))
+        cause = f" ({last})" if last else ""
+        raise DemoError(f"timed out after {STEP_TIMEOUT_S:.0f} s waiting until {what}{cause}")
 
     def _every_node_reaches_all_replicas(self) -> bool:
         return all(
@@ -283,13 +288,13 @@ _began = time.monotonic()
 
 
 def report(text: str) -> None:
-    """Print one line with the time since the start."""
+    """Print a line, prefixed with the seconds since the demo started."""
     sys.stdout.write(f"[{time.monotonic() - _began:6.2f} s] {text}\n")
     sys.stdout.flush()
 
 
 def check(holds: bool, otherwise: str) -> None:
-    """Raise DemoError unless the claim holds."""
+    """Raise `DemoError` with the message `otherwise` if `holds` is false."""
     if not holds:
         raise DemoError(otherwise)
 
@@ -322,5 +327,5 @@ def run() -> int:
             stop(layout)
         shutil.rmtree(directory, ignore_errors=True)
         report("cleaned up")
-    report("every claim holds")
+    report("all checks passed")
     return 0

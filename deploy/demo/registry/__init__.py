@@ -1,12 +1,12 @@
-"""A registry for tests: answers every image name and tag on loopback, without internet.
+"""Test registry on loopback that serves an image for any name and tag, without internet access.
 
-`python -m deploy.demo.registry --port 5000 --conf FILE` serves until it is killed, and writes a
-registries.conf that sends docker.io and the other well-known registries there; tests use
-`running_registry`. Images are real: the machine's static busybox, made here in a moment.
+`python -m deploy.demo.registry --port 5000 --conf FILE` runs it and writes a registries.conf that
+redirects docker.io and other well-known registries to it. The demo and the tests use
+`running_registry`. The images are runnable: they are built on demand from the host's static
+busybox.
 
 Modules:
-    images: What the test registry's images hold, by name.
-    packing: Packs files into an image as registries serve it: layers, configuration, manifest,
-        index.
-    server: The registry's HTTP interface, as far as it takes to pull.
+    images: Contents of the test registry's images, selected by image name.
+    packing: Builds the layers, configuration, manifests and index of an image.
+    server: HTTP server that implements the pull endpoints of OCI distribution-spec 1.0.
 """

@@ -1,13 +1,13 @@
-"""What the test registry's images hold, by name.
+"""Contents of the test registry's images, selected by image name.
 
-| last part of the name | what it runs |
+| last part of the name | default command |
 |---|---|
-| `busybox`, `alpine`, `debian`, `ubuntu` | `sh`, which ends at once without a terminal |
-| a server that has a usual port (`redis`, `postgres`, ...) | HTTP on that port |
+| `busybox`, `alpine`, `debian`, `ubuntu` | `sh`, which exits immediately without a TTY |
+| a server with a well-known port (`redis`, `postgres`, ...) | HTTP on that port |
 | any other | HTTP on port 80: the hostname at `/`, the tag at `/tag` |
 
-Names below `test/` show one feature each: see `_FEATURES`. `missing/...` is in no registry, and
-`private/...` asks for a user and a password (`server`).
+Each image under `test/` exercises one feature (see `_FEATURES`). Images under `missing/` do not
+exist, and images under `private/` require authentication (see `server`).
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ PORTS = {
     "mongo": 27017, "mysql": 3306, "postgres": 5432, "prometheus": 9090, "rabbitmq": 5672,
     "redis": 6379, "registry": 5000,
 }  # fmt: skip
-"""Where servers listen, by the last part of their image's name."""
+"""Listening port of well-known servers, keyed by the last part of the image name."""
 PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _SERVE = b"""#!/bin/sh
-# serve PORT: answers with this container's name until it is told to stop
+# serve PORT: serves the container's hostname over HTTP until it receives a signal
 hostname > /srv/www/index.html
 trap 'kill $!; exit 0' TERM INT QUIT
 httpd -f -p "$1" -h /srv/www &
@@ -50,20 +50,20 @@ nogroup:x:65534:
 
 
 def missing_requirement() -> str:
-    """Return why no image can be made here; empty: one can."""
+    """Return why images cannot be built on this host, or an empty string if they can."""
     return "" if shutil.which("busybox") else "needs busybox (package busybox-static)"
 
 
 @functools.cache
 def base() -> Layer:
-    """Return busybox with its applets, a few users, and `serve`."""
+    """Return the base layer: busybox with its applets, a few users, and the `serve` script."""
     busybox = shutil.which("busybox")
     if busybox is None:
         raise FileNotFoundError(missing_requirement())
     listed = subprocess.run([busybox, "--list"], capture_output=True, text=True, check=True)
     applets = [it for it in listed.stdout.split() if it != "busybox"]
-    directories = ("bin", "dev", "etc", "home", "proc", "root", "run", "srv", "sys", "usr", "usr/bin",
-               "usr/local", "usr/local/bin", "var")  # fmt: skip
+    directories = ("bin", "dev", "etc", "home", "proc", "root", "run", "srv", "sys", "usr",
+                   "usr/bin", "usr/local", "usr/local/bin", "var")  # fmt: skip
     return layer(
         [
             *map(directory, directories),
@@ -81,7 +81,7 @@ def base() -> Layer:
 
 
 def image_of(name: str, tag: str) -> PackedImage | None:
-    """Return the image of a name, without its registry, and a tag; None: there is none."""
+    """Build the image for a repository name and tag, or return None if it does not exist."""
     if name.startswith("missing/"):
         return None
     kind = name.rpartition("/")[2]
@@ -103,7 +103,7 @@ def _image(tag: str, config: Mapping[str, object]) -> PackedImage:
 def _of(
     config: Mapping[str, object], *layers: Sequence[Entry], is_docker: bool = False
 ) -> Callable[[], PackedImage]:
-    """Return what packs the base with more layers."""
+    """Return a function that builds an image from the base layer and additional layers."""
     full = {"Env": [PATH], "Cmd": ["serve", "80"], **config}
     return lambda: pack([base(), *map(layer, layers)], full, is_docker=is_docker)
 
@@ -114,7 +114,8 @@ def _whiteout(name: str) -> Entry:
 
 
 PING = struct.pack("<5I", 0x02000001, 1 << 13, 0, 0, 0).decode()
-"""`cap_net_raw=ep`, as Debian's has it (linux/capability.h)."""
+"""The `security.capability` value for `cap_net_raw=ep`, as on Debian's ping (linux/capability.h).
+"""
 _LAYERS = (
     [
         directory("data"),
@@ -139,17 +140,17 @@ _LAYERS = (
     ],
 )
 _FEATURES: dict[str, Callable[[], PackedImage]] = {
-    # /data and /opaque after whiteouts, replaced directories, links
+    # Whiteouts, opaque and replaced directories, and hard links, in /data and /opaque.
     "layers": _of({}, *_LAYERS),
-    # an entry point with arguments that a task can replace
+    # An entrypoint with default arguments that a task can override.
     "entrypoint": _of({"Entrypoint": ["echo", "from the entry point:"], "Cmd": ["default"]}),
     "user": _of({"User": "app", "WorkingDir": "/home/app", "Env": [PATH, "COLOUR=blue"]}),
-    # what is in a volume's place is copied into a new volume
+    # Files at the volume's mount point, which are copied into a new volume.
     "volume": _of(
         {"Volumes": {"/data": {}}},
         [directory("data", 0o750, 1000, 1000), Entry("data/seed", b"seed", uid=1000, gid=1000)],
     ),
-    # healthy once /tmp/well exists; Docker's kind of manifest, which older images have
+    # Healthy once /tmp/well exists. Uses Docker's manifest format, as older images do.
     "health": _of(
         {
             "Healthcheck": {

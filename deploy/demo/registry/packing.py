@@ -1,6 +1,6 @@
-"""Packs files into an image as registries serve it: layers, configuration, manifest, index.
+"""Builds the layers, configuration, manifests and index of an image.
 
-Source: OCI image-spec 1.0 and Docker's "Image Manifest Version 2, Schema 2".
+Follows OCI image-spec 1.0 and Docker's "Image Manifest Version 2, Schema 2".
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ _MEDIA_TYPES = {
         "layer": f"{_DOCKER}image.rootfs.diff.tar.gzip",
     },
 }
-"""By whether they are Docker's."""
+"""Media types of Docker's format (key True) and the OCI format (key False)."""
 ARCHITECTURES = ("amd64", "arm64")
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One member of a layer."""
+    """One member of a layer's tar archive."""
 
     name: str
     content: bytes = b""
@@ -46,14 +46,14 @@ class Entry:
     gid: int = 0
     link: str = ""
     attributes: Mapping[str, str] = field(default_factory=dict[str, str])
-    """Extended ones, by name."""
+    """Extended attributes, keyed by name."""
     pax: Mapping[str, str] = field(default_factory=dict[str, str])
     """PAX records, which override the header's fields."""
 
 
 @dataclass(frozen=True, slots=True)
 class Blob:
-    """What a digest names."""
+    """Content-addressed data in a registry, with its media type."""
 
     content: bytes = field(repr=False)
     media_type: str = "application/octet-stream"
@@ -64,24 +64,24 @@ class Blob:
         return f"sha256:{hashlib.sha256(self.content).hexdigest()}"
 
     def descriptor(self, **more: object) -> dict[str, Any]:
-        """Return how a manifest speaks of it."""
+        """Return the blob's OCI descriptor, extended with the fields in `more`."""
         about = {"mediaType": self.media_type, "digest": self.digest, "size": len(self.content)}
         return {**about, **more}
 
 
 @dataclass(frozen=True, slots=True)
 class Layer:
-    """A layer as it is sent, and the digest of what is in it."""
+    """A compressed layer and the digest of its uncompressed content."""
 
     blob: bytes = field(repr=False)
     diff_id: str
     media_type: str = ""
-    """Empty for gzip."""
+    """Media type of the layer. Empty selects the gzip type of the image's format."""
 
 
 @dataclass(frozen=True, slots=True)
 class PackedImage:
-    """All blobs of an image; the index is what its name leads to."""
+    """All blobs of an image. Its tag resolves to `index`."""
 
     index: Blob
     manifests: tuple[Blob, ...]
@@ -89,17 +89,17 @@ class PackedImage:
 
 
 def directory(name: str, mode: int = 0o755, uid: int = 0, gid: int = 0) -> Entry:
-    """Return a directory."""
+    """Return a tar entry for a directory with the given permissions and owner."""
     return Entry(name, kind=tarfile.DIRTYPE, mode=mode, uid=uid, gid=gid)
 
 
 def symlink(name: str, target: str) -> Entry:
-    """Return a symbolic link."""
+    """Return a tar entry for a symbolic link."""
     return Entry(name, kind=tarfile.SYMTYPE, mode=0o777, link=target)
 
 
 def archive(entries: Sequence[Entry]) -> bytes:
-    """Return a tar archive, the same for the same entries."""
+    """Return a reproducible, uncompressed tar archive of the entries."""
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w", format=tarfile.PAX_FORMAT) as tar:
         for entry in entries:
@@ -113,14 +113,20 @@ def archive(entries: Sequence[Entry]) -> bytes:
 
 
 def layer(entries: Sequence[Entry]) -> Layer:
-    """Return a layer of these entries, compressed."""
+    """Return a gzip-compressed layer that contains the entries."""
     content = archive(entries)
     diff_id = f"sha256:{hashlib.sha256(content).hexdigest()}"
     return Layer(gzip.compress(content, compresslevel=1, mtime=0), diff_id)
 
 
 def pack(layers: Sequence[Layer], config: Mapping[str, object], *, is_docker: bool) -> PackedImage:
-    """Return the image of these layers for every architecture (their programs are this one's)."""
+    """Build a multi-platform image in which every architecture has the same layers.
+
+    Args:
+        layers: Layers, lowest first.
+        config: The `config` object of the image configuration.
+        is_docker: Use Docker's media types instead of the OCI ones.
+    """
     types = _MEDIA_TYPES[is_docker]
     layer_blobs = [Blob(it.blob, it.media_type or types["layer"]) for it in layers]
     configs: list[Blob] = []

@@ -1,6 +1,6 @@
-"""The registry's HTTP interface, as far as it takes to pull.
+"""HTTP server that implements the pull endpoints of OCI distribution-spec 1.0.
 
-Names below `private/` need `USER` and `PASSWORD`. Source: OCI distribution-spec 1.0.
+Repositories under `private/` require `USER` and `PASSWORD`.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ PRIVATE = "private/"
 REGISTRIES = ("docker.io", "gcr.io", "ghcr.io", "mcr.microsoft.com", "public.ecr.aws", "quay.io",
               "registry.gitlab.com", "registry.k8s.io", "registry.example.com",
               "registry.example:5000")  # fmt: skip
-"""Registries that `write_registries_conf` sends here."""
+"""Registries that `write_registries_conf` redirects to the test registry."""
 _PATH = re.compile(r"/v2/(?P<name>.+)/(?P<kind>manifests|blobs)/(?P<reference>[^/]+)")
 
 
 class Registry(ThreadingHTTPServer):
-    """Answers for the images of `image_of`, and for others that a test adds."""
+    """Registry server for the images of `image_of` and for images that a test adds."""
 
     daemon_threads = True
     block_on_close = False
@@ -41,21 +41,27 @@ class Registry(ThreadingHTTPServer):
         images: Mapping[str, PackedImage] | None = None,
         host: str = "127.0.0.1",
     ) -> None:
-        """Listen on `host`; images: by `name:tag`, before all others."""
+        """Bind the listening socket.
+
+        Args:
+            port: TCP port, or 0 for any free port.
+            images: Additional images, keyed by `name:tag`. They override the generated ones.
+            host: Address to listen on.
+        """
         super().__init__((host, port), _Handler)
         self._host = host
         self.images = dict(images or {})
         self.blobs: dict[str, Blob] = {}
         self.requests: list[str] = []
-        """`GET name kind reference` of every request that was answered."""
+        """Successful manifest and blob requests, as `METHOD name kind reference`."""
 
     @property
     def address(self) -> str:
-        """Return `host:port`."""
+        """The listening address, as `host:port`."""
         return f"{self._host}:{self.server_port}"
 
     def manifest(self, name: str, reference: str) -> Blob | None:
-        """Return what a tag or digest leads to."""
+        """Return the index or manifest for a tag or digest, or None if it does not exist."""
         if reference.startswith("sha256:"):
             return self.blobs.get(reference)
         image = self.images.get(f"{name}:{reference}") or _image_of(name, reference)
@@ -78,11 +84,11 @@ class _Handler(BaseHTTPRequestHandler):
 
     @property
     def registry(self) -> Registry:
-        """Return what this handler answers for."""
+        """The server that accepted this request."""
         return cast("Registry", self.server)
 
     def do_GET(self) -> None:
-        """Answer with a manifest, a blob, a token, or that this is a registry."""
+        """Serve a manifest, a blob, a token, or the API version check."""
         if self.path.startswith("/token"):
             self._give_token()
             return
@@ -109,7 +115,7 @@ class _Handler(BaseHTTPRequestHandler):
     do_HEAD = do_GET  # noqa: N815
 
     def _give_token(self) -> None:
-        """Tell who asks, as registries with tokens do; whoever gives no password is anybody."""
+        """Issue a bearer token: the user's for valid credentials, an anonymous one for none."""
         sent = self.headers.get("Authorization", "")
         expected = f"Basic {base64.b64encode(f'{USER}:{PASSWORD}'.encode()).decode()}"
         if sent not in ("", expected):
@@ -142,11 +148,14 @@ class _Handler(BaseHTTPRequestHandler):
             self.wfile.write(body)
 
     def log_message(self, format: str, *args: object) -> None:  # noqa: A002  (http.server's)
-        """Say nothing: tests read `Registry.requests`."""
+        """Disable request logging. Tests read `Registry.requests` instead."""
 
 
 def write_registries_conf(path: Path, address: str) -> None:
-    """Send the well-known registries to `address`; as a mirror, it would not be the only one."""
+    """Write a registries.conf that redirects the well-known registries to `address`.
+
+    It overrides their locations. A mirror entry would allow falling back to the real registry.
+    """
     lines = ['unqualified-search-registries = ["docker.io"]']
     for registry in REGISTRIES:
         path_of = "" if registry == "docker.io" else f"/{registry.partition(':')[0]}"
@@ -161,7 +170,13 @@ def write_registries_conf(path: Path, address: str) -> None:
 def running_registry(
     port: int = 0, images: Mapping[str, PackedImage] | None = None, host: str = "127.0.0.1"
 ) -> Generator[Registry]:
-    """Serve while the block runs."""
+    """Run a `Registry` in a background thread for the duration of the context.
+
+    Args:
+        port: TCP port, or 0 for any free port.
+        images: Additional images, keyed by `name:tag`.
+        host: Address to listen on.
+    """
     with Registry(port, images, host) as registry:
         thread = threading.Thread(target=registry.serve_forever, args=(0.05,), daemon=True)
         thread.start()
