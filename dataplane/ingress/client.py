@@ -9,14 +9,14 @@ from pathlib import Path
 
 from dataplane.ingress.messages import (
     Command,
-    Request,
+    ProxyRequest,
+    ProxyStatus,
     RouteStats,
-    Status,
     decode_status,
     encode_request,
 )
 from dataplane.ingress.routes import Credential, ProxyPort, TproxyConfig, protocol_and_port
-from dataplane.sidecar.control_client import ControlClient
+from dataplane.sidecar.client import ControlClient
 from dataplane.sidecar.ipc import DESCRIPTORS_MAX, close_all, receive, send
 from dataplane.sidecar.replies import REPLY_BYTES_MAX
 from dataplane.sidecar.spawn import code_version
@@ -75,21 +75,21 @@ class ProxyClient(ControlClient):
         for start in range(0, max(1, len(new)), DESCRIPTORS_MAX):
             part = new[start : start + DESCRIPTORS_MAX]
             numbers = tuple(port for port, _ in part)
-            request = Request(
+            request = ProxyRequest(
                 Command.APPLY, tuple(ports), tuple(credentials), numbers, transparency
             )
             self._ask(request, [listener.fileno() for _, listener in part])
 
     def is_current(self) -> bool:
         """Return whether it runs the code that a new one would."""
-        return self._ask(Request(Command.STATUS)).version == code_version([_PROGRAM.parent])
+        return self._ask(ProxyRequest(Command.STATUS)).version == code_version([_PROGRAM.parent])
 
     def retire(self) -> dict[int, socket.socket]:
         """Let it end with the last of its connections; return its listeners, for the next edge.
 
         New clients wait until that one has them.
         """
-        send(self._connection, encode_request(Request(Command.RETIRE)))
+        send(self._connection, encode_request(ProxyRequest(Command.RETIRE)))
         document, descriptors = receive(self._connection, DESCRIPTORS_MAX, REPLY_BYTES_MAX)
         self.close()
         listeners: dict[int, socket.socket] = {}
@@ -107,16 +107,16 @@ class ProxyClient(ControlClient):
 
     def ports(self) -> frozenset[int]:
         """Return the ports that it listens on."""
-        return self._ask(Request(Command.STATUS)).ports
+        return self._ask(ProxyRequest(Command.STATUS)).ports
 
     def stats(self) -> tuple[RouteStats, ...]:
         """Return what it has counted, by port and name."""
-        return self._ask(Request(Command.STATUS)).routes
+        return self._ask(ProxyRequest(Command.STATUS)).routes
 
     def stop(self) -> None:
         """Let it end, with all its connections, and return when its ports are free."""
-        self._await_end(lambda: self._ask(Request(Command.STOP)))
+        self._await_end(lambda: self._ask(ProxyRequest(Command.STOP)))
         self.close()
 
-    def _ask(self, request: Request, descriptors: Sequence[int] = ()) -> Status:
+    def _ask(self, request: ProxyRequest, descriptors: Sequence[int] = ()) -> ProxyStatus:
         return self._exchange(encode_request(request), decode_status, descriptors)

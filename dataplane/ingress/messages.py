@@ -79,10 +79,10 @@ class Command(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
-    """One request; each is answered by a `Status`."""
+class ProxyRequest:
+    """One request; each is answered by a `ProxyStatus`."""
 
-    do: Command
+    command: Command
     ports: tuple[ProxyPort, ...] = ()
     """Of APPLY: all there should be, as the credentials."""
     credentials: tuple[Credential, ...] = ()
@@ -93,7 +93,7 @@ class Request:
 
 
 @dataclass(frozen=True, slots=True)
-class Status:
+class ProxyStatus:
     """How an edge is."""
 
     ports: frozenset[int]
@@ -103,12 +103,12 @@ class Status:
     """Of its code."""
 
 
-def encode_request(request: Request) -> bytes:
+def encode_request(request: ProxyRequest) -> bytes:
     """Return a request as a document."""
     shown = request.transparency
     return json.dumps(
         {
-            "do": request.do,
+            "do": request.command,
             "ports": list(map(_plain_port, request.ports)),
             "credentials": [
                 # Binary data in one secret must not keep the previous routes in effect.
@@ -121,11 +121,11 @@ def encode_request(request: Request) -> bytes:
     ).encode()
 
 
-def decode_request(document: bytes) -> Request:
+def decode_request(document: bytes) -> ProxyRequest:
     """Return the request in a document. Raises ValueError: there is none."""
     try:
         read = json.loads(document)
-        return Request(
+        return ProxyRequest(
             Command(read["do"]),
             tuple(map(_port, read["ports"])),
             tuple(
@@ -140,7 +140,7 @@ def decode_request(document: bytes) -> Request:
         raise ValueError(f"no request: {type(error).__name__}") from None
 
 
-def encode_status(status: Status) -> bytes:
+def encode_status(status: ProxyStatus) -> bytes:
     """Return a status as a document."""
     routes = [
         [route.port, route.name, route.connections, route.requests, dict(route.failures)]
@@ -150,7 +150,7 @@ def encode_status(status: Status) -> bytes:
     return json.dumps({"ports": ports, "routes": routes, "version": status.version}).encode()
 
 
-def decode_status(document: bytes) -> Status:
+def decode_status(document: bytes) -> ProxyStatus:
     """Return the status in a document. Raises ValueError: there is none."""
     try:
         read = json.loads(document)
@@ -166,7 +166,7 @@ def decode_status(document: bytes) -> Status:
             for port, name, connections, requests, failures, *_ in read["routes"]
         )
         ports = frozenset(map(replies.integer, read["ports"]))
-        return Status(ports, routes, replies.text(read.get("version", "")))
+        return ProxyStatus(ports, routes, replies.text(read.get("version", "")))
     except replies.DECODE_ERRORS as error:
         raise ValueError(f"no status: {error!r:.200}") from error
 

@@ -15,11 +15,11 @@ import socket
 from collections.abc import Sequence
 from time import monotonic
 
-from dataplane.ingress.messages import Command, Status, decode_request, encode_status
+from dataplane.ingress.messages import Command, ProxyStatus, decode_request, encode_status
 from dataplane.ingress.proxy import Proxy
-from dataplane.sidecar.control_socket import ControlSocket, log
 from dataplane.sidecar.ipc import DESCRIPTORS_MAX
 from dataplane.sidecar.privileges import TLS_PROXY, drop_privileges
+from dataplane.sidecar.server import ControlSocket, log
 
 GARBAGE_MAX = 50_000
 """Objects between two collections."""
@@ -94,7 +94,7 @@ class ProxyProcess:
         sockets = [socket.socket(fileno=descriptor) for descriptor in descriptors]
         request = decode_request(document)
         lent: Sequence[int] = ()
-        match request.do:
+        match request.command:
             case Command.APPLY:
                 listeners = dict(zip(request.listeners, sockets, strict=True))
                 self._proxy.apply(
@@ -107,4 +107,6 @@ class ProxyProcess:
                 self._is_stopping = True
             case Command.STATUS:
                 pass
-        return encode_status(Status(self._proxy.ports, self._proxy.stats(), self._version)), lent
+        return encode_status(
+            ProxyStatus(self._proxy.ports, self._proxy.stats(), self._version)
+        ), lent

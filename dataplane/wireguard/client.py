@@ -6,13 +6,13 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from dataplane.sidecar.control_client import ControlClient
+from dataplane.sidecar.client import ControlClient
 from dataplane.wireguard.messages import (
     Command,
     PeerState,
-    Request,
-    Status,
     WireGuardPeer,
+    WireGuardRequest,
+    WireGuardStatus,
     decode_status,
     encode_request,
 )
@@ -52,20 +52,20 @@ class WireGuardClient(ControlClient):
 
     def set_peers(self, peers: Sequence[WireGuardPeer]) -> None:
         """Let it have exactly these peers; sessions of those that stay go on."""
-        self._ask(Request(Command.SET_PEERS, tuple(peers)))
+        self._ask(WireGuardRequest(Command.SET_PEERS, tuple(peers)))
 
     def peers(self) -> list[PeerState]:
         """Return how each peer is."""
         return list(self.status().peers)
 
-    def status(self) -> Status:
+    def status(self) -> WireGuardStatus:
         """Return all that it tells of itself."""
-        return self._ask(Request(Command.STATUS))
+        return self._ask(WireGuardRequest(Command.STATUS))
 
     def stop(self) -> None:
         """Let it end, and return when the tunnel device and the socket are free."""
-        self._await_end(lambda: self._ask(Request(Command.STOP)))
+        self._await_end(lambda: self._ask(WireGuardRequest(Command.STOP)))
         self.close()
 
-    def _ask(self, request: Request) -> Status:
+    def _ask(self, request: WireGuardRequest) -> WireGuardStatus:
         return self._exchange(encode_request(request), decode_status)

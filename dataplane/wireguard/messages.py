@@ -55,16 +55,16 @@ class Command(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
-    """One request; each is answered by a `Status`."""
+class WireGuardRequest:
+    """One request; each is answered by a `WireGuardStatus`."""
 
-    do: Command
+    command: Command
     peers: tuple[WireGuardPeer, ...] = ()
     """Of SET_PEERS: all there should be."""
 
 
 @dataclass(frozen=True, slots=True)
-class Status:
+class WireGuardStatus:
     """How a speaker is."""
 
     key: bytes
@@ -76,16 +76,16 @@ class Status:
     """False for a process of release 0.1.0, which kept the daemon's privileges."""
 
 
-def encode_request(request: Request) -> bytes:
+def encode_request(request: WireGuardRequest) -> bytes:
     """Return a request as a document."""
     peers = [
         [peer.key.hex(), str(peer.inside), _plain(peer.endpoint), peer.keepalive_s]
         for peer in request.peers
     ]
-    return json.dumps({"do": request.do, "peers": peers}).encode()
+    return json.dumps({"do": request.command, "peers": peers}).encode()
 
 
-def decode_request(document: bytes) -> Request:
+def decode_request(document: bytes) -> WireGuardRequest:
     """Return the request in a document. Raises ValueError: there is none."""
     try:
         read = json.loads(document)
@@ -93,12 +93,12 @@ def decode_request(document: bytes) -> Request:
             WireGuardPeer(bytes.fromhex(key), IPv4Address(inside), _endpoint(endpoint), keepalive_s)
             for key, inside, endpoint, keepalive_s in read["peers"]
         )
-        return Request(Command(read["do"]), peers)
+        return WireGuardRequest(Command(read["do"]), peers)
     except (LookupError, TypeError) as error:
         raise ValueError(f"no request: {error!r}") from error
 
 
-def encode_status(status: Status) -> bytes:
+def encode_status(status: WireGuardStatus) -> bytes:
     """Return a status as a document."""
     peers: Iterable[dict[str, object]] = (
         {
@@ -120,7 +120,7 @@ def encode_status(status: Status) -> bytes:
     ).encode()
 
 
-def decode_status(document: bytes) -> Status:
+def decode_status(document: bytes) -> WireGuardStatus:
     """Return the status in a document. Raises ValueError: there is none."""
     try:
         read = json.loads(document)
@@ -134,7 +134,7 @@ def decode_status(document: bytes) -> Status:
             )
             for peer in read["peers"]
         )
-        return Status(
+        return WireGuardStatus(
             _key(read["key"]), peers, replies.counters(read["dropped"]), bool(read.get("confined"))
         )
     except replies.DECODE_ERRORS as error:

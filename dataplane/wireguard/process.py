@@ -18,10 +18,10 @@ import socket
 from collections.abc import Callable, Sequence
 from time import monotonic
 
-from dataplane.sidecar.control_socket import ControlSocket, log
 from dataplane.sidecar.privileges import WIREGUARD, drop_privileges
+from dataplane.sidecar.server import ControlSocket, log
 from dataplane.wireguard.device import Device
-from dataplane.wireguard.messages import Command, Status, decode_request, encode_status
+from dataplane.wireguard.messages import Command, WireGuardStatus, decode_request, encode_status
 from dataplane.wireguard.udp import UdpSocket
 
 FILE_BYTES_MAX = 16 * 1024 * 1024
@@ -130,7 +130,7 @@ class WireGuardProcess:
         for descriptor in descriptors:  # a speaker has no use for any
             os.close(descriptor)
         request = decode_request(document)
-        match request.do:
+        match request.command:
             case Command.SET_PEERS:
                 self._device.set_peers(request.peers, monotonic())
             case Command.STOP:
@@ -139,9 +139,9 @@ class WireGuardProcess:
                 pass
         return encode_status(self._status()), ()
 
-    def _status(self) -> Status:
+    def _status(self) -> WireGuardStatus:
         dropped = {
             **self._device.dropped, "unsendable": self._wire.failed, "refused": self._refused
         }  # fmt: skip
         peers = tuple(self._device.peers(monotonic()))
-        return Status(self._device.public_key, peers, dropped, is_confined=True)
+        return WireGuardStatus(self._device.public_key, peers, dropped, is_confined=True)

@@ -15,9 +15,9 @@ from dataplane.kernel.driver import KernelDriver
 from dataplane.kernel.netlink.channel import Channel
 from dataplane.kernel.netlink.rtnetlink import remove_link
 from dataplane.plan import NodePlan, Underlay, WireGuardConfig
-from dataplane.sidecar.control_socket import CONNECTIONS_MAX
+from dataplane.sidecar.server import CONNECTIONS_MAX
 from dataplane.wireguard.client import SOCKET, WireGuardClient
-from dataplane.wireguard.messages import Status, decode_status
+from dataplane.wireguard.messages import WireGuardStatus, decode_status
 from dataplane.wireguard.process import LOOK_S
 from tests.netns.conftest import NEEDS_TUNNELS
 from tests.netns.encrypted import SealedNode, two_sealed_nodes
@@ -176,7 +176,7 @@ async def test_unconfined_speaker_of_previous_release_is_reported(
         await driver.warn_of_unconfined_speaker()
         assert "reboot" not in caplog.text
 
-        def decode_old_status(document: bytes) -> Status:
+        def decode_old_status(document: bytes) -> WireGuardStatus:
             return decode_status(document.replace(b', "confined": true', b""))
 
         monkeypatch.setattr("dataplane.wireguard.client.decode_status", decode_old_status)

@@ -13,8 +13,8 @@ from dataplane.dns.resolv_conf import ResolvConf
 from dataplane.dns.sidecar.channel import receive, send
 from dataplane.dns.sidecar.messages import (
     Command,
-    Request,
-    Status,
+    DnsRequest,
+    DnsStatus,
     decode_status,
     encode_names,
     encode_request,
@@ -29,7 +29,7 @@ ANSWER_S_MAX = 15.0
 overloaded."""
 
 
-class Client:
+class DnsClient:
     """A connection to a companion. All methods raise OSError when it has gone or hangs."""
 
     def __init__(self, path: Path, *, answer_s_max: float = ANSWER_S_MAX) -> None:
@@ -41,28 +41,28 @@ class Client:
         self._networks: Mapping[str, NetworkNames] = {}
         """What this companion was told of networks."""
 
-    async def status(self) -> Status:
+    async def status(self) -> DnsStatus:
         """Return how it is."""
-        return (await self._ask(Request(Command.STATUS)))[0]
+        return (await self._ask(DnsRequest(Command.STATUS)))[0]
 
-    async def name(self, names: Names) -> Status:
+    async def name(self, names: Names) -> DnsStatus:
         """Let it answer from `names`, and end what they have no view for."""
         with _file_with(encode_names(names, self._networks)) as file:
-            status, _ = await self._ask(Request(Command.NAMES), [file.fileno()])
+            status, _ = await self._ask(DnsRequest(Command.NAMES), [file.fileno()])
         self._networks = names.networks
         return status
 
     async def serve(self, sandbox_id: str, sockets: Sequence[int]) -> None:
         """Let it answer in a sandbox on a UDP and a TCP socket; these stay the caller's."""
-        await self._ask(Request(Command.SERVE, sandbox_id), sockets)
+        await self._ask(DnsRequest(Command.SERVE, sandbox_id), sockets)
 
     async def sockets(self, sandbox_id: str) -> list[int]:
         """Return copies of the two sockets of a sandbox, the caller's now; none: not served."""
-        return (await self._ask(Request(Command.SOCKETS, sandbox_id)))[1]
+        return (await self._ask(DnsRequest(Command.SOCKETS, sandbox_id)))[1]
 
     async def stop(self) -> None:
         """Let it answer what is under way, and end."""
-        await self._ask(Request(Command.STOP))
+        await self._ask(DnsRequest(Command.STOP))
         self._path.unlink(missing_ok=True)  # the process has no access to the directory
 
     def watch(self, gone: Callable[[], object]) -> None:
@@ -78,8 +78,8 @@ class Client:
         self._connection.close()
 
     async def _ask(
-        self, request: Request, descriptors: Sequence[int] = ()
-    ) -> tuple[Status, list[int]]:
+        self, request: DnsRequest, descriptors: Sequence[int] = ()
+    ) -> tuple[DnsStatus, list[int]]:
         request = replace(request, upstreams=self._resolv_conf.read())
         send(self._connection, encode_request(request), descriptors)
         try:
@@ -95,7 +95,7 @@ class Client:
             if not packet:
                 raise ConnectionResetError("it has ended") from None
             raise ConnectionError(f"cannot read its answer: {error}") from error
-        if request.do is Command.SOCKETS:
+        if request.command is Command.SOCKETS:
             return status, received
         close_all(received)
         return status, []

@@ -21,8 +21,8 @@ from pathlib import Path
 
 from dataplane.dns.names import names_of
 from dataplane.dns.server import DnsStats, Sockets
-from dataplane.dns.sidecar.client import Client
-from dataplane.dns.sidecar.messages import Status
+from dataplane.dns.sidecar.client import DnsClient
+from dataplane.dns.sidecar.messages import DnsStatus
 from dataplane.dns.zone import Names
 from dataplane.plan import NodePlan
 from dataplane.sidecar.ipc import close_all
@@ -65,8 +65,8 @@ class DnsController:
         self._named: Names | None = None
         """What the companion was told last."""
         self._is_early = False
-        self._client: Client | None = None
-        self._status = Status()
+        self._client: DnsClient | None = None
+        self._status = DnsStatus()
         self._wake = asyncio.Event()
         self._waiting: list[asyncio.Future[None]] = []
         self._unserved: frozenset[str] = frozenset()
@@ -166,20 +166,20 @@ class DnsController:
             self._named = names
         missing = names.views.keys() - status.sandboxes
         for other in self._others() if is_new else ():
-            missing -= await _take_over(client, Client(other), missing)
+            missing -= await _take_over(client, DnsClient(other), missing)
         if missing or self._unserved:
             await self._open(client, sorted(missing))
             status = await client.status()
         self._status = status
 
-    async def _connect(self) -> Client:
+    async def _connect(self) -> DnsClient:
         """Return a connection to the companion of this version, which is started if need be."""
         try:
-            return Client(self._path)
+            return DnsClient(self._path)
         except (FileNotFoundError, ConnectionRefusedError):
             log = self._directory / LOG
             await asyncio.to_thread(start_detached, _PROGRAM, self._path, log)
-            return Client(self._path)
+            return DnsClient(self._path)
 
     def _others(self) -> list[Path]:
         """Return the sockets of companions that this daemon is not connected to, of any version."""
@@ -190,7 +190,7 @@ class DnsController:
     async def _is_answering(self, names: Names) -> bool:
         """Return whether one companion, of any version, serves all sandboxes."""
         for path in self._others():
-            other = Client(path)
+            other = DnsClient(path)
             try:
                 if names.views.keys() <= (await other.status()).sandboxes:
                     return True
@@ -198,7 +198,7 @@ class DnsController:
                 other.close()
         return False
 
-    async def _open(self, client: Client, sandboxes: Sequence[str]) -> None:
+    async def _open(self, client: DnsClient, sandboxes: Sequence[str]) -> None:
         """Open sockets in sandboxes and let the companion serve them."""
         unserved: set[str] = set()
         for sandbox_id in sandboxes:
@@ -216,9 +216,9 @@ class DnsController:
     async def _end_all(self) -> None:
         """End every companion: no sandbox is left."""
         self._hang_up()
-        self._unserved, self._status = frozenset(), Status()
+        self._unserved, self._status = frozenset(), DnsStatus()
         for path in self._others():
-            client = Client(path)
+            client = DnsClient(path)
             try:
                 await client.stop()
             finally:
@@ -232,7 +232,7 @@ def _socket_of(directory: Path, version: str) -> Path:
 def _is_alive(path: Path) -> bool:
     """Return whether a companion listens at a socket; remove what a dead one has left."""
     try:
-        Client(path).close()
+        DnsClient(path).close()
     except FileNotFoundError:
         return False
     except ConnectionRefusedError:
@@ -241,7 +241,9 @@ def _is_alive(path: Path) -> bool:
     return True
 
 
-async def _take_over(client: Client, other: Client, wanted: AbstractSet[str]) -> frozenset[str]:
+async def _take_over(
+    client: DnsClient, other: DnsClient, wanted: AbstractSet[str]
+) -> frozenset[str]:
     """Let `client` serve another companion's sandboxes, end that one, and return which.
 
     Both serve them for a moment, so no question is lost.

@@ -1,6 +1,6 @@
 """Requests of a daemon to its companion, and the answers: JSON, one packet each (pure).
 
-Every request is answered by the companion's `Status`. A daemon and a companion of one version speak
+Every request is answered by the companion's `DnsStatus`. A daemon and a companion of one version speak
 the whole language. Of another version, which it is about to replace, a daemon asks STATUS, SOCKETS
 and STOP only, and reads of the answer which sandboxes are served: that must stay as it is.
 
@@ -35,10 +35,10 @@ class Command(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class DnsRequest:
     """One request."""
 
-    do: Command
+    command: Command
     sandbox: str = ""
     upstreams: tuple[tuple[str, int], ...] = ()
     """Address and port of the host's resolvers. Every request carries them, because the confined
@@ -46,7 +46,7 @@ class Request:
 
 
 @dataclass(frozen=True, slots=True)
-class Status:
+class DnsStatus:
     """How a companion is."""
 
     sandboxes: frozenset[str] = frozenset()
@@ -55,32 +55,34 @@ class Status:
     """The fields of its `DnsStats`."""
 
 
-def encode_request(request: Request) -> bytes:
+def encode_request(request: DnsRequest) -> bytes:
     """Return a request as a packet."""
     optional = {"upstreams": request.upstreams} if request.upstreams else {}
-    return json.dumps({"do": request.do, "sandbox": request.sandbox, **optional}).encode()
+    return json.dumps({"do": request.command, "sandbox": request.sandbox, **optional}).encode()
 
 
-def decode_request(packet: bytes) -> Request:
+def decode_request(packet: bytes) -> DnsRequest:
     """Return the request in a packet. Raises ValueError: it is none of this version."""
     try:
         read = json.loads(packet)
-        do, sandbox = Command(read["do"]), read["sandbox"]
-        return Request(do, sandbox, tuple((host, port) for host, port in read.get("upstreams", ())))
+        command, sandbox = Command(read["do"]), read["sandbox"]
+        return DnsRequest(
+            command, sandbox, tuple((host, port) for host, port in read.get("upstreams", ()))
+        )
     except (LookupError, TypeError) as error:
         raise ValueError(f"no request: {error!r}") from error
 
 
-def encode_status(status: Status) -> bytes:
+def encode_status(status: DnsStatus) -> bytes:
     """Return a status as a packet."""
     return json.dumps({"sandboxes": sorted(status.sandboxes), "dns": dict(status.dns)}).encode()
 
 
-def decode_status(packet: bytes) -> Status:
+def decode_status(packet: bytes) -> DnsStatus:
     """Return the status in a packet. Raises ValueError if it is invalid."""
     try:
         read = json.loads(packet)
-        return Status(
+        return DnsStatus(
             frozenset(map(replies.text, read["sandboxes"])), replies.counters(read["dns"])
         )
     except replies.DECODE_ERRORS as error:

@@ -21,8 +21,8 @@ from dataplane.dns.server import DnsServer
 from dataplane.dns.sidecar.channel import accept, receive, send
 from dataplane.dns.sidecar.messages import (
     Command,
-    Request,
-    Status,
+    DnsRequest,
+    DnsStatus,
     decode_names,
     decode_request,
     encode_status,
@@ -110,15 +110,15 @@ class DnsSidecar:
                     request = decode_request(packet)
                     lent = await self._do(request, descriptors)
                     stats = asdict(self._dns.stats())
-                    status = Status(frozenset(self._dns.sandboxes), stats)
+                    status = DnsStatus(frozenset(self._dns.sandboxes), stats)
                     send(connection, encode_status(status), lent)
             except (OSError, ValueError, LookupError) as error:
                 logger.warning("request failed, closing the connection: error=%r", error)
 
-    async def _do(self, request: Request, descriptors: list[int]) -> tuple[int, ...]:
+    async def _do(self, request: DnsRequest, descriptors: list[int]) -> tuple[int, ...]:
         """Do as asked and return the descriptors to answer with."""
         self._upstreams = request.upstreams
-        match request.do:
+        match request.command:
             case Command.NAMES:
                 with os.fdopen(descriptors[0], "rb") as file:
                     file.seek(0)

@@ -9,9 +9,9 @@ import pytest
 
 from dataplane.ingress.messages import (
     Command,
-    Request,
+    ProxyRequest,
+    ProxyStatus,
     RouteStats,
-    Status,
     decode_request,
     decode_status,
     encode_request,
@@ -35,14 +35,16 @@ SHOWN = TproxyConfig(frozenset({IPv4Address("192.0.2.1")}), IPv4Network("100.64.
 
 def test_documents_come_back_as_they_were() -> None:
     port = ProxyPort(443, (ROUTE,), (SHOWN.pool,), ("token.print",))
-    request = Request(Command.APPLY, (port,), (CREDENTIAL,), (443,), SHOWN)
+    request = ProxyRequest(Command.APPLY, (port,), (CREDENTIAL,), (443,), SHOWN)
     assert decode_request(encode_request(request)) == request
-    status = Status(frozenset({443}), (RouteStats(443, "a.test", 2, 3, {"handshake": 1}),), "v")
+    status = ProxyStatus(
+        frozenset({443}), (RouteStats(443, "a.test", 2, 3, {"handshake": 1}),), "v"
+    )
     assert decode_status(encode_status(status)) == status
 
 
 def test_others_are_refused_without_repeating_them() -> None:
-    broken = encode_request(Request(Command.APPLY, credentials=(CREDENTIAL,)))
+    broken = encode_request(ProxyRequest(Command.APPLY, credentials=(CREDENTIAL,)))
     for document in (broken[:-9], broken.replace(b'"do"', b'"Do"'), b"[]", b"3", b"\xffsecret"):
         with pytest.raises(ValueError, match="request") as caught:
             decode_request(document)
@@ -64,5 +66,5 @@ def test_nodes_and_sandboxes_are_not_shown_to_replicas() -> None:
 
 
 def test_binary_client_ca_is_neither_an_error_nor_dropped() -> None:
-    request = Request(Command.APPLY, credentials=(Credential(b"chain", b"key", b"\xff"),))
+    request = ProxyRequest(Command.APPLY, credentials=(Credential(b"chain", b"key", b"\xff"),))
     assert decode_request(encode_request(request)).credentials[0].client_ca

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from dataplane.dns.sidecar import controller
-from dataplane.dns.sidecar.client import Client
+from dataplane.dns.sidecar.client import DnsClient
 from dataplane.ingress.client import ProxyClient
 from dataplane.sidecar.spawn import kill, process_id, start_detached
 from dataplane.wireguard.client import WireGuardClient
@@ -37,7 +37,7 @@ def test_sidecars_run_confined_as_separate_users(tmp_path: Path) -> None:
         ProxyClient.start(tmp_path).close()
         program = Path(controller.__file__).with_name("__main__.py")
         start_detached(program, tmp_path / "dns.sock", tmp_path / "dns.log")
-        dns = Client(tmp_path / "dns.sock")
+        dns = DnsClient(tmp_path / "dns.sock")
         stack.callback(dns.close)
         asyncio.run(dns.status())
         for name, kept in capabilities.items():

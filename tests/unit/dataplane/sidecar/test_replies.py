@@ -118,7 +118,7 @@ async def hostile_dns(
     directory: Path, descriptors: Sequence[int] = ()
 ) -> AsyncGenerator[tuple[DnsController, asyncio.Queue[float]]]:
     """Yield a keeper whose sidecar disconnects after each reply, and the times of the replies."""
-    status = dns.Status(frozenset(it.id for it in PLAN.sandboxes), {"queries": 1, "unknown": 2})
+    status = dns.DnsStatus(frozenset(it.id for it in PLAN.sandboxes), {"queries": 1, "unknown": 2})
     times = asyncio.Queue[float]()
 
     async def serve(listener: socket.socket) -> None:

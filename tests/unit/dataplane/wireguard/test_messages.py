@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from dataplane.wireguard.messages import (
     Command,
     PeerState,
-    Request,
-    Status,
     WireGuardPeer,
+    WireGuardRequest,
+    WireGuardStatus,
     decode_request,
     decode_status,
     encode_request,
@@ -27,13 +27,13 @@ KEY, HOST = bytes(range(32)), IPv4Address("198.18.0.1")
 def test_everything_comes_back_as_it_was() -> None:
     peers = (WireGuardPeer(KEY, HOST, (HOST, 51900), 25), WireGuardPeer(KEY, HOST))
     for request in (
-        Request(Command.SET_PEERS, peers),
-        Request(Command.STATUS),
-        Request(Command.STOP),
+        WireGuardRequest(Command.SET_PEERS, peers),
+        WireGuardRequest(Command.STATUS),
+        WireGuardRequest(Command.STOP),
     ):
         assert decode_request(encode_request(request)) == request
     states = (PeerState(KEY, None, None, 0, 0), PeerState(KEY, (HOST, 1), 1.5, 2, 3))
-    status = Status(KEY, states, {"load": 4})
+    status = WireGuardStatus(KEY, states, {"load": 4})
     assert decode_status(encode_status(status)) == status
 
 

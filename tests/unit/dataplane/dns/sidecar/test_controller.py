@@ -18,7 +18,7 @@ import dns.message
 import pytest
 
 from dataplane.dns.server import Sockets, open_listening_sockets
-from dataplane.dns.sidecar.client import Client
+from dataplane.dns.sidecar.client import DnsClient
 from dataplane.dns.sidecar.controller import LOG, DnsController
 from dataplane.plan import NodePlan
 from dataplane.sidecar.spawn import start_detached
@@ -178,7 +178,7 @@ async def test_one_that_hangs_is_killed(node: Node) -> None:
     (hanging,) = node.pids()
     os.kill(hanging, signal.SIGSTOP)
     (path,) = node.directory.glob("*.sock")
-    client = Client(path, answer_s_max=0.05)
+    client = DnsClient(path, answer_s_max=0.05)
     with pytest.raises(TimeoutError, match="killed it"):
         await client.status()
     client.close()

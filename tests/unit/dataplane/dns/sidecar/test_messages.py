@@ -9,8 +9,8 @@ import pytest
 from dataplane.dns.names import names_of
 from dataplane.dns.sidecar.messages import (
     Command,
-    Request,
-    Status,
+    DnsRequest,
+    DnsStatus,
     decode_names,
     decode_request,
     decode_status,
@@ -22,10 +22,10 @@ from tests.unit.dataplane.dns.test_zone import BLUE, PLAN, RED, address
 
 
 def test_everything_comes_back_as_it_was() -> None:
-    status = Status(frozenset({"a", "b"}), {"queries": 7})
+    status = DnsStatus(frozenset({"a", "b"}), {"queries": 7})
     assert decode_status(encode_status(status)) == status
-    for do in Command:
-        assert decode_request(encode_request(Request(do, "a"))) == Request(do, "a")
+    for command in Command:
+        assert decode_request(encode_request(DnsRequest(command, "a"))) == DnsRequest(command, "a")
     with pytest.raises(ValueError, match="dance"):
         decode_request(b'{"do": "dance", "sandbox": ""}')
 
@@ -42,7 +42,7 @@ def test_networks_that_are_known_are_not_sent_again() -> None:
 
 
 def test_how_a_companion_of_another_version_is_replaced() -> None:
-    assert encode_request(Request(Command.SOCKETS, "a")) == b'{"do": "sockets", "sandbox": "a"}'
-    assert encode_request(Request(Command.STATUS)) == b'{"do": "status", "sandbox": ""}'
-    assert encode_request(Request(Command.STOP)) == b'{"do": "stop", "sandbox": ""}'
+    assert encode_request(DnsRequest(Command.SOCKETS, "a")) == b'{"do": "sockets", "sandbox": "a"}'
+    assert encode_request(DnsRequest(Command.STATUS)) == b'{"do": "status", "sandbox": ""}'
+    assert encode_request(DnsRequest(Command.STOP)) == b'{"do": "stop", "sandbox": ""}'
     assert decode_status(b'{"sandboxes": ["a"], "dns": {}}').sandboxes == {"a"}
