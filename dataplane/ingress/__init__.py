@@ -12,11 +12,12 @@ memory only. Pure are `answers`, `heads`, `hello`, `messages`, `proxy_protocol`,
 
 Modules:
     acceptor: Admits clients: reads what they ask for, then ends TLS with the right certificate.
-    client: The daemon's side of an edge.
+    client: The daemon's connection to the HTTPS proxy.
     client_hello: What a TLS ClientHello asks for, read without answering it (pure).
     connections: The sockets of clients and replicas: one epoll set, and one time limit for each.
     connector: Connects clients to replicas: to the next in turn, and past those that do not accept.
-    controller: Keeps one edge process on a node, and keeps it up to date.
+    controller: Keeps the node's HTTPS proxy running, on the current code and with the current
+        routes.
     datagrams: Passes datagrams between clients and replicas, where the kernel cannot: on a node
         without root.
     deadlines: Inactivity deadlines of established connections, as listed in `docs/guides/https.md`.

@@ -1,10 +1,9 @@
-"""The daemon's side of an edge."""
+"""The daemon's connection to the HTTPS proxy."""
 
 from __future__ import annotations
 
 import socket
 from collections.abc import Mapping, Sequence
-from contextlib import closing
 from pathlib import Path
 
 from dataplane.ingress.messages import (
@@ -16,44 +15,48 @@ from dataplane.ingress.messages import (
     encode_request,
 )
 from dataplane.ingress.routes import Credential, ProxyPort, TproxyConfig, protocol_and_port
-from dataplane.sidecar.client import ControlClient
-from dataplane.sidecar.ipc import DESCRIPTORS_MAX, close_all, receive, send
-from dataplane.sidecar.replies import REPLY_BYTES_MAX
+from dataplane.sidecar.client import SidecarClient
+from dataplane.sidecar.ipc import DESCRIPTORS_MAX
 from dataplane.sidecar.spawn import code_version
 
 SOCKET, LOG = "edge.sock", "edge.log"
-"""In the run directory."""
-_PROGRAM = Path(__file__).with_name("__main__.py")
+"""File names of the control socket and the log in the run directory."""
 
 
 def edge_ports(directory: Path) -> frozenset[tuple[str, int]]:
-    """Return the ports (protocol, number) that the edge of a run directory listens on, if any runs.
+    """Return the (protocol, port) pairs that the proxy of a run directory listens on.
+
+    The result is empty if no proxy is running.
 
     Raises:
-        OSError: it does not answer.
+        OSError: If the proxy does not reply.
     """
-    edge = ProxyClient.find(directory)
-    if edge is None:
+    proxy = ProxyClient.find(directory)
+    if proxy is None:
         return frozenset()
-    with closing(edge):
-        return frozenset(map(protocol_and_port, edge.ports()))
+    with proxy:
+        return frozenset(map(protocol_and_port, proxy.ports()))
 
 
-class ProxyClient(ControlClient):
-    """A connection to a running edge."""
+class ProxyClient(SidecarClient[ProxyStatus]):
+    """A connection to a running HTTPS proxy.
 
-    name = "edge"
+    `stop` closes all client connections and returns once the ports are free.
+    """
+
+    name = "HTTPS proxy"
+    package = "dataplane.ingress"
     socket_name = SOCKET
     log_name = LOG
 
     @classmethod
     def start(cls, directory: Path) -> ProxyClient:
-        """Start an edge, where none runs, and return it once it works.
+        """Start the proxy of a run directory, which must have none, and return a connection to it.
 
         Raises:
-            OSError: it does not start.
+            OSError: If the process fails to start.
         """
-        return cls._launch(_PROGRAM, directory, cls.ports, [code_version([_PROGRAM.parent])])
+        return cls.start_at(directory / SOCKET, [code_version(cls.package)])
 
     def apply(
         self,
@@ -62,14 +65,15 @@ class ProxyClient(ControlClient):
         listeners: Mapping[int, socket.socket],
         transparency: TproxyConfig | None = None,
     ) -> None:
-        """Let it serve exactly these ports; connections under way go on.
+        """Replace the proxy's ports and routes. Established connections are kept.
 
         Args:
-            ports: all there should be. One without a listener is not served.
-            credentials: all that their routes name.
-            listeners: listening TCP and bound UDP sockets, by port, for those that it does not have
-                yet. They stay the caller's, who closes them: the edge has copies.
-            transparency: whose addresses replicas see; None: nobody's but the edge's.
+            ports: All ports to serve. A port without a listening socket is skipped.
+            credentials: All credentials that the routes refer to.
+            listeners: Listening TCP sockets and bound UDP sockets by port, for the ports that the
+                proxy does not have yet. The proxy gets copies; the caller closes the originals.
+            transparency: Selects the clients whose source address is preserved. If None, replicas
+                always see the proxy's address.
         """
         new = list(listeners.items())
         for start in range(0, max(1, len(new)), DESCRIPTORS_MAX):
@@ -78,45 +82,41 @@ class ProxyClient(ControlClient):
             request = ProxyRequest(
                 Command.APPLY, tuple(ports), tuple(credentials), numbers, transparency
             )
-            self._ask(request, [listener.fileno() for _, listener in part])
+            self._request(request, [listener.fileno() for _, listener in part])
 
     def is_current(self) -> bool:
-        """Return whether it runs the code that a new one would."""
-        return self._ask(ProxyRequest(Command.STATUS)).version == code_version([_PROGRAM.parent])
+        """Return whether the proxy runs the same code as a newly started one would."""
+        return self.status().version == code_version(self.package)
 
     def retire(self) -> dict[int, socket.socket]:
-        """Let it end with the last of its connections; return its listeners, for the next edge.
+        """Make the proxy exit after its last connection, and return its listening sockets by port.
 
-        New clients wait until that one has them.
+        New clients wait in the listen backlog until the next proxy has the sockets.
         """
-        send(self._connection, encode_request(ProxyRequest(Command.RETIRE)))
-        document, descriptors = receive(self._connection, DESCRIPTORS_MAX, REPLY_BYTES_MAX)
-        self.close()
-        listeners: dict[int, socket.socket] = {}
-        try:
-            ports = sorted(decode_status(document).ports)
-            for port, descriptor in zip(ports, descriptors, strict=False):
-                listeners[port] = socket.socket(fileno=descriptor)
-        except (OSError, ValueError) as error:
-            for listener in listeners.values():
-                listener.close()
-            raise ConnectionError(f"failed to take over the listeners: {error}") from error
-        finally:
-            close_all(descriptors[len(listeners) :])
-        return listeners
+        with self:
+            request = encode_request(ProxyRequest(Command.RETIRE))
+            status, sockets = self._exchange(request, sockets_max=DESCRIPTORS_MAX)
+        for extra in sockets[len(status.ports) :]:
+            extra.close()
+        return dict(zip(sorted(status.ports), sockets, strict=False))
+
+    def status(self) -> ProxyStatus:
+        """Return the proxy's ports, route counters and code version."""
+        return self._request(ProxyRequest(Command.STATUS))
 
     def ports(self) -> frozenset[int]:
-        """Return the ports that it listens on."""
-        return self._ask(ProxyRequest(Command.STATUS)).ports
+        """Return the ports that the proxy listens on. UDP ports include the `UDP` flag."""
+        return self.status().ports
 
     def stats(self) -> tuple[RouteStats, ...]:
-        """Return what it has counted, by port and name."""
-        return self._ask(ProxyRequest(Command.STATUS)).routes
+        """Return the counters of each route, sorted by port and hostname."""
+        return self.status().routes
 
-    def stop(self) -> None:
-        """Let it end, with all its connections, and return when its ports are free."""
-        self._await_end(lambda: self._ask(ProxyRequest(Command.STOP)))
-        self.close()
+    def _request_stop(self) -> None:
+        self._request(ProxyRequest(Command.STOP))
 
-    def _ask(self, request: ProxyRequest, descriptors: Sequence[int] = ()) -> ProxyStatus:
-        return self._exchange(encode_request(request), decode_status, descriptors)
+    def _decode(self, reply: bytes) -> ProxyStatus:
+        return decode_status(reply)
+
+    def _request(self, request: ProxyRequest, descriptors: Sequence[int] = ()) -> ProxyStatus:
+        return self._exchange(encode_request(request), descriptors)[0]

@@ -1,7 +1,7 @@
-"""Keeps one edge process on a node, and keeps it up to date.
+"""Keeps the node's HTTPS proxy running, on the current code and with the current routes.
 
-Driven by `apply`, with all that is to be served; `run` starts another process where one has ended.
-Where nothing is to be served there is none. The next daemon finds the process by its socket.
+No proxy runs while there are no ports to serve. A proxy of another version hands its listening
+sockets to the new one and exits after its last connection, so an upgrade drops no connection.
 """
 
 from __future__ import annotations
@@ -9,25 +9,23 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-import threading
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
 from dataplane.ingress.client import LOG, SOCKET, ProxyClient
 from dataplane.ingress.messages import RouteStats
 from dataplane.ingress.routes import UDP, Credential, ProxyPort, TproxyConfig
+from dataplane.sidecar.controller import SidecarController
 
 logger = logging.getLogger(__name__)
 
 BACKLOG = 4096
-LOOK_S = 1.0
-"""Between two looks whether the process lives: nobody answers at its ports meanwhile."""
-_Wanted = tuple[Sequence[ProxyPort], Mapping[str, Credential], TproxyConfig | None]
+_DesiredState = tuple[Sequence[ProxyPort], Mapping[str, Credential], TproxyConfig | None]
 
 
-class ProxyController:
+class ProxyController(SidecarController):
     """The edge of this node, as its daemon sees it."""
 
     def __init__(
@@ -37,13 +35,12 @@ class ProxyController:
 
         start: `ProxyClient.start`, in the network namespace that replicas are reached from.
         """
+        super().__init__(ProxyClient.name, directory / SOCKET, directory / LOG)
         self._directory = directory
         self._start = start
-        self._refused: frozenset[int] = frozenset()
+        self._unavailable: frozenset[int] = frozenset()
         """Ports that other programs have."""
-        self._wanted: _Wanted = ((), {}, None)
-        # An application that was cancelled goes on in its thread: the next one waits for it.
-        self._running = threading.Lock()
+        self._desired: _DesiredState = ((), {}, None)
 
     async def apply(
         self,
@@ -58,17 +55,8 @@ class ProxyController:
         Raises:
             OSError: the process cannot be started or does not answer.
         """
-        self._wanted = ports, credentials, transparency
-        await asyncio.to_thread(self._apply)
-
-    async def run(self) -> None:
-        """Start another edge whenever one has ended, until cancelled; it goes on then."""
-        while True:
-            await asyncio.sleep(LOOK_S)
-            try:
-                await asyncio.to_thread(self._revive)
-            except OSError as error:
-                logger.warning("no edge, will retry: error=%s", error)
+        self._desired = ports, credentials, transparency
+        await self._execute(self._reconcile)
 
     async def stats(self) -> tuple[RouteStats, ...]:
         """Return what the edge has counted; nothing where there is none, or no answer."""
@@ -82,22 +70,24 @@ class ProxyController:
         found = ProxyClient.find(self._directory)
         if found is None:
             return ()
-        with closing(found):
+        with found:
             return found.stats()
 
-    def _revive(self) -> None:
-        ports, _, _ = self._wanted
-        if not ports or self._running.locked():
-            return
+    def _check(self) -> bool:
+        """Restart the proxy if it has exited. The caller of `apply` retries other failures."""
+        ports, _, _ = self._desired
+        if not ports:
+            return True
         if (found := ProxyClient.find(self._directory)) is not None:
             found.close()
-            return
-        logger.warning("the edge has ended, starting another: log=%s", self._directory / LOG)
-        self._apply()
+            return True
+        if self._is_converged:
+            self._log_restart()
+        return self._reconcile()
 
-    def _apply(self) -> None:
-        with self._running:
-            self._serve(*self._wanted)
+    def _reconcile(self) -> bool:
+        self._serve(*self._desired)
+        return True
 
     def _serve(
         self,
@@ -108,24 +98,23 @@ class ProxyController:
         if not ports:
             found = ProxyClient.find(self._directory)
             if found is not None:
-                with closing(found):
-                    found.stop()
+                found.stop()
             return
         digests = {name: credential.digest for name, credential in credentials.items()}
         with ExitStack() as opened:
             listeners = self._retire_old(opened)
             found = ProxyClient.find(self._directory)
-            edge = opened.enter_context(closing(found or self._start(self._directory)))
+            edge = opened.enter_context(found or self._start(self._directory))
             held = edge.ports() | listeners.keys()
-            refused: dict[int, str] = {}
+            unavailable: dict[int, str] = {}
             for port in (port.port for port in ports if port.port not in held):
                 try:
                     listeners[port] = opened.enter_context(_listen(port))
                 except OSError as error:
-                    refused[port] = str(error)
-            if refused.keys() - self._refused:
-                logger.warning("the edge cannot listen, will retry: %s", refused)
-            self._refused = frozenset(refused)
+                    unavailable[port] = str(error)
+            if unavailable.keys() - self._unavailable:
+                logger.warning("the edge cannot listen, will retry: %s", unavailable)
+            self._unavailable = frozenset(unavailable)
             served = [
                 replace(
                     port,
@@ -135,7 +124,7 @@ class ProxyController:
                     ),
                 )
                 for port in ports
-                if port.port not in refused
+                if port.port not in unavailable
             ]
             edge.apply(served, list(credentials.values()), listeners, transparency)
 
@@ -144,12 +133,12 @@ class ProxyController:
         found = ProxyClient.find(self._directory)
         if found is None:
             return {}
-        with closing(found):
+        with found:
             if found.is_current():
                 return {}
             listeners = found.retire()
         logger.info("edge of another version retired: ports=%s", sorted(listeners))
-        (self._directory / SOCKET).unlink(missing_ok=True)
+        self._socket_path.unlink(missing_ok=True)
         return {port: opened.enter_context(it) for port, it in listeners.items()}
 
 

@@ -133,7 +133,7 @@ def decode_request(document: bytes) -> ProxyRequest:
                 for chain, key, client_ca in read["credentials"]
             ),
             tuple(read["listeners"]),
-            _transparency(read.get("transparency")),
+            _transparency(read["transparency"]),
         )
     except (ValueError, LookupError, TypeError, AttributeError) as error:
         # Errors may repeat what they could not read, and that has keys.
@@ -213,5 +213,5 @@ def _route(plain: Any) -> ProxyRoute:  # noqa: ANN401  (of json; written by `_pl
         backends,
         ProtocolMode(plain["speech"]),
         plain["credential"],
-        plain.get("proxy_protocol", 0),
+        plain["proxy_protocol"],
     )

@@ -8,9 +8,7 @@ written.
 from __future__ import annotations
 
 import gc
-import resource
 import select
-import signal
 import socket
 from collections.abc import Sequence
 from time import monotonic
@@ -19,7 +17,7 @@ from dataplane.ingress.messages import Command, ProxyStatus, decode_request, enc
 from dataplane.ingress.proxy import Proxy
 from dataplane.sidecar.ipc import DESCRIPTORS_MAX
 from dataplane.sidecar.privileges import TLS_PROXY, drop_privileges
-from dataplane.sidecar.server import ControlSocket, log
+from dataplane.sidecar.server import ORPHAN_CHECK_S, ControlServer, log, prepare_process
 
 GARBAGE_MAX = 50_000
 """Objects between two collections."""
@@ -27,17 +25,17 @@ FILE_BYTES_MAX = 64 * 1024 * 1024
 """Of the log, and of documents in memory."""
 RETIRED_S_MAX = 3600.0
 """For connections that are left when the next edge has the ports."""
-LOOK_S = 5.0
-"""Between two looks whether its socket is still there to be found by, and for idle clients."""
 
 
-def run(listening: socket.socket, version: str) -> None:
-    """Serve until told to stop."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is the daemon's
-    resource.setrlimit(resource.RLIMIT_FSIZE, (FILE_BYTES_MAX, FILE_BYTES_MAX))
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core would have private keys
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+def run(listening: socket.socket, arguments: Sequence[str]) -> None:
+    """Drop privileges and run the proxy until it is stopped.
+
+    Args:
+        listening: The listening control socket.
+        arguments: One element, the code version to report to the daemon.
+    """
+    (version,) = arguments
+    prepare_process(FILE_BYTES_MAX)
     process = ProxyProcess(listening, Proxy(), version)
     drop_privileges(TLS_PROXY)
     gc.collect()
@@ -51,9 +49,9 @@ class ProxyProcess:
 
     def __init__(self, listening: socket.socket, proxy: Proxy, version: str) -> None:
         """Take over both."""
-        self._control, self._proxy = ControlSocket(listening, self._answer), proxy
+        self._control, self._proxy = ControlServer(listening, self._handle_request), proxy
         self._version = version
-        self._look_at = 0.0
+        self._check_at = 0.0
         self._retired_at: float | None = None
         self._is_stopping = False
 
@@ -65,7 +63,7 @@ class ProxyProcess:
             epoll.register(control.fileno(), select.EPOLLIN)
             while not self._is_stopping:
                 has_work = proxy.has_work
-                wake_at = 0.0 if has_work else min(proxy.wake_at(), self._look_at)
+                wake_at = 0.0 if has_work else min(proxy.wake_at(), self._check_at)
                 ready = dict(epoll.poll(max(0.0, wake_at - monotonic())))
                 if has_work or proxy.fileno() in ready:
                     proxy.handle_events()
@@ -79,21 +77,21 @@ class ProxyProcess:
         proxy = self._proxy
         if proxy.wake_at() <= now:
             proxy.end_late()
-        if self._look_at <= now:
-            self._look_at = now + LOOK_S
+        if self._check_at <= now:
+            self._check_at = now + ORPHAN_CHECK_S
             proxy.end_idle()
-            if self._retired_at is None and not self._control.is_found():
+            if self._retired_at is None and self._control.is_orphaned():
                 log("the socket has gone: ending with the last connection")
                 self._retired_at = now
         if self._retired_at is not None:
             proxy.stop_listening()
             self._is_stopping |= proxy.is_idle or now - self._retired_at > RETIRED_S_MAX
 
-    def _answer(self, document: bytes, descriptors: Sequence[int]) -> tuple[bytes, Sequence[int]]:
-        """Do what a daemon asks."""
-        sockets = [socket.socket(fileno=descriptor) for descriptor in descriptors]
-        request = decode_request(document)
-        lent: Sequence[int] = ()
+    def _handle_request(
+        self, message: bytes, sockets: list[socket.socket]
+    ) -> tuple[bytes, Sequence[int]]:
+        request = decode_request(message)
+        attached: Sequence[int] = ()
         match request.command:
             case Command.APPLY:
                 listeners = dict(zip(request.listeners, sockets, strict=True))
@@ -101,7 +99,7 @@ class ProxyProcess:
                     request.ports, request.credentials, listeners, request.transparency
                 )
             case Command.RETIRE:
-                lent = self._proxy.listeners()[:DESCRIPTORS_MAX]  # closed when they are sent
+                attached = self._proxy.listeners()[:DESCRIPTORS_MAX]  # closed when they are sent
                 self._retired_at = monotonic()
             case Command.STOP:
                 self._is_stopping = True
@@ -109,4 +107,4 @@ class ProxyProcess:
                 pass
         return encode_status(
             ProxyStatus(self._proxy.ports, self._proxy.stats(), self._version)
-        ), lent
+        ), attached

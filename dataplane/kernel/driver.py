@@ -197,18 +197,6 @@ class KernelDriver:
         """See `Driver.tunnels`."""
         return await asyncio.to_thread(encryption.read_tunnels, self._directory, now)
 
-    async def warn_of_unconfined_speaker(self) -> None:
-        """Log an error if an earlier release left a privileged WireGuard process running.
-
-        It is not restarted automatically: that would change the node's key and interrupt traffic.
-        """
-        with contextlib.suppress(OSError):  # `apply` handles a process that does not respond
-            if await asyncio.to_thread(encryption.has_unconfined_speaker, self._directory):
-                logger.error(
-                    "the WireGuard process of an earlier release runs with the daemon's "
-                    "privileges: drain and reboot this node"
-                )
-
     async def greet_tunnels(self) -> None:
         """See `Driver.greet_tunnels`."""
         plan = self._plan

@@ -166,18 +166,6 @@ def stop_speaker(directory: Path) -> None:
         speaker.stop()
 
 
-def has_unconfined_speaker(directory: Path) -> bool:
-    """Return whether a WireGuard process runs with the daemon's privileges.
-
-    Raises:
-        OSError: If the process does not respond.
-    """
-    if (speaker := WireGuardClient.find(directory.parent)) is None:
-        return False
-    with contextlib.closing(speaker):
-        return not speaker.status().is_confined
-
-
 def public_key(directory: Path) -> bytes:
     """Return the public key of this node's end; empty: it has none."""
     path = sealed_path(directory)

@@ -1,14 +1,24 @@
-"""Starts, confines and controls the helper processes that outlive the daemon.
+"""Starts, confines and controls the sidecars: processes that keep running without the daemon.
+
+A node has up to three sidecars: DNS (`dataplane.dns.sidecar`), the HTTPS proxy
+(`dataplane.ingress`) and userspace WireGuard (`dataplane.wireguard`). They are separate processes
+because they need different privileges. Each defines its own messages and event loop, and uses this
+package for everything else:
+
+    daemon: controller ── client ──► Unix socket (ipc) ──► server ── the sidecar's event loop
+
+The daemon opens every socket and device that requires privileges and passes it to the sidecar. A
+sidecar survives a restart or a crash of the daemon, and the next daemon finds it by its control
+socket in the run directory.
 
 Modules:
-    control_client: The daemon's side of a detached process: one request at a time, with a time
-        limit.
-    control_socket: The unix socket by which daemons find a detached process and ask it for
-        something.
-    ipc: Documents, and opened descriptors, on a unix socket (SOCK_SEQPACKET), without asyncio.
+    client: Base class of the daemon's connections to its sidecars.
+    controller: Base class of the controllers that keep a sidecar running and in its desired state.
+    ipc: Transfers messages and file descriptors over a Unix socket of type SOCK_SEQPACKET.
     privileges: Drops the privileges of the sidecars (DNS, WireGuard, TLS proxy), which parse
         untrusted input.
     replies: Validates the values in a sidecar's JSON reply (pure).
-    spawn: Processes that the daemon starts and that outlive it, each found again by its unix
-        socket.
+    server: The part that all sidecar processes share: process limits, the control server and the
+        log.
+    spawn: Starts a sidecar process, and finds or kills it by its control socket.
 """

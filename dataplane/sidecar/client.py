@@ -1,96 +1,147 @@
-"""The daemon's side of a detached process: one request at a time, with a time limit.
+"""Base class of the daemon's connections to its sidecars.
 
-Synchronous, for the driver's worker thread. The other side is `control_socket`.
+Clients block, so the daemon uses them in worker threads. A sidecar may be compromised: the size of
+a reply and the time to wait for it are limited, and unexpected descriptors are closed.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Sequence
+import socket
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from pathlib import Path
-from typing import ClassVar, Self, TypeVar
+from typing import ClassVar, Generic, Self, TypeVar
 
-from dataplane.sidecar.ipc import receive, send
+from dataplane.sidecar.ipc import as_sockets, close_all, receive, send
 from dataplane.sidecar.replies import REPLY_BYTES_MAX
-from dataplane.sidecar.spawn import connect, kill, start_detached
+from dataplane.sidecar.spawn import connect, kill, start_sidecar
 
-ANSWER_S_MAX = 15.0
-"""A process that takes longer hangs."""
+REPLY_TIMEOUT_S = 15.0
+"""Time after which a sidecar that has not replied is considered hung and is killed."""
 _Status = TypeVar("_Status")
 
 
-class ControlClient:
-    """A connection to a running process. All methods raise OSError when it has gone or hangs."""
+class SidecarClient(ABC, Generic[_Status]):
+    """A connection to a running sidecar, which replies to every request with its status.
+
+    Every request raises OSError if the sidecar has exited, hangs or sends an invalid reply.
+    """
 
     name: ClassVar[str]
-    """What people call the process."""
+    """Name of the sidecar in log and error messages."""
+    package: ClassVar[str]
+    """Dotted name of the sidecar's Python package."""
     socket_name: ClassVar[str]
-    """In the run directory, as the log."""
+    """File name of the control socket in the run directory."""
     log_name: ClassVar[str]
+    """File name of the sidecar's log in the run directory."""
+    inline: ClassVar[bool] = False
+    """Whether small requests are sent as the packet's data instead of as a file (see `ipc`)."""
 
-    def __init__(self, path: Path) -> None:
-        """Connect to the process at a socket; see `find`."""
+    def __init__(self, path: Path, *, timeout_s: float = REPLY_TIMEOUT_S) -> None:
+        """Connect to the control socket at `path`.
+
+        Raises:
+            OSError: If no process listens there.
+        """
         self._path = path
+        self._timeout_s = timeout_s
         self._connection = connect(path)
-        self._connection.settimeout(ANSWER_S_MAX)
+        self._connection.settimeout(timeout_s)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
 
     @classmethod
     def find(cls, directory: Path) -> Self | None:
-        """Return the running process of a run directory, of whatever version; None: there is none.
+        """Connect to the sidecar of a run directory. Return None if it is not running.
 
         Raises:
-            OSError: it cannot be known.
+            OSError: If connecting fails for another reason, such as a full backlog.
+        """
+        return cls.find_at(directory / cls.socket_name)
+
+    @classmethod
+    def find_at(cls, path: Path) -> Self | None:
+        """Connect to the control socket at `path`. Return None if no process listens there.
+
+        Raises:
+            OSError: If connecting fails for another reason, such as a full backlog.
         """
         try:
-            return cls(directory / cls.socket_name)
+            return cls(path)
         except (FileNotFoundError, ConnectionRefusedError):
             return None
 
+    @classmethod
+    def start_at(
+        cls, path: Path, arguments: Sequence[str] = (), descriptors: Sequence[int] = ()
+    ) -> Self:
+        """Start a sidecar and return a connection to it once it replies.
+
+        Args:
+            path: Path of the control socket. The log is written to the same directory.
+            arguments: Passed to the sidecar's `run` function.
+            descriptors: File descriptors that the process inherits under the same numbers.
+
+        Raises:
+            OSError: If the process fails to start.
+        """
+        log = path.with_name(cls.log_name)
+        start_sidecar(cls.package, path, log, arguments, descriptors)
+        try:
+            with contextlib.ExitStack() as on_failure:
+                client = on_failure.enter_context(cls(path))
+                client.status()
+                on_failure.pop_all()
+        except ConnectionError as error:
+            raise ConnectionError(f"the {cls.name} exited during startup; see {log}") from error
+        return client
+
+    @abstractmethod
+    def status(self) -> _Status:
+        """Return the sidecar's current status."""
+
+    def stop(self) -> None:
+        """Stop the sidecar, wait until it closes the connection, and delete its control socket."""
+        with self, contextlib.suppress(ConnectionError):
+            self._request_stop()
+            close_all(receive(self._connection, bytes_max=REPLY_BYTES_MAX)[1])
+        self._path.unlink(missing_ok=True)  # the sidecar has no access to the directory
+
     def close(self) -> None:
-        """Hang up; the process goes on."""
+        """Close the connection. The sidecar keeps running."""
         self._connection.close()
 
-    @classmethod
-    def _launch(
-        cls,
-        program: Path,
-        directory: Path,
-        first: Callable[[Self], object],
-        arguments: Sequence[str],
-        descriptors: Sequence[int] = (),
-    ) -> Self:
-        """Start a process (see `start_detached`) and return it once it answers what it is asked."""
-        path, log = directory / cls.socket_name, directory / cls.log_name
-        start_detached(program, path, log, arguments, descriptors)
-        try:
-            started = cls(path)
-            try:
-                first(started)
-            except ConnectionError:
-                started.close()
-                raise
-        except ConnectionError as error:
-            raise ConnectionError(f"the {cls.name} has ended, see {log}") from error
-        return started
+    @abstractmethod
+    def _request_stop(self) -> None:
+        """Send the request that makes the sidecar exit."""
+
+    @abstractmethod
+    def _decode(self, reply: bytes) -> _Status:
+        """Return the status in a reply, or raise ValueError."""
 
     def _exchange(
-        self, request: bytes, decode: Callable[[bytes], _Status], descriptors: Sequence[int] = ()
-    ) -> _Status:
-        """Return the answer to a request; a process that does not answer is killed."""
+        self, request: bytes, descriptors: Sequence[int] = (), *, sockets_max: int = 0
+    ) -> tuple[_Status, list[socket.socket]]:
+        """Send a request and return the reply, with at most `sockets_max` attached sockets."""
         try:
-            send(self._connection, request, descriptors)
-            document, _ = receive(self._connection, bytes_max=REPLY_BYTES_MAX)
-            return decode(document)
+            send(self._connection, request, descriptors, inline=self.inline)
+            reply, received = receive(self._connection, sockets_max, REPLY_BYTES_MAX)
         except TimeoutError:
             self.close()
             kill(self._path)
-            raise TimeoutError(f"no answer in {ANSWER_S_MAX:g} s, killed it") from None
+            raise TimeoutError(
+                f"the {self.name} did not reply within {self._timeout_s:g} s and was killed"
+            ) from None
+        try:
+            status = self._decode(reply)
         except ValueError as error:
-            raise ConnectionError(f"cannot read the {self.name}'s answer: {error}") from error
-
-    def _await_end(self, ask: Callable[[], object]) -> None:
-        """Ask the process to end, and return when it has."""
-        with contextlib.suppress(ConnectionError):  # it has ended
-            ask()
-            receive(self._connection, bytes_max=REPLY_BYTES_MAX)
-        self._path.unlink(missing_ok=True)  # the process has no access to the directory
+            close_all(received)
+            raise ConnectionError(f"failed to read the {self.name}'s reply: {error}") from error
+        close_all(received[sockets_max:])
+        return status, as_sockets(received[:sockets_max])

@@ -1,8 +1,14 @@
-"""Documents, and opened descriptors, on a unix socket (SOCK_SEQPACKET), without asyncio.
+"""Transfers messages and file descriptors over a Unix socket of type SOCK_SEQPACKET.
 
-A document travels as a file in memory: a packet would be too small for thousands of peers.
+A message is sent as an in-memory file, because a packet is too small for thousands of peers or
+routes. The packet then holds one NUL byte, and the file is its first descriptor. A small message
+can instead be sent *inline*, as the packet's data. `receive` accepts both forms.
 
-Invariant: a descriptor that was received has one owner, who closes it: the caller.
+The form is part of a sidecar's protocol, because it is used across releases: in 0.2.0 the DNS
+sidecar accepts only inline messages, and the other two accept only files.
+
+Invariant: the caller owns every descriptor that is returned to it, and must close it.
+Source: unix(7), SCM_RIGHTS.
 """
 
 from __future__ import annotations
@@ -16,37 +22,60 @@ from collections.abc import Sequence
 from dataplane.memfd import memfd_create
 
 DESCRIPTORS_MAX = 250
-"""That go with one document; the kernel takes 253 in all (SCM_MAX_FD)."""
-_PACKET = b"\0"
-"""A descriptor needs some data to go with."""
+"""Maximum number of descriptors per message. The kernel's limit (SCM_MAX_FD) is 253."""
+INLINE_BYTES_MAX = 64 * 1024
+"""Maximum size of an inline message. A list of 250 sandboxes takes 8 KiB."""
+_IN_FILE = b"\0"
 
 
-def send(connection: socket.socket, document: bytes, descriptors: Sequence[int] = ()) -> None:
-    """Send a document; the descriptors stay the caller's.
+def send(
+    connection: socket.socket,
+    message: bytes,
+    descriptors: Sequence[int] = (),
+    *,
+    inline: bool = False,
+) -> None:
+    """Send one message.
+
+    Args:
+        connection: Connected Unix socket.
+        message: Encoded request or reply.
+        descriptors: File descriptors to attach. The caller still owns them.
+        inline: Whether to send the message as the packet's data if it fits.
 
     Raises:
-        OSError: the other side has gone, or does not read.
+        OSError: If the peer has disconnected or is not reading.
     """
-    with os.fdopen(memfd_create("document"), "wb") as file:
-        file.write(document)
+    if inline and len(_IN_FILE) < len(message) <= INLINE_BYTES_MAX:
+        socket.send_fds(connection, [message], descriptors, socket.MSG_NOSIGNAL)
+        return
+    with os.fdopen(memfd_create("message"), "wb") as file:
+        file.write(message)
         file.flush()
-        sent = [file.fileno(), *descriptors]
-        socket.send_fds(connection, [_PACKET], sent, socket.MSG_NOSIGNAL)
+        socket.send_fds(connection, [_IN_FILE], [file.fileno(), *descriptors], socket.MSG_NOSIGNAL)
 
 
 def receive(
     connection: socket.socket, descriptors_max: int = 0, bytes_max: int = sys.maxsize
 ) -> tuple[bytes, list[int]]:
-    """Return the next document and the descriptors that came with it.
+    """Return the next message and its attached file descriptors.
+
+    Args:
+        connection: Connected Unix socket.
+        descriptors_max: Number of attached descriptors to reserve space for. One more may be
+            returned; the kernel closes the rest.
+        bytes_max: Maximum size of a message that is sent as a file.
 
     Raises:
-        OSError: If the peer has disconnected, has sent nothing yet, or sent an invalid document.
+        OSError: If the peer has disconnected, has sent nothing yet, or sent an invalid message.
     """
-    _, descriptors, _, _ = socket.recv_fds(
-        connection, len(_PACKET), 1 + descriptors_max, socket.MSG_CMSG_CLOEXEC
+    data, descriptors, _, _ = socket.recv_fds(
+        connection, INLINE_BYTES_MAX, 1 + descriptors_max, socket.MSG_CMSG_CLOEXEC
     )
+    if len(data) > len(_IN_FILE):
+        return data, descriptors
     if not descriptors:
-        raise ConnectionResetError("the other side has gone")
+        raise ConnectionResetError("connection closed by peer")
     file, *others = descriptors
     try:
         return _read(file, bytes_max), others
@@ -57,8 +86,26 @@ def receive(
         os.close(file)
 
 
+def as_sockets(descriptors: Sequence[int]) -> list[socket.socket]:
+    """Wrap received file descriptors in socket objects, which take ownership of them.
+
+    Raises:
+        OSError: If a descriptor is not a socket. All descriptors are closed in that case.
+    """
+    sockets: list[socket.socket] = []
+    try:
+        for descriptor in descriptors:
+            sockets.append(socket.socket(fileno=descriptor))  # noqa: PERF401  (needed on failure)
+    except OSError:
+        close_all(descriptors[len(sockets) :])
+        for sock in sockets:
+            sock.close()
+        raise
+    return sockets
+
+
 def close_all(descriptors: Sequence[int]) -> None:
-    """Close received descriptors."""
+    """Close each of the file descriptors."""
     for descriptor in descriptors:
         os.close(descriptor)
 
@@ -66,5 +113,5 @@ def close_all(descriptors: Sequence[int]) -> None:
 def _read(file: int, bytes_max: int) -> bytes:
     status = os.fstat(file)
     if not stat.S_ISREG(status.st_mode) or status.st_size > bytes_max:
-        raise ConnectionError(f"invalid document: expected a file of at most {bytes_max} bytes")
+        raise ConnectionError(f"invalid message: expected a file of at most {bytes_max} bytes")
     return os.pread(file, status.st_size, 0)

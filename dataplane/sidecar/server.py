@@ -1,94 +1,125 @@
-"""The unix socket by which daemons find a detached process and ask it for something.
+"""The part that all sidecar processes share: process limits, the control server and the log.
 
-Documents come in (`documents`), each is answered by one. Trouble with a request ends its
-connection, not the process.
+Every request gets one reply. A failed request closes its connection and does not affect the
+process. This module runs in the sidecars, so it imports neither asyncio nor third-party packages.
 """
 
 from __future__ import annotations
 
 import os
+import resource
 import select
+import signal
 import socket
 import sys
 from collections.abc import Callable, Sequence
 
-from dataplane.sidecar.ipc import DESCRIPTORS_MAX, receive, send
+from dataplane.sidecar.ipc import DESCRIPTORS_MAX, as_sockets, receive, send
 
 CONNECTIONS_MAX = 8
-"""Of daemons; one more ends the oldest."""
+"""Maximum number of control connections. A new connection beyond that closes the oldest one."""
+ORPHAN_CHECK_S = 5.0
+"""Interval at which a sidecar checks `ControlServer.is_orphaned`."""
 _BACKLOG = 16
 
-Answer = Callable[[bytes, list[int]], tuple[bytes, Sequence[int]]]
-"""From a document, and the descriptors that came with it, to an answer with some of its own.
+RequestHandler = Callable[[bytes, list[socket.socket]], tuple[bytes, Sequence[int]]]
+"""Function from a request and its attached sockets to a reply and the descriptors to attach.
 
-It owns both. It raises OSError or ValueError if it cannot do as asked.
+The handler owns the sockets and the descriptors. It raises OSError or ValueError on failure.
 """
 
 
-class ControlSocket:
-    """The socket and its connections: an epoll set of its own, in the loop of the process."""
+def prepare_process(file_bytes_max: int) -> None:
+    """Set the signal handling and the resource limits of a sidecar process.
 
-    def __init__(self, listening: socket.socket, answer: Answer) -> None:
-        """Take over a listening unix socket."""
-        listening.listen(_BACKLOG)  # again: clients see the pid of who did it last (SO_PEERCRED)
+    Args:
+        file_bytes_max: Size limit for the log and for each reply. Later log output is lost.
+    """
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C stops only the daemon
+    resource.setrlimit(resource.RLIMIT_FSIZE, (file_bytes_max, file_bytes_max))
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core dump could contain private keys
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+
+
+class ControlServer:
+    """Serves the daemon's requests on a sidecar's control socket.
+
+    The server has its own epoll instance, so it is one descriptor in any event loop. Create it
+    before dropping privileges.
+    """
+
+    def __init__(
+        self, listening: socket.socket, handler: RequestHandler, *, inline: bool = False
+    ) -> None:
+        """Take ownership of the control socket.
+
+        Args:
+            listening: The listening control socket.
+            handler: Called for each request.
+            inline: Whether to send small replies inline (see `ipc`).
+        """
+        # SO_PEERCRED reports the process that last called listen(2); that must not be the daemon.
+        listening.listen(_BACKLOG)
         listening.setblocking(False)
-        self._listening, self._answer = listening, answer
-        # Unlike the path, it can be looked at without the daemon's rights.
-        self._name = os.open(listening.getsockname(), os.O_PATH)
+        self._listening, self._handler, self._inline = listening, handler, inline
+        # Unlike the path, this descriptor remains usable after privileges are dropped.
+        self._socket_file = os.open(listening.getsockname(), os.O_PATH)
         self._connections: dict[int, socket.socket] = {}
-        """By descriptor, the oldest first."""
+        """Connections by descriptor, oldest first."""
         self._epoll = select.epoll()
         self._epoll.register(listening.fileno(), select.EPOLLIN)
 
     def fileno(self) -> int:
-        """Return what is readable when `handle_events` has something to do."""
+        """Return a descriptor that is readable whenever `handle_events` has work to do."""
         return self._epoll.fileno()
 
-    def is_found(self) -> bool:
-        """Return whether a daemon still finds this process by its path."""
-        return os.fstat(self._name).st_nlink > 0
+    def is_orphaned(self) -> bool:
+        """Return whether the socket file was deleted, so that no daemon can find this process."""
+        return os.fstat(self._socket_file).st_nlink == 0
 
     def handle_events(self) -> None:
-        """Take new connections and answer requests."""
+        """Accept a pending connection and serve one request per connection, without blocking."""
         for descriptor, _ in self._epoll.poll(0):
             if descriptor == self._listening.fileno():
                 self._accept()
-            elif descriptor in self._connections:  # not so: a new one has taken its place
+            elif descriptor in self._connections:  # otherwise it was just evicted
                 self._serve(self._connections[descriptor])
 
     def close(self) -> None:
-        """End all connections: their daemons see that the process has ended."""
+        """Close the control socket and all connections, which signals the exit to the daemon."""
+        self._listening.close()
         for connection in self._connections.values():
             connection.close()
 
     def _accept(self) -> None:
         try:
             connection, _ = self._listening.accept()
-        except OSError:  # who connected has gone
+        except OSError:  # the client has already disconnected
             return
         connection.setblocking(False)
         if len(self._connections) == CONNECTIONS_MAX:
-            self._hang_up(next(iter(self._connections.values())))
+            self._disconnect(next(iter(self._connections.values())))
         self._connections[connection.fileno()] = connection
         self._epoll.register(connection.fileno(), select.EPOLLIN)
 
-    def _hang_up(self, connection: socket.socket) -> None:
+    def _disconnect(self, connection: socket.socket) -> None:
         del self._connections[connection.fileno()]
         connection.close()
 
     def _serve(self, connection: socket.socket) -> None:
         try:
-            document, descriptors = receive(connection, DESCRIPTORS_MAX)
-            answer, lent = self._answer(document, descriptors)
-            send(connection, answer, lent)
+            request, descriptors = receive(connection, DESCRIPTORS_MAX)
+            reply, attached = self._handler(request, as_sockets(descriptors))
+            send(connection, reply, attached, inline=self._inline)
         except ConnectionResetError:
-            self._hang_up(connection)
+            self._disconnect(connection)
         except (OSError, ValueError) as error:
-            log(f"request failed, closing the connection: {error!r}")
-            self._hang_up(connection)
+            log(f"request failed, closing the connection: error={error!r}")
+            self._disconnect(connection)
 
 
 def log(line: str) -> None:
-    """Write a line to the process's log."""
+    """Append a line to the sidecar's log file."""
     sys.stderr.write(line + "\n")
     sys.stderr.flush()

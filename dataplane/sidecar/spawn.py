@@ -1,64 +1,86 @@
-"""Processes that the daemon starts and that outlive it, each found again by its unix socket.
+"""Starts a sidecar process, and finds or kills it by its control socket.
 
-Such a process has nothing of the daemon's: not the environment, the folder, the session or any open
-file but its log, its socket and what is handed over. Its program forks at once, so that nobody need
-reap it, and listens again on the socket (standard input): then its pid is known by that.
+A sidecar does not inherit the daemon's environment, working directory or session. Its only open
+files are its log, its control socket and the descriptors that are passed explicitly.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import signal
 import socket
 import struct
 import subprocess
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from hashlib import blake2b
 from pathlib import Path
 
 _BACKLOG = 16
 _CREDENTIALS = struct.Struct("3i")
-"""Of SO_PEERCRED: pid, uid, gid (unix(7))."""
+"""Layout of SO_PEERCRED: PID, UID and GID (unix(7))."""
+_PROGRAM = Path(__file__).with_name("__main__.py")
+_IMPORT_ROOT = _PROGRAM.parents[2]
+_SHARED_SOURCES = ("__init__.py", "addressing.py", "libseccomp.py", "memfd.py", "sidecar/*.py")
 
 
-def code_version(directories: Iterable[Path]) -> str:
-    """Return a digest of a process's code: only an upgrade that changes it replaces the process."""
+def source_files(package: str) -> list[Path]:
+    """Return the source files that the sidecar in `package` (a dotted name) may import.
+
+    These are the files of its subpackage of `dataplane`, and those that all sidecars share.
+    """
+    top, subpackage, *_ = package.split(".")
+    patterns = (*_SHARED_SOURCES, f"{subpackage}/**/*.py")
+    return sorted(path for pattern in patterns for path in (_IMPORT_ROOT / top).glob(pattern))
+
+
+@functools.cache
+def code_version(package: str) -> str:
+    """Return a digest of the Python version and the source files of the sidecar in `package`.
+
+    An upgrade replaces a running sidecar only if this digest changes.
+    """
     digest = blake2b(sys.version.encode(), digest_size=4)
-    for name in ("sidecar/privileges.py", "libseccomp.py"):
-        digest.update((Path(__file__).parents[1] / name).read_bytes())
-    for directory in directories:
-        for path in sorted(directory.glob("*.py")):
-            digest.update(path.read_bytes())
+    for path in source_files(package):
+        digest.update(path.read_bytes())
     return digest.hexdigest()
 
 
-def start_detached(
-    program: Path,
+def start_sidecar(
+    package: str,
     path: Path,
     log: Path,
     arguments: Sequence[str] = (),
     descriptors: Sequence[int] = (),
 ) -> None:
-    """Start a Python program that serves the socket at `path`; it can be connected to at once.
+    """Start a detached sidecar process. Its control socket accepts connections immediately.
 
-    descriptors: are open in the process as well, under the same numbers.
+    Args:
+        package: Dotted name of the sidecar's package, whose `process` module defines `run`.
+        path: Path of the control socket. An existing file is replaced.
+        log: File for standard output and standard error. It is truncated.
+        arguments: Passed to `run`.
+        descriptors: File descriptors that the process inherits under the same numbers.
 
     Raises:
-        OSError: it cannot be started.
+        OSError: If the process cannot be started.
     """
+    # The process skips `site` to save memory, so it needs the daemon's import path.
+    import_path = [str(_IMPORT_ROOT), *(entry for entry in sys.path if Path(entry).is_absolute())]
+    command = [sys.executable, "-I", "-S", str(_PROGRAM), package, os.pathsep.join(import_path)]
     path.unlink(missing_ok=True)
     with (
         socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listening,
         log.open("wb") as output,
     ):
-        os.fchmod(listening.fileno(), 0o600)  # before it has a name: nobody else ever connects
+        os.fchmod(listening.fileno(), 0o600)  # before bind, so that no other user can ever connect
         listening.bind(str(path))
         listening.listen(_BACKLOG)
         try:
             subprocess.run(
-                [sys.executable, "-I", "-S", str(program), *arguments],
+                [*command, *arguments],
                 stdin=listening.fileno(),
                 stdout=output,
                 stderr=output,
@@ -69,14 +91,16 @@ def start_detached(
                 check=True,
             )
         except subprocess.CalledProcessError as error:
-            raise OSError(f"cannot start {program.parent.name}: {error}, see {log}") from error
+            raise OSError(
+                f"failed to start sidecar {package}: exit status {error.returncode}; see {log}"
+            ) from error
 
 
 def connect(path: Path) -> socket.socket:
-    """Return a connection, which never waits, to the process at a socket.
+    """Return a non-blocking connection to the control socket at `path`.
 
     Raises:
-        OSError: there is none.
+        OSError: If no process listens there, or its backlog is full.
     """
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
@@ -89,20 +113,20 @@ def connect(path: Path) -> socket.socket:
 
 
 def process_id(path: Path) -> int:
-    """Return the pid of the process at a socket; 0: one that this process cannot see.
+    """Return the PID of the process that listens at `path`, or 0 if it is in another PID namespace.
 
     Raises:
-        OSError: there is none.
+        OSError: If no process listens there.
     """
-    # A new connection: an early one was accepted by the kernel before the process listened itself,
-    # and names who started it.
+    # Use a new connection: one that was opened before the sidecar called listen(2) reports the
+    # daemon's PID.
     with connect(path) as connection:
         found = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     return int(_CREDENTIALS.unpack(found)[0])
 
 
 def kill(path: Path) -> None:
-    """End a process that hangs: the next one takes its place."""
+    """Send SIGKILL to the process that listens at `path`, if there is one."""
     with contextlib.suppress(OSError):
         pid = process_id(path)
         if pid not in (0, os.getpid()):

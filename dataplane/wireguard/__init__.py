@@ -12,7 +12,7 @@ the daemon's but its log, `speaker.log` in the run directory; all but `client`, 
 and `wire` is pure.
 
 Modules:
-    client: The daemon's side of a speaker.
+    client: The daemon's connection to the WireGuard sidecar.
     device: All peers of one tunnel device (pure): packets on one side, datagrams on the other.
     macs: The two MACs at the end of handshake messages, and cookies against floods (pure).
     messages: What the daemon and its speaker say to each other: JSON documents (pure).

@@ -1,12 +1,11 @@
-"""The daemon's side of a speaker."""
+"""The daemon's connection to the WireGuard sidecar."""
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from dataplane.sidecar.client import ControlClient
+from dataplane.sidecar.client import SidecarClient
 from dataplane.wireguard.messages import (
     Command,
     PeerState,
@@ -18,54 +17,57 @@ from dataplane.wireguard.messages import (
 )
 
 SOCKET, LOG = "speaker.sock", "speaker.log"
-"""In the run directory."""
-_PROGRAM = Path(__file__).with_name("__main__.py")
+"""File names of the control socket and the log in the run directory."""
 
 
-class WireGuardClient(ControlClient):
-    """A connection to a running speaker."""
+class WireGuardClient(SidecarClient[WireGuardStatus]):
+    """A connection to a running WireGuard sidecar.
 
-    name = "speaker"
+    `stop` returns once the sidecar has released its TUN device and UDP port.
+    """
+
+    name = "WireGuard sidecar"
+    package = "dataplane.wireguard"
     socket_name = SOCKET
     log_name = LOG
 
     @classmethod
-    def start(cls, directory: Path, tunnel: int, wire: int) -> WireGuardClient:
-        """Start a speaker, where none runs, and return it once it works.
+    def start(cls, directory: Path, tunnel: int, udp: int) -> WireGuardClient:
+        """Start the sidecar, which must not be running, and return a connection to it.
+
+        The caller still owns both descriptors.
 
         Args:
-            directory: the run directory.
-            tunnel: a TUN device without packet information. Stays the caller's, as the next one.
-            wire: a bound UDP socket.
+            directory: The node's run directory.
+            tunnel: Descriptor of a TUN device opened with IFF_NO_PI.
+            udp: Descriptor of a bound UDP socket that can reach the other nodes.
 
         Raises:
-            OSError: it does not start.
+            OSError: If the process fails to start.
         """
-        # The process sees no site-packages by itself; it imports what the daemon would.
-        places = [place for place in sys.path if Path(place).is_absolute()]
-        arguments = [str(tunnel), str(wire), *places]
-        return cls._launch(_PROGRAM, directory, cls.public_key, arguments, (tunnel, wire))
+        return cls.start_at(directory / SOCKET, [str(tunnel), str(udp)], (tunnel, udp))
 
     def public_key(self) -> bytes:
-        """Return what others know it by."""
+        """Return the sidecar's 32-byte WireGuard public key."""
         return self.status().key
 
     def set_peers(self, peers: Sequence[WireGuardPeer]) -> None:
-        """Let it have exactly these peers; sessions of those that stay go on."""
-        self._ask(WireGuardRequest(Command.SET_PEERS, tuple(peers)))
+        """Replace the set of peers. Peers that remain keep their sessions."""
+        self._request(WireGuardRequest(Command.SET_PEERS, tuple(peers)))
 
     def peers(self) -> list[PeerState]:
-        """Return how each peer is."""
+        """Return the endpoint, handshake age and byte counters of each peer."""
         return list(self.status().peers)
 
     def status(self) -> WireGuardStatus:
-        """Return all that it tells of itself."""
-        return self._ask(WireGuardRequest(Command.STATUS))
+        """Return the sidecar's public key, peer states and drop counters."""
+        return self._request(WireGuardRequest(Command.STATUS))
 
-    def stop(self) -> None:
-        """Let it end, and return when the tunnel device and the socket are free."""
-        self._await_end(lambda: self._ask(WireGuardRequest(Command.STOP)))
-        self.close()
+    def _request_stop(self) -> None:
+        self._request(WireGuardRequest(Command.STOP))
 
-    def _ask(self, request: WireGuardRequest) -> WireGuardStatus:
-        return self._exchange(encode_request(request), decode_status)
+    def _decode(self, reply: bytes) -> WireGuardStatus:
+        return decode_status(reply)
+
+    def _request(self, request: WireGuardRequest) -> WireGuardStatus:
+        return self._exchange(encode_request(request))[0]

@@ -72,8 +72,6 @@ class WireGuardStatus:
     peers: tuple[PeerState, ...] = ()
     dropped: Mapping[str, int] = field(default_factory=dict[str, int])
     """Packets and datagrams that were dropped, by reason."""
-    is_confined: bool = False
-    """False for a process of release 0.1.0, which kept the daemon's privileges."""
 
 
 def encode_request(request: WireGuardRequest) -> bytes:
@@ -94,7 +92,7 @@ def decode_request(document: bytes) -> WireGuardRequest:
             for key, inside, endpoint, keepalive_s in read["peers"]
         )
         return WireGuardRequest(Command(read["do"]), peers)
-    except (LookupError, TypeError) as error:
+    except replies.DECODE_ERRORS as error:
         raise ValueError(f"no request: {error!r}") from error
 
 
@@ -115,7 +113,7 @@ def encode_status(status: WireGuardStatus) -> bytes:
             "key": status.key.hex(),
             "peers": list(peers),
             "dropped": dict(status.dropped),
-            "confined": status.is_confined,
+            "confined": True,  # without this key, a 0.2.0 daemon asks for a reboot
         }
     ).encode()
 
@@ -134,9 +132,7 @@ def decode_status(document: bytes) -> WireGuardStatus:
             )
             for peer in read["peers"]
         )
-        return WireGuardStatus(
-            _key(read["key"]), peers, replies.counters(read["dropped"]), bool(read.get("confined"))
-        )
+        return WireGuardStatus(_key(read["key"]), peers, replies.counters(read["dropped"]))
     except replies.DECODE_ERRORS as error:
         raise ValueError(f"no status: {error!r:.200}") from error
 

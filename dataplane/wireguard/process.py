@@ -11,15 +11,13 @@ from __future__ import annotations
 
 import gc
 import os
-import resource
 import select
-import signal
 import socket
 from collections.abc import Callable, Sequence
 from time import monotonic
 
 from dataplane.sidecar.privileges import WIREGUARD, drop_privileges
-from dataplane.sidecar.server import ControlSocket, log
+from dataplane.sidecar.server import ORPHAN_CHECK_S, ControlServer, log, prepare_process
 from dataplane.wireguard.device import Device
 from dataplane.wireguard.messages import Command, WireGuardStatus, decode_request, encode_status
 from dataplane.wireguard.udp import UdpSocket
@@ -30,21 +28,23 @@ PACKETS_MAX = 44
 """That are read from the tunnel at once: as many full ones make one bundle for the wire."""
 RECEIVES_MAX = 8
 """Bundles that are taken from the wire at once."""
-LOOK_S = 5.0
-"""Between two looks whether its socket is still there to be found by."""
 _PACKET_BYTES_MAX = 65535
 
 
-def run(listening: socket.socket, tunnel: int, wire: socket.socket) -> None:
-    """Serve until told to stop."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is the daemon's
-    resource.setrlimit(resource.RLIMIT_FSIZE, (FILE_BYTES_MAX, FILE_BYTES_MAX))
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core would have the private key
-    speaker = WireGuardProcess(listening, tunnel, UdpSocket(wire))
+def run(listening: socket.socket, arguments: Sequence[str]) -> None:
+    """Drop privileges and forward packets until the sidecar is stopped.
+
+    Args:
+        listening: The listening control socket.
+        arguments: The descriptor numbers of the TUN device and of the UDP socket.
+    """
+    tunnel, udp = map(int, arguments)
+    prepare_process(FILE_BYTES_MAX)
+    process = WireGuardProcess(listening, tunnel, UdpSocket(socket.socket(fileno=udp)))
     drop_privileges(WIREGUARD)
     gc.collect()
     gc.freeze()
-    speaker.run()
+    process.run()
 
 
 class WireGuardProcess:
@@ -53,9 +53,9 @@ class WireGuardProcess:
     def __init__(self, listening: socket.socket, tunnel: int, wire: UdpSocket) -> None:
         """Take over the descriptors."""
         self._device = Device(os.urandom)
-        self._control = ControlSocket(listening, self._answer)
+        self._control = ControlServer(listening, self._handle_request)
         self._tunnel, self._wire = tunnel, wire
-        self._look_at = 0.0
+        self._check_at = 0.0
         self._is_stopping = False
         self._refused = 0
         """Packets that the tunnel device did not take."""
@@ -70,16 +70,16 @@ class WireGuardProcess:
         """Serve until told to stop."""
         device, poll, handlers = self._device, self._epoll.poll, self._handlers
         while not self._is_stopping:
-            for descriptor, _ in poll(max(0.0, min(device.wake_at, self._look_at) - monotonic())):
+            for descriptor, _ in poll(max(0.0, min(device.wake_at, self._check_at) - monotonic())):
                 handlers[descriptor]()
                 self._flush()
             now = monotonic()
             if device.wake_at <= now:
                 device.tick(now)
                 self._flush()
-            if self._look_at <= now:
-                self._look_at = now + LOOK_S
-                self._look()
+            if self._check_at <= now:
+                self._check_at = now + ORPHAN_CHECK_S
+                self._stop_if_orphaned()
         os.close(self._tunnel)
         self._wire.close()  # before daemons see that their connections end
         self._control.close()
@@ -88,9 +88,9 @@ class WireGuardProcess:
         self._handlers[descriptor] = handler
         self._epoll.register(descriptor, select.EPOLLIN)
 
-    def _look(self) -> None:
+    def _stop_if_orphaned(self) -> None:
         """End if nobody can find this process: it would keep the device from the next one."""
-        if not self._control.is_found():
+        if self._control.is_orphaned():
             log("the socket has gone, ending")
             self._is_stopping = True
 
@@ -125,11 +125,12 @@ class WireGuardProcess:
                 except OSError:  # the device is down
                     self._refused += 1
 
-    def _answer(self, document: bytes, descriptors: Sequence[int]) -> tuple[bytes, Sequence[int]]:
-        """Do what a daemon asks."""
-        for descriptor in descriptors:  # a speaker has no use for any
-            os.close(descriptor)
-        request = decode_request(document)
+    def _handle_request(
+        self, message: bytes, sockets: list[socket.socket]
+    ) -> tuple[bytes, Sequence[int]]:
+        for unexpected in sockets:
+            unexpected.close()
+        request = decode_request(message)
         match request.command:
             case Command.SET_PEERS:
                 self._device.set_peers(request.peers, monotonic())
@@ -144,4 +145,4 @@ class WireGuardProcess:
             **self._device.dropped, "unsendable": self._wire.failed, "refused": self._refused
         }  # fmt: skip
         peers = tuple(self._device.peers(monotonic()))
-        return WireGuardStatus(self._device.public_key, peers, dropped, is_confined=True)
+        return WireGuardStatus(self._device.public_key, peers, dropped)

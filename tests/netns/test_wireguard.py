@@ -11,14 +11,10 @@ from pathlib import Path
 import pytest
 
 from dataplane.kernel import netns
-from dataplane.kernel.driver import KernelDriver
 from dataplane.kernel.netlink.channel import Channel
 from dataplane.kernel.netlink.rtnetlink import remove_link
-from dataplane.plan import NodePlan, Underlay, WireGuardConfig
-from dataplane.sidecar.server import CONNECTIONS_MAX
+from dataplane.sidecar.server import CONNECTIONS_MAX, ORPHAN_CHECK_S
 from dataplane.wireguard.client import SOCKET, WireGuardClient
-from dataplane.wireguard.messages import WireGuardStatus, decode_status
-from dataplane.wireguard.process import LOOK_S
 from tests.netns.conftest import NEEDS_TUNNELS
 from tests.netns.encrypted import SealedNode, two_sealed_nodes
 
@@ -159,28 +155,6 @@ def test_a_speaker_that_nobody_can_find_ends(nodes: Nodes) -> None:
     speaker = one.start_speaker()
     (one.directory / SOCKET).unlink()
     with pytest.raises(ConnectionError):
-        ask_for(speaker, seconds=LOOK_S + 5)
+        ask_for(speaker, seconds=ORPHAN_CHECK_S + 5)
     speaker.close()
     one.start_speaker().close()  # the device's name and the port are free
-
-
-async def test_unconfined_speaker_of_previous_release_is_reported(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    node, _ = nodes
-    monkeypatch.setattr("dataplane.kernel.encryption.open_wire", node.open_wire)
-    plan = NodePlan(underlay=Underlay(1, node.address), seal=WireGuardConfig(PORT))
-    driver = KernelDriver(node.directory, node=node.outside)
-    try:
-        await driver.apply(plan)
-        await driver.warn_of_unconfined_speaker()
-        assert "reboot" not in caplog.text
-
-        def decode_old_status(document: bytes) -> WireGuardStatus:
-            return decode_status(document.replace(b', "confined": true', b""))
-
-        monkeypatch.setattr("dataplane.wireguard.client.decode_status", decode_old_status)
-        await driver.warn_of_unconfined_speaker()
-        assert "drain and reboot this node" in caplog.text
-    finally:
-        await driver.apply(NodePlan())

@@ -195,7 +195,6 @@ class Agent:
             group.create_task(self.driver.run())
             group.create_task(self._invalidate())
             group.create_task(self._register_again())
-            group.create_task(self.driver.warn_of_unconfined_speaker())
             if self._is_restart:
                 await _wait_until_published(worker)
             group.create_task(

@@ -14,9 +14,9 @@ paid for on each node; it holds nothing of the daemon's but its log, `companion.
 directory, by which `hivewire local kill --tasks` finds it.
 
 Modules:
-    channel: Packets with file descriptors on a unix socket (SOCK_SEQPACKET), for asyncio.
-    client: The daemon's side of one companion: one request at a time, each answered by its status.
-    controller: Keeps one companion of this version on a node, and keeps it up to date.
+    client: The daemon's connection to a DNS sidecar.
+    controller: Keeps the node's DNS sidecar running, on the current code and with the current
+        records.
     messages: Requests of a daemon to its companion, and the answers: JSON, one packet each (pure).
-    process: The companion itself: serves the daemon's requests, and goes on without a daemon.
+    process: Main loop of the DNS sidecar: serves queries and the daemon's requests.
 """

@@ -1,16 +1,12 @@
-"""The daemon's side of one companion: one request at a time, each answered by its status."""
+"""The daemon's connection to a DNS sidecar."""
 
 from __future__ import annotations
 
-import asyncio
-import os
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+import socket
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import BinaryIO
 
 from dataplane.dns.resolv_conf import ResolvConf
-from dataplane.dns.sidecar.channel import receive, send
 from dataplane.dns.sidecar.messages import (
     Command,
     DnsRequest,
@@ -20,90 +16,65 @@ from dataplane.dns.sidecar.messages import (
     encode_request,
 )
 from dataplane.dns.zone import Names, NetworkNames
-from dataplane.memfd import memfd_create
-from dataplane.sidecar.ipc import close_all
-from dataplane.sidecar.spawn import connect, kill
+from dataplane.sidecar.client import SidecarClient
 
-ANSWER_S_MAX = 15.0
-"""A companion that takes longer hangs: it answers within a millisecond, but for a machine that is
-overloaded."""
+_SOCKETS_PER_SANDBOX = 2
 
 
-class DnsClient:
-    """A connection to a companion. All methods raise OSError when it has gone or hangs."""
+def socket_path(directory: Path, version: str) -> Path:
+    """Return the control socket of the DNS sidecar with the given code version.
 
-    def __init__(self, path: Path, *, answer_s_max: float = ANSWER_S_MAX) -> None:
-        """Connect to the companion at a socket. Raises OSError: there is none."""
-        self._path = path
-        self._answer_s_max = answer_s_max
-        self._resolv_conf = ResolvConf()
-        self._connection = connect(path)
-        self._networks: Mapping[str, NetworkNames] = {}
-        """What this companion was told of networks."""
-
-    async def status(self) -> DnsStatus:
-        """Return how it is."""
-        return (await self._ask(DnsRequest(Command.STATUS)))[0]
-
-    async def name(self, names: Names) -> DnsStatus:
-        """Let it answer from `names`, and end what they have no view for."""
-        with _file_with(encode_names(names, self._networks)) as file:
-            status, _ = await self._ask(DnsRequest(Command.NAMES), [file.fileno()])
-        self._networks = names.networks
-        return status
-
-    async def serve(self, sandbox_id: str, sockets: Sequence[int]) -> None:
-        """Let it answer in a sandbox on a UDP and a TCP socket; these stay the caller's."""
-        await self._ask(DnsRequest(Command.SERVE, sandbox_id), sockets)
-
-    async def sockets(self, sandbox_id: str) -> list[int]:
-        """Return copies of the two sockets of a sandbox, the caller's now; none: not served."""
-        return (await self._ask(DnsRequest(Command.SOCKETS, sandbox_id)))[1]
-
-    async def stop(self) -> None:
-        """Let it answer what is under way, and end."""
-        await self._ask(DnsRequest(Command.STOP))
-        self._path.unlink(missing_ok=True)  # the process has no access to the directory
-
-    def watch(self, gone: Callable[[], object]) -> None:
-        """Call `gone` when the companion has gone, until `unwatch`; no request in between."""
-        asyncio.get_running_loop().add_reader(self._connection, gone)
-
-    def unwatch(self) -> None:
-        """End `watch`."""
-        asyncio.get_running_loop().remove_reader(self._connection)
-
-    def close(self) -> None:
-        """Hang up; the companion goes on."""
-        self._connection.close()
-
-    async def _ask(
-        self, request: DnsRequest, descriptors: Sequence[int] = ()
-    ) -> tuple[DnsStatus, list[int]]:
-        request = replace(request, upstreams=self._resolv_conf.read())
-        send(self._connection, encode_request(request), descriptors)
-        try:
-            async with asyncio.timeout(self._answer_s_max):
-                packet, received = await receive(self._connection)
-        except TimeoutError:
-            kill(self._path)
-            raise TimeoutError(f"no answer in {self._answer_s_max:g} s, killed it") from None
-        try:
-            status = decode_status(packet)
-        except ValueError as error:
-            close_all(received)
-            if not packet:
-                raise ConnectionResetError("it has ended") from None
-            raise ConnectionError(f"cannot read its answer: {error}") from error
-        if request.command is Command.SOCKETS:
-            return status, received
-        close_all(received)
-        return status, []
+    The name contains the version because two sidecars run side by side during an upgrade.
+    """
+    return directory / f"companion-{version}.sock"
 
 
-def _file_with(content: bytes) -> BinaryIO:
-    """Return a file in memory that goes with its last descriptor."""
-    file = os.fdopen(memfd_create("names"), "wb")
-    file.write(content)
-    file.flush()
-    return file
+class DnsClient(SidecarClient[DnsStatus]):
+    """A connection to a running DNS sidecar. Use `find_at` with `socket_path` to open one."""
+
+    name = "DNS sidecar"
+    package = "dataplane.dns.sidecar"
+    log_name = "companion.log"
+    inline = True
+    _resolv_conf = ResolvConf()
+
+    def status(self) -> DnsStatus:
+        """Return the sandboxes that the sidecar serves, and its query counters."""
+        return self._request(Command.STATUS)[0]
+
+    def set_names(self, names: Names, known: Mapping[str, NetworkNames]) -> DnsStatus:
+        """Replace the sidecar's DNS records. Sandboxes without a view are no longer served.
+
+        Args:
+            names: Records of all networks, and the view of each sandbox.
+            known: The networks that were last sent to this process. Unchanged ones are omitted.
+        """
+        return self._request(Command.NAMES, names=encode_names(names, known))[0]
+
+    def serve(self, sandbox_id: str, sockets: Sequence[socket.socket]) -> None:
+        """Pass a sandbox's UDP and TCP socket to the sidecar. The caller closes its own copies."""
+        self._request(Command.SERVE, sandbox_id, sockets=sockets)
+
+    def sockets(self, sandbox_id: str) -> list[socket.socket]:
+        """Return copies of a sandbox's UDP and TCP socket, or an empty list if it is not served."""
+        return self._request(Command.SOCKETS, sandbox_id)[1]
+
+    def _request_stop(self) -> None:
+        self._request(Command.STOP)
+
+    def _decode(self, reply: bytes) -> DnsStatus:
+        return decode_status(reply)
+
+    def _request(
+        self,
+        command: Command,
+        sandbox_id: str = "",
+        *,
+        names: bytes = b"",
+        sockets: Sequence[socket.socket] = (),
+    ) -> tuple[DnsStatus, list[socket.socket]]:
+        return self._exchange(
+            encode_request(DnsRequest(command, sandbox_id, self._resolv_conf.read(), names)),
+            [sock.fileno() for sock in sockets],
+            sockets_max=_SOCKETS_PER_SANDBOX if command is Command.SOCKETS else 0,
+        )

@@ -43,6 +43,8 @@ class DnsRequest:
     upstreams: tuple[tuple[str, int], ...] = ()
     """Address and port of the host's resolvers. Every request carries them, because the confined
     process cannot read resolv.conf."""
+    names: bytes = b""
+    """For NAMES, the result of `encode_names`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,18 +60,18 @@ class DnsStatus:
 def encode_request(request: DnsRequest) -> bytes:
     """Return a request as a packet."""
     optional = {"upstreams": request.upstreams} if request.upstreams else {}
-    return json.dumps({"do": request.command, "sandbox": request.sandbox, **optional}).encode()
+    header = json.dumps({"do": request.command, "sandbox": request.sandbox, **optional}).encode()
+    return header + b"\n" + request.names if request.names else header
 
 
 def decode_request(packet: bytes) -> DnsRequest:
     """Return the request in a packet. Raises ValueError: it is none of this version."""
+    header, _, names = packet.partition(b"\n")
     try:
-        read = json.loads(packet)
-        command, sandbox = Command(read["do"]), read["sandbox"]
-        return DnsRequest(
-            command, sandbox, tuple((host, port) for host, port in read.get("upstreams", ()))
-        )
-    except (LookupError, TypeError) as error:
+        read = json.loads(header)
+        upstreams = tuple((host, port) for host, port in read.get("upstreams", ()))
+        return DnsRequest(Command(read["do"]), read["sandbox"], upstreams, names)
+    except replies.DECODE_ERRORS as error:
         raise ValueError(f"no request: {error!r}") from error
 
 
@@ -104,7 +106,13 @@ def encode_names(names: Names, known: Mapping[str, NetworkNames]) -> bytes:
 
 def decode_names(content: bytes, known: Mapping[str, NetworkNames]) -> Names:
     """Return the names that `encode_names` was given."""
-    read = json.loads(content)
+    try:
+        return _names(json.loads(content), known)
+    except replies.DECODE_ERRORS as error:
+        raise ValueError(f"invalid DNS records: {error!r}") from error
+
+
+def _names(read: Any, known: Mapping[str, NetworkNames]) -> Names:  # noqa: ANN401  (parsed JSON)
     networks = {
         id_: known[id_] if network is None else _network(network)
         for id_, network in read["networks"].items()

@@ -1,27 +1,18 @@
-"""The companion itself: serves the daemon's requests, and goes on without a daemon.
-
-Invariants: only the last daemon that has connected is listened to (an earlier one is dead, whatever
-it still had to say); trouble with one request ends its connection, not the process.
-"""
+"""Main loop of the DNS sidecar: serves queries and the daemon's requests."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import gc
-import logging
-import os
-import resource
-import signal
 import socket
+from collections.abc import Sequence
 from dataclasses import asdict
 from random import SystemRandom
 
 from dataplane.dns.server import DnsServer
-from dataplane.dns.sidecar.channel import accept, receive, send
 from dataplane.dns.sidecar.messages import (
     Command,
-    DnsRequest,
     DnsStatus,
     decode_names,
     decode_request,
@@ -29,113 +20,83 @@ from dataplane.dns.sidecar.messages import (
 )
 from dataplane.dns.upstreams import Upstream
 from dataplane.sidecar.privileges import DNS, drop_privileges
+from dataplane.sidecar.server import ORPHAN_CHECK_S, ControlServer, log, prepare_process
 
-logger = logging.getLogger(__name__)
-
-LOG_BYTES_MAX = 1024 * 1024
-"""Of the log; what comes later is lost."""
-RETIRE_S_MAX = 5.0
-"""For what is under way when it is told to stop: more than a question upstream takes."""
-_RETIRE_POLL_S = 0.05
-_ORPHAN_POLL_S = 5.0
-_BACKLOG = 4
+FILE_BYTES_MAX = 1024 * 1024
+"""Size limit for the log file and for each reply to the daemon."""
+DRAIN_TIMEOUT_S = 5.0
+"""Time to finish in-flight queries after a stop request. It exceeds the upstream timeout."""
+_DRAIN_POLL_S = 0.05
 
 
-def run(listening: socket.socket) -> None:
-    """Serve until told to stop."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is the daemon's
-    resource.setrlimit(resource.RLIMIT_FSIZE, (LOG_BYTES_MAX, LOG_BYTES_MAX))
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    listening.listen(_BACKLOG)  # again: clients see the pid of who did it last (SO_PEERCRED)
+def run(listening: socket.socket, _arguments: Sequence[str]) -> None:
+    """Drop privileges and serve DNS until stopped. `listening` is the control socket."""
+    prepare_process(FILE_BYTES_MAX)
     gc.collect()
     gc.freeze()
-    companion = DnsSidecar(listening)
+    sidecar = DnsSidecar(listening)
     with asyncio.Runner() as runner:  # creates the event loop, which needs a Unix socket pair
         drop_privileges(DNS)
-        runner.run(companion.run())
+        runner.run(sidecar.run())
 
 
 class DnsSidecar:
-    """Everything that it holds for the tasks of this node."""
+    """Runs a `DnsServer` and applies the daemon's requests to it."""
 
     def __init__(self, listening: socket.socket) -> None:
-        """Serve daemons on a listening unix socket, once it runs."""
-        listening.setblocking(False)
-        self._listening = listening
-        self._socket_file = os.open(listening.getsockname(), os.O_PATH)
+        """Take ownership of the listening control socket."""
+        self._control = ControlServer(listening, self._handle_request, inline=True)
         self._upstreams: tuple[Upstream, ...] = ()
         self._dns = DnsServer(lambda: self._upstreams, SystemRandom())
-        self._stopping = asyncio.Event()
+        self._new_sandboxes: list[tuple[str, socket.socket, socket.socket]] = []
+        """Sandboxes to start serving before the next request is read."""
+        self._is_stopping = False
 
     async def run(self) -> None:
-        """Serve until a daemon says stop, and what is under way then has ended."""
-        async with asyncio.TaskGroup() as group:
-            accepting = group.create_task(self._accept(group))
-            watching = group.create_task(self._stop_when_orphaned())
-            await self._stopping.wait()
-            watching.cancel()
-            accepting.cancel()
+        """Serve until stopped or orphaned, then finish the queries that are in flight."""
+        while not self._is_stopping and not self._control.is_orphaned():
+            await self._wait_for_request()
+            self._control.handle_events()
+            while self._new_sandboxes:
+                sandbox_id, udp, tcp = self._new_sandboxes.pop()
+                try:
+                    await self._dns.serve(sandbox_id, udp, tcp)
+                except (OSError, ValueError) as error:
+                    log(f"failed to serve DNS: sandbox={sandbox_id} error={error!r}")
+        self._dns.retire()
+        self._control.close()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(RETIRE_S_MAX):
-                while not self._dns.is_idle:  # noqa: ASYNC110  (bounded, once, at the end)
-                    await asyncio.sleep(_RETIRE_POLL_S)
+            async with asyncio.timeout(DRAIN_TIMEOUT_S):
+                while not self._dns.is_idle:  # noqa: ASYNC110  (bounded, and runs once)
+                    await asyncio.sleep(_DRAIN_POLL_S)
         self._dns.close()
 
-    async def _stop_when_orphaned(self) -> None:
-        """Stop once the control socket is deleted, because no daemon can find this process then."""
-        while os.fstat(self._socket_file).st_nlink:  # noqa: ASYNC110  (there is no event for it)
-            await asyncio.sleep(_ORPHAN_POLL_S)
-        self._stop()
+    async def _wait_for_request(self) -> None:
+        loop, readable = asyncio.get_running_loop(), asyncio.Event()
+        loop.add_reader(self._control, readable.set)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(ORPHAN_CHECK_S):
+                await readable.wait()
+        loop.remove_reader(self._control)
 
-    async def _accept(self, group: asyncio.TaskGroup) -> None:
-        talking: asyncio.Task[None] | None = None
-        try:
-            while True:
-                connection = await accept(self._listening)
-                if talking is not None:
-                    talking.cancel()
-                talking = group.create_task(self._talk(connection))
-        finally:
-            self._listening.close()
-
-    async def _talk(self, connection: socket.socket) -> None:
-        """Do what one daemon asks, until it goes away."""
-        with connection:
-            try:
-                while not self._stopping.is_set():
-                    packet, descriptors = await receive(connection)
-                    if not packet:
-                        return
-                    request = decode_request(packet)
-                    lent = await self._do(request, descriptors)
-                    stats = asdict(self._dns.stats())
-                    status = DnsStatus(frozenset(self._dns.sandboxes), stats)
-                    send(connection, encode_status(status), lent)
-            except (OSError, ValueError, LookupError) as error:
-                logger.warning("request failed, closing the connection: error=%r", error)
-
-    async def _do(self, request: DnsRequest, descriptors: list[int]) -> tuple[int, ...]:
-        """Do as asked and return the descriptors to answer with."""
+    def _handle_request(
+        self, message: bytes, sockets: list[socket.socket]
+    ) -> tuple[bytes, Sequence[int]]:
+        request = decode_request(message)
         self._upstreams = request.upstreams
+        attached: Sequence[int] = ()
         match request.command:
             case Command.NAMES:
-                with os.fdopen(descriptors[0], "rb") as file:
-                    file.seek(0)
-                    self._dns.set_names(decode_names(file.read(), self._dns.names.networks))
+                self._dns.set_names(decode_names(request.names, self._dns.names.networks))
             case Command.SERVE:
-                udp, tcp = (socket.socket(fileno=number) for number in descriptors)
-                await self._dns.serve(request.sandbox, udp, tcp)
+                udp, tcp = sockets
+                self._new_sandboxes.append((request.sandbox, udp, tcp))
             case Command.SOCKETS:
                 if request.sandbox in self._dns.sandboxes:
-                    return self._dns.sockets(request.sandbox)
+                    attached = self._dns.sockets(request.sandbox)
             case Command.STOP:
-                self._stop()
+                self._is_stopping = True
             case Command.STATUS:
                 pass
-        return ()
-
-    def _stop(self) -> None:
-        """Stop accepting queries."""
-        self._dns.retire()
-        self._stopping.set()
+        status = DnsStatus(frozenset(self._dns.sandboxes), asdict(self._dns.stats()))
+        return encode_status(status), attached

@@ -12,7 +12,7 @@ from dataplane.ingress import client
 from dataplane.ingress.client import ProxyClient
 from dataplane.ingress.controller import ProxyController
 from dataplane.ingress.routes import ProtocolMode, ProxyPort, ProxyRoute
-from dataplane.sidecar.spawn import kill, process_id, start_detached
+from dataplane.sidecar.spawn import kill, process_id
 from tests.unit.dataplane.ingress.authority import authority
 from tests.unit.dataplane.ingress.site import LOOPBACK, Site, answering, replica
 from tests.unit.free_port import free_port
@@ -25,10 +25,7 @@ def port() -> int:
     return free_port()
 
 
-async def test_an_edge_that_ends_is_replaced(
-    tmp_path: Path, port: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("dataplane.ingress.controller.LOOK_S", 0.01)
+async def test_an_edge_that_ends_is_replaced(tmp_path: Path, port: int) -> None:
     keeper = ProxyController(tmp_path)
     async with replica(answering("one")) as one, asyncio.TaskGroup() as group:
         route = ProxyRoute("app.test", (one,), ProtocolMode.HTTP, "mine")
@@ -45,10 +42,7 @@ async def test_an_edge_that_ends_is_replaced(
 
 
 async def test_an_edge_of_another_version_is_replaced(tmp_path: Path, port: int) -> None:
-    program = Path(client.__file__).with_name("__main__.py")
-    start_detached(program, tmp_path / client.SOCKET, tmp_path / client.LOG, ["old"])
-    old = ProxyClient.find(tmp_path)
-    assert old is not None
+    old = ProxyClient.start_at(tmp_path / client.SOCKET, ["old"])
     keeper = ProxyController(tmp_path)
     async with replica(answering("one")) as one:
         ports = (ProxyPort(port, (ProxyRoute("app.test", (one,), ProtocolMode.HTTP, "mine"),)),)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import socket
 import subprocess
 import sys
@@ -11,10 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from dataplane.dns.sidecar import controller
 from dataplane.dns.sidecar.client import DnsClient
 from dataplane.ingress.client import ProxyClient
-from dataplane.sidecar.spawn import kill, process_id, start_detached
+from dataplane.sidecar.spawn import kill, process_id
 from dataplane.wireguard.client import WireGuardClient
 from tests.prerequisites import NAMESPACES, OTHER_USERS, USER_NAMESPACES, requires
 
@@ -35,11 +33,7 @@ def test_sidecars_run_confined_as_separate_users(tmp_path: Path) -> None:
         tunnel, wire = (stack.enter_context(socket.socket(type=socket.SOCK_DGRAM)) for _ in "12")
         WireGuardClient.start(tmp_path, tunnel.fileno(), wire.fileno()).close()
         ProxyClient.start(tmp_path).close()
-        program = Path(controller.__file__).with_name("__main__.py")
-        start_detached(program, tmp_path / "dns.sock", tmp_path / "dns.log")
-        dns = DnsClient(tmp_path / "dns.sock")
-        stack.callback(dns.close)
-        asyncio.run(dns.status())
+        DnsClient.start_at(tmp_path / "dns.sock").close()
         for name, kept in capabilities.items():
             process = Path(f"/proc/{process_id(tmp_path / name)}")
             lines = map(str.split, (process / "status").read_text().splitlines())

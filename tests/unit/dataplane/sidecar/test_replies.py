@@ -15,13 +15,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dataplane.dns.server import DnsStats, Sockets
-from dataplane.dns.sidecar import channel
 from dataplane.dns.sidecar import messages as dns
-from dataplane.dns.sidecar.controller import RETRY_S, DnsController
+from dataplane.dns.sidecar.controller import DnsController
 from dataplane.ingress import messages as proxy
 from dataplane.ingress.client import ProxyClient
 from dataplane.memfd import memfd_create
 from dataplane.sidecar import ipc
+from dataplane.sidecar.controller import RETRY_S
 from dataplane.wireguard import messages as wireguard
 from tests.unit.dataplane.dns.test_zone import PLAN
 
@@ -122,12 +122,21 @@ async def hostile_dns(
     times = asyncio.Queue[float]()
 
     async def serve(listener: socket.socket) -> None:
+        loop = asyncio.get_running_loop()
         while True:
-            with await channel.accept(listener) as connection:
-                for descriptor in (await channel.receive(connection))[1]:
-                    os.close(descriptor)
-                channel.send(connection, dns.encode_status(status), descriptors)
-                times.put_nowait(asyncio.get_running_loop().time())
+            readable = asyncio.Event()
+            loop.add_reader(listener, readable.set)
+            try:
+                await readable.wait()
+            finally:
+                loop.remove_reader(listener)
+            with listener.accept()[0] as connection, contextlib.suppress(OSError):
+                connection.settimeout(
+                    RETRY_S / 5
+                )  # the controller's idle connection is closed, too
+                ipc.close_all(ipc.receive(connection)[1])
+                ipc.send(connection, dns.encode_status(status), descriptors, inline=True)
+                times.put_nowait(loop.time())
 
     def no_sockets(sandbox: str) -> Sockets:
         raise FileNotFoundError(sandbox)

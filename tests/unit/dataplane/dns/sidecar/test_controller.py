@@ -10,7 +10,6 @@ import struct
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 import dns.asyncquery
@@ -19,12 +18,13 @@ import pytest
 
 from dataplane.dns.server import Sockets, open_listening_sockets
 from dataplane.dns.sidecar.client import DnsClient
-from dataplane.dns.sidecar.controller import LOG, DnsController
+from dataplane.dns.sidecar.controller import DnsController
 from dataplane.plan import NodePlan
-from dataplane.sidecar.spawn import start_detached
+from dataplane.sidecar.spawn import start_sidecar
 from tests.unit.dataplane.dns.test_zone import PLAN
 
 WAIT_S = 30.0
+LOG = DnsClient.log_name
 
 
 class Node:
@@ -90,8 +90,10 @@ async def apply(keeper: DnsController, plan: NodePlan) -> None:
 
 @pytest.fixture
 async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
-    start = partial(start_detached, arguments=[str(tmp_path / LOG)])
-    monkeypatch.setattr("dataplane.dns.sidecar.controller.start_detached", start)
+    def start(package: str, path: Path, log: Path, *_: object) -> None:
+        start_sidecar(package, path, log, [str(log)])
+
+    monkeypatch.setattr("dataplane.sidecar.client.start_sidecar", start)
     made = Node(tmp_path)
     yield made
     for pid in made.pids():
@@ -178,9 +180,9 @@ async def test_one_that_hangs_is_killed(node: Node) -> None:
     (hanging,) = node.pids()
     os.kill(hanging, signal.SIGSTOP)
     (path,) = node.directory.glob("*.sock")
-    client = DnsClient(path, answer_s_max=0.05)
-    with pytest.raises(TimeoutError, match="killed it"):
-        await client.status()
+    client = DnsClient(path, timeout_s=0.05)
+    with pytest.raises(TimeoutError, match="was killed"):
+        client.status()
     client.close()
     await wait_until(lambda: not node.pids())
 

@@ -1,0 +1,122 @@
+"""Base class of the controllers that keep a sidecar running and in its desired state.
+
+A subclass stores the desired state and implements `_reconcile`, which is level-triggered: it looks
+at the sidecars that are running and does whatever is missing. This class runs it in a worker
+thread, one call at a time, and restarts a sidecar as soon as it exits.
+
+The WireGuard sidecar has no controller. It lives as long as its TUN device, which the kernel driver
+manages.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Generator
+from pathlib import Path
+
+from dataplane.sidecar.spawn import connect
+
+logger = logging.getLogger(__name__)
+
+CHECK_INTERVAL_S = 2.0
+"""Interval between checks of a sidecar that is in its desired state."""
+RETRY_S = 0.5
+"""Delay after a failed attempt, and the minimum interval between two checks."""
+
+
+class SidecarController(ABC):
+    """Keeps one sidecar of this node running and up to date."""
+
+    def __init__(self, name: str, socket_path: Path, log_path: Path) -> None:
+        """Initialize the controller without starting a sidecar.
+
+        Args:
+            name: Name of the sidecar in log messages.
+            socket_path: Path of the sidecar's control socket.
+            log_path: Path of the sidecar's log file.
+        """
+        self._name, self._socket_path, self._log_path = name, socket_path, log_path
+        # A cancelled call keeps running in its thread, so the next call must wait for it.
+        self._lock = threading.Lock()
+        self._wake = asyncio.Event()
+        self._steps = 0
+        """Number of completed calls of `_execute`."""
+        self._is_converged = True
+        self._last_error = ""
+
+    async def run(self) -> None:
+        """Check the sidecar periodically and whenever it exits, until cancelled.
+
+        Cancellation leaves the sidecar running.
+        """
+        loop, checked_at = asyncio.get_running_loop(), -math.inf
+        while True:
+            self._wake.clear()
+            steps = self._steps
+            with self._wake_on_exit(), contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(CHECK_INTERVAL_S if self._is_converged else RETRY_S):
+                    await self._wake.wait()
+            if self._steps == steps:  # otherwise the sidecar was just reconciled
+                # A sidecar that keeps disconnecting must not make the daemon spin.
+                await asyncio.sleep(checked_at + RETRY_S - loop.time())
+                checked_at = loop.time()
+                await self._attempt(self._check)
+
+    @abstractmethod
+    def _reconcile(self) -> bool:
+        """Move the sidecar to the desired state and return whether it is fully reached.
+
+        Raises:
+            OSError: If the sidecar cannot be started or does not reply.
+        """
+
+    def _check(self) -> bool:
+        """Do the periodic check. Override this if there is a cheaper test than `_reconcile`."""
+        return self._reconcile()
+
+    def _log_restart(self) -> None:
+        logger.warning("sidecar exited, restarting: sidecar=%r log=%s", self._name, self._log_path)
+
+    async def _attempt(self, step: Callable[[], bool]) -> None:
+        """Run `step` like `_execute`, but log errors instead of raising. Repeats are omitted."""
+        try:
+            await self._execute(step)
+        except OSError as error:
+            if str(error) != self._last_error:
+                logger.warning(
+                    "failed to update sidecar, retrying: sidecar=%r error=%s", self._name, error
+                )
+            self._last_error = str(error)
+        else:
+            self._last_error = ""
+
+    async def _execute(self, step: Callable[[], bool]) -> None:
+        """Run `step` in a worker thread, after any earlier step has finished."""
+
+        def locked() -> bool:
+            with self._lock:
+                return step()
+
+        is_converged = False
+        try:
+            is_converged = await asyncio.to_thread(locked)
+        finally:
+            self._is_converged = is_converged
+            self._steps += 1
+            self._wake.set()  # `run` may have a new process to watch
+
+    @contextlib.contextmanager
+    def _wake_on_exit(self) -> Generator[None]:
+        """Hold an idle connection to the sidecar, which becomes readable when the process exits."""
+        loop = asyncio.get_running_loop()
+        with contextlib.ExitStack() as stack:
+            with contextlib.suppress(OSError):  # not running; the periodic check handles that
+                connection = stack.enter_context(connect(self._socket_path))
+                loop.add_reader(connection, self._wake.set)
+                stack.callback(loop.remove_reader, connection)
+            yield

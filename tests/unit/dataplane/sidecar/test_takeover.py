@@ -1,0 +1,147 @@
+"""The daemon takes over from running sidecars of the previous release."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import subprocess
+import sys
+from collections.abc import Generator
+from ipaddress import IPv4Address
+from pathlib import Path
+
+import dns.asyncquery
+import dns.message
+import pytest
+
+from dataplane.dns.names import names_of
+from dataplane.dns.server import Sockets, open_listening_sockets
+from dataplane.dns.sidecar.client import DnsClient, socket_path
+from dataplane.dns.sidecar.controller import DnsController
+from dataplane.dns.sidecar.messages import encode_names
+from dataplane.ingress.client import ProxyClient
+from dataplane.ingress.controller import ProxyController
+from dataplane.ingress.routes import ProtocolMode, ProxyPort, ProxyRoute
+from dataplane.sidecar.spawn import kill, process_id
+from dataplane.wireguard.client import WireGuardClient
+from dataplane.wireguard.messages import WireGuardPeer
+from tests import previous_release
+from tests.unit.dataplane.dns.test_zone import PLAN
+from tests.unit.dataplane.ingress.authority import authority
+from tests.unit.dataplane.ingress.site import LOOPBACK, Site, answering, replica
+
+TIMEOUT_S = 30.0
+# These scripts run in the previous release, so they use its module and class names.
+PROLOGUE = """
+import asyncio, json, sys
+from pathlib import Path
+directory, descriptors = Path(sys.argv[1]), [int(number) for number in sys.argv[2:]]
+"""
+START_DNS = """
+from dataplane.companion import client, keeper, messages
+from dataplane.detached import start_detached
+async def main():
+    path = directory / "companion-old.sock"
+    start_detached(keeper._PROGRAM, path, directory / keeper.LOG)
+    sidecar = client.Client(path)
+    await sidecar.name(messages.decode_names((directory / "names").read_bytes(), {}))
+    await sidecar.serve("in-red", descriptors)
+asyncio.run(main())
+"""
+START_PROXY = """
+from dataplane.ingress.client import Edge
+Edge.start(directory)
+"""
+START_WIREGUARD = """
+from dataplane.speaker.client import Speaker
+Speaker.start(directory, *descriptors)
+"""
+
+
+@pytest.fixture(scope="module")
+def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return previous_release.unpack(tmp_path_factory.mktemp("release") / "code")
+
+
+@pytest.fixture
+def directory(tmp_path: Path) -> Generator[Path]:
+    """Yield a run directory, and kill its sidecars afterwards."""
+    yield tmp_path
+    for path in tmp_path.glob("*.sock"):
+        kill(path)
+
+
+def run_in(release: Path, script: str, directory: Path, *sockets: socket.socket) -> None:
+    descriptors = [sock.fileno() for sock in sockets]
+    script = f"import sys; sys.path[0] = {str(release)!r}{PROLOGUE}{script}"
+    command = [sys.executable, "-c", script, str(directory), *map(str, descriptors)]
+    subprocess.run(command, pass_fds=descriptors, check=True, timeout=TIMEOUT_S)
+
+
+async def test_dns_sidecar_is_replaced_without_losing_a_query(
+    release: Path, directory: Path
+) -> None:
+    (directory / "names").write_bytes(encode_names(names_of(PLAN, {}), {}))
+    udp, tcp = open_listening_sockets((LOOPBACK, 0))
+    with udp, tcp:
+        port = udp.getsockname()[1]
+        run_in(release, START_DNS, directory, udp, tcp)
+    opened: list[str] = []
+
+    def open_sockets(sandbox_id: str) -> Sockets:
+        opened.append(sandbox_id)
+        return open_listening_sockets((LOOPBACK, 0))
+
+    async def resolve() -> None:
+        query = dns.message.make_query("web", "A")  # one datagram, so a lost query times out
+        response = await dns.asyncquery.udp(query, LOOPBACK, port=port, timeout=TIMEOUT_S)
+        assert response.answer[0].to_text().endswith(" 10.0.0.2")
+
+    controller = DnsController(directory, open_sockets, version="new")
+    await resolve()
+    async with asyncio.TaskGroup() as group:
+        takeover = group.create_task(controller.apply(PLAN))
+        while not takeover.done():
+            await resolve()
+    assert not socket_path(directory, "old").exists()
+    assert "in-red" not in opened
+    with DnsClient(socket_path(directory, "new")) as sidecar:
+        before = sidecar.status().dns["answered"]
+        await resolve()
+        assert sidecar.status().dns["answered"] == before + 1
+
+
+async def test_proxy_is_replaced_without_closing_a_connection(
+    release: Path, directory: Path
+) -> None:
+    run_in(release, START_PROXY, directory)
+    credential, path = authority().issue("app.test"), directory / ProxyClient.socket_name
+    old_pid = process_id(path)
+    async with replica(answering("one")) as backend, asyncio.timeout(TIMEOUT_S):
+        route = ProxyRoute("app.test", (backend,), ProtocolMode.HTTP, credential.digest)
+        with ProxyClient(path) as old:
+            site = Site(old)
+            site.apply(route, credentials=(credential,))
+        established = await site.connect()
+        ports = (ProxyPort(site.port, (route,)),)
+        await ProxyController(directory).apply(ports, {credential.digest: credential}, None)
+        assert process_id(path) != old_pid
+        for reader, writer in (established, await site.connect()):
+            writer.write(b"GET / HTTP/1.1\r\nHost: app.test\r\n\r\n")
+            assert await reader.readline() == b"HTTP/1.1 200 OK\r\n"
+        with ProxyClient(path) as new:
+            assert new.is_current()
+            assert new.stats()[0].connections == 1
+        await site.close()
+
+
+def test_wireguard_sidecar_accepts_requests_of_this_release(release: Path, directory: Path) -> None:
+    with socket.socket(type=socket.SOCK_DGRAM) as tun, socket.socket(type=socket.SOCK_DGRAM) as udp:
+        run_in(release, START_WIREGUARD, directory, tun, udp)
+    peer = WireGuardPeer(bytes(range(32)), IPv4Address("198.18.0.2"))
+    sidecar = WireGuardClient(directory / WireGuardClient.socket_name)
+    assert len(sidecar.public_key()) == 32
+    sidecar.set_peers([peer])
+    assert [state.key for state in sidecar.peers()] == [peer.key]
+    sidecar.stop()
+    assert WireGuardClient.find(directory) is None
