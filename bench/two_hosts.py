@@ -22,12 +22,12 @@ from pathlib import Path
 from bench.lab import inside, tcp_gigabits
 from bench.peers import need, running
 from bench.report import machine, ratio, say
-from dataplane.addressing import GATEWAY_POOL, endpoint_mac, gateway_subnet, sealed_address
+from dataplane.addressing import GATEWAY_POOL, endpoint_mac, gateway_subnet, wireguard_address
 from dataplane.kernel.driver import KernelDriver
 from dataplane.kernel.names import INGRESS_DEVICE
 from dataplane.plan import (
     OVERLAY_MTU,
-    SEAL_BYTES,
+    WIREGUARD_OVERHEAD_BYTES,
     EncryptedPeer,
     Interface,
     Network,
@@ -68,10 +68,10 @@ def plan(index: int, own: IPv4Address, other: IPv4Address, key: bytes) -> NodePl
                 RemoteEndpoint(
                     _address(name, far),
                     endpoint_mac(_address(name, far)),
-                    sealed_address(far) if name == _ENCRYPTED else other,
+                    wireguard_address(far) if name == _ENCRYPTED else other,
                 ),
             ),
-            mtu=OVERLAY_MTU - SEAL_BYTES if name == _ENCRYPTED else OVERLAY_MTU,
+            mtu=OVERLAY_MTU - WIREGUARD_OVERHEAD_BYTES if name == _ENCRYPTED else OVERLAY_MTU,
             is_encrypted=name == _ENCRYPTED,
         )
         for number, (name, subnet) in enumerate(_SUBNETS.items())
@@ -86,7 +86,7 @@ def plan(index: int, own: IPv4Address, other: IPv4Address, key: bytes) -> NodePl
         peers=(Peer(far, other),),
         networks=networks,
         sandboxes=(Sandbox(_SANDBOX, interfaces, gateway),),
-        seal=WireGuardConfig(SEALED_PORT, (EncryptedPeer(far, other, key),) if key else ()),
+        encryption=WireGuardConfig(SEALED_PORT, (EncryptedPeer(far, other, key),) if key else ()),
     )
 
 

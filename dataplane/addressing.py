@@ -32,11 +32,11 @@ INGRESS_VNI = 4096
 GATEWAY_HOSTS = range(2, 254)
 """Offsets in a gateway subnet that tasks may have."""
 _INGRESS_HOST = 254
-_SEALED_POOL = IPv4Network("240.16.0.0/16")
+_WIREGUARD_POOL = IPv4Network("240.16.0.0/16")
 """Reserved (RFC 1112): no machine has its data-path address there."""
 
 
-def clash(pool: IPv4Network, in_use: Iterable[IPv4Network]) -> IPv4Network | None:
+def conflicting_network(pool: IPv4Network, in_use: Iterable[IPv4Network]) -> IPv4Network | None:
     """Return a network that a machine uses and that `pool` cannot be used beside; None: none.
 
     Whoever uses a part of shared address space (Tailscale, carriers' NAT) takes all of it for its
@@ -74,14 +74,14 @@ def ingress_mac(index: int) -> str:
     return f"02:fe:00:00:{_checked(index) >> 8:02x}:{index & 255:02x}"
 
 
-def sealed_address(index: int) -> IPv4Address:
+def wireguard_address(index: int) -> IPv4Address:
     """Return the address of node `index` inside of its encrypted tunnels, where nothing else is."""
-    return _SEALED_POOL.network_address + _checked(index)
+    return _WIREGUARD_POOL.network_address + _checked(index)
 
 
-def is_sealed(address: Address) -> bool:
-    """Return whether an address is one of `sealed_address`."""
-    return address in _SEALED_POOL
+def is_wireguard_address(address: Address) -> bool:
+    """Return whether an address is one of `wireguard_address`."""
+    return address in _WIREGUARD_POOL
 
 
 def endpoint_mac(address: Address) -> str:

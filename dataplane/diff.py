@@ -236,46 +236,48 @@ Operation = (
 )
 
 
-def operations(found: NodeState, wanted: NodeState) -> tuple[Operation, ...]:
-    """Return what leads from `found` to `wanted`, in order."""
-    early, late = _removals(found, wanted)
+def operations(found: NodeState, desired: NodeState) -> tuple[Operation, ...]:
+    """Return what leads from `found` to `desired`, in order."""
+    early, late = _removals(found, desired)
     return (
         *early,
-        *_seal(found, wanted),
-        *_base(found, wanted),
-        *_networks(found, wanted),
-        *_sandboxes(found, wanted),
-        *_services(found, wanted),
-        *_rules(found, wanted),
-        *_flows(found, wanted),
+        *_encryption(found, desired),
+        *_base(found, desired),
+        *_networks(found, desired),
+        *_sandboxes(found, desired),
+        *_services(found, desired),
+        *_rules(found, desired),
+        *_flows(found, desired),
         *late,
     )
 
 
-def _base(found: NodeState, wanted: NodeState) -> list[Operation]:
-    if wanted.base is None:
+def _base(found: NodeState, desired: NodeState) -> list[Operation]:
+    if desired.base is None:
         return []
     made: list[Operation] = []
     known = found.peers
-    if found.base != wanted.base:
-        made.append(CreateBase(wanted.base))
+    if found.base != desired.base:
+        made.append(CreateBase(desired.base))
         known = frozenset[Peer]()
-    if missing := wanted.peers - known:
-        made.append(AddPeers(wanted.base, tuple(sorted(missing, key=_by_index))))
+    if missing := desired.peers - known:
+        made.append(AddPeers(desired.base, tuple(sorted(missing, key=_by_index))))
     return made
 
 
-def _seal(found: NodeState, wanted: NodeState) -> list[Operation]:
-    if wanted.seal is None or wanted.seal == found.seal:
+def _encryption(found: NodeState, desired: NodeState) -> list[Operation]:
+    if desired.encryption is None or desired.encryption == found.encryption:
         return []
     # One that was found otherwise than wanted is not known: it says another address.
-    is_known = found.seal is not None and found.seal.address == wanted.seal.address
-    return [SetEncryption(found.seal if is_known else None, wanted.seal)]
+    is_known = (
+        found.encryption is not None and found.encryption.address == desired.encryption.address
+    )
+    return [SetEncryption(found.encryption if is_known else None, desired.encryption)]
 
 
-def _networks(found: NodeState, wanted: NodeState) -> list[Operation]:
+def _networks(found: NodeState, desired: NodeState) -> list[Operation]:
     made: list[Operation] = []
-    for name, network in wanted.networks.items():
+    for name, network in desired.networks.items():
         current = found.networks.get(name)
         if current is None:
             made.append(CreateNetwork(name))
@@ -289,9 +291,9 @@ def _networks(found: NodeState, wanted: NodeState) -> list[Operation]:
     return made
 
 
-def _sandboxes(found: NodeState, wanted: NodeState) -> list[Operation]:
+def _sandboxes(found: NodeState, desired: NodeState) -> list[Operation]:
     made: list[Operation] = []
-    for name, sandbox in wanted.sandboxes.items():
+    for name, sandbox in desired.sandboxes.items():
         current = found.sandboxes.get(name)
         if current is None:
             made.append(CreateSandbox(name))
@@ -305,9 +307,9 @@ def _sandboxes(found: NodeState, wanted: NodeState) -> list[Operation]:
     return made
 
 
-def _services(found: NodeState, wanted: NodeState) -> list[Operation]:
+def _services(found: NodeState, desired: NodeState) -> list[Operation]:
     made: list[Operation] = []
-    for name, sandbox in wanted.sandboxes.items():
+    for name, sandbox in desired.sandboxes.items():
         current = found.sandboxes.get(name)
         before = None if current is None else current.services
         if sandbox.services is not None and before != sandbox.services:
@@ -316,29 +318,29 @@ def _services(found: NodeState, wanted: NodeState) -> list[Operation]:
     return made
 
 
-def _rules(found: NodeState, wanted: NodeState) -> list[Operation]:
+def _rules(found: NodeState, desired: NodeState) -> list[Operation]:
     # Making the base anew may take a device with it, and that the rules that hang on it (before
     # Linux 6.16): then they are written as a whole, though what was found is as wanted.
-    is_same_base = found.base == wanted.base
-    if wanted.rules is None or (is_same_base and found.rules == wanted.rules):
+    is_same_base = found.base == desired.base
+    if desired.rules is None or (is_same_base and found.rules == desired.rules):
         return []
     before = found.rules if is_same_base else None
-    return [SetRules(before, wanted.rules, is_new=found.base is None)]
+    return [SetRules(before, desired.rules, is_new=found.base is None)]
 
 
-def _flows(found: NodeState, wanted: NodeState) -> list[Operation]:
-    forgotten: list[Operation] = []
-    gone = _gone_endpoints(found, wanted)
-    released = _released_flows(found, wanted)
-    for name, sandbox in wanted.sandboxes.items():
+def _flows(found: NodeState, desired: NodeState) -> list[Operation]:
+    flushes: list[Operation] = []
+    gone = _gone_endpoints(found, desired)
+    released = _released_flows(found, desired)
+    for name, sandbox in desired.sandboxes.items():
         before = found.sandboxes.get(name)
         if before is None:
             continue
         moved = _datagram_flows(before.services or (), sandbox.services or ())
-        if flows := [flow for flow in moved if flow.backend not in wanted.avoided] + released:
-            forgotten.append(FlushFlows(name, tuple(flows)))
+        if flows := [flow for flow in moved if flow.backend not in desired.avoided] + released:
+            flushes.append(FlushFlows(name, tuple(flows)))
         if vips := _served(sandbox.services) - _served(before.services):
-            forgotten.append(FlushUnbalanced(name, vips=vips))
+            flushes.append(FlushUnbalanced(name, vips=vips))
         flows = [
             Flow(address)
             for network, address in sorted(gone)
@@ -348,22 +350,22 @@ def _flows(found: NodeState, wanted: NodeState) -> list[Operation]:
             )
         ]
         if flows:
-            forgotten.append(FlushRemovedBackends(name, tuple(flows)))
-    moved = _port_flows(found.rules, wanted.rules)
-    if flows := [flow for flow in moved if flow.backend not in wanted.avoided] + released:
-        forgotten.append(FlushFlows(None, tuple(flows)))
-    if ports := _served_ports(wanted.rules) - _served_ports(found.rules):
-        forgotten.append(FlushUnbalanced(None, ports=ports))
-    return forgotten
+            flushes.append(FlushRemovedBackends(name, tuple(flows)))
+    moved = _port_flows(found.rules, desired.rules)
+    if flows := [flow for flow in moved if flow.backend not in desired.avoided] + released:
+        flushes.append(FlushFlows(None, tuple(flows)))
+    if ports := _served_ports(desired.rules) - _served_ports(found.rules):
+        flushes.append(FlushUnbalanced(None, ports=ports))
+    return flushes
 
 
-def _released_flows(found: NodeState, wanted: NodeState) -> list[Flow]:
+def _released_flows(found: NodeState, desired: NodeState) -> list[Flow]:
     """Return the UDP flows of replicas that were avoided and have not become backends again."""
-    released = found.avoided - wanted.avoided
-    if not released or wanted.rules is None:
+    released = found.avoided - desired.avoided
+    if not released or desired.rules is None:
         return []
-    released -= {backend.address for port in wanted.rules.ports for backend in port.backends}
-    for sandbox in wanted.sandboxes.values():
+    released -= {backend.address for port in desired.rules.ports for backend in port.backends}
+    for sandbox in desired.sandboxes.values():
         released -= {backend for service in sandbox.services or () for backend in service.backends}
     return [Flow(address, None, Protocol.UDP) for address in sorted(released)]
 
@@ -377,16 +379,16 @@ def _served_ports(rules: IngressRules | None) -> frozenset[int]:
     return frozenset(p.port for p in ports if p.protocol is Protocol.UDP and p.backends)
 
 
-def _gone_endpoints(found: NodeState, wanted: NodeState) -> set[tuple[str, Address]]:
+def _gone_endpoints(found: NodeState, desired: NodeState) -> set[tuple[str, Address]]:
     """Return network and address of the endpoints that no node has any more."""
-    gone = _local_endpoints(found) - _local_endpoints(wanted)
+    gone = _local_endpoints(found) - _local_endpoints(desired)
     for name, network in found.networks.items():
-        kept = wanted.networks.get(name, NetworkState(None)).remotes
+        kept = desired.networks.get(name, NetworkState(None)).remotes
         gone |= {(name, remote.address) for remote in network.remotes - kept}
     if not gone:
         return gone
     # What only moved to another node is not gone.
-    return gone - endpoints(wanted)
+    return gone - endpoints(desired)
 
 
 def endpoints(state: NodeState) -> set[tuple[str, Address]]:
@@ -436,53 +438,53 @@ def _port_flows(before: IngressRules | None, after: IngressRules | None) -> list
     ]
 
 
-def _removals(found: NodeState, wanted: NodeState) -> tuple[list[Operation], list[Operation]]:
+def _removals(found: NodeState, desired: NodeState) -> tuple[list[Operation], list[Operation]]:
     """Return the removals that must come first (their VNI or address is wanted anew) and last."""
     claimed = {
         interface.address
-        for name, sandbox in wanted.sandboxes.items()
+        for name, sandbox in desired.sandboxes.items()
         for interface in sandbox.interfaces.values()
         if name not in found.sandboxes
     }
     vnis = {
         network.segment.vni
-        for name, network in wanted.networks.items()
+        for name, network in desired.networks.items()
         if network.segment is not None and name not in found.networks
     }
     early: list[Operation] = []
     late: list[Operation] = []
-    surplus = {n: sandbox for n, sandbox in found.sandboxes.items() if n not in wanted.sandboxes}
-    in_the_way = {
+    surplus = {n: sandbox for n, sandbox in found.sandboxes.items() if n not in desired.sandboxes}
+    conflicting = {
         name
         for name, sandbox in surplus.items()
         if any(interface.address in claimed for interface in sandbox.interfaces.values())
     }
-    for names, removals in ((in_the_way, early), (surplus.keys() - in_the_way, late)):
+    for names, removals in ((conflicting, early), (surplus.keys() - conflicting, late)):
         if names:
             removals.append(RemoveSandboxes(tuple(sorted(names))))
     for name, network in found.networks.items():
-        if name in wanted.networks:
-            late.extend(_dropped_remotes(name, network, wanted.networks[name]))
+        if name in desired.networks:
+            late.extend(_dropped_remotes(name, network, desired.networks[name]))
         else:
             is_early = network.segment is not None and network.segment.vni in vnis
             (early if is_early else late).append(RemoveNetwork(name))
-    if wanted.seal is None and found.seal is not None:
+    if desired.encryption is None and found.encryption is not None:
         late.append(RemoveEncryption())
-    if wanted.base is None:
+    if desired.base is None:
         if found.base is not None:
             late.insert(0, RemoveBase())
     else:
-        moved = {peer.index for peer in wanted.peers}
+        moved = {peer.index for peer in desired.peers}
         dropped = tuple(peer for peer in found.peers if peer.index not in moved)
         if dropped:
-            late.append(DropPeers(wanted.base, tuple(sorted(dropped, key=_by_index))))
+            late.append(DropPeers(desired.base, tuple(sorted(dropped, key=_by_index))))
     return early, late
 
 
-def _dropped_remotes(name: str, found: NetworkState, wanted: NetworkState) -> list[Operation]:
-    surplus = found.remotes - wanted.remotes
-    addresses = {remote.address for remote in surplus} - {r.address for r in wanted.remotes}
-    macs = {remote.mac for remote in surplus} - {remote.mac for remote in wanted.remotes}
+def _dropped_remotes(name: str, found: NetworkState, desired: NetworkState) -> list[Operation]:
+    surplus = found.remotes - desired.remotes
+    addresses = {remote.address for remote in surplus} - {r.address for r in desired.remotes}
+    macs = {remote.mac for remote in surplus} - {remote.mac for remote in desired.remotes}
     if not addresses and not macs:
         return []
     return [DropRemotes(name, tuple(sorted(addresses)), tuple(sorted(macs)))]

@@ -18,7 +18,7 @@ class DriverError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class ApplyResult:
     """What an application could not do; the rest of the plan is in effect."""
 
     broken: Mapping[str, str] = field(default_factory=dict[str, str])
@@ -27,7 +27,7 @@ class Outcome:
     """What is not wanted any more and could not be removed, an error each."""
 
     @property
-    def is_whole(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether the node matches the plan."""
         return not self.broken and not self.leftovers
 
@@ -73,12 +73,12 @@ class TunnelStats:
 
 
 @dataclass(frozen=True, slots=True)
-class Paths:
+class PathMtus:
     """How long datagrams may be between this node and others, in bytes with their IP headers."""
 
-    wanted: int
+    required: int
     """What this node's tunnels send at most."""
-    longest: Mapping[int, int] = field(default_factory=dict[int, int])
+    measured: Mapping[int, int] = field(default_factory=dict[int, int])
     """By the other's index, what came back of that; 0: nothing."""
 
 
@@ -159,11 +159,11 @@ class Driver(Protocol):
         """
         ...
 
-    async def greet_tunnels(self) -> None:
+    async def probe_tunnels(self) -> None:
         """Send something through each encrypted tunnel, so that `tunnels` shows if it holds."""
         ...
 
-    async def measure_paths(self) -> Paths | None:
+    async def measure_paths(self) -> PathMtus | None:
         """Return what the way to each peer of the plan carries; None: nobody can tell.
 
         Takes some seconds where datagrams are lost.
@@ -174,7 +174,7 @@ class Driver(Protocol):
         """Do what waits for no plan, such as repairs, until cancelled; runs beside `apply`."""
         ...
 
-    async def apply(self, plan: NodePlan) -> Outcome:
+    async def apply(self, plan: NodePlan) -> ApplyResult:
         """Make the node match `plan`, from whatever state it is in.
 
         Idempotent: an equal plan applied twice does nothing the second time. The first call after

@@ -18,7 +18,7 @@ VXLAN_PORT = 4789
 """UDP port of every tunnel (RFC 7348)."""
 OVERLAY_MTU = 1450
 """Bytes: an Ethernet MTU of 1500 less the 50 bytes of VXLAN over IPv4 (RFC 7348)."""
-SEAL_BYTES = 60
+WIREGUARD_OVERHEAD_BYTES = 60
 """What an encrypted tunnel over IPv4 adds to each packet: IP 20, UDP 8, WireGuard 32."""
 
 
@@ -43,7 +43,7 @@ class Underlay:
     """The cluster's gateway pool, the same on every node."""
     is_ingress_encrypted: bool = False
     """What enters at one node for a sandbox of another goes through the encrypted tunnels; needs
-    `NodePlan.seal`."""
+    `NodePlan.encryption`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +134,7 @@ class Network:
     internal: bool = False
     """Sandboxes only on internal networks get no gateway interface."""
     is_encrypted: bool = False
-    """It has no way to other nodes but the encrypted tunnels; needs `NodePlan.seal`."""
+    """It has no way to other nodes but the encrypted tunnels; needs `NodePlan.encryption`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,7 +197,7 @@ class NodePlan:
     networks: tuple[Network, ...] = ()
     sandboxes: tuple[Sandbox, ...] = ()
     ports: tuple[PublishedPort, ...] = ()
-    seal: WireGuardConfig | None = None
+    encryption: WireGuardConfig | None = None
     """None: the cluster has no encrypted network."""
     proxy_ports: frozenset[tuple[Protocol, int]] = frozenset()
     """The only ports of this node's own ingress address that other nodes may connect to."""

@@ -1,6 +1,6 @@
 """Derives a node's wanted state from its plan: networks, sandboxes and ingress (pure).
 
-A `NodeState` is the vocabulary that the wanted and the found state of a node share: `wanted_state`
+A `NodeState` is the vocabulary that the wanted and the found state of a node share: `desired_state`
 makes one from a plan, a driver reads one back from the kernel, `dataplane.diff` compares the two.
 DNS names are left out: no device carries them.
 
@@ -19,11 +19,11 @@ from dataplane.addressing import (
     Address,
     gateway_address,
     ingress_address,
-    sealed_address,
+    wireguard_address,
 )
 from dataplane.plan import (
     OVERLAY_MTU,
-    SEAL_BYTES,
+    WIREGUARD_OVERHEAD_BYTES,
     EncryptedPeer,
     Network,
     NodePlan,
@@ -109,12 +109,12 @@ class Base:
     @property
     def tunnel(self) -> Address:
         """Source of what the ingress network's device encapsulates."""
-        return sealed_address(self.index) if self.is_encrypted else self.address
+        return wireguard_address(self.index) if self.is_encrypted else self.address
 
     @property
     def ingress_mtu(self) -> int:
         """Bytes that the ingress network carries, and so the sandboxes' uplinks."""
-        return self.mtu - SEAL_BYTES if self.is_encrypted else self.mtu
+        return self.mtu - WIREGUARD_OVERHEAD_BYTES if self.is_encrypted else self.mtu
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +122,7 @@ class EncryptionState:
     """This node's end of the encrypted tunnels, in a namespace that has no other way out or in."""
 
     address: Address
-    """This node's in there (`sealed_address`)."""
+    """This node's in there (`wireguard_address`)."""
     port: int
     """UDP port, on the node itself and on every peer."""
     mtu: int
@@ -171,7 +171,7 @@ class NodeState:
     sandboxes: Mapping[str, SandboxState] = field(default_factory=dict[str, SandboxState])
     rules: IngressRules | None = None
     """As found: None when there are none, or others than wanted."""
-    seal: EncryptionState | None = None
+    encryption: EncryptionState | None = None
     """The same."""
     is_observed: bool = False
     """Read back from the kernel: what was there before is not known."""
@@ -179,7 +179,7 @@ class NodeState:
     """See `NodePlan.avoided`. The kernel does not store it."""
 
 
-def wanted_state(
+def desired_state(
     plan: NodePlan,
     uplink_mtu: int = OVERLAY_MTU,
     previous: NodeState | None = None,
@@ -208,7 +208,7 @@ def wanted_state(
     routed = {s.gateway_address: s for s in plan.sandboxes if s.gateway_address is not None}
     return NodeState(
         base=base,
-        peers=_sealed(peers) if base.is_encrypted else peers,
+        peers=_inside_tunnels(peers) if base.is_encrypted else peers,
         networks={
             network.id: NetworkState(
                 _segment(network, base),
@@ -230,17 +230,17 @@ def wanted_state(
             frozenset(a for a, sandbox in routed.items() if sandbox.allows_link_local),
             host_forwarding,
         ),
-        seal=_seal(plan, base),
+        encryption=_encryption(plan, base),
         avoided=plan.avoided,
     )
 
 
-def _sealed(peers: Iterable[Peer]) -> frozenset[Peer]:
-    return frozenset(Peer(peer.index, sealed_address(peer.index)) for peer in peers)
+def _inside_tunnels(peers: Iterable[Peer]) -> frozenset[Peer]:
+    return frozenset(Peer(peer.index, wireguard_address(peer.index)) for peer in peers)
 
 
-def _seal(plan: NodePlan, base: Base) -> EncryptionState | None:
-    if plan.seal is None:
+def _encryption(plan: NodePlan, base: Base) -> EncryptionState | None:
+    if plan.encryption is None:
         return None
     members = {
         (remote.tunnel, network.vni)
@@ -249,20 +249,20 @@ def _seal(plan: NodePlan, base: Base) -> EncryptionState | None:
         for remote in network.remotes
     }
     if base.is_encrypted:
-        members |= {(peer.address, INGRESS_VNI) for peer in _sealed(plan.peers)}
+        members |= {(peer.address, INGRESS_VNI) for peer in _inside_tunnels(plan.peers)}
     return EncryptionState(
-        address=sealed_address(base.index),
-        port=plan.seal.port,
-        mtu=base.mtu + VXLAN_BYTES - SEAL_BYTES,
+        address=wireguard_address(base.index),
+        port=plan.encryption.port,
+        mtu=base.mtu + VXLAN_BYTES - WIREGUARD_OVERHEAD_BYTES,
         vxlan_port=base.port,
-        peers=frozenset(plan.seal.peers),
+        peers=frozenset(plan.encryption.peers),
         members=frozenset(members),
     )
 
 
 def _segment(network: Network, base: Base) -> Segment:
-    tunnel = sealed_address(base.index) if network.is_encrypted else base.address
-    return Segment(network.vni, _fitting(network, base), tunnel, base.port)
+    tunnel = wireguard_address(base.index) if network.is_encrypted else base.address
+    return Segment(network.vni, _network_mtu(network, base), tunnel, base.port)
 
 
 class _ServicesByNetworks:
@@ -292,14 +292,14 @@ def _shared_remotes(network: Network, previous: NodeState) -> frozenset[RemoteEn
     return before.remotes if before is not None and before.remotes == remotes else remotes
 
 
-def _fitting(network: Network, base: Base) -> int:
+def _network_mtu(network: Network, base: Base) -> int:
     """Return the network's MTU on this node: less than elsewhere if the underlay carries less here.
 
     Each end of a TCP connection tells the other what it can receive, so the lowest MTU of the pair
     is kept without any exchange between nodes.
     """
-    fitting = base.mtu - SEAL_BYTES if network.is_encrypted else base.mtu
-    return network.mtu if base.mtu >= OVERLAY_MTU else min(network.mtu, fitting)
+    limit = base.mtu - WIREGUARD_OVERHEAD_BYTES if network.is_encrypted else base.mtu
+    return network.mtu if base.mtu >= OVERLAY_MTU else min(network.mtu, limit)
 
 
 def _interfaces(
@@ -310,7 +310,7 @@ def _interfaces(
         network = networks[interface.network]
         prefix_length = network.subnet.prefixlen
         found[number] = Port(
-            network.id, interface.address, prefix_length, interface.mac, _fitting(network, base)
+            network.id, interface.address, prefix_length, interface.mac, _network_mtu(network, base)
         )
     if sandbox.gateway_address is not None:
         gateway = gateway_address(base.index, base.pool)

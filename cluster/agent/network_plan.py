@@ -20,7 +20,7 @@ from cluster.model.task import short_id
 from dataplane.addressing import Address, endpoint_mac
 from dataplane.plan import (
     OVERLAY_MTU,
-    SEAL_BYTES,
+    WIREGUARD_OVERHEAD_BYTES,
     Name,
     Network,
     Pointer,
@@ -176,4 +176,4 @@ def _mtu(network: model.Network) -> int:
     text = network.spec.options.get(model.MTU_OPTION, "")
     if text.isdecimal():
         return int(text)
-    return OVERLAY_MTU - SEAL_BYTES if network.spec.is_encrypted else OVERLAY_MTU
+    return OVERLAY_MTU - WIREGUARD_OVERHEAD_BYTES if network.spec.is_encrypted else OVERLAY_MTU

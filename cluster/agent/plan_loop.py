@@ -39,7 +39,7 @@ from cluster.allocation.records import INGRESS_SCOPE, Phase, RecordKey
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import FileId, NodeId, TaskId
 from cluster.model.task import Task
-from dataplane.driver import Driver, DriverError, Outcome
+from dataplane.driver import ApplyResult, Driver, DriverError
 from dataplane.ingress.routes import protocol_and_port
 from dataplane.plan import NodePlan
 
@@ -439,7 +439,7 @@ class PlanLoop:
             self._publish()
             self._on_change()
 
-    def _take(self, outcome: Outcome) -> None:
+    def _take(self, outcome: ApplyResult) -> None:
         """Take note of what an application has left out; each thing is logged once."""
         before = self._broken
         self._broken = {
@@ -451,8 +451,8 @@ class PlanLoop:
             logger.warning("sandbox broken, will retry: task=%s error=%s", sandbox, reason)
         if outcome.leftovers and not self._incomplete:
             logger.warning("leftovers, will retry: error=%s", "; ".join(outcome.leftovers))
-        self._incomplete = 0 if outcome.is_whole else self._incomplete + 1
-        self._failures += not outcome.is_whole
+        self._incomplete = 0 if outcome.is_complete else self._incomplete + 1
+        self._failures += not outcome.is_complete
 
 
 def _task_of(place: RecordKey) -> str:

@@ -32,7 +32,7 @@ from cluster.model.assignment import Assignment, ClusterInfo, DirectoryEntry, No
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.service import PublishMode
 from cluster.model.task import Attachment
-from dataplane.addressing import Address, endpoint_mac, gateway_subnet, sealed_address
+from dataplane.addressing import Address, endpoint_mac, gateway_subnet, wireguard_address
 from dataplane.plan import (
     EncryptedPeer,
     IngressBackend,
@@ -144,7 +144,7 @@ def plan(view: View, memo: Memo | None = None) -> Planned | None:
         networks=tuple(_networks(node, sandboxes, memo)),
         sandboxes=sandboxes,
         ports=tuple(p for p in ports if (p.protocol, p.port) not in view.taken),
-        seal=_seal(node),
+        encryption=_seal(node),
         proxy_ports=proxy_ports(view.info),
         avoided=_avoided_addresses(scopes.values() if avoided else ()),
     )
@@ -289,7 +289,7 @@ def _networks(node: _Node, sandboxes: Iterable[Sandbox], memo: Memo) -> Iterator
 def _sealed_tunnels(
     peers: Iterable[NodeId], nodes: Mapping[NodeId, NodeInfo]
 ) -> dict[NodeId, Address]:
-    return {peer: sealed_address(nodes[peer].index) for peer in peers}
+    return {peer: wireguard_address(nodes[peer].index) for peer in peers}
 
 
 _Offer = tuple[RecordPort, int, Address, bool]

@@ -31,7 +31,7 @@ from cluster.model.node import Feature, Node, NodeSpec, Role, check_release
 from cluster.state.changes import ABSENT, Change, DescribeNode, PutNode
 from cluster.state.snapshot import Snapshot
 from cluster.store.replica import Replica
-from dataplane.addressing import GATEWAY_POOL_PREFIX_LENGTH, clash
+from dataplane.addressing import GATEWAY_POOL_PREFIX_LENGTH, conflicting_network
 from gossip.timers import TokenBuckets
 
 logger = logging.getLogger(__name__)
@@ -92,7 +92,7 @@ def check_networks(pool: str, in_use: Iterable[str]) -> None:
     Raises:
         FailedPrecondition: it uses a part of the pool itself.
     """
-    if other := clash(IPv4Network(pool), map(IPv4Network, in_use)):
+    if other := conflicting_network(IPv4Network(pool), map(IPv4Network, in_use)):
         raise FailedPreconditionError(
             f"this machine uses {other} itself, a part of the cluster's gateway pool {pool}: "
             "make the cluster with a range that none of its machines uses, by `hivewire swarm init "

@@ -102,7 +102,7 @@ class Query:
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class AnswerRecords:
     """Records for the name of the question, all with one TTL."""
 
     data: tuple[Address | str, ...] = ()
@@ -140,14 +140,14 @@ def decode_query_untrusted(data: bytes) -> Query:
 
 
 def encode_response(
-    query: Query, rcode: Rcode, answer: Answer | None = None, *, bytes_max: int
+    query: Query, rcode: Rcode, answer: AnswerRecords | None = None, *, bytes_max: int
 ) -> bytes:
     """Return the response to `query`; with TC and as many records as fit when not all do."""
-    room = bytes_max - HEADER_BYTES - len(query.question)
+    free_bytes = bytes_max - HEADER_BYTES - len(query.question)
     if query.edns_bytes_max is not None:
-        room -= _OPT_BYTES
+        free_bytes -= _OPT_BYTES
     records = _encode_records(answer) if answer else []
-    kept = _count_fitting(records, room)
+    kept = _count_fitting(records, free_bytes)
     flags = QR | RA | (query.flags & (_OPCODE | RD)) | (rcode & _RCODE)
     if kept < len(records):
         flags |= TC
@@ -232,7 +232,7 @@ def _skip_name(data: bytes, at: int) -> int:
     raise MalformedQueryError("name is cut short")
 
 
-def _encode_records(answer: Answer) -> list[bytes]:
+def _encode_records(answer: AnswerRecords) -> list[bytes]:
     return [_encode_record(value, answer.ttl_s) for value in answer.data]
 
 
@@ -254,9 +254,9 @@ def _encode_opt(rcode: Rcode) -> bytes:
     return b"\0" + _RECORD_TAIL.pack(Type.OPT, EDNS_BYTES_MAX, rcode >> 4 << 24, 0)
 
 
-def _count_fitting(records: Sequence[bytes], room: int) -> int:
+def _count_fitting(records: Sequence[bytes], free_bytes: int) -> int:
     for count, record in enumerate(records):
-        room -= len(record)
-        if room < 0:
+        free_bytes -= len(record)
+        if free_bytes < 0:
             return count
     return len(records)

@@ -4,7 +4,7 @@ Driven by `forward`, which returns at once and calls back; there is no task per 
 question to an upstream has its own connected socket, so the kernel picks a random port and drops
 what does not come from that upstream; the query's id is replaced by a random one.
 
-The first upstream has `TURN_S` to itself, then the next is asked as well, and the first useful
+The first upstream has `STAGGER_S` to itself, then the next is asked as well, and the first useful
 answer is taken. One that cannot be reached, or refuses, passes its turn on at once. Swarm asks one
 after the other, 4 s each, which is longer than its clients wait; we answer SERVFAIL after
 `TIMEOUT_S`, or as soon as nobody is left who might answer.
@@ -30,7 +30,7 @@ from dataplane.dns.upstreams import Upstream, UpstreamOrder, Upstreams
 TIMEOUT_S = 2.0
 """From a question to SERVFAIL, however many upstreams there are: below the 5 s of the C library,
 which then asks all over again."""
-TURN_S = 0.5
+STAGGER_S = 0.5
 """How long an upstream is the only one that was asked: well above a slow, useful answer."""
 DOWN_TIMEOUT_S = 0.3
 """The same as `TIMEOUT_S` where all upstreams are down (see `upstreams`)."""
@@ -47,7 +47,7 @@ class Timeouts:
     """How long to wait for upstreams, seconds."""
 
     timeout_s: float = TIMEOUT_S
-    turn_s: float = TURN_S
+    stagger_s: float = STAGGER_S
     down_timeout_s: float = DOWN_TIMEOUT_S
 
     def total_s(self, turns: UpstreamOrder) -> float:
@@ -63,14 +63,14 @@ class Forwarder:
         read_upstreams: Callable[[], Sequence[Upstream]],
         rng: Random,
         *,
-        patience: Timeouts | None = None,
+        timeouts: Timeouts | None = None,
         exchanges_max: int = EXCHANGES_MAX,
     ) -> None:
         """Ask whom `read_upstreams` returns, in this order; it is called for each question."""
         self._read_upstreams = read_upstreams
         self._upstreams = Upstreams()
         self._rng = rng
-        self._patience = patience or Timeouts()
+        self._timeouts = timeouts or Timeouts()
         self._exchanges_max = exchanges_max
         self._exchanges: dict[_Exchange, None] = {}
         """Oldest first."""
@@ -98,7 +98,7 @@ class Forwarder:
             reply(result)
 
         self._upstreams.configure(self._read_upstreams())
-        exchange = _Exchange(query, self._upstreams, self._rng, self._patience, finish)
+        exchange = _Exchange(query, self._upstreams, self._rng, self._timeouts, finish)
         self._exchanges[exchange] = None
         exchange.begin()
 
@@ -108,13 +108,13 @@ class Forwarder:
         self._upstreams.configure(self._read_upstreams())
         clock = asyncio.get_running_loop().time
         turns = self._upstreams.turns(clock())
-        deadline = clock() + self._patience.total_s(turns)
+        deadline = clock() + self._timeouts.total_s(turns)
         order = [*turns.up, *turns.down]
         for number, upstream in enumerate(order):
             share_s = max(0.0, deadline - clock()) / (len(order) - number)
             try:
                 async with asyncio.timeout(share_s):
-                    response = await _ask_stream(upstream, query)
+                    response = await _query_over_tcp(upstream, query)
             except (OSError, TimeoutError, asyncio.IncompleteReadError):
                 self.failures += 1
                 self._upstreams.failed(upstream, clock())
@@ -134,7 +134,7 @@ class Forwarder:
 
 
 @dataclass(frozen=True, slots=True)
-class _Asked:
+class _PendingQuery:
     """A question that an upstream has been sent, and not answered."""
 
     upstream: Upstream
@@ -151,21 +151,21 @@ class _Exchange:
         query: bytes,
         upstreams: Upstreams,
         rng: Random,
-        patience: Timeouts,
+        timeouts: Timeouts,
         finish: Callable[[bytes | Rcode], None],
     ) -> None:
         self._query = query
         self._upstreams = upstreams
         self._rng = rng
-        self._patience = patience
+        self._timeouts = timeouts
         self._finish = finish
         self._loop = asyncio.get_running_loop()
         turns = upstreams.turns(self._loop.time())
-        self._timeout_s = patience.total_s(turns)
+        self._timeout_s = timeouts.total_s(turns)
         self._up = list(reversed(turns.up))
         self._down = turns.down
-        self._asked: dict[Upstream, _Asked] = {}
-        self._turn: asyncio.TimerHandle | None = None
+        self._pending: dict[Upstream, _PendingQuery] = {}
+        self._stagger: asyncio.TimerHandle | None = None
         self._timeout: asyncio.TimerHandle | None = None
         self._last: bytes | Rcode = Rcode.SERVFAIL
         self.failures = 0
@@ -173,33 +173,33 @@ class _Exchange:
     def begin(self) -> None:
         """Ask the first upstream that can be asked."""
         self._timeout = self._loop.call_later(self._timeout_s, self.give_up)
-        self._ask_next()
+        self._send_next()
 
     def close(self) -> None:
         """Stop waiting."""
-        for timer in (self._turn, self._timeout):
+        for timer in (self._stagger, self._timeout):
             if timer is not None:
                 timer.cancel()
-        self._turn = self._timeout = None
-        for asked in list(self._asked.values()):
-            self._drop(asked)
+        self._stagger = self._timeout = None
+        for pending in list(self._pending.values()):
+            self._drop(pending)
 
-    def _ask_next(self) -> None:
+    def _send_next(self) -> None:
         """Ask the next upstream that can be asked; end when nobody is left who might answer."""
-        if self._turn is not None:
-            self._turn.cancel()
-            self._turn = None
+        if self._stagger is not None:
+            self._stagger.cancel()
+            self._stagger = None
         while self._up:
-            if self._ask(self._up.pop()):
-                self._turn = self._loop.call_later(self._patience.turn_s, self._ask_next)
+            if self._send(self._up.pop()):
+                self._stagger = self._loop.call_later(self._timeouts.stagger_s, self._send_next)
                 return
         down, self._down = self._down, ()
         for upstream in down:
-            self._ask(upstream)
-        if not self._asked:
+            self._send(upstream)
+        if not self._pending:
             self._end(self._last)
 
-    def _ask(self, upstream: Upstream) -> bool:
+    def _send(self, upstream: Upstream) -> bool:
         """Send the question to `upstream`; return whether it is on its way."""
         is_v6 = ":" in upstream[0]
         family = socket.AF_INET6 if is_v6 else socket.AF_INET
@@ -219,31 +219,31 @@ class _Exchange:
                 made.close()
             self._fail(upstream)
             return False
-        asked = _Asked(upstream, made, id_, self._loop.time())
-        self._asked[upstream] = asked
-        self._loop.add_reader(made, self._receive, asked)
+        pending = _PendingQuery(upstream, made, id_, self._loop.time())
+        self._pending[upstream] = pending
+        self._loop.add_reader(made, self._receive, pending)
         return True
 
-    def _receive(self, asked: _Asked) -> None:
+    def _receive(self, pending: _PendingQuery) -> None:
         try:
-            response = asked.socket.recv(_RESPONSE_BYTES_MAX)
+            response = pending.socket.recv(_RESPONSE_BYTES_MAX)
         except BlockingIOError:
             return
         except OSError:  # nobody listens there, or no way leads there (ICMP)
-            self._drop(asked)
-            self._fail(asked.upstream)
-            self._ask_next()
+            self._drop(pending)
+            self._fail(pending.upstream)
+            self._send_next()
             return
         rcode = rcode_of_untrusted(response)
-        if rcode is None or response[:2] != asked.id:
+        if rcode is None or response[:2] != pending.id:
             return  # not the answer; it may still come
-        self._drop(asked)
-        self._upstreams.answered(asked.upstream)
+        self._drop(pending)
+        self._upstreams.answered(pending.upstream)
         response = self._query[:2] + response[2:]
         if rcode in _REFUSALS:
             self.failures += 1
             self._last = response
-            self._ask_next()
+            self._send_next()
             return
         self._end(response)
 
@@ -253,10 +253,10 @@ class _Exchange:
 
     def _end(self, result: bytes | Rcode) -> None:
         now = self._loop.time()
-        turn_s = min(self._patience.turn_s, self._timeout_s)
-        for asked in self._asked.values():
-            if now - asked.at >= turn_s:
-                self._fail(asked.upstream)
+        stagger_s = min(self._timeouts.stagger_s, self._timeout_s)
+        for pending in self._pending.values():
+            if now - pending.at >= stagger_s:
+                self._fail(pending.upstream)
         self.close()
         self._finish(result)
 
@@ -264,13 +264,13 @@ class _Exchange:
         self.failures += 1
         self._upstreams.failed(upstream, self._loop.time())
 
-    def _drop(self, asked: _Asked) -> None:
-        del self._asked[asked.upstream]
-        self._loop.remove_reader(asked.socket)
-        asked.socket.close()
+    def _drop(self, pending: _PendingQuery) -> None:
+        del self._pending[pending.upstream]
+        self._loop.remove_reader(pending.socket)
+        pending.socket.close()
 
 
-async def _ask_stream(upstream: Upstream, query: bytes) -> bytes:
+async def _query_over_tcp(upstream: Upstream, query: bytes) -> bytes:
     address, port = upstream
     # As for UDP, an IPv6 zone is ignored: asyncio would need a thread, which seccomp denies.
     reader, writer = await asyncio.open_connection(address.partition("%")[0], port)

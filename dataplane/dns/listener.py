@@ -24,7 +24,7 @@ from dataplane.dns.codec import (
     encode_response,
 )
 from dataplane.dns.forwarder import Forwarder
-from dataplane.dns.zone import Reply, Zone, answer_unknown
+from dataplane.dns.zone import Reply, Zone, reply_without_upstream
 
 TCP_CLIENTS_MAX = 32
 TCP_IDLE_S = 10.0
@@ -127,7 +127,7 @@ class Listener:
             return None
         reply = self.zone.answer(query, self._rng)
         if not isinstance(reply, Reply) and not self.forwarder.has_upstream:
-            reply = answer_unknown(query)
+            reply = reply_without_upstream(query)
         if isinstance(reply, Reply):
             counters.answered += 1
             return query, reply

@@ -35,7 +35,7 @@ from ipaddress import IPv4Network, IPv6Network
 from random import Random
 
 from dataplane.addressing import Address
-from dataplane.dns.codec import CLASS_IN, Answer, Query, Rcode, Type, reverse_address
+from dataplane.dns.codec import CLASS_IN, AnswerRecords, Query, Rcode, Type, reverse_address
 
 VIP_TTL_S = 600
 """Swarm's."""
@@ -53,7 +53,7 @@ class Reply:
     """Answer by ourselves."""
 
     rcode: Rcode
-    answer: Answer = Answer()
+    answer: AnswerRecords = AnswerRecords()
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +132,7 @@ class Zone:
             return Reply(Rcode.NOERROR)
         ttl_s = VIP_TTL_S if names.vips.issuperset(addresses) else TASK_TTL_S
         shuffled = tuple(rng.sample(addresses, len(addresses)))
-        return Reply(Rcode.NOERROR, Answer(shuffled, ttl_s))
+        return Reply(Rcode.NOERROR, AnswerRecords(shuffled, ttl_s))
 
     def _find(self, name: str) -> tuple[NetworkNames, tuple[Address, ...]] | None:
         container = reserved = None
@@ -161,16 +161,16 @@ class Zone:
         for names in self.networks:
             if address in names.pointers:
                 ttl_s = VIP_TTL_S if address in names.vips else TASK_TTL_S
-                return Reply(Rcode.NOERROR, Answer((names.pointers[address],), ttl_s))
+                return Reply(Rcode.NOERROR, AnswerRecords((names.pointers[address],), ttl_s))
             if names.subnet is not None and address in names.subnet:
                 return Reply(Rcode.NXDOMAIN)
         return self._unknown(query)
 
     def _unknown(self, query: Query) -> Reply | Forward:
-        return Forward() if self.has_upstream else answer_unknown(query)
+        return Forward() if self.has_upstream else reply_without_upstream(query)
 
 
-def answer_unknown(query: Query) -> Reply:
+def reply_without_upstream(query: Query) -> Reply:
     """Return the answer about a name that is not ours where nobody else can be asked."""
     # A single label can only be one of ours, so it does not exist; of others we know nothing.
     return Reply(Rcode.SERVFAIL if "." in query.name else Rcode.NXDOMAIN)

@@ -7,7 +7,7 @@ certificates. The edge goes on when the daemon ends, and the next daemon finds i
     a web client ──► admission ──► connector ──► relay ──► a replica
 
 Invariants: a client's connection has a replica's connection to itself; certificates and keys are in
-memory only. Pure are `answers`, `heads`, `hello`, `messages`, `proxy_protocol`, `routes`, `shares`,
+memory only. Pure are `answers`, `rewriter`, `hello`, `messages`, `proxy_protocol`, `routes`, `shares`,
 `table`.
 
 Modules:

@@ -15,7 +15,7 @@ from dataplane.ingress.client_hello import (
     MalformedHelloError,
     read_hello_untrusted,
 )
-from dataplane.ingress.connections import IN, ONCE, Connection, Connections, State
+from dataplane.ingress.connections import EDGE_TRIGGERED, IN, Connection, Connections, State
 from dataplane.ingress.connector import Connector
 from dataplane.ingress.http1 import HEAD_BYTES_MAX, MalformedRequestError
 from dataplane.ingress.messages import Failure
@@ -25,7 +25,12 @@ from dataplane.ingress.proxy_protocol import (
     read_proxy_header_untrusted,
 )
 from dataplane.ingress.relay import AGAIN, Relay
-from dataplane.ingress.responses import BAD_REQUEST, NOT_FOUND, proof_of, read_plain_untrusted
+from dataplane.ingress.responses import (
+    BAD_REQUEST,
+    NOT_FOUND,
+    challenge_response,
+    read_plain_untrusted,
+)
 from dataplane.ingress.routes import ProtocolMode
 from dataplane.ingress.scheduler import Scheduler
 from dataplane.ingress.shares import holder_of
@@ -35,13 +40,13 @@ from dataplane.ingress.tls_contexts import TlsContexts
 
 ACCEPTS_MAX = 256
 """New connections that are taken at once."""
-GREETINGS_MAX = 4096
+HANDSHAKES_MAX = 4096
 """Clients that have not passed the handshake. One more evicts from the address that has most."""
-ADDRESS_GREETINGS_MAX = GREETINGS_MAX // 2
+ADDRESS_HANDSHAKES_MAX = HANDSHAKES_MAX // 2
 """The same of one client address, so that nobody alone can keep all others out. A whole company may
 come from one: at a tenth of a second each, these are 20,000 new connections a second, and a
 processor ends a thousand."""
-GREETING_S_MAX = HANDSHAKE_S_MAX = 5.0
+HELLO_S_MAX = HANDSHAKE_S_MAX = 5.0
 _ALERT = b"\x15\x03\x01\x00\x02\x02"
 """A fatal one, of TLS (RFC 8446, 6)."""
 DECODE_ERROR, INTERNAL_ERROR = _ALERT + b"\x32", _ALERT + b"\x50"
@@ -53,21 +58,21 @@ class Acceptor:
 
     def __init__(
         self,
-        sides: Connections,
+        connections: Connections,
         contexts: TlsContexts,
         connector: Connector,
         relay: Relay,
         scheduler: Scheduler,
     ) -> None:
         """Pass clients on to the connector."""
-        self._sides, self._contexts = sides, contexts
+        self._connections, self._contexts = connections, contexts
         self._connector, self._relay = connector, relay
         self._scheduler = scheduler
         self._buffer = bytearray(HEAD_BYTES_MAX)
 
     def accept(self, listener: socket.socket, table: RouteTable, clients_max: int) -> None:
         """Queue new connections; beyond `clients_max`, evict from the address that has most."""
-        sides = self._sides
+        connections = self._connections
         for _ in range(ACCEPTS_MAX):
             try:
                 sock, (address, *_) = listener.accept()
@@ -75,50 +80,50 @@ class Acceptor:
                 return
             sock.setblocking(False)
             is_balancer = table.is_balancer(address)
-            client = Connection(sock, State.INTRODUCTION if is_balancer else State.GREETING, table)
-            sides.add(client)
-            sides.charge(client, holder_of(address))
-            if not is_balancer and self._is_one_too_many(client):
-                sides.close(client)
+            client = Connection(sock, State.PROXY_HEADER if is_balancer else State.HELLO, table)
+            connections.add(client)
+            connections.charge(client, holder_of(address))
+            if not is_balancer and self._exceeds_address_limit(client):
+                connections.close(client)
             else:
-                sides.limit(client, GREETING_S_MAX)
+                connections.limit(client, HELLO_S_MAX)
                 self._scheduler.add(client, IN)
-            if len(sides.greeting) > GREETINGS_MAX:
-                sides.evict(sides.greeting.victim())
-            while len(sides.clients) > clients_max:
-                sides.evict(sides.clients.victim())
-            sides.release()
+            if len(connections.handshaking) > HANDSHAKES_MAX:
+                connections.evict(connections.handshaking.victim())
+            while len(connections.clients) > clients_max:
+                connections.evict(connections.clients.victim())
+            connections.release()
 
-    def meet(self, balancer: Connection) -> None:
+    def read_proxy_header(self, balancer: Connection) -> None:
         """Read for whom a balancer speaks, if it is whole."""
         try:
-            data = bytes(self._look(balancer)[:HEADER_BYTES_MAX])
+            data = bytes(self._peek(balancer)[:HEADER_BYTES_MAX])
             header = read_proxy_header_untrusted(data) if data else None
         except MalformedProxyHeaderError:
             answer = BAD_REQUEST if balancer.table.has_redirects else DECODE_ERROR
             self._refuse(balancer, Failure.PROXY_HEADER, answer)
             return
         if header is None:
-            self._sides.watch(balancer, IN | ONCE)
+            self._connections.watch(balancer, IN | EDGE_TRIGGERED)
             return
         balancer.sock.recv(header.size_bytes)
-        balancer.introduced, balancer.state = header.ends, State.GREETING
+        balancer.proxied_addresses, balancer.state = header.ends, State.HELLO
         if header.ends:
-            self._sides.charge(balancer, holder_of(header.ends.client))
-        if header.ends and self._is_one_too_many(balancer):
-            self._sides.close(balancer)
+            self._connections.charge(balancer, holder_of(header.ends.client))
+        if header.ends and self._exceeds_address_limit(balancer):
+            self._connections.close(balancer)
         else:
             self._scheduler.add(balancer, IN)  # the handshake uses the client's time slice
 
-    def greet(self, client: Connection) -> None:
+    def read_hello(self, client: Connection) -> None:
         """Read what a client asks for, if it is whole."""
         if client.table.plain is not None:
             client.target = client.table.plain
             self._admit(client)
             return
-        data = self._look(client)
+        data = self._peek(client)
         if not data:
-            self._sides.watch(client, IN | ONCE)
+            self._connections.watch(client, IN | EDGE_TRIGGERED)
             return
         if client.table.has_redirects and data[0] != HANDSHAKE:
             self._redirect(client, bytes(data))
@@ -130,18 +135,18 @@ class Acceptor:
             return
         if hello is None:
             # Edge-triggered: the part that is there would wake us again and again.
-            self._sides.watch(client, IN | ONCE)
+            self._connections.watch(client, IN | EDGE_TRIGGERED)
         else:
             self._route(client, hello)
 
-    def shake_hands(self, client: Connection) -> None:
+    def continue_handshake(self, client: Connection) -> None:
         """Go on with a TLS handshake."""
         if client.tls is None:
             raise ConnectionAbortedError("no handshake without TLS")
         try:
             client.tls.do_handshake()
         except AGAIN:
-            self._sides.watch(client, IN)
+            self._connections.watch(client, IN)
             return
         except OSError:
             client.target.failures[Failure.HANDSHAKE] += 1
@@ -153,23 +158,23 @@ class Acceptor:
 
         A bundle that was only extended still vouches for the clients of the previous one.
         """
-        for client in list(self._sides.clients):
+        for client in list(self._connections.clients):
             target = client.table.find(client.server_name)
             if target is None or client.target is client.table.unrouted:
                 continue
             required = self._contexts.client_ca(target.route.credential)
             if required and not (client.client_ca and client.client_ca in required):
-                self._sides.close(client)
-        self._sides.release()
+                self._connections.close(client)
+        self._connections.release()
 
-    def _is_one_too_many(self, client: Connection) -> bool:
+    def _exceeds_address_limit(self, client: Connection) -> bool:
         """Return whether the client's address has too many handshakes in progress."""
-        if self._sides.greeting.count(client.holder) <= ADDRESS_GREETINGS_MAX:
+        if self._connections.handshaking.count(client.holder) <= ADDRESS_HANDSHAKES_MAX:
             return False
         client.target.failures[Failure.TOO_MANY_OF_ADDRESS] += 1
         return True
 
-    def _look(self, client: Connection) -> memoryview:
+    def _peek(self, client: Connection) -> memoryview:
         """Return what a client has sent, and leave it where it is; empty: nothing yet."""
         try:
             size = client.sock.recv_into(self._buffer, 0, socket.MSG_PEEK)
@@ -191,21 +196,21 @@ class Acceptor:
         if not route.credential:
             self._admit(client)
             return
-        if route.speech is ProtocolMode.H2 and hello.protocols and b"h2" not in hello.protocols:
+        if route.mode is ProtocolMode.H2 and hello.protocols and b"h2" not in hello.protocols:
             self._refuse(client, Failure.PROTOCOL, NO_APPLICATION_PROTOCOL)
             return
-        context = self._contexts.get(route.credential, route.speech)
+        context = self._contexts.get(route.credential, route.mode)
         if context is None:
             self._refuse(client, Failure.CREDENTIAL, INTERNAL_ERROR)
             return
         client.tls = TlsStream(client.sock, context)
         client.client_ca = self._contexts.client_ca(route.credential)
         client.state = State.HANDSHAKE
-        self._sides.limit(client, HANDSHAKE_S_MAX)
-        self.shake_hands(client)
+        self._connections.limit(client, HANDSHAKE_S_MAX)
+        self.continue_handshake(client)
 
     def _admit(self, client: Connection) -> None:
-        self._sides.admitted(client)
+        self._connections.admitted(client)
         client.target.connections += 1
         self._connector.connect(client)
 
@@ -217,24 +222,24 @@ class Acceptor:
             self._refuse(client, Failure.MALFORMED_REQUEST, BAD_REQUEST)
             return
         if request is None:
-            self._sides.watch(client, IN | ONCE)
+            self._connections.watch(client, IN | EDGE_TRIGGERED)
             return
-        proof = client.table.proofs.get(request.token)
+        proof = client.table.key_authorizations.get(request.token)
         if proof is not None:
-            self._sides.admitted(client)
-            self._relay.answer(client, proof_of(proof))
+            self._connections.admitted(client)
+            self._relay.answer(client, challenge_response(proof))
             return
         target = client.table.find(request.name)
-        if target is None or target.route.speech is not ProtocolMode.REDIRECT:
+        if target is None or target.route.mode is not ProtocolMode.REDIRECT:
             self._refuse(client, Failure.UNKNOWN_NAME, NOT_FOUND)
             return
         target.connections += 1
         target.requests += 1
-        self._sides.admitted(client)
+        self._connections.admitted(client)
         self._relay.answer(client, request.redirect())
 
     def _refuse(self, client: Connection, failure: Failure, answer: bytes) -> None:
         """Tell a client why it is not served."""
         client.target.failures[failure] += 1
-        self._sides.admitted(client)
+        self._connections.admitted(client)
         self._relay.answer(client, answer)

@@ -23,7 +23,7 @@ SOCKET, LOG = "edge.sock", "edge.log"
 """File names of the control socket and the log in the run directory."""
 
 
-def edge_ports(directory: Path) -> frozenset[tuple[str, int]]:
+def proxy_ports(directory: Path) -> frozenset[tuple[str, int]]:
     """Return the (protocol, port) pairs that the proxy of a run directory listens on.
 
     The result is empty if no proxy is running.

@@ -25,7 +25,7 @@ from dataplane.ingress.shares import Shares
 from dataplane.ingress.table import RouteTable, Target
 from dataplane.ingress.tls import TlsStream
 
-IN, OUT, ONCE = select.EPOLLIN, select.EPOLLOUT, select.EPOLLET
+IN, OUT, EDGE_TRIGGERED = select.EPOLLIN, select.EPOLLOUT, select.EPOLLET
 """ONCE: for new data only, not as long as there is any."""
 EVENTS_MAX = 256
 """That are read at once."""
@@ -34,9 +34,9 @@ EVENTS_MAX = 256
 class State(Enum):
     """What a side does."""
 
-    INTRODUCTION = auto()
+    PROXY_HEADER = auto()
     """A balancer: its PROXY header is awaited."""
-    GREETING = auto()
+    HELLO = auto()
     """A client: its hello, or its request without TLS, is awaited."""
     HANDSHAKE = auto()
     WAITING = auto()
@@ -54,9 +54,29 @@ class Connection:
     """One socket of a client or of a replica."""
 
     __slots__ = (
-        "active_at", "candidates", "client_ca", "due", "events", "failure", "fd", "heads", "held",
-        "holder", "introduced", "is_ended", "is_ending", "is_suspended", "opened_at", "peer",
-        "pending", "server_name", "sock", "state", "table", "target", "tls",
+        "active_at",
+        "candidates",
+        "client_ca",
+        "due",
+        "events",
+        "failure",
+        "fd",
+        "held",
+        "holder",
+        "is_ended",
+        "is_ending",
+        "is_suspended",
+        "opened_at",
+        "peer",
+        "pending",
+        "proxied_addresses",
+        "rewriter",
+        "server_name",
+        "sock",
+        "state",
+        "table",
+        "target",
+        "tls",
     )  # fmt: skip
 
     def __init__(self, sock: socket.socket, state: State, table: RouteTable) -> None:
@@ -78,11 +98,11 @@ class Connection:
         self.pending = 0
         """Events that wait in the scheduler."""
         self.is_suspended = False
-        self.introduced: AddressPair | None = None
+        self.proxied_addresses: AddressPair | None = None
         """What a balancer says of its client; None: it is the client itself."""
         self.failure = Failure.NO_REPLICA
         """Of a client that is UNAVAILABLE: why."""
-        self.heads: RequestRewriter | None = None
+        self.rewriter: RequestRewriter | None = None
         """Of a client that speaks HTTP."""
         self.held: memoryview | None = None
         """What it has no room for yet; until it has, its peer is not read."""
@@ -98,8 +118,8 @@ class Connection:
     @property
     def ends(self) -> AddressPair:
         """Return both ends of a client's connection. Raises OSError: it has gone."""
-        if self.introduced is not None:
-            return self.introduced
+        if self.proxied_addresses is not None:
+            return self.proxied_addresses
         (client, client_port, *_), (server, server_port, *_) = (
             self.sock.getpeername(),
             self.sock.getsockname(),
@@ -120,7 +140,7 @@ class Connections:
         self.now = monotonic()
         """Start of the scheduler's current round."""
         self.clients = Shares[Connection]()
-        self.greeting = Shares[Connection]()
+        self.handshaking = Shares[Connection]()
         """Clients that are not admitted yet."""
         self.held_bytes = 0
         self._by_fd: dict[int, Connection] = {}
@@ -131,35 +151,35 @@ class Connections:
     def __len__(self) -> int:
         return len(self._by_fd)
 
-    def add(self, side: Connection) -> None:
+    def add(self, connection: Connection) -> None:
         """Own a side from now on."""
-        self._by_fd[side.fd] = side
+        self._by_fd[connection.fd] = connection
 
     def charge(self, client: Connection, holder: str) -> None:
         """Count a client that is not admitted yet toward the shares of `holder`."""
         client.holder = holder
         self.clients.add(client, holder)
-        self.greeting.add(client, holder)
+        self.handshaking.add(client, holder)
 
-    def evict(self, side: Connection) -> None:
+    def evict(self, connection: Connection) -> None:
         """Close a connection to make room for others."""
-        side.target.failures[Failure.TOO_MANY] += 1
-        self.close(side)
+        connection.target.failures[Failure.TOO_MANY] += 1
+        self.close(connection)
 
     def shed_buffers(self, target_bytes: int) -> None:
         """Evict connections of the holders that buffer most, until `target_bytes` remain."""
         sizes = Counter[str]()
         buffering: defaultdict[str, list[tuple[Connection, int]]] = defaultdict(list)
-        for side in reversed(self._by_fd.values()):
-            if side.held is not None:
-                sizes[side.holder] += len(side.held)
-                buffering[side.holder].append((side, len(side.held)))
+        for connection in reversed(self._by_fd.values()):
+            if connection.held is not None:
+                sizes[connection.holder] += len(connection.held)
+                buffering[connection.holder].append((connection, len(connection.held)))
         largest = sorted((-size, holder) for holder, size in sizes.items())
         while largest and self.held_bytes > target_bytes:
             negated_size, holder = heappop(largest)
-            side, size = buffering[holder].pop()
-            if side.state is not State.CLOSED:
-                self.evict(side)
+            connection, size = buffering[holder].pop()
+            if connection.state is not State.CLOSED:
+                self.evict(connection)
             if buffering[holder]:
                 heappush(largest, (negated_size + size, holder))
 
@@ -167,37 +187,37 @@ class Connections:
         """Return the side that has a socket."""
         return self._by_fd.get(fd)
 
-    def watch(self, side: Connection, events: int) -> None:
+    def watch(self, connection: Connection, events: int) -> None:
         """Wait for these events. Hang-ups and errors are always reported: see `ignore`."""
-        if side.events != events:
-            if side.events < 0:
-                self.epoll.register(side.fd, events)
+        if connection.events != events:
+            if connection.events < 0:
+                self.epoll.register(connection.fd, events)
             else:
-                self.epoll.modify(side.fd, events)
-            side.events = events
+                self.epoll.modify(connection.fd, events)
+            connection.events = events
 
-    def ignore(self, side: Connection) -> None:
+    def ignore(self, connection: Connection) -> None:
         """Wait for nothing, not even a hang-up."""
-        if side.events >= 0:
-            self.epoll.unregister(side.fd)
-            side.events = -1
+        if connection.events >= 0:
+            self.epoll.unregister(connection.fd)
+            connection.events = -1
 
-    def suspend(self, side: Connection) -> None:
+    def suspend(self, connection: Connection) -> None:
         """Stop reporting a side's events until `resume`, or until `watch` changes them."""
-        if side.events >= 0:
-            self.epoll.modify(side.fd, select.EPOLLONESHOT)
-            side.is_suspended = True
+        if connection.events >= 0:
+            self.epoll.modify(connection.fd, select.EPOLLONESHOT)
+            connection.is_suspended = True
 
-    def resume(self, side: Connection) -> None:
+    def resume(self, connection: Connection) -> None:
         """Undo `suspend`."""
-        side.is_suspended = False
-        if side.events >= 0:
-            self.epoll.modify(side.fd, side.events)
+        connection.is_suspended = False
+        if connection.events >= 0:
+            self.epoll.modify(connection.fd, connection.events)
 
-    def limit(self, side: Connection, seconds: float) -> None:
+    def limit(self, connection: Connection, seconds: float) -> None:
         """Let `expired` return a side after this time; replaces an earlier limit."""
-        side.due = next(self._numbers)
-        heappush(self._limits, (monotonic() + seconds, side.due, side))
+        connection.due = next(self._numbers)
+        heappush(self._limits, (monotonic() + seconds, connection.due, connection))
 
     def wake_at(self) -> float:
         """Return when `expired` should be asked."""
@@ -207,30 +227,30 @@ class Connections:
         """Return the sides whose time is up."""
         now = monotonic()
         while self._limits and self._limits[0][0] <= now:
-            _, number, side = heappop(self._limits)
-            if side.due == number:
-                side.due = 0
-                yield side
+            _, number, connection = heappop(self._limits)
+            if connection.due == number:
+                connection.due = 0
+                yield connection
 
     def admitted(self, client: Connection) -> None:
         """Note that a client has passed the handshake, or needs none."""
-        self.greeting.discard(client)
+        self.handshaking.discard(client)
         client.state, client.due = State.WAITING, 0
 
-    def close(self, side: Connection) -> None:
+    def close(self, connection: Connection) -> None:
         """Close a side and its peer."""
-        for one in (side, side.peer):
+        for one in (connection, connection.peer):
             if one is None or one.state is State.CLOSED:
                 continue
-            self.greeting.discard(one)
+            self.handshaking.discard(one)
             self.clients.discard(one)
             self.held_bytes -= len(one.held or b"")
             one.state, one.due, one.held = State.CLOSED, 0, None
-            one.heads = one.tls = None  # buffers must not live as long as a stale time limit
+            one.rewriter = one.tls = None  # buffers must not live as long as a stale time limit
             del self._by_fd[one.fd]
             self.ignore(one)
             self._closed.append(one.sock)
-        peer, side.peer = side.peer, None
+        peer, connection.peer = connection.peer, None
         if peer is not None:
             peer.peer = None
 
@@ -250,7 +270,7 @@ class Connections:
 
     def close_all(self) -> None:
         """End every connection."""
-        for side in list(self._by_fd.values()):
-            self.close(side)
+        for connection in list(self._by_fd.values()):
+            self.close(connection)
         self.release()
         self.epoll.close()

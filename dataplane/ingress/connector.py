@@ -13,7 +13,7 @@ from dataplane.ingress.proxy_protocol import write_proxy_header
 from dataplane.ingress.relay import Relay
 from dataplane.ingress.responses import unavailable
 from dataplane.ingress.routes import ProtocolMode, ProxyBackend, TproxyConfig
-from dataplane.ingress.transparent import speak_as
+from dataplane.ingress.transparent import bind_to_client_address
 from dataplane.sidecar.privileges import reset_connection
 
 CONNECT_S_MAX = 1.0
@@ -31,9 +31,9 @@ _ERRORS = {
 class Connector:
     """Clients that are WAITING or UNAVAILABLE, and replicas that are CONNECTING."""
 
-    def __init__(self, sides: Connections, relay: Relay) -> None:
+    def __init__(self, connections: Connections, relay: Relay) -> None:
         """Pass pairs on to the relay."""
-        self._sides, self._relay = sides, relay
+        self._connections, self._relay = connections, relay
         self.transparency: TproxyConfig | None = None
         """Whose addresses replicas see."""
 
@@ -41,7 +41,7 @@ class Connector:
         """Find a replica for a client."""
         client.failure = Failure.NO_REPLICA
         candidates = client.target.candidates(monotonic())
-        if client.target.route.speech is ProtocolMode.FORWARD and self.transparency is not None:
+        if client.target.route.mode is ProtocolMode.FORWARD and self.transparency is not None:
             source = IPv4Address(client.sock.getpeername()[0])
             local = IPv4Address(client.sock.getsockname()[0])
             may_forward = self.transparency.may_forward
@@ -52,7 +52,7 @@ class Connector:
         """Handle what came of a connection."""
         error = replica.sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         if error:
-            self.pass_over(replica, client, error)
+            self.fail_over(replica, client, error)
             return
         version = client.target.route.proxy_protocol
         if version:  # the first bytes on a connection: there is room
@@ -63,7 +63,7 @@ class Connector:
         """Tell a client that has asked why it is not served."""
         self._relay.answer(client, unavailable(_ERRORS[client.failure]))
 
-    def pass_over(self, replica: Connection, client: Connection, error: int) -> None:
+    def fail_over(self, replica: Connection, client: Connection, error: int) -> None:
         """Leave a replica out for a while, and try the next one; error: an `errno`."""
         failed, *others = replica.candidates
         is_refused = error == errno.ECONNREFUSED
@@ -71,7 +71,7 @@ class Connector:
         client.target.failures[Failure.PASSED_OVER] += 1
         if error != errno.EADDRNOTAVAIL:  # a client that has used up its source ports
             client.target.eject(failed, monotonic())
-        self._sides.close_peer(client)
+        self._connections.close_peer(client)
         self._try(client, tuple(others))
 
     def _try(self, client: Connection, candidates: tuple[ProxyBackend, ...]) -> None:
@@ -84,28 +84,28 @@ class Connector:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         # Replies to the client's address return to this node only from within the gateway pool.
         if self.transparency is not None and candidates[0].address in self.transparency.pool:
-            speak_as(sock, client.ends.client, self.transparency)
+            bind_to_client_address(sock, client.ends.client, self.transparency)
         replica = Connection(sock, State.CONNECTING, client.table)
         replica.candidates, replica.target = candidates, client.target
         replica.holder = client.holder
         replica.peer, client.peer = client, replica
-        self._sides.add(replica)
+        self._connections.add(replica)
         first = candidates[0]
         error = sock.connect_ex((str(first.address), first.port))
         if error not in (0, errno.EINPROGRESS):
-            self.pass_over(replica, client, error)
+            self.fail_over(replica, client, error)
             return
-        self._sides.watch(replica, OUT)
-        self._sides.limit(replica, CONNECT_S_MAX)
+        self._connections.watch(replica, OUT)
+        self._connections.limit(replica, CONNECT_S_MAX)
 
     def _give_up(self, client: Connection) -> None:
         client.target.failures[client.failure] += 1
-        if client.target.route.speech is not ProtocolMode.HTTP or client.tls is None:
+        if client.target.route.mode is not ProtocolMode.HTTP or client.tls is None:
             reset_connection(client.sock)  # so that the client knows that it has failed
-            self._sides.close(client)
-        elif client.heads is not None or client.tls.has_input:
+            self._connections.close(client)
+        elif client.rewriter is not None or client.tls.has_input:
             self.refuse(client)
         else:  # an answer before the request would confuse clients
             client.state = State.UNAVAILABLE
-            self._sides.limit(client, REQUEST_S_MAX)
-            self._sides.watch(client, IN)
+            self._connections.limit(client, REQUEST_S_MAX)
+            self._connections.watch(client, IN)

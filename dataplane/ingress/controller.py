@@ -104,8 +104,8 @@ class ProxyController(SidecarController):
         with ExitStack() as opened:
             listeners = self._retire_old(opened)
             found = ProxyClient.find(self._directory)
-            edge = opened.enter_context(found or self._start(self._directory))
-            held = edge.ports() | listeners.keys()
+            proxy = opened.enter_context(found or self._start(self._directory))
+            held = proxy.ports() | listeners.keys()
             unavailable: dict[int, str] = {}
             for port in (port.port for port in ports if port.port not in held):
                 try:
@@ -126,7 +126,7 @@ class ProxyController(SidecarController):
                 for port in ports
                 if port.port not in unavailable
             ]
-            edge.apply(served, list(credentials.values()), listeners, transparency)
+            proxy.apply(served, list(credentials.values()), listeners, transparency)
 
     def _retire_old(self, opened: ExitStack) -> dict[int, socket.socket]:
         """Let an edge of another version go; return its listeners, in which clients wait."""

@@ -18,7 +18,7 @@ from dataplane.ingress.messages import Failure, RouteStats
 from dataplane.ingress.routes import ProxyBackend, ProxyPort, TproxyConfig
 from dataplane.ingress.shares import Shares, holder_of
 from dataplane.ingress.table import Target
-from dataplane.ingress.transparent import speak_as
+from dataplane.ingress.transparent import bind_to_client_address
 
 IDLE_S_MAX = 120.0
 """Of a client that has a replica (Linux: nf_conntrack_udp_timeout_stream)."""
@@ -33,16 +33,16 @@ _Client = tuple[str, int]
 class _Flow:
     """A client's socket towards its replica."""
 
-    __slots__ = ("backend", "client", "heard_at", "port", "sock")
+    __slots__ = ("active_at", "backend", "client", "port", "sock")
 
     def __init__(
         self, port: int, client: _Client, backend: ProxyBackend, sock: socket.socket
     ) -> None:
         self.port, self.client, self.backend, self.sock = port, client, backend, sock
-        self.heard_at = monotonic()
+        self.active_at = monotonic()
 
 
-class Datagrams:
+class UdpRelay:
     """All UDP ports of a node."""
 
     def __init__(self, epoll: select.epoll, flows_max: int) -> None:
@@ -99,15 +99,15 @@ class Datagrams:
         """Pass on what has come at a socket."""
         flow = self._by_fd.get(fd)
         if flow is None:
-            self._ask(self._ports[fd])
+            self._forward_to_replicas(self._ports[fd])
         else:
-            self._answer(flow)
+            self._forward_to_client(flow)
 
-    def end_idle(self, now: float) -> None:
+    def close_idle(self, now: float) -> None:
         """Forget who has been silent for long; now: monotonic seconds."""
         while self._flows:
             flow = next(iter(self._flows.values()))
-            if flow.heard_at > now - IDLE_S_MAX:
+            if flow.active_at > now - IDLE_S_MAX:
                 return
             self._end(flow)
 
@@ -117,7 +117,7 @@ class Datagrams:
             failures = {str(failure): count for failure, count in target.failures.items()}
             yield RouteStats(port, target.route.name, target.connections, 0, failures)
 
-    def _ask(self, port: int) -> None:
+    def _forward_to_replicas(self, port: int) -> None:
         """Pass on what clients say."""
         listener = self._listeners[port]
         for _ in range(DATAGRAMS_MAX):
@@ -136,7 +136,7 @@ class Datagrams:
             except OSError:
                 self._fail(flow)
 
-    def _answer(self, flow: _Flow) -> None:
+    def _forward_to_client(self, flow: _Flow) -> None:
         """Pass on what a replica says."""
         listener = self._listeners[flow.port]
         for _ in range(DATAGRAMS_MAX):
@@ -171,7 +171,7 @@ class Datagrams:
             target.failures[Failure.TOO_MANY] += 1
             return None
         if self.transparency is not None:
-            speak_as(sock, client[0], self.transparency)
+            bind_to_client_address(sock, client[0], self.transparency)
         try:
             sock.connect((str(backend.address), backend.port))
         except OSError:  # there is no way to it
@@ -186,7 +186,7 @@ class Datagrams:
         return flow
 
     def _touch(self, flow: _Flow) -> None:
-        flow.heard_at = monotonic()
+        flow.active_at = monotonic()
         self._shares.touch(flow)
         self._flows.move_to_end((flow.port, flow.client))
 

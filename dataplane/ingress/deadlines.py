@@ -21,20 +21,20 @@ PUBLISHED_PORT_IDLE_S_MAX = 5 * 24 * 3600.0
 def deadline(client: Connection, replica: Connection) -> float:
     """Return when a connection expires unless it makes progress, in monotonic seconds."""
     active_at = max(client.opened_at, client.active_at, replica.active_at)
-    if client.target.route.speech is ProtocolMode.PLAIN:
+    if client.target.route.mode is ProtocolMode.PLAIN:
         return active_at + PUBLISHED_PORT_IDLE_S_MAX
     if not _has_started(client, replica):
         return client.opened_at + FIRST_REQUEST_S_MAX
-    if client.heads is None or client.heads.is_upgraded:
+    if client.rewriter is None or client.rewriter.is_upgraded:
         return active_at + STREAM_IDLE_S_MAX
-    if client.heads.is_in_body and replica.held is None:  # otherwise the replica is the slow one
+    if client.rewriter.is_in_body and replica.held is None:  # otherwise the replica is the slow one
         return active_at + BODY_STALL_S_MAX
     return active_at + HTTP_IDLE_S_MAX
 
 
 def _has_started(client: Connection, replica: Connection) -> bool:
-    if client.heads is not None:
-        return client.heads.requests > 0
-    if client.target.route.speech is ProtocolMode.H2:  # servers send SETTINGS without being asked
+    if client.rewriter is not None:
+        return client.rewriter.requests > 0
+    if client.target.route.mode is ProtocolMode.H2:  # servers send SETTINGS without being asked
         return bool(client.active_at)
     return bool(client.active_at or replica.active_at)

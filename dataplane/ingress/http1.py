@@ -132,8 +132,8 @@ class RequestRewriter:
         return self._stage is _Stage.OTHER_PROTOCOL
 
     @property
-    def awaits_answer(self) -> bool:
-        """Return whether `read_answer` must see what the replica sends."""
+    def awaits_response(self) -> bool:
+        """Return whether `read_response` must see what the replica sends."""
         return self._status is not None
 
     def feed_untrusted(self, data: bytes) -> bytes:
@@ -163,7 +163,7 @@ class RequestRewriter:
         """Go on with a new connection to a replica; what is held can be fed now."""
         self.needs_connection, self._is_first = False, True
 
-    def read_answer(self, data: bytes) -> None:
+    def read_response(self, data: bytes) -> None:
         """Learn from the first bytes of an answer whether the replica changes the protocol."""
         self._status = ((self._status or b"") + data)[:STATUS_BYTES]
         if len(self._status) == STATUS_BYTES:

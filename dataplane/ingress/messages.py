@@ -105,7 +105,7 @@ class ProxyStatus:
 
 def encode_request(request: ProxyRequest) -> bytes:
     """Return a request as a document."""
-    shown = request.transparency
+    tproxy = request.transparency
     return json.dumps(
         {
             "do": request.command,
@@ -116,7 +116,7 @@ def encode_request(request: ProxyRequest) -> bytes:
                 for one in request.credentials
             ],
             "listeners": request.listeners,
-            "transparency": shown and [list(map(str, shown.nodes)), str(shown.pool)],
+            "transparency": tproxy and [list(map(str, tproxy.nodes)), str(tproxy.pool)],
         }
     ).encode()
 
@@ -176,7 +176,7 @@ def _plain_port(port: ProxyPort) -> dict[str, object]:
         "port": port.port,
         "routes": list(map(_plain, port.routes)),
         "balancers": list(map(str, port.balancers)),
-        "proofs": port.proofs,
+        "proofs": port.key_authorizations,
     }
 
 
@@ -184,7 +184,7 @@ def _plain(route: ProxyRoute) -> dict[str, object]:
     return {
         "name": route.name,
         "backends": [[str(backend.address), backend.port] for backend in route.backends],
-        "speech": route.speech,
+        "speech": route.mode,
         "credential": route.credential,
         "proxy_protocol": route.proxy_protocol,
     }

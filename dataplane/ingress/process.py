@@ -76,10 +76,10 @@ class ProxyProcess:
     def _tick(self, now: float) -> None:
         proxy = self._proxy
         if proxy.wake_at() <= now:
-            proxy.end_late()
+            proxy.handle_timeouts()
         if self._check_at <= now:
             self._check_at = now + ORPHAN_CHECK_S
-            proxy.end_idle()
+            proxy.close_idle()
             if self._retired_at is None and self._control.is_orphaned():
                 log("the socket has gone: ending with the last connection")
                 self._retired_at = now

@@ -15,7 +15,7 @@ from time import monotonic
 from dataplane.ingress.acceptor import Acceptor
 from dataplane.ingress.connections import EVENTS_MAX, IN, Connection, Connections, State
 from dataplane.ingress.connector import Connector
-from dataplane.ingress.datagrams import Datagrams
+from dataplane.ingress.datagrams import UdpRelay
 from dataplane.ingress.deadlines import deadline
 from dataplane.ingress.messages import Failure, RouteStats
 from dataplane.ingress.relay import Relay
@@ -51,15 +51,15 @@ class Proxy:
         descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         self._descriptors = descriptors - DESCRIPTORS_SPARE
         self._flows_max = min(FLOWS_MAX, descriptors // 2)
-        self._sides = Connections()
-        self._scheduler = Scheduler(self._sides)
+        self._connections = Connections()
+        self._scheduler = Scheduler(self._connections)
         self._contexts = TlsContexts()
-        self._relay = Relay(self._sides, self._scheduler, self._reconnect)
-        self._connector = Connector(self._sides, self._relay)
-        self._admission = Acceptor(
-            self._sides, self._contexts, self._connector, self._relay, self._scheduler
+        self._relay = Relay(self._connections, self._scheduler, self._reconnect)
+        self._connector = Connector(self._connections, self._relay)
+        self._acceptor = Acceptor(
+            self._connections, self._contexts, self._connector, self._relay, self._scheduler
         )
-        self._datagrams = Datagrams(self._sides.epoll, self._flows_max)
+        self._datagrams = UdpRelay(self._connections.epoll, self._flows_max)
         self._listeners: dict[int, socket.socket] = {}
         self._tables: dict[int, RouteTable] = {}
         """Both by port."""
@@ -76,7 +76,7 @@ class Proxy:
     @property
     def is_idle(self) -> bool:
         """Return whether there is no connection."""
-        return not len(self._sides)
+        return not len(self._connections)
 
     @property
     def has_work(self) -> bool:
@@ -90,11 +90,11 @@ class Proxy:
 
     def fileno(self) -> int:
         """Return what is readable when `handle_events` has something to do."""
-        return self._sides.epoll.fileno()
+        return self._connections.epoll.fileno()
 
     def wake_at(self) -> float:
-        """Return when `end_late` is due; monotonic seconds."""
-        return self._sides.wake_at()
+        """Return when `handle_timeouts` is due; monotonic seconds."""
+        return self._connections.wake_at()
 
     def apply(
         self,
@@ -110,22 +110,22 @@ class Proxy:
         """
         self._contexts.set_credentials(credentials)
         self._connector.transparency = self._datagrams.transparency = transparency
-        wanted = {port.port: port for port in ports}
-        for port in self.ports - wanted.keys():
+        desired = {port.port: port for port in ports}
+        for port in self.ports - desired.keys():
             self._close(port)
         for port, listener in listeners.items():
-            if port in wanted and port not in self.ports:
+            if port in desired and port not in self.ports:
                 self._listen(port, listener)
             else:
                 listener.close()
         for port, table in self._tables.items():
-            table.apply(wanted[port])
+            table.apply(desired[port])
         for port in self._datagrams.listeners:
-            self._datagrams.apply(wanted[port])
+            self._datagrams.apply(desired[port])
         route_credentials = {(it.name, it.credential) for port in ports for it in port.routes}
         if route_credentials != self._route_credentials:
             self._route_credentials = route_credentials
-            self._admission.close_unverified()
+            self._acceptor.close_unverified()
 
     def stats(self) -> tuple[RouteStats, ...]:
         """Return the counters of all routes."""
@@ -134,39 +134,39 @@ class Proxy:
 
     def handle_events(self) -> None:
         """Do what sockets are ready for; a bounded part of it."""
-        sides = self._sides
+        connections = self._connections
         accepting: list[int] = []
-        for fd, events in sides.epoll.poll(0, EVENTS_MAX):
-            side = sides.get(fd)
-            if side is not None:
-                self._scheduler.add(side, events)
+        for fd, events in connections.epoll.poll(0, EVENTS_MAX):
+            connection = connections.get(fd)
+            if connection is not None:
+                self._scheduler.add(connection, events)
             elif fd in self._ports:
                 accepting.append(self._ports[fd])
             elif fd in self._datagrams:
                 self._datagrams.handle(fd)
         self._scheduler.run_round(self._handle)
-        sides.release()
+        connections.release()
         for port in accepting:  # last, because it reuses the descriptors of evicted clients
-            self._admission.accept(self._listeners[port], self._tables[port], self._clients_max())
+            self._acceptor.accept(self._listeners[port], self._tables[port], self._clients_max())
 
-    def end_idle(self) -> None:
+    def close_idle(self) -> None:
         """Close inactive connections and UDP flows. Call it every few seconds."""
-        now, sides = monotonic(), self._sides
-        self._datagrams.end_idle(now)
-        for client in list(sides.clients):
+        now, connections = monotonic(), self._connections
+        self._datagrams.close_idle(now)
+        for client in list(connections.clients):
             if client.state is State.OPEN and client.peer and deadline(client, client.peer) <= now:
                 client.target.failures[Failure.TOO_SLOW] += 1
-                sides.close(client)
-        sides.release()
+                connections.close(client)
+        connections.release()
 
-    def end_late(self) -> None:
+    def handle_timeouts(self) -> None:
         """End what has taken too long."""
-        for side in self._sides.expired():
+        for connection in self._connections.expired():
             try:
-                self._end_late(side)
+                self._handle_timeout(connection)
             except OSError:
-                self._sides.close(side)
-        self._sides.release()
+                self._connections.close(connection)
+        self._connections.release()
 
     def stop_listening(self) -> None:
         """Free the ports; clients that were accepted keep their routes and credentials."""
@@ -176,7 +176,7 @@ class Proxy:
     def close(self) -> None:
         """End every connection and free the ports."""
         self.stop_listening()
-        self._sides.close_all()
+        self._connections.close_all()
 
     def _clients_max(self) -> int:
         """Return how many clients fit, with a descriptor left for the replica of each."""
@@ -185,45 +185,45 @@ class Proxy:
             free -= udp_ports + self._flows_max
         return max(1, min(CLIENTS_MAX, free // 2))
 
-    def _handle(self, side: Connection, events: int) -> None:
-        peer = side.peer
-        match side.state:
+    def _handle(self, connection: Connection, events: int) -> None:
+        peer = connection.peer
+        match connection.state:
             case State.OPEN if peer is not None:
-                self._relay.handle(side, peer, events)
-            case State.INTRODUCTION:
-                self._admission.meet(side)
-            case State.GREETING:
-                self._admission.greet(side)
+                self._relay.handle(connection, peer, events)
+            case State.PROXY_HEADER:
+                self._acceptor.read_proxy_header(connection)
+            case State.HELLO:
+                self._acceptor.read_hello(connection)
             case State.HANDSHAKE:
-                self._admission.shake_hands(side)
+                self._acceptor.continue_handshake(connection)
             case State.CONNECTING if peer is not None:
-                self._connector.handle(side, peer)
+                self._connector.handle(connection, peer)
             case State.WAITING:
-                self._sides.ignore(side)  # what it sends waits for the replica
+                self._connections.ignore(connection)  # what it sends waits for the replica
             case State.UNAVAILABLE:
-                self._connector.refuse(side)
+                self._connector.refuse(connection)
             case State.LINGERING:
-                self._relay.linger(side)
+                self._relay.linger(connection)
             case _:
-                self._sides.close(side)
+                self._connections.close(connection)
 
-    def _end_late(self, side: Connection) -> None:
-        if side.state is State.CONNECTING and side.peer is not None:
-            if not side.pending:  # otherwise the replica has answered, and the proxy is late
-                self._connector.pass_over(side, side.peer, errno.ETIMEDOUT)
+    def _handle_timeout(self, connection: Connection) -> None:
+        if connection.state is State.CONNECTING and connection.peer is not None:
+            if not connection.pending:  # otherwise the replica has answered, and the proxy is late
+                self._connector.fail_over(connection, connection.peer, errno.ETIMEDOUT)
             return
-        if side.state is not State.LINGERING:
-            side.target.failures[Failure.TOO_SLOW] += 1
-        if side.state is State.OPEN:
-            self._relay.answer(side, REQUEST_TIMEOUT)
+        if connection.state is not State.LINGERING:
+            connection.target.failures[Failure.TOO_SLOW] += 1
+        if connection.state is State.OPEN:
+            self._relay.answer(connection, REQUEST_TIMEOUT)
         else:
-            self._sides.close(side)
+            self._connections.close(connection)
 
     def _reconnect(self, client: Connection) -> None:
         if client.table.find(client.server_name) is client.target:
             self._connector.connect(client)
         else:  # the addresses of an obsolete route may belong to other tasks by now
-            self._sides.close(client)
+            self._connections.close(client)
 
     def _listen(self, port: int, listener: socket.socket) -> None:
         if port & UDP:
@@ -234,7 +234,7 @@ class Proxy:
             listener.setsockopt(level, option, value)
         self._listeners[port], self._tables[port] = listener, RouteTable()
         self._ports[listener.fileno()] = port
-        self._sides.epoll.register(listener.fileno(), IN)
+        self._connections.epoll.register(listener.fileno(), IN)
 
     def _close(self, port: int) -> None:
         if port & UDP:
@@ -242,5 +242,5 @@ class Proxy:
             return
         listener = self._listeners.pop(port)
         del self._tables[port], self._ports[listener.fileno()]
-        self._sides.epoll.unregister(listener.fileno())
+        self._connections.epoll.unregister(listener.fileno())
         listener.close()

@@ -1,7 +1,7 @@
 """Passes on what a client and its replica send each other.
 
 One buffer serves all reads. Bytes are kept only for a side that has no room, and then its peer is
-not read. Request heads are edited on the way (`heads`).
+not read. Request heads are edited on the way (`rewriter`).
 
 TLS sockets and others are used in the same way; only the end differs: TLS ends with the replica.
 """
@@ -44,55 +44,55 @@ class Relay:
     """The pairs of sides that are OPEN, and clients that get a last answer."""
 
     def __init__(
-        self, sides: Connections, scheduler: Scheduler, connect: Callable[[Connection], None]
+        self, connections: Connections, scheduler: Scheduler, connect: Callable[[Connection], None]
     ) -> None:
-        """Work on `sides`.
+        """Work on `connections`.
 
         Args:
             sides: all sockets.
             scheduler: resumes clients whose input is only partly parsed.
             connect: finds a new replica for a client.
         """
-        self._sides, self._scheduler, self._connect = sides, scheduler, connect
+        self._connections, self._scheduler, self._connect = connections, scheduler, connect
         self._buffer = memoryview(bytearray(BUFFER_BYTES))
 
     def join(self, client: Connection, replica: Connection) -> None:
         """Begin with a replica that has accepted the connection."""
         client.state = replica.state = State.OPEN
         client.due = replica.due = 0
-        client.opened_at = self._sides.now
-        if client.heads is not None:
-            client.heads.reconnected()
-        elif client.target.route.speech is ProtocolMode.HTTP and client.has_tls:
+        client.opened_at = self._connections.now
+        if client.rewriter is not None:
+            client.rewriter.reconnected()
+        elif client.target.route.mode is ProtocolMode.HTTP and client.has_tls:
             ends = client.ends
             owns = partial(client.table.is_same_service, client.server_name)
-            client.heads = RequestRewriter(ends.client, ends.server_port, owns)
+            client.rewriter = RequestRewriter(ends.client, ends.server_port, owns)
         self._watch(replica, client)
         self._watch(client, replica)
-        if client.heads is not None and client.heads.is_partial:
-            self._pass_on(client, replica, self._buffer[:0])
+        if client.rewriter is not None and client.rewriter.is_partial:
+            self._forward(client, replica, self._buffer[:0])
         else:
             self._read(client, replica)  # its request is often there
 
-    def handle(self, side: Connection, peer: Connection, events: int) -> None:
+    def handle(self, connection: Connection, peer: Connection, events: int) -> None:
         """Handle what has happened to one side of a pair."""
-        if events & OUT and side.held is not None:
-            self._flush(side, peer, side.held)
-            if side.peer is not peer:  # flushing has ended the connection
+        if events & OUT and connection.held is not None:
+            self._flush(connection, peer, connection.held)
+            if connection.peer is not peer:  # flushing has ended the connection
                 return
         if events & ~OUT:
-            if peer.held is None and not side.is_ended:
-                self._read(side, peer)
+            if peer.held is None and not connection.is_ended:
+                self._read(connection, peer)
             elif events & ~(IN | OUT):  # it hangs up
-                if side.is_ended:
-                    self._sides.close(side)
+                if connection.is_ended:
+                    self._connections.close(connection)
                 else:
-                    self._sides.ignore(side)  # until its peer has room
+                    self._connections.ignore(connection)  # until its peer has room
 
     def answer(self, client: Connection, response: bytes) -> None:
         """Send a client its last answer."""
         if client.held is not None:
-            self._sides.close(client)
+            self._connections.close(client)
             return
         with contextlib.suppress(*AGAIN):
             (client.tls or client.sock).send(response)
@@ -102,126 +102,128 @@ class Relay:
         """Drop what a client sends after its last answer, until it closes."""
         with contextlib.suppress(*AGAIN):
             if not client.sock.recv_into(self._buffer):
-                self._sides.close(client)
+                self._connections.close(client)
 
-    def _read(self, side: Connection, peer: Connection) -> None:
+    def _read(self, connection: Connection, peer: Connection) -> None:
         size = 0
-        if side.heads is None or not side.heads.has_backlog:
+        if connection.rewriter is None or not connection.rewriter.has_backlog:
             try:
-                size = self._receive(side)
+                size = self._receive(connection)
             except AGAIN:
                 return
             if not size:
-                self._end(side, peer)
+                self._end(connection, peer)
                 return
-        side.active_at = self._sides.now
-        self._pass_on(side, peer, self._buffer[:size])
-        if side.is_ending and side.peer is peer and peer.held is None:
-            self._continue(side, peer)
+        connection.active_at = self._connections.now
+        self._forward(connection, peer, self._buffer[:size])
+        if connection.is_ending and connection.peer is peer and peer.held is None:
+            self._continue(connection, peer)
 
-    def _continue(self, side: Connection, peer: Connection) -> None:
+    def _continue(self, connection: Connection, peer: Connection) -> None:
         """Handle input that is already read from the socket, so that no event will report it."""
-        if side.heads is not None and side.heads.has_backlog:
-            self._scheduler.add(side, IN)
-        elif side.is_ending:
-            self._end(side, peer)
+        if connection.rewriter is not None and connection.rewriter.has_backlog:
+            self._scheduler.add(connection, IN)
+        elif connection.is_ending:
+            self._end(connection, peer)
 
-    def _receive(self, side: Connection) -> int:
-        if side.tls is None:
-            return side.sock.recv_into(self._buffer)
-        size = side.tls.recv_into(self._buffer)
-        side.is_ending = side.tls.is_ended  # no event will tell of it again
+    def _receive(self, connection: Connection) -> int:
+        if connection.tls is None:
+            return connection.sock.recv_into(self._buffer)
+        size = connection.tls.recv_into(self._buffer)
+        connection.is_ending = connection.tls.is_ended  # no event will tell of it again
         return size
 
-    def _end(self, side: Connection, peer: Connection) -> None:
+    def _end(self, connection: Connection, peer: Connection) -> None:
         """Tell the peer that a side sends no more."""
-        side.is_ending = False
+        connection.is_ending = False
         if peer.has_tls:
             self._finish(peer)
         elif peer.is_ended:
-            self._sides.close(side)
+            self._connections.close(connection)
         else:
-            side.is_ended = True
+            connection.is_ended = True
             peer.sock.shutdown(socket.SHUT_WR)
-            self._watch(side, peer)
+            self._watch(connection, peer)
 
     def _finish(self, client: Connection) -> None:
         """Send a client no more, and wait until it closes."""
-        self._sides.close_peer(client)
+        self._connections.close_peer(client)
         if client.tls is not None:
             client.tls.send_close_notify()
         client.sock.shutdown(socket.SHUT_WR)
         client.state = State.LINGERING
-        self._sides.limit(client, LINGER_S_MAX)
-        self._sides.watch(client, IN)
+        self._connections.limit(client, LINGER_S_MAX)
+        self._connections.watch(client, IN)
 
-    def _pass_on(self, side: Connection, peer: Connection, data: memoryview) -> None:
+    def _forward(self, connection: Connection, peer: Connection, data: memoryview) -> None:
         """Send what a side has sent to its peer."""
-        heads = side.heads
-        if heads is not None:
+        rewriter = connection.rewriter
+        if rewriter is not None:
             try:
-                data = self._edit(side, heads, data)
+                data = self._edit(connection, rewriter, data)
             except MalformedRequestError:
-                side.target.failures[Failure.MALFORMED_REQUEST] += 1
-                self.answer(side, BAD_REQUEST)
+                connection.target.failures[Failure.MALFORMED_REQUEST] += 1
+                self.answer(connection, BAD_REQUEST)
                 return
             except MisdirectedRequestError:
-                side.target.failures[Failure.MISDIRECTED_REQUEST] += 1
-                self.answer(side, MISDIRECTED_REQUEST)
+                connection.target.failures[Failure.MISDIRECTED_REQUEST] += 1
+                self.answer(connection, MISDIRECTED_REQUEST)
                 return
-        self._send(peer, side, data)
-        if heads is not None and heads.has_backlog:
-            self._scheduler.add(side, IN)
-        elif heads is not None and heads.needs_connection:
-            self._sides.close_peer(side)
-            self._connect(side)
-        elif peer.heads is not None and peer.heads.awaits_answer:
-            peer.heads.read_answer(bytes(data[:STATUS_BYTES]))
-            if peer.heads.is_partial:
-                self._pass_on(peer, side, self._buffer[:0])
+        self._send(peer, connection, data)
+        if rewriter is not None and rewriter.has_backlog:
+            self._scheduler.add(connection, IN)
+        elif rewriter is not None and rewriter.needs_connection:
+            self._connections.close_peer(connection)
+            self._connect(connection)
+        elif peer.rewriter is not None and peer.rewriter.awaits_response:
+            peer.rewriter.read_response(bytes(data[:STATUS_BYTES]))
+            if peer.rewriter.is_partial:
+                self._forward(peer, connection, self._buffer[:0])
 
-    def _edit(self, client: Connection, heads: RequestRewriter, data: memoryview) -> memoryview:
-        before = heads.requests
-        edited = heads.feed_untrusted(bytes(data))
-        client.target.requests += heads.requests - before
-        if not heads.awaits_head:
+    def _edit(self, client: Connection, rewriter: RequestRewriter, data: memoryview) -> memoryview:
+        before = rewriter.requests
+        edited = rewriter.feed_untrusted(bytes(data))
+        client.target.requests += rewriter.requests - before
+        if not rewriter.awaits_head:
             client.due = 0
         elif not client.due:
-            self._sides.limit(client, HEAD_S_MAX)
+            self._connections.limit(client, HEAD_S_MAX)
         return memoryview(edited)
 
-    def _send(self, side: Connection, peer: Connection, data: memoryview) -> None:
+    def _send(self, connection: Connection, peer: Connection, data: memoryview) -> None:
         """Send a side as much as it has room for; keep the rest."""
-        if side.held is None:
-            data = data[_send_some(side.tls or side.sock, data) :]
+        if connection.held is None:
+            data = data[_send_some(connection.tls or connection.sock, data) :]
             if not data:
                 return
-            side.held = memoryview(bytes(data))
+            connection.held = memoryview(bytes(data))
         else:
-            side.held = memoryview(bytes(side.held) + data)
-        self._sides.held_bytes += len(data)
-        if self._sides.held_bytes > HELD_BYTES_MAX:
-            self._sides.shed_buffers(int(HELD_BYTES_MAX * _HELD_RATIO_AFTER_EVICTION))
-            if side.state is State.CLOSED:
+            connection.held = memoryview(bytes(connection.held) + data)
+        self._connections.held_bytes += len(data)
+        if self._connections.held_bytes > HELD_BYTES_MAX:
+            self._connections.shed_buffers(int(HELD_BYTES_MAX * _HELD_RATIO_AFTER_EVICTION))
+            if connection.state is State.CLOSED:
                 raise ConnectionAbortedError("evicted to free buffer memory")
-        self._watch(side, peer)
-        self._watch(peer, side)
+        self._watch(connection, peer)
+        self._watch(peer, connection)
 
-    def _flush(self, side: Connection, peer: Connection, held: memoryview) -> None:
+    def _flush(self, connection: Connection, peer: Connection, held: memoryview) -> None:
         """Send a side more of what was kept."""
-        sent = _send_some(side.tls or side.sock, held)
-        self._sides.held_bytes -= sent
-        peer.active_at = self._sides.now
-        side.held = held[sent:] if sent < len(held) else None
-        if side.held is None:
-            self._watch(side, peer)
-            self._watch(peer, side)
-            self._continue(peer, side)
+        sent = _send_some(connection.tls or connection.sock, held)
+        self._connections.held_bytes -= sent
+        peer.active_at = self._connections.now
+        connection.held = held[sent:] if sent < len(held) else None
+        if connection.held is None:
+            self._watch(connection, peer)
+            self._watch(peer, connection)
+            self._continue(peer, connection)
 
-    def _watch(self, side: Connection, peer: Connection) -> None:
+    def _watch(self, connection: Connection, peer: Connection) -> None:
         """Wait for data if they can be passed on, and for room if some is needed."""
-        can_read = peer.held is None and not side.is_ended
-        self._sides.watch(side, (IN if can_read else 0) | (0 if side.held is None else OUT))
+        can_read = peer.held is None and not connection.is_ended
+        self._connections.watch(
+            connection, (IN if can_read else 0) | (0 if connection.held is None else OUT)
+        )
 
 
 def _send_some(sock: socket.socket | TlsStream, data: memoryview) -> int:

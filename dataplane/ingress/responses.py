@@ -21,7 +21,7 @@ _REQUEST_LINE = re.compile(rb"([A-Z]+) (/[!-~]*) HTTP/1\.[01]\r\n")
 _HOST = re.compile(rb"\nhost:[ \t]*+([a-z0-9._-]{1,254})(?::\d{1,5})?[ \t]*\r", re.IGNORECASE)
 
 
-def proof_of(text: str) -> bytes:
+def challenge_response(text: str) -> bytes:
     """Return the answer for an authority that validates a name."""
     head = f"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {len(text)}\r\n"
     return f"{head}Content-Type: application/octet-stream\r\n\r\n{text}".encode()

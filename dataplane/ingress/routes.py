@@ -59,7 +59,7 @@ class ProxyRoute:
     """
     backends: tuple[ProxyBackend, ...]
     """Sorted. New connections go to each in turn."""
-    speech: ProtocolMode
+    mode: ProtocolMode
     credential: str = ""
     """Digest of a `Credential`; empty: TLS is passed on to the replica, or it is REDIRECT."""
     proxy_protocol: int = 0
@@ -76,7 +76,7 @@ class ProxyPort:
     """Sorted by name; each name once."""
     balancers: tuple[IPv4Network, ...] = ()
     """Who must begin each connection with a PROXY header. Nobody else may."""
-    proofs: tuple[str, ...] = ()
+    key_authorizations: tuple[str, ...] = ()
     """Key authorizations `TOKEN.THUMBPRINT` that requests without TLS are answered with when they
     ask for the token (RFC 8555, 8.3)."""
 
@@ -93,7 +93,7 @@ class TproxyConfig:
     pool: IPv4Network
     """Of the nodes' gateway addresses."""
 
-    def is_shown(self, client: str) -> bool:
+    def preserves_source(self, client: str) -> bool:
         """Return whether replicas may see a client's address."""
         if ":" in client:
             return False

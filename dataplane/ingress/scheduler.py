@@ -26,8 +26,8 @@ ROUND_S = 0.02
 class Scheduler:
     """The sides that have unhandled events."""
 
-    def __init__(self, sides: Connections) -> None:
-        self._sides = sides
+    def __init__(self, connections: Connections) -> None:
+        self._connections = connections
         self._queues: defaultdict[str, deque[Connection]] = defaultdict(deque)
 
     @property
@@ -35,47 +35,47 @@ class Scheduler:
         """Return whether another round is needed even without new events."""
         return bool(self._queues)
 
-    def add(self, side: Connection, events: int) -> None:
+    def add(self, connection: Connection, events: int) -> None:
         """Queue epoll events for a side."""
-        if side.pending:
+        if connection.pending:
             # Level-triggered events of waiting sides would crowd others out of every poll.
-            self._sides.suspend(side)
+            self._connections.suspend(connection)
         else:
-            self._queues[side.holder].append(side)
-        side.pending |= events
+            self._queues[connection.holder].append(connection)
+        connection.pending |= events
 
     def run_round(self, handle: Callable[[Connection, int], None]) -> None:
         """Give every address one time slice; close the sides for which `handle` raises OSError."""
         queues, closed = self._queues, State.CLOSED
         slice_s = ROUND_S / (len(queues) or 1)
-        now = self._sides.now = monotonic()
+        now = self._connections.now = monotonic()
         for holder, queue in list(queues.items()):
             ends_at = now + slice_s
             while queue and now <= ends_at:
-                side = queue.popleft()
-                if side.state is closed:
+                connection = queue.popleft()
+                if connection.state is closed:
                     continue
-                events, side.pending = side.pending, 0
+                events, connection.pending = connection.pending, 0
                 try:
-                    if side.is_suspended:
-                        self._sides.resume(side)
-                    handle(side, events)
+                    if connection.is_suspended:
+                        self._connections.resume(connection)
+                    handle(connection, events)
                 except OSError as error:
-                    _propagate_reset(side, error)
-                    self._sides.close(side)
+                    _propagate_reset(connection, error)
+                    self._connections.close(connection)
                 now = monotonic()
             if not queue:
                 del queues[holder]
 
 
-def _propagate_reset(side: Connection, error: OSError) -> None:
+def _propagate_reset(connection: Connection, error: OSError) -> None:
     """Reset a connection whose replica is dead, because a FIN would look like a normal end.
 
     The daemon aborts sockets to dead nodes. A forwarding node sees the TLS node's reset instead.
     """
     is_forwarded = (
-        error.errno == errno.ECONNRESET and side.target.route.speech is ProtocolMode.FORWARD
+        error.errno == errno.ECONNRESET and connection.target.route.mode is ProtocolMode.FORWARD
     )
-    if side.peer is not None and (error.errno == errno.ECONNABORTED or is_forwarded):
-        reset_connection(side.sock)
-        reset_connection(side.peer.sock)
+    if connection.peer is not None and (error.errno == errno.ECONNABORTED or is_forwarded):
+        reset_connection(connection.sock)
+        reset_connection(connection.peer.sock)

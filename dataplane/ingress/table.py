@@ -22,13 +22,13 @@ TRIES_MAX = 5
 class Target:
     """A route with its turn and its counters."""
 
-    __slots__ = ("_ejected", "_turn", "connections", "failures", "requests", "route")
+    __slots__ = ("_cursor", "_ejected", "connections", "failures", "requests", "route")
 
     def __init__(self, route: ProxyRoute) -> None:
         """Begin with the first replica."""
         self.route = route
         """May be replaced at any time: the next connection sees it."""
-        self._turn = 0
+        self._cursor = 0
         self._ejected: dict[ProxyBackend, float] = {}
         """Until when."""
         self.connections = 0
@@ -42,9 +42,7 @@ class Target:
         Otherwise their decrypted requests would be sent to a backend that expects TLS.
         """
         old = self.route
-        is_compatible = old.speech is route.speech and bool(old.credential) == bool(
-            route.credential
-        )
+        is_compatible = old.mode is route.mode and bool(old.credential) == bool(route.credential)
         target = self if is_compatible else copy(self)
         target.route = route
         return target
@@ -53,12 +51,14 @@ class Target:
         """Return the replicas to try for a new connection, in order."""
         usable = self.route.backends
         if self._ejected:
-            self._ejected = {who: until for who, until in self._ejected.items() if until > now}
-            usable = tuple(who for who in usable if who not in self._ejected) or usable
+            self._ejected = {
+                replica: until for replica, until in self._ejected.items() if until > now
+            }
+            usable = tuple(replica for replica in usable if replica not in self._ejected) or usable
         if not usable:
             return ()
-        self._turn = (self._turn + 1) % len(usable)
-        return (usable[self._turn :] + usable[: self._turn])[:TRIES_MAX]
+        self._cursor = (self._cursor + 1) % len(usable)
+        return (usable[self._cursor :] + usable[: self._cursor])[:TRIES_MAX]
 
     def eject(self, backend: ProxyBackend, now: float) -> None:
         """Leave out a replica that did not accept a connection."""
@@ -68,7 +68,14 @@ class Target:
 class RouteTable:
     """The routes of one port."""
 
-    __slots__ = ("_targets", "balancers", "has_redirects", "plain", "proofs", "unrouted")
+    __slots__ = (
+        "_targets",
+        "balancers",
+        "has_redirects",
+        "key_authorizations",
+        "plain",
+        "unrouted",
+    )
 
     def __init__(self) -> None:
         self._targets: dict[str, Target] = {}
@@ -79,21 +86,23 @@ class RouteTable:
         self.plain: Target | None = None
         """What all clients are for."""
         self.balancers: tuple[IPv4Network, ...] = ()
-        self.proofs: dict[str, str] = {}
+        self.key_authorizations: dict[str, str] = {}
         """By token; see `ProxyPort`."""
 
     def apply(self, port: ProxyPort) -> None:
         """Serve exactly this."""
         routes, self.balancers = port.routes, port.balancers
-        self.proofs = {proof.partition(".")[0]: proof for proof in port.proofs}
+        self.key_authorizations = {
+            proof.partition(".")[0]: proof for proof in port.key_authorizations
+        }
         known = self._targets
         self._targets = {}
         for route in routes:
             target = known.get(route.name)
             self._targets[route.name] = Target(route) if target is None else target.updated(route)
-        self.has_redirects = any(route.speech is ProtocolMode.REDIRECT for route in routes)
+        self.has_redirects = any(route.mode is ProtocolMode.REDIRECT for route in routes)
         targets = self._targets.values()
-        self.plain = next((it for it in targets if it.route.speech is ProtocolMode.PLAIN), None)
+        self.plain = next((it for it in targets if it.route.mode is ProtocolMode.PLAIN), None)
 
     def is_balancer(self, client: str) -> bool:
         """Return whether a client must begin with a PROXY header."""
@@ -115,8 +124,7 @@ class RouteTable:
             return False
         return one is other or (
             bool(one.route.backends)
-            and one.route.speech
-            is not ProtocolMode.FORWARD  # all such routes have the same backends
+            and one.route.mode is not ProtocolMode.FORWARD  # all such routes have the same backends
             and one.route.backends == other.route.backends
             and one.route.credential == other.route.credential
         )

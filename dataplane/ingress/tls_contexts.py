@@ -42,21 +42,21 @@ class TlsContexts:
         credential = self._credentials.get(digest)
         return b"" if credential is None else credential.client_ca
 
-    def get(self, digest: str, speech: ProtocolMode) -> ssl.SSLContext | None:
+    def get(self, digest: str, mode: ProtocolMode) -> ssl.SSLContext | None:
         """Return the context for a credential; None: it is missing or cannot be used."""
-        key = digest, speech
+        key = digest, mode
         if key not in self._made:
             credential = self._credentials.get(digest)
             if credential is None:
                 return None
             try:
-                self._made[key] = server_context(credential, speech)
+                self._made[key] = server_context(credential, mode)
             except (OSError, ValueError):  # SSLError is an OSError
                 self._made[key] = None
         return self._made[key]
 
 
-def server_context(credential: Credential, speech: ProtocolMode) -> ssl.SSLContext:
+def server_context(credential: Credential, mode: ProtocolMode) -> ssl.SSLContext:
     """Return what ends TLS with a credential.
 
     Raises:
@@ -67,8 +67,8 @@ def server_context(credential: Credential, speech: ProtocolMode) -> ssl.SSLConte
     context.set_ciphers(CIPHERS)
     context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_CIPHER_SERVER_PREFERENCE
     context.num_tickets = 1  # of TLS 1.3: a client resumes with the newest one
-    if speech in PROTOCOLS:
-        context.set_alpn_protocols(list(PROTOCOLS[speech]))
+    if mode in PROTOCOLS:
+        context.set_alpn_protocols(list(PROTOCOLS[mode]))
     with _in_memory(credential.chain) as chain, _in_memory(credential.key) as key:
         # Without a password OpenSSL would ask for it at the terminal.
         context.load_cert_chain(_path(chain), _path(key), password="")

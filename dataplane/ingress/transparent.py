@@ -10,9 +10,9 @@ from dataplane.ingress.routes import TproxyConfig
 _IP_TRANSPARENT, _IP_BIND_ADDRESS_NO_PORT = 19, 24
 
 
-def speak_as(sock: socket.socket, client: str, transparency: TproxyConfig) -> None:
+def bind_to_client_address(sock: socket.socket, client: str, transparency: TproxyConfig) -> None:
     """Let a socket have the client's address, if that may be; a replica is more than its log."""
-    if transparency.is_shown(client):
+    if transparency.preserves_source(client):
         with contextlib.suppress(OSError):
             sock.setsockopt(socket.SOL_IP, _IP_TRANSPARENT, 1)
             sock.setsockopt(socket.SOL_IP, _IP_BIND_ADDRESS_NO_PORT, 1)

@@ -24,7 +24,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
-from dataplane.addressing import Address, is_sealed
+from dataplane.addressing import Address, is_wireguard_address
 from dataplane.diff import (
     Flow,
     FlushRemovedBackends,
@@ -35,7 +35,7 @@ from dataplane.diff import (
     endpoints,
     operations,
 )
-from dataplane.driver import Driver, DriverError, DriverStats, Outcome, Paths, T, TunnelStats
+from dataplane.driver import ApplyResult, Driver, DriverError, DriverStats, PathMtus, T, TunnelStats
 from dataplane.kernel import encryption, forwarding, names, pmtu, resets
 from dataplane.kernel.deferred_flows import DeferredFlows
 from dataplane.kernel.executor import Executor, Failures, subject
@@ -48,7 +48,7 @@ from dataplane.kernel.rules.nftables import find_nft
 from dataplane.kernel.uplink import device_mtu
 from dataplane.kernel.watch import Drift, Watch
 from dataplane.plan import OVERLAY_MTU, NodePlan
-from dataplane.state import NodeState, Port, wanted_state
+from dataplane.state import NodeState, Port, desired_state
 
 logger = logging.getLogger(__name__)
 
@@ -104,7 +104,7 @@ class KernelDriver:
         self._tunnel_key: bytes | None = None
         """None: not looked at yet."""
 
-    async def apply(self, plan: NodePlan) -> Outcome:
+    async def apply(self, plan: NodePlan) -> ApplyResult:
         """See `Driver.apply`."""
         async with self._lock:
             try:
@@ -197,13 +197,13 @@ class KernelDriver:
         """See `Driver.tunnels`."""
         return await asyncio.to_thread(encryption.read_tunnels, self._directory, now)
 
-    async def greet_tunnels(self) -> None:
-        """See `Driver.greet_tunnels`."""
+    async def probe_tunnels(self) -> None:
+        """See `Driver.probe_tunnels`."""
         plan = self._plan
-        if plan is not None and plan.seal is not None:
-            await asyncio.to_thread(encryption.greet, self._directory, plan.seal.peers)
+        if plan is not None and plan.encryption is not None:
+            await asyncio.to_thread(encryption.greet, self._directory, plan.encryption.peers)
 
-    async def measure_paths(self) -> Paths | None:
+    async def measure_paths(self) -> PathMtus | None:
         """See `Driver.measure_paths`."""
         plan = self._plan
         if plan is None or plan.underlay is None:
@@ -214,7 +214,7 @@ class KernelDriver:
         except OSError as error:
             logger.warning("cannot measure the ways to other nodes: error=%s", error)
             return None
-        return Paths(wanted, longest)
+        return PathMtus(wanted, longest)
 
     def sandbox_path(self, sandbox_id: str) -> Path:
         """See `Driver.sandbox_path`."""
@@ -250,7 +250,7 @@ class KernelDriver:
         forgotten = 0 if self._performer is None else self._performer.forgotten
         return replace(self._stats, forgotten=forgotten, dropped=self._deferred.dropped)
 
-    async def _apply_in_thread(self, plan: NodePlan, damage: Drift | None = None) -> Outcome:
+    async def _apply_in_thread(self, plan: NodePlan, damage: Drift | None = None) -> ApplyResult:
         key = self.tunnel_key
         try:
             return await asyncio.to_thread(self._on_node, lambda: self._apply(plan, damage))
@@ -261,7 +261,7 @@ class KernelDriver:
     def _on_node(self, function: Callable[[], T]) -> T:
         return run_in_namespace(self._node, function)
 
-    def _apply(self, plan: NodePlan, damage: Drift | None = None) -> Outcome:
+    def _apply(self, plan: NodePlan, damage: Drift | None = None) -> ApplyResult:
         with self._running:
             started = time.perf_counter()
             performer = self._prepare()
@@ -314,7 +314,7 @@ class KernelDriver:
 
     def _wanted(self, plan: NodePlan) -> NodeState:
         host = self._forwarding(forwarding.host_settings)
-        return wanted_state(plan, self._uplink_mtu(plan), self._state, host)
+        return desired_state(plan, self._uplink_mtu(plan), self._state, host)
 
     def _perform(
         self, todo: tuple[Operation, ...], found: NodeState, wanted: NodeState, corrected: list[str]
@@ -423,12 +423,12 @@ def _fitting_mtu(address: Address) -> int:
     return OVERLAY_MTU if mtu is None else min(OVERLAY_MTU, mtu - _VXLAN_OVERHEAD_BYTES)
 
 
-def _outcome(failures: Failures, wanted: NodeState) -> Outcome:
+def _outcome(failures: Failures, wanted: NodeState) -> ApplyResult:
     """Say whom the failures concern: those of a network all sandboxes that are in it."""
-    if failures.seal:
+    if failures.encryption:
         for name, network in wanted.networks.items():
-            if network.segment is not None and is_sealed(network.segment.tunnel):
-                failures.networks.setdefault(name, failures.seal)
+            if network.segment is not None and is_wireguard_address(network.segment.tunnel):
+                failures.networks.setdefault(name, failures.encryption)
     broken = {s: why for s, why in failures.sandboxes.items() if s in wanted.sandboxes}
     for name, sandbox in wanted.sandboxes.items():
         for interface in sandbox.interfaces.values():
@@ -446,7 +446,7 @@ def _outcome(failures: Failures, wanted: NodeState) -> Outcome:
         *(why for n, why in failures.networks.items() if n not in used),
         *(why for s, why in failures.sandboxes.items() if s not in wanted.sandboxes),
     ]
-    return Outcome(broken, tuple(leftovers))
+    return ApplyResult(broken, tuple(leftovers))
 
 
 _: type[Driver] = KernelDriver

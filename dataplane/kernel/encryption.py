@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 
-from dataplane.addressing import sealed_address
+from dataplane.addressing import wireguard_address
 from dataplane.diff import SetEncryption
 from dataplane.driver import Tunnel, TunnelStats
 from dataplane.kernel.names import SEALED_DEVICE, sealed_path
@@ -210,7 +210,7 @@ def greet(directory: Path, peers: Iterable[EncryptedPeer]) -> None:
     with open_socket_in(path, socket.AF_INET, socket.SOCK_DGRAM) as sender:
         for peer in peers:
             with contextlib.suppress(OSError):
-                sender.sendto(b"", (str(sealed_address(peer.index)), _DISCARD_PORT))
+                sender.sendto(b"", (str(wireguard_address(peer.index)), _DISCARD_PORT))
 
 
 def _tunnel(peer: PeerState, now: float) -> Tunnel:
@@ -311,7 +311,7 @@ def _tell_speaker(directory: Path, seal: EncryptionState, keepalive_s: int) -> N
         speaker.set_peers(
             [
                 WireGuardPeer(
-                    peer.key, sealed_address(peer.index), (peer.address, seal.port), keepalive_s
+                    peer.key, wireguard_address(peer.index), (peer.address, seal.port), keepalive_s
                 )
                 for peer in sorted(seal.peers, key=lambda peer: peer.index)
                 if isinstance(peer.address, IPv4Address)

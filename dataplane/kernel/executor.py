@@ -66,12 +66,12 @@ class Failures:
     networks: dict[str, str] = field(default_factory=dict[str, str])
     sandboxes: dict[str, str] = field(default_factory=dict[str, str])
     leftovers: list[str] = field(default_factory=list[str])
-    seal: str = ""
+    encryption: str = ""
     """Why encrypted networks have no way to other nodes; empty: they have one."""
 
     def __len__(self) -> int:
         concerned = len(self.networks) + len(self.sandboxes) + len(self.leftovers)
-        return len(self.node) + concerned + bool(self.seal)
+        return len(self.node) + concerned + bool(self.encryption)
 
     def add(self, operation: diff.Operation, error: Exception) -> None:
         """Take note of an operation that failed."""
@@ -80,7 +80,7 @@ class Failures:
             case diff.RemoveSandboxes() | diff.RemoveEncryption():
                 self.leftovers.append(text)
             case diff.SetEncryption():
-                self.seal = text
+                self.encryption = text
             case (
                 diff.CreateNetwork(network=network)
                 | diff.SetSegment(network=network)

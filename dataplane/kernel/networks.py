@@ -14,7 +14,7 @@ import socket
 import time
 from pathlib import Path
 
-from dataplane.addressing import is_sealed
+from dataplane.addressing import is_wireguard_address
 from dataplane.diff import AddRemotes, DropRemotes, SetSegment
 from dataplane.kernel.names import (
     NETWORK_BRIDGE,
@@ -95,7 +95,7 @@ def _make_tunnel(path: Path, name: str, segment: Segment) -> None:
             namespace=namespace,
         )
         # An encrypted network has its UDP socket where the only way out is WireGuard.
-        place = sealed_path(path.parent) if is_sealed(segment.tunnel) else None
+        place = sealed_path(path.parent) if is_wireguard_address(segment.tunnel) else None
         with run_in_namespace(place, Channel) as channel:
             for _ in range(_VNI_RETRIES):
                 try:

@@ -22,7 +22,7 @@ from dataplane.addressing import (
     gateway_subnet,
     ingress_address,
     ingress_mac,
-    is_sealed,
+    is_wireguard_address,
     return_address,
 )
 from dataplane.kernel import names
@@ -130,7 +130,7 @@ def observe(
             if _is_usable(view, "lo") or name not in wanted.sandboxes
         },
         rules=None,
-        seal=None if seal is None else _seal(seal, wanted.seal),
+        encryption=None if seal is None else _seal(seal, wanted.encryption),
         is_observed=True,
     )
     rules = wanted.rules
@@ -272,7 +272,7 @@ def _network(view: _View | None, *, has_seal: bool) -> NetworkState:
     tunnel = view.links.get(names.NETWORK_TUNNEL)
     if bridge is None or tunnel is None or tunnel.kind != "vxlan":
         return NetworkState(None)
-    if is_sealed(tunnel.tunnel) and not has_seal:
+    if is_wireguard_address(tunnel.tunnel) and not has_seal:
         return NetworkState(None)  # its socket is in a namespace that nobody knows any more
     segment = Segment(tunnel.vni, tunnel.mtu, tunnel.tunnel, tunnel.port)
     if tunnel.master != bridge.index or not tunnel.is_up:

@@ -95,7 +95,8 @@ class SidecarClient(ABC, Generic[_Status]):
         start_sidecar(cls.package, path, log, arguments, descriptors)
         try:
             with contextlib.ExitStack() as on_failure:
-                client = on_failure.enter_context(cls(path))
+                client = cls(path)
+                on_failure.callback(client.close)
                 client.status()
                 on_failure.pop_all()
         except ConnectionError as error:

@@ -9,7 +9,7 @@ finds it by its socket.
 
 Invariants: the private key is made in the process and never leaves it; the process has nothing of
 the daemon's but its log, `speaker.log` in the run directory; all but `client`, `process`
-and `wire` is pure.
+and `udp` is pure.
 
 Modules:
     client: The daemon's connection to the WireGuard sidecar.

@@ -20,9 +20,9 @@ from dataplane.wireguard.macs import (
     COOKIE_REPLY_BYTES,
     MACS_BYTES,
     Address,
-    Admission,
     CookieChecker,
-    Verdict,
+    HandshakeLimiter,
+    InitiationAction,
 )
 from dataplane.wireguard.messages import PeerState, WireGuardPeer
 from dataplane.wireguard.noise import (
@@ -36,13 +36,13 @@ from dataplane.wireguard.noise import (
     ReplayError,
     read_initiation_untrusted,
 )
-from dataplane.wireguard.peer import Burst, Drop, Peer, Shared
+from dataplane.wireguard.peer import Burst, DeviceState, DropReason, Peer
 from dataplane.wireguard.session import (
     RECEIVED_HEADER,
     REJECT_AFTER_S,
     TRANSPORT,
     TRANSPORT_BYTES_MIN,
-    SealedPacket,
+    EncryptedPacket,
 )
 
 _WITH_MACS = (
@@ -63,9 +63,9 @@ class Device:
         Args:
             random_bytes: returns as many; fit for keys.
         """
-        self._shared = Shared(Identity(random_bytes(KEY_BYTES)), random_bytes)
+        self._shared = DeviceState(Identity(random_bytes(KEY_BYTES)), random_bytes)
         self._checker = CookieChecker(self.public_key, random_bytes)
-        self._admission = Admission()
+        self._limiter = HandshakeLimiter()
         self._peers: dict[bytes, Peer] = {}
         self._by_address: dict[bytes, Peer] = {}
         self.wake_at = inf
@@ -86,24 +86,24 @@ class Device:
         outgoing, self._shared.outgoing = self._shared.outgoing, []
         return outgoing
 
-    def set_peers(self, wanted: Sequence[WireGuardPeer], now: float) -> None:
+    def set_peers(self, desired: Sequence[WireGuardPeer], now: float) -> None:
         """Have exactly these peers; sessions of those that stay go on.
 
         One whose key is none is left out: nobody could ever speak for it.
         """
-        keys = {peer.key for peer in wanted}
+        keys = {peer.key for peer in desired}
         for key in self._peers.keys() - keys:
             self._peers.pop(key).close()
-        for each in wanted:
+        for each in desired:
             peer = self._peers.get(each.key)
             if peer is None:
                 try:
                     peer = self._peers[each.key] = Peer(each, self._shared)
                 except MalformedMessageError:
-                    self._shared.dropped[Drop.UNKNOWN_KEY] += 1
+                    self._shared.dropped[DropReason.UNKNOWN_KEY] += 1
                     continue
             peer.configure(each, now)
-            self._note(peer)
+            self._update_wake_at(peer)
         self._by_address = {peer.inside: peer for peer in self._peers.values()}
 
     def peers(self, now: float) -> list[PeerState]:
@@ -121,10 +121,10 @@ class Device:
         for destination, group in by_address.items():
             peer = self._by_address.get(destination)
             if peer is None:
-                shared.dropped[Drop.NO_PEER] += len(group)
+                shared.dropped[DropReason.NO_PEER] += len(group)
             else:
                 peer.send(group, now)
-                self._note(peer)
+                self._update_wake_at(peer)
 
     def receive_untrusted(
         self, data: memoryview, size: int, source: Address, now: float
@@ -137,19 +137,19 @@ class Device:
             source: the address.
             now: monotonic seconds.
         """
-        by_session: dict[int, list[SealedPacket]] = {}
+        by_session: dict[int, list[EncryptedPacket]] = {}
         for start in range(0, len(data), size):
             if data[start] != TRANSPORT:
                 self._receive_message(bytes(data[start : start + size]), source, now)
             elif len(data) - start < TRANSPORT_BYTES_MIN:
-                self._shared.dropped[Drop.MALFORMED] += 1
+                self._shared.dropped[DropReason.MALFORMED] += 1
             else:
                 _, index, counter = RECEIVED_HEADER.unpack_from(data, start)
-                sealed = data[start + RECEIVED_HEADER.size : start + size]
-                by_session.setdefault(index, []).append((counter, sealed))
+                ciphertext = data[start + RECEIVED_HEADER.size : start + size]
+                by_session.setdefault(index, []).append((counter, ciphertext))
         packets: list[bytes] = []
         for index, group in by_session.items():
-            packets += self._open(index, group, source, now)
+            packets += self._decrypt(index, group, source, now)
         return packets
 
     def tick(self, now: float) -> None:
@@ -158,33 +158,33 @@ class Device:
         for peer in self._peers.values():
             if peer.timers.next_at <= now:
                 peer.tick(now)
-            self._note(peer)
+            self._update_wake_at(peer)
 
-    def _open(
-        self, index: int, group: Sequence[SealedPacket], source: Address, now: float
+    def _decrypt(
+        self, index: int, group: Sequence[EncryptedPacket], source: Address, now: float
     ) -> list[bytes]:
         """Return the packets in transport messages of one session."""
         dropped = self._shared.dropped
         peer, session = self._shared.sessions.get(index, (None, None))
         if peer is None or session is None or now - session.created_at >= REJECT_AFTER_S:
-            dropped[Drop.UNKNOWN_SESSION] += len(group)
+            dropped[DropReason.UNKNOWN_SESSION] += len(group)
             return []
-        opened: list[bytes] = []
-        for counter, sealed in group:
+        decrypted: list[bytes] = []
+        for counter, ciphertext in group:
             try:
-                opened.append(session.open_untrusted(counter, sealed))
+                decrypted.append(session.decrypt_untrusted(counter, ciphertext))
             except ReplayError:
-                dropped[Drop.REPLAYED] += 1
+                dropped[DropReason.REPLAYED] += 1
             except MalformedMessageError:
-                dropped[Drop.MALFORMED] += 1
-        if not opened:
+                dropped[DropReason.MALFORMED] += 1
+        if not decrypted:
             return []
-        keepalives = opened.count(b"")
-        packets = _ipv4_packets(opened, peer.inside)
-        dropped[Drop.FOREIGN_SOURCE] += len(opened) - len(packets) - keepalives
-        size = sum(map(len, opened)) + TRANSPORT_BYTES_MIN * len(opened)
-        peer.received(session, source, size, now, has_data=len(opened) > keepalives)
-        self._note(peer)
+        keepalives = decrypted.count(b"")
+        packets = _ipv4_packets(decrypted, peer.inside)
+        dropped[DropReason.FOREIGN_SOURCE] += len(decrypted) - len(packets) - keepalives
+        size = sum(map(len, decrypted)) + TRANSPORT_BYTES_MIN * len(decrypted)
+        peer.received(session, source, size, now, has_data=len(decrypted) > keepalives)
+        self._update_wake_at(peer)
         return packets
 
     def _receive_message(self, message: bytes, source: Address, now: float) -> None:
@@ -195,19 +195,19 @@ class Device:
             if kind_and_size == (COOKIE_REPLY, COOKIE_REPLY_BYTES):
                 self._initiator_of(message, 4).take_cookie_untrusted(message, now)
             elif kind_and_size not in _WITH_MACS:
-                dropped[Drop.MALFORMED] += 1
-            elif not self._checker.has_first(message):
-                dropped[Drop.MAC] += 1
+                dropped[DropReason.MALFORMED] += 1
+            elif not self._checker.has_valid_mac1(message):
+                dropped[DropReason.MAC] += 1
             elif message[0] == INITIATION:
                 self._receive_initiation(message, source, now)
             else:
                 peer = self._initiator_of(message, 8)
                 peer.finish_untrusted(message[:-MACS_BYTES], source, now)
-                self._note(peer)
+                self._update_wake_at(peer)
         except ReplayError:
-            dropped[Drop.REPLAYED] += 1
+            dropped[DropReason.REPLAYED] += 1
         except MalformedMessageError:
-            dropped[Drop.MALFORMED] += 1
+            dropped[DropReason.MALFORMED] += 1
 
     def _initiator_of(self, message: bytes, offset: int) -> Peer:
         """Return the peer to which the handshake was begun whose index is at `offset`."""
@@ -217,30 +217,30 @@ class Device:
         return peer
 
     def _receive_initiation(self, message: bytes, source: Address, now: float) -> None:
-        has_cookie = self._checker.has_second(message, source, now)
-        match self._admission.judge(now, has_cookie=has_cookie):
-            case Verdict.ANSWER:
+        has_cookie = self._checker.has_valid_mac2(message, source, now)
+        match self._limiter.admit(now, has_cookie=has_cookie):
+            case InitiationAction.ANSWER:
                 received = read_initiation_untrusted(self._shared.identity, message[:-MACS_BYTES])
                 peer = self._peers.get(received.key)
                 if peer is None:
-                    self._shared.dropped[Drop.UNKNOWN_KEY] += 1
+                    self._shared.dropped[DropReason.UNKNOWN_KEY] += 1
                 else:
                     peer.respond(received, source, now)
-                    self._note(peer)
-            case Verdict.SEND_COOKIE:
+                    self._update_wake_at(peer)
+            case InitiationAction.SEND_COOKIE:
                 reply = self._checker.cookie_reply(message, source, now)
                 self._shared.outgoing.append(Burst(source, [reply]))
-            case Verdict.DROP:
-                self._shared.dropped[Drop.LOAD] += 1
+            case InitiationAction.DROP:
+                self._shared.dropped[DropReason.LOAD] += 1
 
-    def _note(self, peer: Peer) -> None:
+    def _update_wake_at(self, peer: Peer) -> None:
         self.wake_at = min(self.wake_at, peer.timers.next_at)
 
 
-def _ipv4_packets(opened: Sequence[bytes], source: bytes) -> list[bytes]:
+def _ipv4_packets(decrypted: Sequence[bytes], source: bytes) -> list[bytes]:
     """Return those that are IPv4 from `source`, without their padding."""
     packets: list[bytes] = []
-    for packet in opened:
+    for packet in decrypted:
         if packet[12:16] == source and packet[0] >> 4 == _IPV4:
             size = packet[2] << 8 | packet[3]
             if size == len(packet):

@@ -47,8 +47,8 @@ class CookieGenerator:
     """Puts the MACs on what is sent to one peer."""
 
     def __init__(self, peer: bytes) -> None:
-        self._mac_key = _labelled(b"mac1----", peer)
-        self._cookie_key = _labelled(b"cookie--", peer)
+        self._mac_key = _labeled(b"mac1----", peer)
+        self._cookie_key = _labeled(b"cookie--", peer)
         self._sent_mac = b""
         self._cookie, self._cookie_until = b"", 0.0
 
@@ -66,9 +66,11 @@ class CookieGenerator:
         """
         if not self._sent_mac:
             raise MalformedMessageError("no cookie reply")
-        _, _, nonce, sealed = _REPLY.unpack(reply)
+        _, _, nonce, ciphertext = _REPLY.unpack(reply)
         try:
-            cookie = _cipher(self._cookie_key, nonce).decrypt(_rest(nonce), sealed, self._sent_mac)
+            cookie = _cipher(self._cookie_key, nonce).decrypt(
+                _rest(nonce), ciphertext, self._sent_mac
+            )
         except InvalidTag as error:
             raise MalformedMessageError("cookie reply was not sealed for this message") from error
         self._cookie, self._cookie_until = cookie, now + COOKIE_S
@@ -81,16 +83,16 @@ class CookieChecker:
     def __init__(self, public: bytes, random_bytes: Callable[[int], bytes]) -> None:
         """Check what is sent to the speaker with this public key."""
         self._random_bytes = random_bytes
-        self._mac_key = _labelled(b"mac1----", public)
-        self._cookie_key = _labelled(b"cookie--", public)
+        self._mac_key = _labeled(b"mac1----", public)
+        self._cookie_key = _labeled(b"cookie--", public)
         self._secret, self._secret_until = b"", 0.0
 
-    def has_first(self, message: bytes) -> bool:
+    def has_valid_mac1(self, message: bytes) -> bool:
         """Return whether the first MAC is right."""
         body, mac = message[:-MACS_BYTES], message[-MACS_BYTES:-MAC_BYTES]
         return hmac.compare_digest(mac, _mac(self._mac_key, body))
 
-    def has_second(self, message: bytes, source: Address, now: float) -> bool:
+    def has_valid_mac2(self, message: bytes, source: Address, now: float) -> bool:
         """Return whether the sender proves that it has a cookie for its address."""
         expected = _mac(self._cookie_of(source, now), message[:-MAC_BYTES])
         return hmac.compare_digest(message[-MAC_BYTES:], expected)
@@ -101,8 +103,8 @@ class CookieChecker:
         (index,) = struct.unpack_from("<I", message, 4)
         mac = message[-MACS_BYTES:-MAC_BYTES]
         cookie = self._cookie_of(source, now)
-        sealed = _cipher(self._cookie_key, nonce).encrypt(_rest(nonce), cookie, mac)
-        return _REPLY.pack(COOKIE_REPLY, index, nonce, sealed)
+        ciphertext = _cipher(self._cookie_key, nonce).encrypt(_rest(nonce), cookie, mac)
+        return _REPLY.pack(COOKIE_REPLY, index, nonce, ciphertext)
 
     def _cookie_of(self, source: Address, now: float) -> bytes:
         if now >= self._secret_until:
@@ -111,7 +113,7 @@ class CookieChecker:
         return _mac(self._secret, f"{host}:{port}".encode())
 
 
-class Verdict(Enum):
+class InitiationAction(Enum):
     """What to do with an initiation."""
 
     ANSWER = auto()
@@ -119,24 +121,24 @@ class Verdict(Enum):
     DROP = auto()
 
 
-class Admission:
+class HandshakeLimiter:
     """Bounds the work that strangers cause in a second."""
 
     def __init__(self) -> None:
         self._until = 0.0
         self._answered = self._cookies = 0
 
-    def judge(self, now: float, *, has_cookie: bool) -> Verdict:
+    def admit(self, now: float, *, has_cookie: bool) -> InitiationAction:
         """Return what to do with an initiation, and count it."""
         if now >= self._until:
             self._until, self._answered, self._cookies = now + 1.0, 0, 0
         if self._answered < (HANDSHAKES_PER_S_MAX if has_cookie else HANDSHAKES_PER_S):
             self._answered += 1
-            return Verdict.ANSWER
+            return InitiationAction.ANSWER
         if has_cookie or self._cookies >= COOKIES_PER_S_MAX:
-            return Verdict.DROP
+            return InitiationAction.DROP
         self._cookies += 1
-        return Verdict.SEND_COOKIE
+        return InitiationAction.SEND_COOKIE
 
 
 def hchacha20(key: bytes, nonce: bytes) -> bytes:
@@ -160,7 +162,7 @@ def _rest(nonce: bytes) -> bytes:
     return bytes(4) + nonce[16:]
 
 
-def _labelled(label: bytes, key: bytes) -> bytes:
+def _labeled(label: bytes, key: bytes) -> bytes:
     return blake2s(label + key).digest()
 
 

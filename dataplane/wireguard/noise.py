@@ -52,7 +52,7 @@ class Identity:
         self._private = X25519PrivateKey.from_private_bytes(private)
         self.public = self._private.public_key().public_bytes_raw()
 
-    def shared_with(self, key: bytes) -> bytes:
+    def shared_secret(self, key: bytes) -> bytes:
         """Return the secret that this key and another's private one have in common.
 
         Raises:
@@ -112,29 +112,29 @@ class _State:
 
     def mix_preshared(self, key: bytes) -> bytes:
         """Return the key that seals the end of the response."""
-        self._chain, mixed, sealing = _derive(self._chain, key, 3)
+        self._chain, mixed, encryption_key = _derive(self._chain, key, 3)
         self._hash = _hash(self._hash + mixed)
-        return sealing
+        return encryption_key
 
-    def mix_and_seal(self, secret: bytes, text: bytes) -> bytes:
+    def mix_and_encrypt(self, secret: bytes, text: bytes) -> bytes:
         self._chain, key = _derive(self._chain, secret, 2)
-        return self.seal(key, text)
+        return self.encrypt(key, text)
 
-    def mix_and_open(self, secret: bytes, sealed: bytes) -> bytes:
+    def mix_and_decrypt(self, secret: bytes, ciphertext: bytes) -> bytes:
         self._chain, key = _derive(self._chain, secret, 2)
-        return self.open(key, sealed)
+        return self.decrypt(key, ciphertext)
 
-    def seal(self, key: bytes, text: bytes) -> bytes:
-        sealed = ChaCha20Poly1305(key).encrypt(_NONCE, text, self._hash)
-        self._hash = _hash(self._hash + sealed)
-        return sealed
+    def encrypt(self, key: bytes, text: bytes) -> bytes:
+        ciphertext = ChaCha20Poly1305(key).encrypt(_NONCE, text, self._hash)
+        self._hash = _hash(self._hash + ciphertext)
+        return ciphertext
 
-    def open(self, key: bytes, sealed: bytes) -> bytes:
+    def decrypt(self, key: bytes, ciphertext: bytes) -> bytes:
         try:
-            text = ChaCha20Poly1305(key).decrypt(_NONCE, sealed, self._hash)
+            text = ChaCha20Poly1305(key).decrypt(_NONCE, ciphertext, self._hash)
         except InvalidTag as error:
             raise MalformedMessageError("handshake was not sealed for this key") from error
-        self._hash = _hash(self._hash + sealed)
+        self._hash = _hash(self._hash + ciphertext)
         return text
 
     def transport_keys(self) -> list[bytes]:
@@ -155,17 +155,17 @@ class Initiation:
             responder: the other side's public key. Raises MalformedMessage: it is none.
             index: names the handshake, and the session that comes of it.
             ephemeral: 32 random bytes, for this handshake only.
-            stamp: see `stamp_of`.
+            stamp: see `tai64n`.
         """
         self.index = index
         self._identity, self._ephemeral = identity, Identity(ephemeral)
         state = _State.start(responder)
         state.mix_ephemeral(self._ephemeral.public)
-        key = state.mix_and_seal(self._ephemeral.shared_with(responder), identity.public)
-        sealed_stamp = state.mix_and_seal(identity.shared_with(responder), stamp)
+        key = state.mix_and_encrypt(self._ephemeral.shared_secret(responder), identity.public)
+        encrypted_stamp = state.mix_and_encrypt(identity.shared_secret(responder), stamp)
         self._state = state
         self.message = _INITIATION.pack(
-            INITIATION, index, self._ephemeral.public, key, sealed_stamp
+            INITIATION, index, self._ephemeral.public, key, encrypted_stamp
         )
 
     def finish_untrusted(self, response: bytes) -> TransportKeys:
@@ -181,9 +181,9 @@ class Initiation:
             raise MalformedMessageError("no response to this handshake")
         state = self._state.copy()
         state.mix_ephemeral(ephemeral)
-        state.mix(self._ephemeral.shared_with(ephemeral))
-        state.mix(self._identity.shared_with(ephemeral))
-        state.open(state.mix_preshared(_NO_PRESHARED_KEY), empty)
+        state.mix(self._ephemeral.shared_secret(ephemeral))
+        state.mix(self._identity.shared_secret(ephemeral))
+        state.decrypt(state.mix_preshared(_NO_PRESHARED_KEY), empty)
         send, receive = state.transport_keys()
         return TransportKeys(send, receive, remote_index)
 
@@ -196,13 +196,13 @@ def read_initiation_untrusted(identity: Identity, message: bytes) -> ReceivedIni
     """
     if len(message) != INITIATION_BYTES:
         raise MalformedMessageError("initiation has a wrong length")
-    kind, index, ephemeral, sealed_key, sealed_stamp = _INITIATION.unpack(message)
+    kind, index, ephemeral, encrypted_key, encrypted_stamp = _INITIATION.unpack(message)
     if kind != INITIATION:
         raise MalformedMessageError("no initiation")
     state = _State.start(identity.public)
     state.mix_ephemeral(ephemeral)
-    key = state.mix_and_open(identity.shared_with(ephemeral), sealed_key)
-    stamp = state.mix_and_open(identity.shared_with(key), sealed_stamp)
+    key = state.mix_and_decrypt(identity.shared_secret(ephemeral), encrypted_key)
+    stamp = state.mix_and_decrypt(identity.shared_secret(key), encrypted_stamp)
     return ReceivedInitiation(key, stamp, index, ephemeral, state)
 
 
@@ -221,15 +221,15 @@ def respond(
     """
     state, own = received.state.copy(), Identity(ephemeral)
     state.mix_ephemeral(own.public)
-    state.mix(own.shared_with(received.ephemeral))
-    state.mix(own.shared_with(received.key))
-    empty = state.seal(state.mix_preshared(_NO_PRESHARED_KEY), b"")
+    state.mix(own.shared_secret(received.ephemeral))
+    state.mix(own.shared_secret(received.key))
+    empty = state.encrypt(state.mix_preshared(_NO_PRESHARED_KEY), b"")
     receive, send = state.transport_keys()
     message = _RESPONSE.pack(RESPONSE, index, received.index, own.public, empty)
     return message, TransportKeys(send, receive, received.index)
 
 
-def stamp_of(seconds: float) -> bytes:
+def tai64n(seconds: float) -> bytes:
     """Return a moment as TAI64N: stamps compare as bytes."""
     whole = int(seconds)
     return _STAMP.pack(_TAI64_EPOCH + whole, int((seconds - whole) * 1e9))

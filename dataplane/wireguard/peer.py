@@ -25,7 +25,7 @@ from dataplane.wireguard.noise import (
     ReplayError,
     TransportKeys,
     respond,
-    stamp_of,
+    tai64n,
 )
 from dataplane.wireguard.session import REJECT_AFTER_S, Session
 from dataplane.wireguard.timers import (
@@ -47,7 +47,7 @@ INITIATION_S_MIN = 0.02
 _KEEPALIVE = (b"",)
 
 
-class Drop(StrEnum):
+class DropReason(StrEnum):
     """Why a packet or datagram was dropped."""
 
     MALFORMED = "malformed"
@@ -77,7 +77,7 @@ class Burst:
 
 
 @dataclass(slots=True)
-class Shared:
+class DeviceState:
     """What the peers of one device share."""
 
     identity: Identity
@@ -88,7 +88,7 @@ class Shared:
     handshakes: dict[int, Peer] = field(default_factory=dict[int, "Peer"])
     """Those that this side has begun. No index is in both tables."""
     outgoing: list[Burst] = field(default_factory=list[Burst])
-    dropped: Counter[Drop] = field(default_factory=Counter[Drop])
+    dropped: Counter[DropReason] = field(default_factory=Counter[DropReason])
     longest: int = 0
     """Of the packets that the tunnel sent."""
 
@@ -107,51 +107,51 @@ class Shared:
 class Peer:
     """A peer as this side sees it."""
 
-    def __init__(self, wanted: WireGuardPeer, shared: Shared) -> None:
+    def __init__(self, desired: WireGuardPeer, shared: DeviceState) -> None:
         """Know the peer; nothing is sent before `configure`.
 
         Raises:
             MalformedMessage: its key is none.
         """
-        shared.identity.shared_with(wanted.key)
-        self.key = wanted.key
+        shared.identity.shared_secret(desired.key)
+        self.key = desired.key
         self.inside = b""
         self.timers = Timers(shared.jitter_s)
-        self._wanted: WireGuardPeer | None = None
+        self._desired: WireGuardPeer | None = None
         self._shared = shared
         self._address: Address | None = None
-        self._stamper = CookieGenerator(wanted.key)
+        self._cookies = CookieGenerator(desired.key)
         self._previous: Session | None = None
         self._current: Session | None = None
         self._next: Session | None = None
         self._initiation: Initiation | None = None
         self._initiated_at = -inf
         self._queue: deque[bytes] = deque(maxlen=QUEUED_MAX)
-        self._rekey_delay_s = REKEY_DELAY_S if shared.identity.public < wanted.key else 0.0
+        self._rekey_delay_s = REKEY_DELAY_S if shared.identity.public < desired.key else 0.0
         self._latest_stamp = b""
         self._stamp_taken_at = -inf
         self._handshake_at: float | None = None
         self._received_bytes, self._sent_bytes = 0, 0
 
-    def configure(self, wanted: WireGuardPeer, now: float) -> None:
+    def configure(self, desired: WireGuardPeer, now: float) -> None:
         """Be as wanted; a change is followed by a handshake, if it is known where to."""
-        if wanted == self._wanted:
+        if desired == self._desired:
             return
-        self._wanted = wanted
-        self.inside = wanted.inside.packed
-        self.timers.keepalive_s = wanted.keepalive_s
-        if wanted.endpoint is not None:
-            self._address = (str(wanted.endpoint[0]), wanted.endpoint[1])
+        self._desired = desired
+        self.inside = desired.inside.packed
+        self.timers.keepalive_s = desired.keepalive_s
+        if desired.endpoint is not None:
+            self._address = (str(desired.endpoint[0]), desired.endpoint[1])
             self._initiated_at = -inf
             self._initiate(now)
-        elif wanted.keepalive_s:
+        elif desired.keepalive_s:
             self._keep_alive(now)  # from which the next one follows
 
     def close(self) -> None:
         """Forget all keys."""
         self._end_initiation()
         for session in (self._previous, self._current, self._next):
-            self._forget(session)
+            self._delete_session(session)
         self._previous = self._current = self._next = None
         self._drop_queue()
 
@@ -169,16 +169,16 @@ class Peer:
         """Send packets to the peer, now or after a handshake."""
         session = self._current
         if self._address is None:
-            self._shared.dropped[Drop.NO_ENDPOINT] += len(packets)
+            self._shared.dropped[DropReason.NO_ENDPOINT] += len(packets)
         elif session is None or not session.is_usable(now):
             overflow = len(self._queue) + len(packets) - QUEUED_MAX
-            self._shared.dropped[Drop.QUEUE] += max(0, overflow)
+            self._shared.dropped[DropReason.QUEUE] += max(0, overflow)
             self._queue.extend(packets)
             self._initiate(now)
         else:
-            self._seal(session, packets, now)
+            self._send_encrypted(session, packets, now)
             self.timers.data_sent(now)
-            if session.is_due(now - self._rekey_delay_s):
+            if session.needs_rekey(now - self._rekey_delay_s):
                 self._initiate(now)
 
     def received(
@@ -191,7 +191,7 @@ class Peer:
         if has_data:
             self.timers.data_received(now)
         if session is self._next:
-            self._forget(self._previous)
+            self._delete_session(self._previous)
             self._previous, self._current, self._next = self._current, session, None
             self._handshake_at = now
             self._send_queued(now)
@@ -214,8 +214,8 @@ class Peer:
         self._latest_stamp, self._stamp_taken_at = received.stamp, now
         self._address = source
         self.timers.received(now)
-        self._forget(self._next)
-        self._forget(self._previous)
+        self._delete_session(self._next)
+        self._delete_session(self._previous)
         self._previous = None
         self._next = self._begin_session(keys, index, now, is_initiator=False)
         self._send_message(message, now)
@@ -234,21 +234,23 @@ class Peer:
         self._address = source
         self.timers.received(now)
         if self._next is None:
-            self._forget(self._previous)
+            self._delete_session(self._previous)
             self._previous = self._current
         else:
-            self._forget(self._previous)
-            self._forget(self._current)
+            self._delete_session(self._previous)
+            self._delete_session(self._current)
             self._previous, self._next = self._next, None
         self._current = self._begin_session(keys, index, now, is_initiator=True)
         self._handshake_at = now
         self.timers.handshake_ended()
         if not self._send_queued(now):
-            self._seal(self._current, _KEEPALIVE, now)  # the peer may use the session from now on
+            self._send_encrypted(
+                self._current, _KEEPALIVE, now
+            )  # the peer may use the session from now on
 
     def take_cookie_untrusted(self, reply: bytes, now: float) -> None:
         """Use a cookie for the next message. Raises MalformedMessage: the peer did not send it."""
-        self._stamper.take_cookie_untrusted(reply, now)
+        self._cookies.take_cookie_untrusted(reply, now)
 
     def tick(self, now: float) -> None:
         """Do what is due."""
@@ -265,7 +267,7 @@ class Peer:
 
     def _keep_alive(self, now: float) -> None:
         if self._current is not None and self._current.is_usable(now):
-            self._seal(self._current, _KEEPALIVE, now)
+            self._send_encrypted(self._current, _KEEPALIVE, now)
         else:
             self._initiate(now)
 
@@ -289,7 +291,7 @@ class Peer:
             self.key,
             index=shared.new_index(),
             ephemeral=shared.random_bytes(32),
-            stamp=stamp_of(now),
+            stamp=tai64n(now),
         )
         shared.handshakes[self._initiation.index] = self
         self._initiated_at = now
@@ -309,7 +311,7 @@ class Peer:
         self.timers.session_derived(now)
         return session
 
-    def _forget(self, session: Session | None) -> None:
+    def _delete_session(self, session: Session | None) -> None:
         if session is not None:
             del self._shared.sessions[session.index]
 
@@ -322,14 +324,14 @@ class Peer:
         return bool(packets)
 
     def _drop_queue(self) -> None:
-        self._shared.dropped[Drop.QUEUE] += len(self._queue)
+        self._shared.dropped[DropReason.QUEUE] += len(self._queue)
         self._queue.clear()
 
     def _send_message(self, message: bytes, now: float) -> None:
-        self._emit([self._stamper.put_macs(message, now)], now)
+        self._emit([self._cookies.put_macs(message, now)], now)
 
-    def _seal(self, session: Session, packets: Sequence[bytes], now: float) -> None:
-        self._emit(session.seal(packets, self._shared.longest), now)
+    def _send_encrypted(self, session: Session, packets: Sequence[bytes], now: float) -> None:
+        self._emit(session.encrypt(packets, self._shared.longest), now)
 
     def _emit(self, datagrams: list[bytes], now: float) -> None:
         if self._address is None:

@@ -50,11 +50,11 @@ def run(listening: socket.socket, arguments: Sequence[str]) -> None:
 class WireGuardProcess:
     """The loop around a `Device`."""
 
-    def __init__(self, listening: socket.socket, tunnel: int, wire: UdpSocket) -> None:
+    def __init__(self, listening: socket.socket, tunnel: int, udp: UdpSocket) -> None:
         """Take over the descriptors."""
         self._device = Device(os.urandom)
         self._control = ControlServer(listening, self._handle_request)
-        self._tunnel, self._wire = tunnel, wire
+        self._tunnel, self._udp = tunnel, udp
         self._check_at = 0.0
         self._is_stopping = False
         self._refused = 0
@@ -63,7 +63,7 @@ class WireGuardProcess:
         self._handlers: dict[int, Callable[[], None]] = {}
         os.set_blocking(tunnel, False)
         self._watch(tunnel, self._read_tunnel)
-        self._watch(wire.fileno(), self._read_wire)
+        self._watch(udp.fileno(), self._read_udp)
         self._watch(self._control.fileno(), self._control.handle_events)
 
     def run(self) -> None:
@@ -81,7 +81,7 @@ class WireGuardProcess:
                 self._check_at = now + ORPHAN_CHECK_S
                 self._stop_if_orphaned()
         os.close(self._tunnel)
-        self._wire.close()  # before daemons see that their connections end
+        self._udp.close()  # before daemons see that their connections end
         self._control.close()
 
     def _watch(self, descriptor: int, handler: Callable[[], None]) -> None:
@@ -96,7 +96,7 @@ class WireGuardProcess:
 
     def _flush(self) -> None:
         for burst in self._device.take_outgoing():
-            self._wire.send(burst.datagrams, burst.address)
+            self._udp.send(burst.datagrams, burst.address)
 
     def _read_tunnel(self) -> None:
         packets: list[bytes] = []
@@ -111,10 +111,10 @@ class WireGuardProcess:
         if packets:
             self._device.send(packets, monotonic())
 
-    def _read_wire(self) -> None:
+    def _read_udp(self) -> None:
         write, tunnel = os.write, self._tunnel
         for _ in range(RECEIVES_MAX):
-            received = self._wire.receive()
+            received = self._udp.receive()
             if received is None:
                 return
             for packet in self._device.receive_untrusted(
@@ -142,7 +142,7 @@ class WireGuardProcess:
 
     def _status(self) -> WireGuardStatus:
         dropped = {
-            **self._device.dropped, "unsendable": self._wire.failed, "refused": self._refused
+            **self._device.dropped, "unsendable": self._udp.failed, "refused": self._refused
         }  # fmt: skip
         peers = tuple(self._device.peers(monotonic()))
         return WireGuardStatus(self._device.public_key, peers, dropped)

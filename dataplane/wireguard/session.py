@@ -30,7 +30,7 @@ REPLAY_WINDOW = 2048
 """How far a datagram may be behind the newest one."""
 _PADDED_TO = 16
 
-SealedPacket = tuple[bytes, memoryview]
+EncryptedPacket = tuple[bytes, memoryview]
 """Counter and content of a transport message."""
 
 
@@ -61,13 +61,13 @@ class Session:
         """Return whether it may still seal and open."""
         return now - self.created_at < REJECT_AFTER_S and self.sent < REJECT_AFTER_MESSAGES
 
-    def is_due(self, now: float) -> bool:
+    def needs_rekey(self, now: float) -> bool:
         """Return whether what is sent now should be followed by a new handshake."""
         return self.sent > REKEY_AFTER_MESSAGES or (
             self.is_initiator and now - self.created_at > REKEY_AFTER_S
         )
 
-    def seal(self, packets: Sequence[bytes], longest: int) -> list[bytes]:
+    def encrypt(self, packets: Sequence[bytes], longest: int) -> list[bytes]:
         """Return the datagrams that carry packets; an empty packet keeps the session alive.
 
         Args:
@@ -86,7 +86,7 @@ class Session:
         self.sent += len(packets)
         return datagrams
 
-    def open_untrusted(self, counter: bytes, sealed: memoryview) -> bytes:
+    def decrypt_untrusted(self, counter: bytes, ciphertext: memoryview) -> bytes:
         """Return the packet in a transport message for this session, still padded.
 
         Raises:
@@ -94,7 +94,7 @@ class Session:
             Replayed: it has come before, or comes far too late.
         """
         try:
-            packet = self._decrypt(b"\0\0\0\0" + counter, sealed, None)
+            packet = self._decrypt(b"\0\0\0\0" + counter, ciphertext, None)
         except InvalidTag as error:
             raise MalformedMessageError("datagram was not sealed for this session") from error
         if not self._accept(int.from_bytes(counter, "little")):

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 from dataplane.wireguard.macs import Address
 
-SEGMENTS_MAX, TRAIN_BYTES_MAX = 64, 65507
+SEGMENTS_MAX, BATCH_BYTES_MAX = 64, 65507
 """Of one bundle."""
 BUFFER_BYTES = 4 * 1024 * 1024
 """Of the socket: what arrives while the process waits for a processor."""
@@ -31,7 +31,7 @@ _SENT_SIZE, _RECEIVED_SIZE = struct.Struct("=H"), struct.Struct("=i")
 
 
 @dataclass(frozen=True, slots=True)
-class Received:
+class ReceivedBatch:
     """Datagrams from one address."""
 
     data: memoryview
@@ -68,7 +68,7 @@ class UdpSocket:
         """Free the port."""
         self._socket.close()
 
-    def receive(self) -> Received | None:
+    def receive(self) -> ReceivedBatch | None:
         """Return what has arrived from one address; None: nothing."""
         try:
             size, ancillary, _, source = self._socket.recvmsg_into(
@@ -77,25 +77,25 @@ class UdpSocket:
         except OSError:  # nothing, or a wrong checksum
             return None
         (each,) = _RECEIVED_SIZE.unpack(ancillary[0][2]) if ancillary else (size,)
-        return Received(self._buffer[:size], each, source) if size else None
+        return ReceivedBatch(self._buffer[:size], each, source) if size else None
 
     def send(self, datagrams: Sequence[bytes], address: Address) -> None:
         """Send datagrams, in order; what cannot be sent is lost, as on the way."""
-        for train in trains(datagrams):
-            if len(train) == 1 or not self._send_train(train, address):
-                for datagram in train:
+        for batch in batches(datagrams):
+            if len(batch) == 1 or not self._send_batch(batch, address):
+                for datagram in batch:
                     try:
                         self._socket.sendto(datagram, address)
                     except OSError:
                         self.failed += 1
 
-    def _send_train(self, train: Sequence[bytes], address: Address) -> bool:
+    def _send_batch(self, batch: Sequence[bytes], address: Address) -> bool:
         """Send a bundle at once; return whether that was possible."""
         if not self._has_segmentation:
             return False
-        ancillary = [(_SOL_UDP, _UDP_SEGMENT, _SENT_SIZE.pack(len(train[0])))]
+        ancillary = [(_SOL_UDP, _UDP_SEGMENT, _SENT_SIZE.pack(len(batch[0])))]
         try:
-            self._socket.sendmsg(train, ancillary, 0, address)
+            self._socket.sendmsg(batch, ancillary, 0, address)
         except OSError as error:  # also: a path that takes less than one datagram
             if error.errno == errno.EIO:  # the network card computes no checksums
                 self._has_segmentation = False
@@ -103,12 +103,12 @@ class UdpSocket:
         return True
 
 
-def trains(datagrams: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
+def batches(datagrams: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
     """Split datagrams into bundles: equally long, but for a shorter last one."""
     start = 0
     while start < len(datagrams):
         size = len(datagrams[start])
-        limit = min(len(datagrams), start + min(SEGMENTS_MAX, TRAIN_BYTES_MAX // size))
+        limit = min(len(datagrams), start + min(SEGMENTS_MAX, BATCH_BYTES_MAX // size))
         end = start + 1
         while end < limit and len(datagrams[end]) == size:
             end += 1

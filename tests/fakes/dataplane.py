@@ -16,9 +16,9 @@ from pathlib import Path
 from dataplane.addressing import Address
 from dataplane.balance import RoundRobin
 from dataplane.diff import operations
-from dataplane.driver import Driver, DriverStats, Outcome, Paths, T, Tunnel, TunnelStats
+from dataplane.driver import ApplyResult, Driver, DriverStats, PathMtus, T, Tunnel, TunnelStats
 from dataplane.plan import NodePlan, Protocol
-from dataplane.state import NodeState, wanted_state
+from dataplane.state import NodeState, desired_state
 
 _Target = tuple[Address, int]
 
@@ -47,33 +47,33 @@ class MemoryDriver:
         self._services: dict[Address, RoundRobin[Address]] = {}
         self._ports: dict[tuple[Protocol, int], RoundRobin[_Target]] = {}
 
-    async def apply(self, plan: NodePlan) -> Outcome:
+    async def apply(self, plan: NodePlan) -> ApplyResult:
         """See `Driver.apply`."""
-        wanted = wanted_state(plan)
-        broken = {s: why for s, why in self.obstacles.items() if s in wanted.sandboxes}
-        made = {s: state for s, state in wanted.sandboxes.items() if s not in broken}
-        wanted = replace(wanted, sandboxes=made)
-        todo = operations(self._state, wanted)
+        desired = desired_state(plan)
+        broken = {s: why for s, why in self.obstacles.items() if s in desired.sandboxes}
+        made = {s: state for s, state in desired.sandboxes.items() if s not in broken}
+        desired = replace(desired, sandboxes=made)
+        todo = operations(self._state, desired)
         if plan != self.plan or todo:
             self.operations += len(todo)
-            self.plan, self._state = plan, wanted
+            self.plan, self._state = plan, desired
             self.applied += 1
-            self.tunnel_key = b"k" * 32 if plan.seal else b""
+            self.tunnel_key = b"k" * 32 if plan.encryption else b""
             self._balance(plan)
-        return Outcome(broken)
+        return ApplyResult(broken)
 
     async def tunnels(self, now: float) -> TunnelStats | None:
         """See `Driver.tunnels`; every peer has just answered."""
-        seal = self.plan.seal
-        if seal is None:
+        encryption = self.plan.encryption
+        if encryption is None:
             return None
-        tunnels = tuple(Tunnel(peer.key, now, 0, 0) for peer in seal.peers)
+        tunnels = tuple(Tunnel(peer.key, now, 0, 0) for peer in encryption.peers)
         return TunnelStats(is_kernel=False, tunnels=tunnels)
 
-    async def greet_tunnels(self) -> None:
-        """See `Driver.greet_tunnels`."""
+    async def probe_tunnels(self) -> None:
+        """See `Driver.probe_tunnels`."""
 
-    async def measure_paths(self) -> Paths | None:
+    async def measure_paths(self) -> PathMtus | None:
         """See `Driver.measure_paths`; there are no ways."""
 
     def _balance(self, plan: NodePlan) -> None:

@@ -12,7 +12,7 @@ from typing import Protocol
 import pytest
 
 from dataplane.addressing import Address
-from dataplane.driver import Outcome
+from dataplane.driver import ApplyResult
 from dataplane.plan import NodePlan
 from tests.fakes.dataplane import MemoryDriver
 from tests.netns.lab import Lab, lab, tcp_ask
@@ -32,7 +32,7 @@ def mount_bind(source: str, target: Path) -> None:
 class Subject(Protocol):
     """A driver with a machine that can be broken."""
 
-    async def apply(self, plan: NodePlan) -> Outcome: ...
+    async def apply(self, plan: NodePlan) -> ApplyResult: ...
 
     def break_sandbox(self, name: str) -> None: ...
 
@@ -49,7 +49,7 @@ class Memory:
     def __init__(self) -> None:
         self.driver = MemoryDriver()
 
-    async def apply(self, plan: NodePlan) -> Outcome:
+    async def apply(self, plan: NodePlan) -> ApplyResult:
         return await self.driver.apply(plan)
 
     def break_sandbox(self, name: str) -> None:
@@ -70,9 +70,9 @@ class Kernel:
         self.lab = made
         self.node = made.nodes[1]
 
-    async def apply(self, plan: NodePlan) -> Outcome:
+    async def apply(self, plan: NodePlan) -> ApplyResult:
         answer = await self.node.ask(encode_plan(plan))
-        return Outcome(answer.broken, answer.leftovers)
+        return ApplyResult(answer.broken, answer.leftovers)
 
     def break_sandbox(self, name: str) -> None:
         self._place(name).mkdir(parents=True)
@@ -122,7 +122,7 @@ async def test_applying_again_tries_again(subject: Subject) -> None:
     for _ in range(2):
         assert (await subject.apply(plan)).broken.keys() == {"a"}
     subject.mend("a")
-    assert (await subject.apply(plan)).is_whole
+    assert (await subject.apply(plan)).is_complete
     assert await subject.answers(WEB[0])
 
 
@@ -148,7 +148,7 @@ async def test_a_sandbox_that_cannot_be_entered_is_left_alone_until_it_goes(thre
     assert place.exists()
     assert await kernel.answers(WEB[1])
 
-    assert (await kernel.apply(replace(BOTH, replicas=WEB[1:]).plan(1))).is_whole
+    assert (await kernel.apply(replace(BOTH, replicas=WEB[1:]).plan(1))).is_complete
     assert not place.exists()
 
 

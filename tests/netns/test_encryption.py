@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from dataplane.addressing import endpoint_mac, sealed_address
+from dataplane.addressing import endpoint_mac, wireguard_address
 from dataplane.driver import Tunnel
 from dataplane.kernel import netns
 from dataplane.kernel.encryption import read_tunnels
@@ -216,7 +216,7 @@ async def hears(lab: Lab, place: Path, payload: bytes) -> bool:
         listener.setblocking(False)
         packet = datagram(WEB[0].address, victim.address, payload)
         frame = tunnelled(VNI, endpoint_mac(victim.address), packet)
-        for target in (underlay(victim.node), sealed_address(victim.node)):
+        for target in (underlay(victim.node), wireguard_address(victim.node)):
             try:
                 send(place, frame, target, VXLAN_PORT)
             except OSError:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Network
 
-from dataplane.addressing import GATEWAY_POOL, endpoint_mac, gateway_subnet, sealed_address
+from dataplane.addressing import GATEWAY_POOL, endpoint_mac, gateway_subnet, wireguard_address
 from dataplane.plan import (
     OVERLAY_MTU,
-    SEAL_BYTES,
+    WIREGUARD_OVERHEAD_BYTES,
     EncryptedPeer,
     IngressBackend,
     Interface,
@@ -95,7 +95,7 @@ class World:
                 if r.node != node
             ),
             services=(VirtualService(VIP, tuple(sorted(r.address for r in self.backends))),),
-            mtu=OVERLAY_MTU if self.keys is None else OVERLAY_MTU - SEAL_BYTES,
+            mtu=OVERLAY_MTU if self.keys is None else OVERLAY_MTU - WIREGUARD_OVERHEAD_BYTES,
             is_encrypted=self.keys is not None,
         )
         return NodePlan(
@@ -124,11 +124,11 @@ class World:
                 )
                 for protocol, published, target in self.ports
             ),
-            seal=self._seal(node),
+            encryption=self._seal(node),
         )
 
     def _tunnel(self, node: int) -> IPv4Address:
-        return underlay(node) if self.keys is None else sealed_address(node)
+        return underlay(node) if self.keys is None else wireguard_address(node)
 
     def _seal(self, node: int) -> WireGuardConfig | None:
         if self.keys is None:

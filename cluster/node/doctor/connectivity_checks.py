@@ -23,7 +23,7 @@ from cluster.model.finding import Finding, Severity
 from cluster.model.ids import NodeId
 from cluster.node.member.agent import Agent
 from cluster.node.member.cluster_member import ClusterMember
-from dataplane.driver import Paths
+from dataplane.driver import PathMtus
 from dataplane.kernel import tailscale
 from dataplane.kernel.netns import run_in_namespace
 from gossip.peer import MemberView, State
@@ -76,7 +76,7 @@ async def check_cluster(
     pool = IPv4Network(agent.info.gateway_pool)
     blocked = await asyncio.to_thread(run_in_namespace, namespace, lambda: tailscale.dropping(pool))
     found += [Finding(hostname, "firewall", Severity.ERROR, text) for text in blocked]
-    await agent.driver.greet_tunnels()
+    await agent.driver.probe_tunnels()
     async with TaskGroup() as group:
         clocks = group.create_task(_check_managers(agent, others, now))
         streams = group.create_task(_try_streams(alive.values()))
@@ -149,17 +149,19 @@ def diagnose_stream(node: NodeInfo, *, is_open: bool) -> list[CheckResult]:
     return [("gossip", Severity.ERROR, text)]
 
 
-def diagnose_path(node: NodeInfo, paths: Paths | None, port: int, device: str) -> list[CheckResult]:
+def diagnose_path(
+    node: NodeInfo, paths: PathMtus | None, port: int, device: str
+) -> list[CheckResult]:
     """Return what the way to a node carries, if that was measured."""
-    if paths is None or node.index not in paths.longest:
+    if paths is None or node.index not in paths.measured:
         return []
-    longest = paths.longest[node.index]
-    if longest >= paths.wanted:
+    longest = paths.measured[node.index]
+    if longest >= paths.required:
         return [("data", Severity.OK, f"{longest} bytes pass")]
     if longest:
         remedy = f"ip link set {device or 'DEVICE'} mtu {longest}"
         text = (
-            f"datagrams of {longest} bytes pass, and none of {paths.wanted}: large packets are cut "
+            f"datagrams of {longest} bytes pass, and none of {paths.required}: large packets are cut "
             f"or lost. As root, here and likewise there: `{remedy}`"
         )
     else:

@@ -19,7 +19,7 @@ from cluster.api.backend.membership import InitRequest
 from cluster.model.errors import ConflictError, InvalidArgumentError
 from cluster.node.storage.config import CONTROL_PORT
 from cluster.node.storage.state_file import MembershipRecord
-from dataplane.addressing import GATEWAY_POOL_PREFIX_LENGTH, GATEWAY_POOLS, clash
+from dataplane.addressing import GATEWAY_POOL_PREFIX_LENGTH, GATEWAY_POOLS, conflicting_network
 
 _PORT_MAX = 65535
 
@@ -124,12 +124,12 @@ def choose_gateway_pool(
     small = [ipaddress.IPv4Network(text) for text in address_pools]
     taken = [*in_use, *(p for p in small if p.prefixlen >= GATEWAY_POOL_PREFIX_LENGTH)]
     if requested:
-        if other := clash(ipaddress.IPv4Network(requested), taken):
+        if other := conflicting_network(ipaddress.IPv4Network(requested), taken):
             raise InvalidArgumentError(
                 f"gateway address pool {requested} overlaps {other}, which is in use already"
             )
         return requested
-    free = [pool for pool in GATEWAY_POOLS if clash(pool, taken) is None]
+    free = [pool for pool in GATEWAY_POOLS if conflicting_network(pool, taken) is None]
     if not free:
         raise InvalidArgumentError(
             "this machine uses a part of every range that the nodes' gateway subnets could come "

@@ -50,7 +50,7 @@ from dataplane.dns.server import (
 )
 from dataplane.dns.sidecar.controller import DnsController
 from dataplane.driver import DriverStats
-from dataplane.ingress.client import edge_ports
+from dataplane.ingress.client import proxy_ports
 from dataplane.kernel.counters import KernelMeter
 from dataplane.kernel.driver import KernelDriver
 from dataplane.kernel.names import RESOLVER_LISTENER
@@ -394,7 +394,7 @@ class Agent:
     def _proxy_ports(self) -> frozenset[tuple[str, int]]:
         """Return the ports of a TLS proxy that outlived the previous daemon, if it responds."""
         try:
-            return edge_ports(self._config.run_root)
+            return proxy_ports(self._config.run_root)
         except OSError as error:
             logger.warning("failed to query the TLS proxy: error=%s", error)
             return frozenset()

@@ -13,7 +13,7 @@ from cluster.model.node import Feature, ListeningPort, NodeDescription
 from cluster.model.version import VERSION
 from cluster.node.member.addresses import is_behind_nat
 from cluster.node.storage.config import NodeConfig
-from dataplane.ingress.client import edge_ports
+from dataplane.ingress.client import proxy_ports
 from dataplane.kernel.listeners import listening_programs
 from dataplane.kernel.uplink import own_addresses, own_networks
 
@@ -72,7 +72,7 @@ def describe_node(engine: EngineInfo, run_root: Path, address: str = "") -> Node
 def _listening(run_root: Path) -> tuple[ListeningPort, ...]:
     """Return the ports that programs of this machine listen on, but for clients' passing ones."""
     try:
-        found, own = listening_programs(), edge_ports(run_root)
+        found, own = listening_programs(), proxy_ports(run_root)
     except OSError:
         return ()
     lasting = [

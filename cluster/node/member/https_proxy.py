@@ -99,7 +99,7 @@ class HttpsProxy:
         self._warned = {k: at for k, at in self._warned.items() if at > now - WARNING_INTERVAL_S}
         new = [key for key in found if key not in self._warned]
         routes = (route for port in self._ports for route in port.routes)
-        forwarded = {route.name for route in routes if route.speech is ProtocolMode.FORWARD}
+        forwarded = {route.name for route in routes if route.mode is ProtocolMode.FORWARD}
         for name, reason in new[:WARNINGS_MAX]:
             self._warned[name, reason] = now
             clients = found[name, reason]

@@ -10,7 +10,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Iterator
 
-from dataplane.addressing import sealed_address
+from dataplane.addressing import wireguard_address
 from dataplane.driver import Tunnel
 from dataplane.kernel.netlink.codec import (
     Message,
@@ -144,7 +144,7 @@ def _peer(peer: EncryptedPeer, port: int, keepalive_s: int) -> bytes:
             nested(
                 0,
                 attribute(_ALLOWED_FAMILY, struct.pack("=H", _AF_INET)),
-                attribute(_ALLOWED_ADDRESS, sealed_address(peer.index).packed),
+                attribute(_ALLOWED_ADDRESS, wireguard_address(peer.index).packed),
                 attribute(_ALLOWED_MASK, b"\x20"),
             ),
         ),

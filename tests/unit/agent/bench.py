@@ -12,7 +12,7 @@ from cluster.agent.tasks.files import Contents
 from cluster.agent.worker import Worker
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.task import TaskState, TaskStatus
-from dataplane.driver import Driver, DriverError, Outcome
+from dataplane.driver import ApplyResult, Driver, DriverError
 from dataplane.plan import NodePlan
 from tests.fakes.dataplane import MemoryDriver
 from tests.fakes.runtime import MemoryRuntime
@@ -31,7 +31,7 @@ class FlakyDriver(MemoryDriver):
         self.delay_s = 0.001
         self.plans: list[NodePlan] = []
 
-    async def apply(self, plan: NodePlan) -> Outcome:
+    async def apply(self, plan: NodePlan) -> ApplyResult:
         await asyncio.sleep(self.delay_s)
         if self.failure:
             raise DriverError(self.failure)

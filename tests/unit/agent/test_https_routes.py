@@ -47,13 +47,17 @@ def test_port_80_is_left_to_who_publishes_it() -> None:
 
 def test_authorities_may_ask_before_there_is_a_certificate() -> None:
     secure, clear = edge_ports((), (), taken=(), proofs=("token.print",))
-    assert (secure.routes, secure.proofs, clear.proofs) == ((), (), ("token.print",))
+    assert (secure.routes, secure.key_authorizations, clear.key_authorizations) == (
+        (),
+        (),
+        ("token.print",),
+    )
 
 
 def test_a_name_belongs_to_the_first_that_has_it() -> None:
     later = HttpsInfo(ServiceId("late"), ("b.org",), "bytes", None)
     routes = edge_ports((SITE, later), (), taken=())[0].routes
-    assert {route.speech for route in routes} == {ProtocolMode.HTTP}
+    assert {route.mode for route in routes} == {ProtocolMode.HTTP}
 
 
 def test_a_secret_has_key_and_certificate_in_one() -> None:
@@ -88,7 +92,7 @@ def test_node_without_keys_forwards_sites_and_serves_challenges_and_passthrough(
     routes = {route.name: route for route in ports[0].routes}
     tunnel = ProxyBackend(IPv4Address("100.64.3.254"), 443)
     assert routes["b.org"] == ProxyRoute("b.org", (tunnel,), ProtocolMode.FORWARD)
-    assert routes["c.org"].speech is ProtocolMode.BYTES
+    assert routes["c.org"].mode is ProtocolMode.BYTES
     assert secrets_named(ports) == secrets_of(info.https_served_by(KEYLESS.id)) == {"proof"}
 
 

@@ -19,7 +19,7 @@ from cluster.model.container import ContainerOptions, NodeNetwork
 from cluster.model.ids import ClusterId, NodeId, ServiceId, TaskId
 from cluster.model.service import EndpointMode, PublishMode
 from cluster.model.task import short_id
-from dataplane.addressing import sealed_address
+from dataplane.addressing import wireguard_address
 from dataplane.plan import (
     EncryptedPeer,
     IngressBackend,
@@ -281,14 +281,14 @@ def test_an_encrypted_network_knows_other_nodes_inside_of_their_tunnels() -> Non
     assert overlay_network.is_encrypted
     assert overlay_network.mtu == 1390
     assert [remote.tunnel for remote in overlay_network.remotes] == [
-        sealed_address(2),
-        sealed_address(3),
+        wireguard_address(2),
+        wireguard_address(3),
     ]
-    assert made.seal == WireGuardConfig(7947, (EncryptedPeer(2, ip("192.0.2.2"), b"b"),))
+    assert made.encryption == WireGuardConfig(7947, (EncryptedPeer(2, ip("192.0.2.2"), b"b"),))
 
 
 def test_no_tunnels_without_an_encrypted_network() -> None:
-    assert planned(view()).seal is None
+    assert planned(view()).encryption is None
 
 
 def test_own_echo_does_not_count() -> None:

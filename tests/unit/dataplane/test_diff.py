@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dataplane import diff
-from dataplane.addressing import is_sealed
+from dataplane.addressing import is_wireguard_address
 from dataplane.plan import NodePlan, Peer, Protocol, RemoteEndpoint, VirtualService
 from dataplane.state import (
     Base,
@@ -20,7 +20,7 @@ from dataplane.state import (
     Port,
     Segment,
     Uplink,
-    wanted_state,
+    desired_state,
 )
 from tests.netns.world import NETWORK, PUBLISHED, VIP, Replica, World
 
@@ -31,7 +31,7 @@ REPLICAS = tuple(Replica(f"r{number}", 1 + number % 3, 10 + number) for number i
 def worlds(draw: st.DrawFn) -> NodeState:
     """Return what node 1 must hold in some world, or without a cluster."""
     if draw(st.integers(0, 9)) == 0:
-        return wanted_state(NodePlan())
+        return desired_state(NodePlan())
     replicas = draw(st.sets(st.sampled_from(REPLICAS)))
     backends = (
         draw(st.sets(st.sampled_from(sorted(replicas, key=str)))) if replicas else set[Replica]()
@@ -45,15 +45,15 @@ def worlds(draw: st.DrawFn) -> NodeState:
         keys=keys,
         is_ingress_encrypted=keys is not None and draw(st.booleans()),
     )
-    return wanted_state(world.plan(1))
+    return desired_state(world.plan(1))
 
 
 def is_encrypted(segment: Segment | None) -> bool:
-    return segment is not None and is_sealed(segment.tunnel)
+    return segment is not None and is_wireguard_address(segment.tunnel)
 
 
 @dataclass
-class Held:
+class ModelNode:
     """What a driver would hold: enough of one to check the order of operations."""
 
     base: Base | None = None
@@ -67,7 +67,7 @@ class Held:
         default_factory=dict[str, tuple[VirtualService, ...] | None]
     )
     rules: IngressRules | None = None
-    seal: EncryptionState | None = None
+    encryption: EncryptionState | None = None
 
     def perform(self, operation: diff.Operation) -> None:
         match operation:
@@ -79,12 +79,12 @@ class Held:
                 assert operation.before in (None, self.rules)
                 self.rules = operation.after
             case diff.SetEncryption():
-                assert operation.before in (None, self.seal)
-                self.seal = operation.after
+                assert operation.before in (None, self.encryption)
+                self.encryption = operation.after
             case diff.RemoveEncryption():
                 assert not any(map(is_encrypted, self.segments.values()))
                 assert self.base is None or not self.base.is_encrypted
-                self.seal = None
+                self.encryption = None
             case diff.FlushUnbalanced():
                 assert operation.vips or operation.ports
                 assert operation.sandbox is None or operation.sandbox in self.sandboxes
@@ -103,7 +103,7 @@ class Held:
     ) -> None:
         match operation:
             case diff.CreateBase():
-                assert self.seal is not None or not operation.base.is_encrypted
+                assert self.encryption is not None or not operation.base.is_encrypted
                 self.base, self.peers = operation.base, {}
             case diff.RemoveBase():
                 self.base, self.peers, self.rules = None, {}, None
@@ -127,7 +127,7 @@ class Held:
             case diff.SetSegment():
                 used = [s for n, s in self.segments.items() if n != name and s is not None]
                 assert operation.segment.vni not in {segment.vni for segment in used}
-                assert self.seal is not None or not is_encrypted(operation.segment)
+                assert self.encryption is not None or not is_encrypted(operation.segment)
                 self.segments[name], self.remotes[name] = operation.segment, set()
             case diff.RemoveNetwork():
                 del self.segments[name], self.remotes[name]
@@ -178,30 +178,30 @@ class Held:
                 assert_never(operation)
 
 
-def perform(held: Held, found: NodeState, wanted: NodeState) -> None:
-    for operation in diff.operations(found, wanted):
-        held.perform(operation)
+def perform(node: ModelNode, found: NodeState, desired: NodeState) -> None:
+    for operation in diff.operations(found, desired):
+        node.perform(operation)
 
 
-def check(held: Held, wanted: NodeState) -> None:
-    assert held.base == wanted.base
-    assert set(held.peers.values()) == wanted.peers
-    assert held.segments == {name: n.segment for name, n in wanted.networks.items()}
-    assert held.remotes == {name: set(n.remotes) for name, n in wanted.networks.items()}
-    assert held.sandboxes == {name: dict(s.interfaces) for name, s in wanted.sandboxes.items()}
-    assert held.services == {name: s.services for name, s in wanted.sandboxes.items()}
-    assert held.rules == wanted.rules
-    assert held.seal == wanted.seal
+def check(node: ModelNode, desired: NodeState) -> None:
+    assert node.base == desired.base
+    assert set(node.peers.values()) == desired.peers
+    assert node.segments == {name: n.segment for name, n in desired.networks.items()}
+    assert node.remotes == {name: set(n.remotes) for name, n in desired.networks.items()}
+    assert node.sandboxes == {name: dict(s.interfaces) for name, s in desired.sandboxes.items()}
+    assert node.services == {name: s.services for name, s in desired.sandboxes.items()}
+    assert node.rules == desired.rules
+    assert node.encryption == desired.encryption
 
 
 @given(st.lists(worlds(), min_size=1, max_size=5))
 @settings(max_examples=100, deadline=None)
 def test_operations_lead_through_any_sequence_of_states(states: list[NodeState]) -> None:
-    held, found = Held(), NodeState()
-    for wanted in states:
-        perform(held, found, wanted)
-        check(held, wanted)
-        found = wanted
+    node, found = ModelNode(), NodeState()
+    for desired in states:
+        perform(node, found, desired)
+        check(node, desired)
+        found = desired
 
 
 @given(worlds())
@@ -222,17 +222,17 @@ def test_network_that_takes_over_a_vni_waits_until_it_is_free() -> None:
             for sandbox in plan.sandboxes
         ),
     )
-    held = Held()
-    perform(held, NodeState(), wanted_state(plan))
-    perform(held, wanted_state(plan), wanted_state(renamed))
+    node = ModelNode()
+    perform(node, NodeState(), desired_state(plan))
+    perform(node, desired_state(plan), desired_state(renamed))
 
-    check(held, wanted_state(renamed))
+    check(node, desired_state(renamed))
 
 
 def flows(
     kind: type[diff.FlushFlows | diff.FlushRemovedBackends], before: World, after: World
 ) -> set[tuple[str | None, diff.Flow]]:
-    todo = diff.operations(wanted_state(before.plan(1)), wanted_state(after.plan(1)))
+    todo = diff.operations(desired_state(before.plan(1)), desired_state(after.plan(1)))
     return {
         (operation.sandbox, flow)
         for operation in todo
@@ -273,14 +273,14 @@ def test_backend_on_a_node_that_is_gone_loses_all_its_flows() -> None:
     gone = replace(FULL, nodes=1, replicas=(WEB[0], CLIENT), backends=WEB[:1])
 
     for before in (FULL, replace(FULL, backends=WEB[:1])):
-        *_, last = diff.operations(wanted_state(before.plan(1)), wanted_state(gone.plan(1)))
+        *_, last = diff.operations(desired_state(before.plan(1)), desired_state(gone.plan(1)))
         assert isinstance(last, diff.DropPeers)  # see tests/netns/test_resets.py
         assert WEB[1].node in {peer.index for peer in last.peers}
 
 
 def test_datagrams_are_balanced_anew_where_they_could_not_be_before() -> None:
     def early(before: World) -> set[diff.Operation]:
-        todo = diff.operations(wanted_state(before.plan(1)), wanted_state(FULL.plan(1)))
+        todo = diff.operations(desired_state(before.plan(1)), desired_state(FULL.plan(1)))
         return {operation for operation in todo if isinstance(operation, diff.FlushUnbalanced)}
 
     in_sandboxes = {diff.FlushUnbalanced(r.name, vips=frozenset({VIP})) for r in (WEB[0], CLIENT)}
@@ -291,16 +291,16 @@ def test_datagrams_are_balanced_anew_where_they_could_not_be_before() -> None:
 
 
 def test_rules_are_written_again_with_the_devices_they_hang_on() -> None:
-    wanted = wanted_state(FULL.plan(1))
-    found = replace(wanted, base=wanted_state(FULL.plan(1), uplink_mtu=1300).base)
+    desired = desired_state(FULL.plan(1))
+    found = replace(desired, base=desired_state(FULL.plan(1), uplink_mtu=1300).base)
 
-    written = [o for o in diff.operations(found, wanted) if isinstance(o, diff.SetRules)]
+    written = [o for o in diff.operations(found, desired) if isinstance(o, diff.SetRules)]
     assert [operation.before for operation in written] == [None]
 
 
 def test_endpoints_are_those_of_all_nodes() -> None:
-    without = wanted_state(replace(FULL, replicas=(WEB[0], CLIENT), backends=WEB[:1]).plan(1))
-    full = wanted_state(FULL.plan(1))
+    without = desired_state(replace(FULL, replicas=(WEB[0], CLIENT), backends=WEB[:1]).plan(1))
+    full = desired_state(FULL.plan(1))
 
     for replica in WEB:
         assert (NETWORK, replica.address) in diff.endpoints(full)
@@ -311,17 +311,17 @@ def test_nothing_was_balanced_where_there_was_no_service_or_no_sandbox() -> None
     """What is read back may have been flushed by somebody."""
     plan = FULL.plan(1)
     networks = tuple(replace(network, services=()) for network in plan.networks)
-    nothing, empty = NodeState(), wanted_state(replace(plan, networks=networks))
-    full = wanted_state(plan)
+    nothing, empty = NodeState(), desired_state(replace(plan, networks=networks))
+    full = desired_state(plan)
 
     assert is_new(nothing, full) == {True}
     assert is_new(empty, full) == {True}
     assert is_new(replace(empty, is_observed=True), full) == {False}
-    assert is_new(wanted_state(replace(FULL, backends=()).plan(1)), full) == {False}
+    assert is_new(desired_state(replace(FULL, backends=()).plan(1)), full) == {False}
 
 
-def is_new(found: NodeState, wanted: NodeState) -> set[bool]:
-    todo = diff.operations(found, wanted)
+def is_new(found: NodeState, desired: NodeState) -> set[bool]:
+    todo = diff.operations(found, desired)
     return {operation.is_new for operation in todo if isinstance(operation, diff.SetServices)}
 
 
@@ -329,4 +329,4 @@ def test_own_index_among_the_peers_is_no_peer() -> None:
     plan = World(2, (), ()).plan(1)
     own = Peer(1, IPv4Address("198.18.0.1"))
 
-    assert wanted_state(replace(plan, peers=(*plan.peers, own))) == wanted_state(plan)
+    assert desired_state(replace(plan, peers=(*plan.peers, own))) == desired_state(plan)

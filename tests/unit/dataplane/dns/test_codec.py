@@ -17,7 +17,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dataplane.dns.codec import (
-    Answer,
+    AnswerRecords,
     MalformedQueryError,
     Query,
     Rcode,
@@ -70,7 +70,9 @@ def test_responses_are_read_by_dnspython(
 ) -> None:
     message, data = query_bytes(name, edns=edns)
     query = decode_query_untrusted(data)
-    wire = encode_response(query, Rcode.NOERROR, Answer(values, 600), bytes_max=query.udp_bytes_max)
+    wire = encode_response(
+        query, Rcode.NOERROR, AnswerRecords(values, 600), bytes_max=query.udp_bytes_max
+    )
     assert len(wire) <= query.udp_bytes_max
     response = dns.message.from_wire(wire, ignore_trailing=False, raise_on_truncation=False)
     assert message.is_response(response)
@@ -85,7 +87,7 @@ def test_responses_are_read_by_dnspython(
 
 def test_truncation_keeps_what_fits() -> None:
     query = decoded("tasks.web")
-    answer = Answer(tuple(IPv4Address(number) for number in range(100)), 5)
+    answer = AnswerRecords(tuple(IPv4Address(number) for number in range(100)), 5)
     wire = encode_response(query, Rcode.NOERROR, answer, bytes_max=512)
     assert (len(wire), wire[2] & 2, wire[7]) == (507, 2, 30)
     whole = encode_response(query, Rcode.NOERROR, answer, bytes_max=65535)
@@ -100,7 +102,9 @@ def test_letter_case_of_the_question_is_kept() -> None:
 
 def test_pointer_answers_and_codes() -> None:
     query = decoded("4.3.2.10.in-addr.arpa", "PTR")
-    wire = encode_response(query, Rcode.NOERROR, Answer(("web.1.abc.net",), 5), bytes_max=512)
+    wire = encode_response(
+        query, Rcode.NOERROR, AnswerRecords(("web.1.abc.net",), 5), bytes_max=512
+    )
     (rrset,) = dns.message.from_wire(wire).answer
     assert texts(rrset) == ["web.1.abc.net."]
     for rcode in Rcode:

@@ -220,8 +220,8 @@ async def test_upstreams_that_are_silent_or_not_there_are_passed_over(upstreams:
         nobody: tuple[str, int] = unused.getsockname()
     answers: asyncio.Queue[object] = asyncio.Queue()
     query = dns.message.make_query("example.com", "A").to_wire()
-    patience = Timeouts(turn_s=0.02)
-    forwarder = Forwarder(fixed(nobody, silent, knowing), Random(1), patience=patience)
+    timeouts = Timeouts(stagger_s=0.02)
+    forwarder = Forwarder(fixed(nobody, silent, knowing), Random(1), timeouts=timeouts)
     forwarder.forward(query, answers.put_nowait)
     response = await answers.get()
     assert isinstance(response, bytes)
@@ -243,14 +243,14 @@ async def test_a_question_takes_only_so_long_and_the_next_one_less() -> None:
     clock = asyncio.get_running_loop().time
     answers: asyncio.Queue[object] = asyncio.Queue()
     query = dns.message.make_query("example.com", "A").to_wire()
-    patience = Timeouts(timeout_s=0.5, turn_s=0.1, down_timeout_s=0.02)
+    timeouts = Timeouts(timeout_s=0.5, stagger_s=0.1, down_timeout_s=0.02)
     with contextlib.ExitStack() as stack:
         silent = [stack.enter_context(socket.create_server(LOOPBACK)) for _ in range(3)]
         for listener in silent:  # takes questions over UDP as well, and never answers
             udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
             stack.enter_context(udp).bind(listener.getsockname())
         forwarder = Forwarder(
-            fixed(*(s.getsockname() for s in silent)), Random(1), patience=patience
+            fixed(*(s.getsockname() for s in silent)), Random(1), timeouts=timeouts
         )
         for limit_s in (0.5, 0.02, 0.02):
             begun = clock()
@@ -267,8 +267,8 @@ async def test_an_upstream_that_is_back_is_used_at_once(upstreams: Upstreams) ->
     first, where = await upstreams.start(silence)
     answers: asyncio.Queue[object] = asyncio.Queue()
     query = dns.message.make_query("example.com", "A").to_wire()
-    patience = Timeouts(timeout_s=0.05, turn_s=0.01, down_timeout_s=5.0)
-    forwarder = Forwarder(fixed(where), Random(1), patience=patience)
+    timeouts = Timeouts(timeout_s=0.05, stagger_s=0.01, down_timeout_s=5.0)
+    forwarder = Forwarder(fixed(where), Random(1), timeouts=timeouts)
     forwarder.forward(query, answers.put_nowait)
     assert await answers.get() is Rcode.SERVFAIL
     first.answer = with_rcode(dns.rcode.NOERROR)

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from dataplane.dns.codec import RD, Answer, Query, Rcode
+from dataplane.dns.codec import RD, AnswerRecords, Query, Rcode
 from dataplane.dns.names import names_in, names_of
 from dataplane.dns.zone import TASK_TTL_S, VIP_TTL_S, Forward, Reply, Zone
 from dataplane.plan import Interface, Name, Network, NodePlan, Pointer, Sandbox, VirtualService
@@ -85,10 +85,10 @@ def found(sandbox: str, name: str) -> set[object]:
 
 
 def test_a_service_has_its_virtual_ip_and_its_tasks() -> None:
-    assert ask("in-red", "web") == Reply(Rcode.NOERROR, Answer((address(2),), VIP_TTL_S))
+    assert ask("in-red", "web") == Reply(Rcode.NOERROR, AnswerRecords((address(2),), VIP_TTL_S))
     assert found("in-red", "tasks.web") == {address(3), address(4), address(5)}
     reply = ask("in-red", "web.1.abc")
-    assert reply == Reply(Rcode.NOERROR, Answer((address(3),), TASK_TTL_S))
+    assert reply == Reply(Rcode.NOERROR, AnswerRecords((address(3),), TASK_TTL_S))
 
 
 def test_the_network_may_be_named() -> None:
@@ -121,9 +121,9 @@ def test_a_name_without_addresses_exists() -> None:
 
 
 def test_pointers() -> None:
-    answer = Answer(("web.1.abc.redNet",), TASK_TTL_S)
+    answer = AnswerRecords(("web.1.abc.redNet",), TASK_TTL_S)
     assert ask("in-red", "3.0.0.10.in-addr.arpa", PTR) == Reply(Rcode.NOERROR, answer)
-    virtual = Answer(("web.redNet",), VIP_TTL_S)
+    virtual = AnswerRecords(("web.redNet",), VIP_TTL_S)
     assert ask("in-red", "2.0.0.10.in-addr.arpa", PTR) == Reply(Rcode.NOERROR, virtual)
     assert ask("in-red", "9.0.0.10.in-addr.arpa", PTR) == Reply(Rcode.NXDOMAIN)
     assert ask("in-red", "9.2.0.192.in-addr.arpa", PTR) == Forward()

@@ -23,25 +23,25 @@ Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 class Site:
     """One edge with one port."""
 
-    def __init__(self, edge: ProxyClient) -> None:
-        self.edge = edge
+    def __init__(self, proxy: ProxyClient) -> None:
+        self.proxy = proxy
         self.port = 0
         self.balancers: tuple[IPv4Network, ...] = ()
-        self.proofs: tuple[str, ...] = ()
+        self.key_authorizations: tuple[str, ...] = ()
         self._writers: list[asyncio.StreamWriter] = []
 
     def apply(self, *routes: ProxyRoute, credentials: tuple[Credential, ...] = ()) -> None:
         """Serve these routes."""
         ordered = tuple(sorted(routes, key=lambda route: route.name))
         if self.port:
-            self.edge.apply((self._port(ordered),), credentials, {})
+            self.proxy.apply((self._port(ordered),), credentials, {})
             return
         with socket.create_server((LOOPBACK, 0), backlog=1024) as listener:
             self.port = listener.getsockname()[1]
-            self.edge.apply((self._port(ordered),), credentials, {self.port: listener})
+            self.proxy.apply((self._port(ordered),), credentials, {self.port: listener})
 
     def _port(self, routes: tuple[ProxyRoute, ...]) -> ProxyPort:
-        return ProxyPort(self.port, routes, self.balancers, self.proofs)
+        return ProxyPort(self.port, routes, self.balancers, self.key_authorizations)
 
     async def connect(
         self,
@@ -78,7 +78,7 @@ class Site:
 
     def failures(self, name: str = "") -> dict[str, int]:
         """Return what went wrong, by reason."""
-        return dict(next(it.failures for it in self.edge.stats() if it.name == name))
+        return dict(next(it.failures for it in self.proxy.stats() if it.name == name))
 
 
 @asynccontextmanager
@@ -89,7 +89,7 @@ async def running_site(directory: Path) -> AsyncGenerator[Site]:
         yield site
     finally:
         await site.close()
-        site.edge.stop()
+        site.proxy.stop()
 
 
 @asynccontextmanager

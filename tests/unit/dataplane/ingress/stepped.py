@@ -38,10 +38,10 @@ class SteppedProxy:
         self.now += self.tick_s
         return self.now
 
-    def serve(self, speech: ProtocolMode) -> None:
+    def serve(self, mode: ProtocolMode) -> None:
         port = self._listener.getsockname()[1]
         backend = ProxyBackend(IPv4Address(LOOPBACK), self._replica.getsockname()[1])
-        route = ProxyRoute("app.test", (backend,), speech, APP.digest)
+        route = ProxyRoute("app.test", (backend,), mode, APP.digest)
         self.proxy.apply([ProxyPort(port, (route,))], [APP], {port: self._listener.dup()})
 
     def until(self, operation: Callable[[], _T]) -> _T:
@@ -87,8 +87,8 @@ class SteppedProxy:
 
     def advance(self, seconds: float) -> None:
         self.now += seconds
-        self.proxy.end_late()
-        self.proxy.end_idle()
+        self.proxy.handle_timeouts()
+        self.proxy.close_idle()
 
     def failures(self, reason: str) -> int:
         return sum(it.failures.get(reason, 0) for it in self.proxy.stats())

@@ -46,7 +46,7 @@ listen behind
 listen before
  mode tcp
  bind 127.0.0.1:{before}
- server edge 127.0.0.1:{edge} {option}
+ server proxy 127.0.0.1:{proxy} {option}
 """
 CLIENT = AddressPair("192.0.2.7", 50000, "198.51.100.1", 8443)
 
@@ -58,7 +58,7 @@ async def site(tmp_path: Path) -> AsyncGenerator[Site]:
         yield running
 
 
-async def telling(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def echo_proxy_header(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Send back the PROXY header, in hexadecimal, and what came after it."""
     data = b""
     while (header := read_proxy_header_untrusted(data)) is None:
@@ -98,12 +98,12 @@ async def test_replicas_know_the_client_of_a_balancer(site: Site, version: int) 
 
 
 @pytest.mark.parametrize("version", [1, 2])
-@pytest.mark.parametrize("speech", [ProtocolMode.HTTP, ProtocolMode.BYTES])
+@pytest.mark.parametrize("mode", [ProtocolMode.HTTP, ProtocolMode.BYTES])
 async def test_connections_to_replicas_begin_with_a_header(
-    site: Site, speech: ProtocolMode, version: int
+    site: Site, mode: ProtocolMode, version: int
 ) -> None:
-    async with replica(telling) as one:
-        route = ProxyRoute("app.test", (one,), speech, APP.digest, version)
+    async with replica(echo_proxy_header) as one:
+        route = ProxyRoute("app.test", (one,), mode, APP.digest, version)
         site.apply(route, credentials=(APP,))
         ends, _, request = (await ask(site, write_proxy_header(2, CLIENT))).partition(b"\n")
         assert ends.decode() == str(CLIENT)
@@ -151,7 +151,7 @@ async def test_haproxy_agrees_on_both_sides(
         credentials=(APP,),
     )
     file = tmp_path / "haproxy.cfg"
-    file.write_text(HAPROXY.format(before=before, behind=behind, edge=site.port, option=option))
+    file.write_text(HAPROXY.format(before=before, behind=behind, proxy=site.port, option=option))
     haproxy = await asyncio.create_subprocess_exec("haproxy", "-db", "-f", file)
     try:
         answer = b""

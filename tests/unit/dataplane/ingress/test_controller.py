@@ -26,30 +26,30 @@ def port() -> int:
 
 
 async def test_an_edge_that_ends_is_replaced(tmp_path: Path, port: int) -> None:
-    keeper = ProxyController(tmp_path)
+    controller = ProxyController(tmp_path)
     async with replica(answering("one")) as one, asyncio.TaskGroup() as group:
         route = ProxyRoute("app.test", (one,), ProtocolMode.HTTP, "mine")
-        await keeper.apply((ProxyPort(port, (route,)),), {"mine": APP}, None)
-        keeping = group.create_task(keeper.run())
+        await controller.apply((ProxyPort(port, (route,)),), {"mine": APP}, None)
+        running = group.create_task(controller.run())
         first = process_id(tmp_path / client.SOCKET)
         kill(tmp_path / client.SOCKET)
         async with asyncio.timeout(10):
-            while not await keeper.stats() or process_id(tmp_path / client.SOCKET) == first:
+            while not await controller.stats() or process_id(tmp_path / client.SOCKET) == first:
                 await asyncio.sleep(0.01)
-        keeping.cancel()
+        running.cancel()
     with socket.create_connection((LOOPBACK, port)):
-        await keeper.apply((), {}, None)
+        await controller.apply((), {}, None)
 
 
 async def test_an_edge_of_another_version_is_replaced(tmp_path: Path, port: int) -> None:
     old = ProxyClient.start_at(tmp_path / client.SOCKET, ["old"])
-    keeper = ProxyController(tmp_path)
+    controller = ProxyController(tmp_path)
     async with replica(answering("one")) as one:
         ports = (ProxyPort(port, (ProxyRoute("app.test", (one,), ProtocolMode.HTTP, "mine"),)),)
         with socket.create_server((LOOPBACK, port)) as listener:
             old.apply((ProxyPort(port, ()),), (), {port: listener}, None)
         old.close()
-        await keeper.apply(ports, {"mine": APP}, None)
+        await controller.apply(ports, {"mine": APP}, None)
         new = ProxyClient.find(tmp_path)
         assert new is not None
         assert new.is_current()
@@ -57,11 +57,11 @@ async def test_an_edge_of_another_version_is_replaced(tmp_path: Path, port: int)
         site.port = port
         _, writer = await site.connect()
         assert writer.get_extra_info("peercert")
-        await keeper.apply(ports, {"mine": APP}, None)
+        await controller.apply(ports, {"mine": APP}, None)
         assert new.stats()[0].connections == 1
-        assert await keeper.stats() == new.stats()
+        assert await controller.stats() == new.stats()
         await site.close()
         new.close()
-        await keeper.apply((), {}, None)
+        await controller.apply((), {}, None)
     assert ProxyClient.find(tmp_path) is None
-    assert await keeper.stats() == ()
+    assert await controller.stats() == ()

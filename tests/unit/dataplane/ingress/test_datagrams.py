@@ -23,11 +23,11 @@ def bound(stack: ExitStack) -> socket.socket:
     return made
 
 
-class Wire:
+class UdpSite:
     """An edge with one UDP port, and replicas that are sockets of the test."""
 
-    def __init__(self, edge: ProxyClient, stack: ExitStack) -> None:
-        self.edge, self.stack = edge, stack
+    def __init__(self, proxy: ProxyClient, stack: ExitStack) -> None:
+        self.proxy, self.stack = proxy, stack
         self.listener = bound(stack)
         self.port = self.listener.getsockname()[1]
         self.replicas = [bound(stack) for _ in range(2)]
@@ -38,8 +38,8 @@ class Wire:
         ports = sorted(replica.getsockname()[1] for replica in replicas)
         backends = tuple(ProxyBackend(IPv4Address(LOOPBACK), port) for port in ports)
         route = ProxyRoute(":53/udp", backends, ProtocolMode.PLAIN)
-        listeners = {} if self.edge.ports() else {self.port + UDP: self.listener}
-        self.edge.apply((ProxyPort(self.port + UDP, (route,)),), (), listeners)
+        listeners = {} if self.proxy.ports() else {self.port + UDP: self.listener}
+        self.proxy.apply((ProxyPort(self.port + UDP, (route,)),), (), listeners)
 
     def client(self) -> socket.socket:
         """Return another client."""
@@ -49,10 +49,10 @@ class Wire:
 
 
 @pytest.fixture
-def wire(tmp_path: Path) -> Generator[Wire]:
-    with ExitStack() as stack, closing(ProxyClient.start(tmp_path)) as edge:
-        yield Wire(edge, stack)
-        edge.stop()
+def udp_site(tmp_path: Path) -> Generator[UdpSite]:
+    with ExitStack() as stack, closing(ProxyClient.start(tmp_path)) as proxy:
+        yield UdpSite(proxy, stack)
+        proxy.stop()
 
 
 def exchange(client: socket.socket, *replicas: socket.socket) -> socket.socket:
@@ -71,32 +71,32 @@ def exchange(client: socket.socket, *replicas: socket.socket) -> socket.socket:
     raise AssertionError("nobody has heard it")
 
 
-def test_clients_get_replicas_in_turn_and_keep_them(wire: Wire) -> None:
-    one, two = wire.client(), wire.client()
-    first, second = exchange(one, *wire.replicas), exchange(two, *wire.replicas)
-    assert {first, second} == set(wire.replicas)
-    assert [exchange(one, *wire.replicas) for _ in range(3)] == [first] * 3
-    (stats,) = wire.edge.stats()
+def test_clients_get_replicas_in_turn_and_keep_them(udp_site: UdpSite) -> None:
+    one, two = udp_site.client(), udp_site.client()
+    first, second = exchange(one, *udp_site.replicas), exchange(two, *udp_site.replicas)
+    assert {first, second} == set(udp_site.replicas)
+    assert [exchange(one, *udp_site.replicas) for _ in range(3)] == [first] * 3
+    (stats,) = udp_site.proxy.stats()
     assert (stats.name, stats.connections) == (":53/udp", 2)
 
 
-def test_a_client_moves_on_when_its_replica_goes(wire: Wire) -> None:
-    client = wire.client()
-    left = exchange(client, *wire.replicas)
-    (other,) = {*wire.replicas} - {left}
-    wire.apply(other)
-    assert exchange(client, *wire.replicas) is other
+def test_a_client_moves_on_when_its_replica_goes(udp_site: UdpSite) -> None:
+    client = udp_site.client()
+    left = exchange(client, *udp_site.replicas)
+    (other,) = {*udp_site.replicas} - {left}
+    udp_site.apply(other)
+    assert exchange(client, *udp_site.replicas) is other
     left.close()
-    wire.apply(*(replica for replica in wire.replicas if replica is other))
-    assert exchange(wire.client(), other) is other
+    udp_site.apply(*(replica for replica in udp_site.replicas if replica is other))
+    assert exchange(udp_site.client(), other) is other
 
 
-def test_a_replica_that_does_not_listen_is_passed_over(wire: Wire) -> None:
-    wire.replicas[0].close()
-    client = wire.client()
+def test_a_replica_that_does_not_listen_is_passed_over(udp_site: UdpSite) -> None:
+    udp_site.replicas[0].close()
+    client = udp_site.client()
     for _ in range(3):  # the kernel tells of a closed port with the next datagram
         client.send(b"lost")
-    assert exchange_after_loss(client, wire.replicas[1]) == b"question"
+    assert exchange_after_loss(client, udp_site.replicas[1]) == b"question"
 
 
 def exchange_after_loss(client: socket.socket, replica: socket.socket) -> bytes:
@@ -104,16 +104,16 @@ def exchange_after_loss(client: socket.socket, replica: socket.socket) -> bytes:
         client.send(b"question")
         replica.settimeout(0.2)
         try:
-            while (heard := replica.recv(100)) != b"question":
+            while (received := replica.recv(100)) != b"question":
                 pass
         except TimeoutError:
             continue
-        return heard
+        return received
     return b""
 
 
-def test_its_port_is_free_at_the_end(wire: Wire) -> None:
-    wire.listener.close()
-    wire.edge.apply((), (), {})
+def test_its_port_is_free_at_the_end(udp_site: UdpSite) -> None:
+    udp_site.listener.close()
+    udp_site.proxy.apply((), (), {})
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        probe.bind((LOOPBACK, wire.port))
+        probe.bind((LOOPBACK, udp_site.port))

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from dataplane.ingress.acceptor import ADDRESS_GREETINGS_MAX
+from dataplane.ingress.acceptor import ADDRESS_HANDSHAKES_MAX
 from dataplane.ingress.client import LOG, ProxyClient
 from dataplane.ingress.responses import CHALLENGE_PATH
 from dataplane.ingress.routes import Credential, ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
@@ -30,7 +30,7 @@ from tests.unit.dataplane.ingress.site import (
 
 GET = b"GET / HTTP/1.1\r\nHost: app.test\r\n\r\n"
 APP = authority().issue("app.test")
-NOBODY = ProxyBackend(IPv4Address(LOOPBACK), 1)
+CLOSED_PORT = ProxyBackend(IPv4Address(LOOPBACK), 1)
 """Refuses connections."""
 
 
@@ -65,7 +65,7 @@ async def test_replicas_serve_in_turn_and_know_the_client(site: Site) -> None:
         assert b"\r\nX-Forwarded-For: 127.0.0.1\r\n" in bodies[0]
         client = await site.connect()
         assert len({(await ask(client)).split(b"\n")[0] for _ in range(3)}) == 1
-    (counted,) = site.edge.stats()
+    (counted,) = site.proxy.stats()
     assert (counted.connections, counted.requests, counted.failures) == (7, 9, {})
 
 
@@ -73,10 +73,10 @@ async def test_the_edge_outlives_its_daemon(site: Site, tmp_path: Path) -> None:
     async with replica(answering("one")) as one:
         site.apply(web(one), credentials=(APP,))
         client = await site.connect()
-        site.edge.close()
+        site.proxy.close()
         found = ProxyClient.find(tmp_path)
         assert found is not None
-        site.edge = found
+        site.proxy = found
         assert found.ports() == {site.port}
         assert await ask(client)
         found.apply((), (), {})
@@ -90,14 +90,14 @@ async def test_the_next_edge_takes_over_without_a_gap(site: Site, tmp_path: Path
     async with replica(answering("one")) as one:
         site.apply(web(one), credentials=(APP,))
         old = await site.connect()
-        assert site.edge.is_current()
-        listeners = site.edge.retire()
+        assert site.proxy.is_current()
+        listeners = site.proxy.retire()
         async with asyncio.TaskGroup() as group:
             waiting = group.create_task(site.connect())
             await asyncio.sleep(0.01)
-            site.edge = ProxyClient.start(tmp_path)
+            site.proxy = ProxyClient.start(tmp_path)
             with listeners[site.port]:
-                site.edge.apply((ProxyPort(site.port, (web(one),)),), (APP,), listeners)
+                site.proxy.apply((ProxyPort(site.port, (web(one),)),), (APP,), listeners)
         assert await ask(waiting.result())
         assert await ask(old)
 
@@ -109,8 +109,8 @@ async def test_a_retired_edge_serves_a_client_that_had_only_connected(
         site.apply(web(one), credentials=(APP,))
         reader, writer = await site.connect_plain()
         assert await ask(await site.connect())  # so the one before it was accepted, too
-        site.edge.retire()[site.port].close()
-        site.edge = ProxyClient.start(tmp_path)
+        site.proxy.retire()[site.port].close()
+        site.proxy = ProxyClient.start(tmp_path)
         await writer.start_tls(client_context(), server_hostname="app.test")
         assert await ask((reader, writer))
 
@@ -134,7 +134,7 @@ def _serial(client: Streams) -> object:
 
 async def test_failing_replicas_are_passed_over(site: Site) -> None:
     async with replica(answering("one")) as one, replica(answering("two")) as two:
-        site.apply(web(one, two, NOBODY), credentials=(APP,))
+        site.apply(web(one, two, CLOSED_PORT), credentials=(APP,))
         bodies = [await ask(await site.connect()) for _ in range(20)]
     assert len(bodies) == 20
     assert site.failures("app.test") == {"passed_over": 1}
@@ -142,7 +142,9 @@ async def test_failing_replicas_are_passed_over(site: Site) -> None:
 
 async def test_clients_without_a_replica_are_told(site: Site) -> None:
     site.apply(
-        web(NOBODY), ProxyRoute("*.test", (), ProtocolMode.BYTES, APP.digest), credentials=(APP,)
+        web(CLOSED_PORT),
+        ProxyRoute("*.test", (), ProtocolMode.BYTES, APP.digest),
+        credentials=(APP,),
     )
     answer = await site.ask(GET)
     assert answer.startswith(b"HTTP/1.1 503 ")
@@ -273,7 +275,7 @@ async def test_requests_without_tls_are_sent_to_https(
 
 
 async def test_authorities_get_their_proof_without_tls(site: Site) -> None:
-    site.proofs = ("token.print",)
+    site.key_authorizations = ("token.print",)
     site.apply(ProxyRoute("", (), ProtocolMode.REDIRECT))
     for token, expected in (("token", b"\r\n\r\ntoken.print"), ("other", b" 301 ")):
         reader, writer = await site.connect_plain()
@@ -292,7 +294,7 @@ async def test_malformed_requests_are_answered(site: Site) -> None:
 
 async def test_request_is_rejected_when_host_is_not_the_services(site: Site) -> None:
     async with replica(answering("one")) as one:
-        other = web(NOBODY, name="other.app.test")
+        other = web(CLOSED_PORT, name="other.app.test")
         site.apply(web(one), web(one, name="*.app.test"), other, credentials=(APP,))
         for request, status in (
             (get("APP.test.:8443"), 200),
@@ -339,7 +341,7 @@ async def test_one_address_cannot_keep_the_others_out(site: Site) -> None:
     async with replica(answering("one")) as one:
         site.apply(web(one), credentials=(APP,))
         with ExitStack() as silent:
-            for _ in range(ADDRESS_GREETINGS_MAX):
+            for _ in range(ADDRESS_HANDSHAKES_MAX):
                 silent.enter_context(socket.create_connection((LOOPBACK, site.port)))
             with pytest.raises(ConnectionError):
                 await site.connect()

@@ -20,14 +20,14 @@ NODE, TUNNEL, CLIENT = "127.0.0.1", "127.64.1.254", "127.0.0.9"
 def test_forwarded_connection_is_not_forwarded_again(tmp_path: Path, next_hop: str) -> None:
     cluster = TproxyConfig(frozenset({IPv4Address(NODE)}), IPv4Network("127.64.0.0/12"))
     with (
-        closing(ProxyClient.start(tmp_path)) as edge,
+        closing(ProxyClient.start(tmp_path)) as proxy,
         socket.create_server((NODE, 0)) as first,
         socket.create_server((next_hop, 0)) as second,
     ):
         backend = ProxyBackend(IPv4Address(next_hop), second.getsockname()[1])
         routes = (ProxyRoute("a.test", (backend,), ProtocolMode.FORWARD),)
         try:
-            edge.apply(
+            proxy.apply(
                 (ProxyPort(1, routes), ProxyPort(2, routes)), (), {1: first, 2: second}, cluster
             )
             with (
@@ -35,6 +35,6 @@ def test_forwarded_connection_is_not_forwarded_again(tmp_path: Path, next_hop: s
                 pytest.raises((ConnectionError, ssl.SSLError)),
             ):
                 ssl.create_default_context().wrap_socket(client, server_hostname="a.test")
-            assert [route.connections for route in edge.stats()] == [1, 1]
+            assert [route.connections for route in proxy.stats()] == [1, 1]
         finally:
-            edge.stop()
+            proxy.stop()

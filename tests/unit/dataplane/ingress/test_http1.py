@@ -21,7 +21,7 @@ CHUNKED = (
 UPGRADE = b"GET /ws HTTP/1.1\r\nHost: a.test\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n"
 
 
-def heads() -> RequestRewriter:
+def rewriter() -> RequestRewriter:
     return RequestRewriter("192.0.2.7", 443, lambda _: True)
 
 
@@ -35,9 +35,9 @@ def test_says_who_asks_in_every_request() -> None:
     requests = GET, POST, CHUNKED, GET
     sent = b"".join(requests)
     expected = b"".join(map(edited, requests))
-    assert heads().feed_untrusted(sent) == expected
+    assert rewriter().feed_untrusted(sent) == expected
     for size in (1, 2, 3, 7, 50):
-        editor = heads()
+        editor = rewriter()
         parts = [sent[at : at + size] for at in range(0, len(sent), size)]
         assert b"".join(map(editor.feed_untrusted, parts)) == expected
         assert editor.requests == len(requests)
@@ -50,19 +50,19 @@ def test_removes_what_clients_claim() -> None:
         b"X-Real-IP: 10.0.0.1\r\nForwarded: for=10.0.0.1\r\nX-FORWARDED-Client-Cert: x\r\n"
         b"Upgrade: h2c\r\n"
     )
-    assert heads().feed_untrusted(GET[:-2] + claims + b"\r\n") == edited(GET)
+    assert rewriter().feed_untrusted(GET[:-2] + claims + b"\r\n") == edited(GET)
 
 
 @pytest.mark.parametrize(
     "name", [b"X.Forwarded.For", b"x~real+ip", b"Transfer_Encoding", b"Content.Length"]
 )
 def test_reserved_field_is_removed_with_any_punctuation(name: bytes) -> None:
-    assert heads().feed_untrusted(GET[:-2] + name + b": 1\r\n\r\n") == edited(GET)
+    assert rewriter().feed_untrusted(GET[:-2] + name + b": 1\r\n\r\n") == edited(GET)
 
 
 @pytest.mark.parametrize("name", [b"X-Forwarded-For", b"X.Real.IP", b"Host", b"Content-Length"])
 def test_reserved_field_is_removed_from_trailers(name: bytes) -> None:
-    assert heads().feed_untrusted(CHUNKED[:-2] + name + b": 1\r\n\r\n") == edited(CHUNKED)
+    assert rewriter().feed_untrusted(CHUNKED[:-2] + name + b": 1\r\n\r\n") == edited(CHUNKED)
 
 
 def test_names_ipv6_clients_as_the_standards_want() -> None:
@@ -102,28 +102,28 @@ def test_names_ipv6_clients_as_the_standards_want() -> None:
 )
 def test_refuses_what_others_may_read_differently(request_: bytes) -> None:
     with pytest.raises(MalformedRequestError):
-        heads().feed_untrusted(request_)
+        rewriter().feed_untrusted(request_)
 
 
 def test_other_protocols_pass_once_the_replica_agrees() -> None:
-    editor = heads()
+    editor = rewriter()
     assert editor.feed_untrusted(UPGRADE + b"early") == edited(UPGRADE)
-    assert editor.awaits_answer
+    assert editor.awaits_response
     for part in (b"HTTP/1.", b"1 101", b" Switching"):
-        editor.read_answer(part)
+        editor.read_response(part)
     assert editor.feed_untrusted(b"\x81\x00") == b"early\x81\x00"
 
 
 def test_a_declined_upgrade_leaves_later_requests_edited() -> None:
-    editor = heads()
+    editor = rewriter()
     assert editor.feed_untrusted(UPGRADE + GET) == edited(UPGRADE)
-    editor.read_answer(b"HTTP/1.1 200 OK")
-    assert not editor.awaits_answer
+    editor.read_response(b"HTTP/1.1 200 OK")
+    assert not editor.awaits_response
     assert editor.feed_untrusted(b"") == edited(GET)
 
 
 def test_a_later_upgrade_waits_for_a_connection_of_its_own() -> None:
-    editor = heads()
+    editor = rewriter()
     assert editor.feed_untrusted(GET + UPGRADE) == edited(GET)
     assert editor.needs_connection
     editor.reconnected()
@@ -139,26 +139,26 @@ def feed_all(editor: RequestRewriter, data: bytes) -> bytes:
 
 def test_tiny_chunks_are_parsed_in_bounded_steps() -> None:
     request = CHUNKED.replace(b"5;x", b"1\r\nx\r\n" * 10_000 + b"5;x")
-    editor = heads()
+    editor = rewriter()
     first = editor.feed_untrusted(request)
     assert len(first) < 2000
     assert first + feed_all(editor, b"") == edited(request)
 
 
 def test_empty_lines_are_bounded_per_request() -> None:
-    assert heads().feed_untrusted((b"\r\n" + GET) * 10) == edited(GET) * 10
+    assert rewriter().feed_untrusted((b"\r\n" + GET) * 10) == edited(GET) * 10
     with pytest.raises(MalformedRequestError):
-        heads().feed_untrusted(b"\r\n" * 10)
+        rewriter().feed_untrusted(b"\r\n" * 10)
 
 
 def test_trailers_are_bounded_in_total() -> None:
     with pytest.raises(MalformedRequestError):
-        heads().feed_untrusted(CHUNKED[:-2] + b"X: %b\r\n" % (b"x" * 1000) * 40)
+        rewriter().feed_untrusted(CHUNKED[:-2] + b"X: %b\r\n" % (b"x" * 1000) * 40)
 
 
 def check_any_cut(data: bytes, rng: Random) -> None:
     """Hold an editor to it: the same bytes in other pieces give the same requests."""
-    whole, pieces = heads(), heads()
+    whole, pieces = rewriter(), rewriter()
     try:
         expected = feed_all(whole, data)
     except MalformedRequestError:

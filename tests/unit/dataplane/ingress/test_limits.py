@@ -47,7 +47,7 @@ def flood(rig: SteppedProxy, sender: socket.socket) -> None:
 
 
 @pytest.mark.parametrize(
-    ("speech", "sent", "answered", "limit_s"),
+    ("mode", "sent", "answered", "limit_s"),
     [
         pytest.param(ProtocolMode.HTTP, b"", b"", 30, id="silent"),
         pytest.param(ProtocolMode.H2, b"", b"settings", 30, id="silent-h2"),
@@ -60,9 +60,9 @@ def flood(rig: SteppedProxy, sender: socket.socket) -> None:
     ],
 )
 def test_inactive_connection_is_closed_at_its_deadline(
-    rig: SteppedProxy, speech: ProtocolMode, sent: bytes, answered: bytes, limit_s: int
+    rig: SteppedProxy, mode: ProtocolMode, sent: bytes, answered: bytes, limit_s: int
 ) -> None:
-    rig.serve(speech)
+    rig.serve(mode)
     client, server = rig.connect()
     if sent:
         rig.transfer(client, server, sent)
@@ -93,15 +93,15 @@ def test_upload_stays_open_while_the_replica_is_slow(rig: SteppedProxy) -> None:
     rig.transfer(server, client, b"HTTP/1.1 200 OK")
 
 
-@pytest.mark.parametrize("speech", [ProtocolMode.HTTP, ProtocolMode.REDIRECT])
+@pytest.mark.parametrize("mode", [ProtocolMode.HTTP, ProtocolMode.REDIRECT])
 def test_new_client_is_served_when_handshake_slots_are_full(
-    rig: SteppedProxy, monkeypatch: pytest.MonkeyPatch, speech: ProtocolMode
+    rig: SteppedProxy, monkeypatch: pytest.MonkeyPatch, mode: ProtocolMode
 ) -> None:
-    monkeypatch.setattr("dataplane.ingress.acceptor.GREETINGS_MAX", 9)
-    rig.serve(speech)
+    monkeypatch.setattr("dataplane.ingress.acceptor.HANDSHAKES_MAX", 9)
+    rig.serve(mode)
     for number in range(12):
         rig.dial(f"127.0.1.{1 + number % 3}").send(b"\x16")
-    if speech is ProtocolMode.HTTP:
+    if mode is ProtocolMode.HTTP:
         rig.transfer(*rig.connect(), GET)
     else:
         client = rig.dial()

@@ -30,12 +30,12 @@ CREDENTIAL = Credential(b"chain", b"secret", b"ca")
 ROUTE = ProxyRoute(
     "a.test", (ProxyBackend(IPv4Address("10.0.0.1"), 80),), ProtocolMode.HTTP, CREDENTIAL.digest, 2
 )
-SHOWN = TproxyConfig(frozenset({IPv4Address("192.0.2.1")}), IPv4Network("100.64.0.0/10"))
+TPROXY = TproxyConfig(frozenset({IPv4Address("192.0.2.1")}), IPv4Network("100.64.0.0/10"))
 
 
 def test_documents_come_back_as_they_were() -> None:
-    port = ProxyPort(443, (ROUTE,), (SHOWN.pool,), ("token.print",))
-    request = ProxyRequest(Command.APPLY, (port,), (CREDENTIAL,), (443,), SHOWN)
+    port = ProxyPort(443, (ROUTE,), (TPROXY.pool,), ("token.print",))
+    request = ProxyRequest(Command.APPLY, (port,), (CREDENTIAL,), (443,), TPROXY)
     assert decode_request(encode_request(request)) == request
     status = ProxyStatus(
         frozenset({443}), (RouteStats(443, "a.test", 2, 3, {"handshake": 1}),), "v"
@@ -62,7 +62,7 @@ def test_a_digest_is_of_all_parts() -> None:
 
 def test_nodes_and_sandboxes_are_not_shown_to_replicas() -> None:
     clients = "192.0.2.1", "100.64.1.2", "127.0.0.1", "::1", "192.0.2.2"
-    assert [client for client in clients if SHOWN.is_shown(client)] == ["192.0.2.2"]
+    assert [client for client in clients if TPROXY.preserves_source(client)] == ["192.0.2.2"]
 
 
 def test_binary_client_ca_is_neither_an_error_nor_dropped() -> None:

@@ -70,12 +70,12 @@ async def receive_slowly(client: Streams, size: int) -> bytes:
     return digest.digest()
 
 
-@pytest.mark.parametrize("speech", [ProtocolMode.BYTES, ProtocolMode.HTTP])
-async def test_bulk_passes_both_ways_at_once(site: Site, speech: ProtocolMode) -> None:
+@pytest.mark.parametrize("mode", [ProtocolMode.BYTES, ProtocolMode.HTTP])
+async def test_bulk_passes_both_ways_at_once(site: Site, mode: ProtocolMode) -> None:
     async with replica(echo) as one:
-        site.apply(ProxyRoute("app.test", (one,), speech, APP.digest), credentials=(APP,))
+        site.apply(ProxyRoute("app.test", (one,), mode, APP.digest), credentials=(APP,))
         client = await site.connect()
-        if speech is ProtocolMode.HTTP:
+        if mode is ProtocolMode.HTTP:
             client[1].write(b"PUT / HTTP/1.1\r\nContent-Length: %d\r\n\r\n" % len(BULK))
             await client[0].readuntil(b"\r\n\r\n")
         async with asyncio.TaskGroup() as group:

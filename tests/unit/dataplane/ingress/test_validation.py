@@ -36,16 +36,16 @@ def test_a_challenge_is_answered_beside_the_site(tmp_path: Path) -> None:
         ProxyRoute(NAME, (), ProtocolMode.HTTP, site.digest),
     )
     with (
-        closing(ProxyClient.start(tmp_path)) as edge,
+        closing(ProxyClient.start(tmp_path)) as proxy,
         socket.create_server(("127.0.0.1", 0)) as listener,
     ):
         port = listener.getsockname()[1]
         try:
-            edge.apply((ProxyPort(port, routes),), (site, proof), {port: listener})
+            proxy.apply((ProxyPort(port, routes),), (site, proof), {port: listener})
             assert certificate_at(port, "acme-tls/1") == (der(proof), "acme-tls/1")
             assert certificate_at(port, "h2", "http/1.1") == (der(site), "http/1.1")
         finally:
-            edge.stop()
+            proxy.stop()
 
 
 def der(credential: Credential) -> bytes:

@@ -6,13 +6,13 @@ from dataclasses import replace
 
 from dataplane.diff import Flow, FlushRemovedBackends, FlushUnbalanced
 from dataplane.kernel.deferred_flows import DEFERRED_MAX, DeferredFlows
-from dataplane.state import wanted_state
+from dataplane.state import desired_state
 from tests.netns.world import Replica, World
 
 A, B, CLIENT = Replica("a", 1, 11), Replica("b", 2, 12), Replica("client", 1, 21)
 FULL = World(2, (A, B, CLIENT), (A, B))
-STATE = wanted_state(FULL.plan(1))
-WITHOUT_B = wanted_state(replace(FULL, replicas=(A, CLIENT), backends=(A,)).plan(1))
+STATE = desired_state(FULL.plan(1))
+WITHOUT_B = desired_state(replace(FULL, replicas=(A, CLIENT), backends=(A,)).plan(1))
 FLOW = Flow(B.address)
 
 

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from dataplane.kernel.rules import ingress_rules, nft, vip_rules
 from dataplane.kernel.rules.ingress_rules import LEAST_ABILITIES, KernelFeatures
-from dataplane.state import wanted_state
+from dataplane.state import desired_state
 from tests.netns.world import VIP, Replica, World
 
 TESTDATA = Path(__file__).parent / "testdata"
@@ -42,7 +42,7 @@ def services(world: World) -> vip_rules.Rendered:
 
 
 def rules(world: World, kernel: KernelFeatures = ABLE) -> ingress_rules.Rendered:
-    found = wanted_state(world.plan(1)).rules
+    found = desired_state(world.plan(1)).rules
     assert found is not None
     return ingress_rules.render(found, kernel)
 

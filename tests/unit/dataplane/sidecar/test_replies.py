@@ -87,13 +87,13 @@ def test_invalid_handover_raises_os_error_and_leaks_nothing(tmp_path: Path, repl
     path = tmp_path / ProxyClient.socket_name
     with (
         listen(path) as listener,
-        contextlib.closing(ProxyClient(path)) as edge,
+        contextlib.closing(ProxyClient(path)) as client,
         listener.accept()[0] as sidecar,
         os.fdopen(memfd_create("canary")) as file,
     ):
         ipc.send(sidecar, reply, [file.fileno()] * 2)
         with pytest.raises(OSError, match=r"status|non-socket|at most"):
-            edge.retire()
+            client.retire()
     assert not has_canary()
 
 
@@ -101,12 +101,12 @@ def test_oversized_reply_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / ProxyClient.socket_name
     with (
         listen(path) as listener,
-        contextlib.closing(ProxyClient(path)) as edge,
+        contextlib.closing(ProxyClient(path)) as client,
         listener.accept()[0] as sidecar,
     ):
         ipc.send(sidecar, b'{"ports": [], "routes": []}'.ljust(9 << 20))
         with pytest.raises(OSError, match="at most"):
-            edge.ports()
+            client.ports()
 
 
 def has_canary() -> bool:
@@ -141,19 +141,19 @@ async def hostile_dns(
     def no_sockets(sandbox: str) -> Sockets:
         raise FileNotFoundError(sandbox)
 
-    keeper = DnsController(directory, no_sockets, version="v")
+    controller = DnsController(directory, no_sockets, version="v")
     with listen(directory / "companion-v.sock") as listener:
         async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(serve(listener)), group.create_task(keeper.run())]
-            await keeper.apply(PLAN)
-            yield keeper, times
+            tasks = [group.create_task(serve(listener)), group.create_task(controller.run())]
+            await controller.apply(PLAN)
+            yield controller, times
             for task in tasks:
                 task.cancel()
 
 
 async def test_unknown_dns_counter_is_ignored(tmp_path: Path) -> None:
-    async with hostile_dns(tmp_path) as (keeper, _):
-        assert keeper.stats() == DnsStats(queries=1)
+    async with hostile_dns(tmp_path) as (controller, _):
+        assert controller.stats() == DnsStats(queries=1)
 
 
 async def test_unrequested_descriptors_are_closed(tmp_path: Path) -> None:

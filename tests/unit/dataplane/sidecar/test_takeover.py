@@ -33,28 +33,27 @@ from tests.unit.dataplane.ingress.site import LOOPBACK, Site, answering, replica
 TIMEOUT_S = 30.0
 # These scripts run in the previous release, so they use its module and class names.
 PROLOGUE = """
-import asyncio, json, sys
+import asyncio, importlib, sys
 from pathlib import Path
 directory, descriptors = Path(sys.argv[1]), [int(number) for number in sys.argv[2:]]
+def module(name):
+    return importlib.import_module(f"dataplane.{name}")
 """
 START_DNS = """
-from dataplane.companion import client, keeper, messages
-from dataplane.detached import start_detached
+client, keeper, messages = (module(f"companion.{it}") for it in ("client", "keeper", "messages"))
 async def main():
     path = directory / "companion-old.sock"
-    start_detached(keeper._PROGRAM, path, directory / keeper.LOG)
+    module("detached").start_detached(keeper._PROGRAM, path, directory / keeper.LOG)
     sidecar = client.Client(path)
     await sidecar.name(messages.decode_names((directory / "names").read_bytes(), {}))
     await sidecar.serve("in-red", descriptors)
 asyncio.run(main())
 """
 START_PROXY = """
-from dataplane.ingress.client import Edge
-Edge.start(directory)
+module("ingress.client").Edge.start(directory)
 """
 START_WIREGUARD = """
-from dataplane.speaker.client import Speaker
-Speaker.start(directory, *descriptors)
+module("speaker.client").Speaker.start(directory, *descriptors)
 """
 
 

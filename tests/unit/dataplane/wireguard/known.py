@@ -63,7 +63,7 @@ COOKIE_REPLY = bytes.fromhex(
 """To index 7, stamped with second 100."""
 
 
-def opened(session: Session, datagram: bytes) -> bytes:
+def decrypted(session: Session, datagram: bytes) -> bytes:
     """Return what a transport message has for a session."""
     _, _, counter = RECEIVED_HEADER.unpack_from(datagram)
-    return session.open_untrusted(counter, memoryview(datagram)[RECEIVED_HEADER.size :])
+    return session.decrypt_untrusted(counter, memoryview(datagram)[RECEIVED_HEADER.size :])

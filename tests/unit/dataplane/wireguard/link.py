@@ -56,7 +56,7 @@ class Link:
         self.delay_s: Callable[[], float] = lambda: DELAY_S
         self.sent: list[tuple[float, End, bytes]] = []
         """Every datagram."""
-        self._under_way: list[tuple[float, int, Address, Address, bytes]] = []
+        self._in_flight: list[tuple[float, int, Address, Address, bytes]] = []
 
     def introduce(self, keepalive_s: int = 0) -> None:
         """Let all ends know each other."""
@@ -82,12 +82,12 @@ class Link:
         """Let time pass."""
         end_at = self.now + seconds
         while True:
-            arrival = self._under_way[0][0] if self._under_way else end_at
+            arrival = self._in_flight[0][0] if self._in_flight else end_at
             self.now = min(end_at, arrival, *(end.device.wake_at for end in self.ends))
             if self.now == end_at:
                 return
-            while self._under_way and self._under_way[0][0] <= self.now:
-                _, _, source, destination, datagram = heappop(self._under_way)
+            while self._in_flight and self._in_flight[0][0] <= self.now:
+                _, _, source, destination, datagram = heappop(self._in_flight)
                 for end in self.ends:
                     if end.address == destination:
                         self.inject(end, datagram, source)
@@ -105,7 +105,7 @@ class Link:
                     if not self.is_cut and not self.loses():
                         arrival = self.now + self.delay_s()
                         way = (arrival, len(self.sent), end.address, burst.address, datagram)
-                        heappush(self._under_way, way)
+                        heappush(self._in_flight, way)
 
     def state(self, end: End) -> PeerState:
         """Return how the first peer of an end is."""

@@ -17,7 +17,7 @@ from dataplane.wireguard.session import TRANSPORT
 from tests.unit.dataplane.wireguard.link import DELAY_S, End, Link, inner, packet
 
 
-def met() -> tuple[Link, End, End]:
+def connected() -> tuple[Link, End, End]:
     """Return two ends that have a session."""
     link = Link()
     link.introduce()
@@ -30,7 +30,7 @@ def count(link: Link, kind: int, since: float = 0) -> int:
 
 
 def test_peers_that_know_each_other_meet_at_once() -> None:
-    link, one, two = met()
+    link, one, two = connected()
     link.send(one, two, b"hello")
     link.send(two, one, b"you too")
     link.run(DELAY_S * 1.5)
@@ -78,7 +78,7 @@ def test_lost_handshake_messages_are_sent_again_for_90_seconds() -> None:
 
 
 def test_a_session_in_use_is_renewed_every_two_minutes_and_loses_nothing() -> None:
-    link, one, two = met()
+    link, one, two = connected()
     began = link.now
     for second in range(1000):
         link.send(one, two, str(second).encode())
@@ -92,7 +92,7 @@ def test_a_session_in_use_is_renewed_every_two_minutes_and_loses_nothing() -> No
 
 
 def test_an_idle_session_is_silent_and_then_forgotten() -> None:
-    link, one, two = met()
+    link, one, two = connected()
     link.run(60)
     before = len(link.sent)
     link.run(3600)
@@ -104,7 +104,7 @@ def test_an_idle_session_is_silent_and_then_forgotten() -> None:
 
 
 def test_packets_that_are_not_answered_are_confirmed_after_10_seconds() -> None:
-    link, one, two = met()
+    link, one, two = connected()
     link.run(30)
     link.send(one, two, b"only this")
     before = len(link.sent)
@@ -124,7 +124,7 @@ def test_persistent_keepalives_keep_a_path_open() -> None:
 
 
 def test_a_keepalive_that_is_set_later_begins_at_once() -> None:
-    link, one, two = met()
+    link, one, two = connected()
     link.run(60)
     before = len(link.sent)
     one.device.set_peers([two.as_peer(is_found=False, keepalive_s=25)], link.now)
@@ -133,7 +133,7 @@ def test_a_keepalive_that_is_set_later_begins_at_once() -> None:
 
 
 def test_a_peer_that_has_lost_its_session_is_greeted_after_15_seconds() -> None:
-    link, one, two = met()
+    link, one, two = connected()
     link.run(10)
     two.device.set_peers([], link.now)  # all keys are gone ...
     two.device.set_peers([one.as_peer(is_found=False)], link.now)
@@ -147,7 +147,7 @@ def test_a_peer_that_has_lost_its_session_is_greeted_after_15_seconds() -> None:
 
 
 def test_a_peer_is_answered_where_it_was_heard_last() -> None:
-    link, one, two = met()
+    link, one, two = connected()
     one.address = ("198.18.7.7", 1234)
     link.send(two, one, b"lost")
     link.send(one, two, b"moved")
@@ -160,7 +160,7 @@ def test_a_peer_is_answered_where_it_was_heard_last() -> None:
 
 
 def test_a_repeated_datagram_neither_arrives_nor_moves_the_peer() -> None:
-    link, one, two = met()
+    link, one, two = connected()
     link.send(one, two, b"once")
     link.run(1)
     for _, sender, datagram in list(link.sent):
@@ -174,7 +174,7 @@ def test_a_repeated_datagram_neither_arrives_nor_moves_the_peer() -> None:
 
 
 def test_a_peer_speaks_only_for_its_own_address() -> None:
-    link, one, two = met()
+    link, one, two = connected()
     one.device.send([packet(9, two.number, b"not mine")], link.now)
     one.device.send([b"\x60" + packet(1, two.number, b"version 6")[1:]], link.now)
     one.device.send([packet(1, 7, b"nobody")], link.now)
@@ -205,7 +205,7 @@ def test_unknown_keys_are_not_answered() -> None:
 
 
 def test_a_clock_that_went_back_is_refused_until_it_has_caught_up() -> None:
-    link, one, two = met()
+    link, one, two = connected()
     late = Link()
     late.now = link.now - 500
     late.ends[0].device.set_peers([two.as_peer()], late.now)
@@ -216,7 +216,7 @@ def test_a_clock_that_went_back_is_refused_until_it_has_caught_up() -> None:
 
 
 def test_set_peers_again_changes_nothing_and_a_change_greets_at_once() -> None:
-    link, one, two = met()
+    link, one, two = connected()
     before = len(link.sent)
     one.device.set_peers([two.as_peer()], link.now)
     link.collect()
@@ -240,7 +240,7 @@ def test_a_key_that_is_none_does_not_hinder_others() -> None:
 
 
 def test_under_load_known_peers_get_through_by_a_cookie() -> None:
-    link, one, two = met()
+    link, one, two = connected()
     three = Link(3, seed=5).ends[2]
     link.ends.append(three)
     flood = Link(1, seed=9).ends[0]
@@ -297,7 +297,7 @@ def test_whatever_the_network_does_packets_arrive_once_and_peers_meet_again(
 
 @pytest.mark.parametrize("size", [0, 1, 15, 31, 32, 64, 92, 148])
 def test_junk_is_counted_and_changes_nothing(size: int) -> None:
-    link, one, two = met()
+    link, one, two = connected()
     rng = Random(size)
     for kind in range(6):
         if size:

@@ -19,7 +19,7 @@ from dataplane.wireguard.messages import (
     encode_request,
     encode_status,
 )
-from dataplane.wireguard.udp import SEGMENTS_MAX, TRAIN_BYTES_MAX, trains
+from dataplane.wireguard.udp import BATCH_BYTES_MAX, SEGMENTS_MAX, batches
 
 KEY, HOST = bytes(range(32)), IPv4Address("198.18.0.1")
 
@@ -48,10 +48,10 @@ def test_junk_is_no_message(document: bytes) -> None:
 @given(st.lists(st.sampled_from([32, 96, 1472, 9000, 65507]), max_size=200))
 def test_trains_keep_order_and_the_kernels_limits(sizes: list[int]) -> None:
     datagrams = [bytes(size) for size in sizes]
-    made = list(trains(datagrams))
-    assert [datagram for train in made for datagram in train] == datagrams
-    for train in made:
-        assert len(train) <= SEGMENTS_MAX
-        assert sum(map(len, train)) <= TRAIN_BYTES_MAX
-        assert all(len(datagram) == len(train[0]) for datagram in train[:-1])
-        assert len(train[-1]) <= len(train[0])
+    made = list(batches(datagrams))
+    assert [datagram for batch in made for datagram in batch] == datagrams
+    for batch in made:
+        assert len(batch) <= SEGMENTS_MAX
+        assert sum(map(len, batch)) <= BATCH_BYTES_MAX
+        assert all(len(datagram) == len(batch[0]) for datagram in batch[:-1])
+        assert len(batch[-1]) <= len(batch[0])

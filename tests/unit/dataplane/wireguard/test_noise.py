@@ -13,10 +13,10 @@ from dataplane.wireguard.macs import (
     HANDSHAKES_PER_S,
     HANDSHAKES_PER_S_MAX,
     MACS_BYTES,
-    Admission,
     CookieChecker,
     CookieGenerator,
-    Verdict,
+    HandshakeLimiter,
+    InitiationAction,
     hchacha20,
 )
 from dataplane.wireguard.noise import (
@@ -25,7 +25,7 @@ from dataplane.wireguard.noise import (
     MalformedMessageError,
     read_initiation_untrusted,
     respond,
-    stamp_of,
+    tai64n,
 )
 from dataplane.wireguard.session import Session
 from tests.unit.dataplane.wireguard import known
@@ -35,9 +35,7 @@ SOURCE = ("198.18.0.1", 51900)
 
 def begin(identity: Identity = known.OURS, index: int = known.INDEX) -> Initiation:
     ephemeral = known.EPHEMERAL if identity is known.OURS else known.FLOODER_EPHEMERAL
-    return Initiation(
-        identity, known.THEIRS, index=index, ephemeral=ephemeral, stamp=stamp_of(100.0)
-    )
+    return Initiation(identity, known.THEIRS, index=index, ephemeral=ephemeral, stamp=tai64n(100.0))
 
 
 def test_an_initiator_speaks_as_recorded() -> None:
@@ -47,9 +45,9 @@ def test_an_initiator_speaks_as_recorded() -> None:
     keys = initiation.finish_untrusted(known.RESPONSE[:-MACS_BYTES])
     session = Session(keys, initiation.index, 0, is_initiator=True)
 
-    assert CookieChecker(known.OURS.public, Random(1).randbytes).has_first(known.RESPONSE)
-    assert session.seal([b""], 0) == [known.KEEPALIVE]
-    assert b"hello" in known.opened(session, known.HELLO)
+    assert CookieChecker(known.OURS.public, Random(1).randbytes).has_valid_mac1(known.RESPONSE)
+    assert session.encrypt([b""], 0) == [known.KEEPALIVE]
+    assert b"hello" in known.decrypted(session, known.HELLO)
 
 
 def test_a_responder_speaks_as_recorded() -> None:
@@ -61,17 +59,17 @@ def test_a_responder_speaks_as_recorded() -> None:
     session = Session(keys, known.RESPONDER_INDEX, 0, is_initiator=False)
 
     assert CookieGenerator(known.THEIRS).put_macs(message, 0) == known.OUR_RESPONSE
-    assert b"again" in known.opened(session, known.AGAIN)
+    assert b"again" in known.decrypted(session, known.AGAIN)
 
 
 def test_a_recorded_cookie_is_used_until_it_is_old() -> None:
-    stamper = CookieGenerator(known.THEIRS)
+    generator = CookieGenerator(known.THEIRS)
     message = begin(known.FLOODER, 7).message
-    stamper.put_macs(message, 0)
-    stamper.take_cookie_untrusted(known.COOKIE_REPLY, 0)
+    generator.put_macs(message, 0)
+    generator.take_cookie_untrusted(known.COOKIE_REPLY, 0)
 
-    assert stamper.put_macs(message, 119)[-16:] != bytes(16)
-    assert stamper.put_macs(message, 120)[-16:] == bytes(16)
+    assert generator.put_macs(message, 119)[-16:] != bytes(16)
+    assert generator.put_macs(message, 120)[-16:] == bytes(16)
 
 
 def test_hchacha20_as_in_the_draft() -> None:
@@ -84,33 +82,33 @@ def test_hchacha20_as_in_the_draft() -> None:
 def test_a_cookie_is_for_one_address_and_one_message() -> None:
     rng = Random(2)
     them = Identity(rng.randbytes(32))
-    checker, stamper = CookieChecker(them.public, rng.randbytes), CookieGenerator(them.public)
-    first = stamper.put_macs(begin().message, 0)
-    assert checker.has_first(first)
-    assert not checker.has_second(first, SOURCE, 0)
+    checker, generator = CookieChecker(them.public, rng.randbytes), CookieGenerator(them.public)
+    first = generator.put_macs(begin().message, 0)
+    assert checker.has_valid_mac1(first)
+    assert not checker.has_valid_mac2(first, SOURCE, 0)
 
     reply = checker.cookie_reply(first, SOURCE, 0)
     with pytest.raises(MalformedMessageError):
         CookieGenerator(them.public).take_cookie_untrusted(reply, 0)
-    stamper.take_cookie_untrusted(reply, 0)
-    second = stamper.put_macs(begin(index=8).message, 1)
+    generator.take_cookie_untrusted(reply, 0)
+    second = generator.put_macs(begin(index=8).message, 1)
 
-    assert checker.has_second(second, SOURCE, 1)
-    assert not checker.has_second(second, ("198.18.0.1", 51901), 1)
-    assert not checker.has_second(second, SOURCE, 121)
+    assert checker.has_valid_mac2(second, SOURCE, 1)
+    assert not checker.has_valid_mac2(second, ("198.18.0.1", 51901), 1)
+    assert not checker.has_valid_mac2(second, SOURCE, 121)
     with pytest.raises(MalformedMessageError):  # the reply was to the message before
-        stamper.take_cookie_untrusted(reply, 1)
+        generator.take_cookie_untrusted(reply, 1)
 
 
 def test_work_of_a_second_is_bounded() -> None:
-    admission = Admission()
-    verdicts = [admission.judge(0.5, has_cookie=False) for _ in range(5000)]
-    assert verdicts.count(Verdict.ANSWER) == HANDSHAKES_PER_S
-    assert verdicts.count(Verdict.SEND_COOKIE) == COOKIES_PER_S_MAX
+    limiter = HandshakeLimiter()
+    verdicts = [limiter.admit(0.5, has_cookie=False) for _ in range(5000)]
+    assert verdicts.count(InitiationAction.ANSWER) == HANDSHAKES_PER_S
+    assert verdicts.count(InitiationAction.SEND_COOKIE) == COOKIES_PER_S_MAX
 
-    verdicts = [admission.judge(0.9, has_cookie=True) for _ in range(5000)]
-    assert verdicts.count(Verdict.ANSWER) == HANDSHAKES_PER_S_MAX - HANDSHAKES_PER_S
-    assert admission.judge(1.5, has_cookie=False) == Verdict.ANSWER
+    verdicts = [limiter.admit(0.9, has_cookie=True) for _ in range(5000)]
+    assert verdicts.count(InitiationAction.ANSWER) == HANDSHAKES_PER_S_MAX - HANDSHAKES_PER_S
+    assert limiter.admit(1.5, has_cookie=False) == InitiationAction.ANSWER
 
 
 def test_changed_messages_are_refused_and_the_right_one_still_counts() -> None:
@@ -133,4 +131,4 @@ def test_changed_messages_are_refused_and_the_right_one_still_counts() -> None:
 @pytest.mark.parametrize("key", [bytes(32), b"\x01" + bytes(31), b"short"])
 def test_a_key_that_shares_no_secret_is_refused(key: bytes) -> None:
     with pytest.raises(MalformedMessageError):
-        known.OURS.shared_with(key)
+        known.OURS.shared_secret(key)

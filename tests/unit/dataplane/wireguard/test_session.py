@@ -14,7 +14,7 @@ from dataplane.wireguard.session import (
     ReplayGuard,
     Session,
 )
-from tests.unit.dataplane.wireguard.known import opened
+from tests.unit.dataplane.wireguard.known import decrypted
 
 ONE, TWO = bytes(range(32)), bytes(range(32, 64))
 
@@ -29,28 +29,28 @@ def pair() -> tuple[Session, Session]:
 @given(st.lists(st.binary(max_size=100), max_size=10))
 def test_packets_come_out_as_they_went_in_but_for_padding(packets: list[bytes]) -> None:
     sender, receiver = pair()
-    for packet, datagram in zip(packets, sender.seal(packets, 1440), strict=True):
-        text = opened(receiver, datagram)
+    for packet, datagram in zip(packets, sender.encrypt(packets, 1440), strict=True):
+        text = decrypted(receiver, datagram)
         assert text.startswith(packet)
         assert len(text) == -(-len(packet) // 16) * 16
 
 
 def test_nothing_is_padded_beyond_the_longest_packet() -> None:
     sender, _ = pair()
-    assert [len(d) - 32 for d in sender.seal([bytes(1385), bytes(1390)], 1390)] == [1390, 1390]
+    assert [len(d) - 32 for d in sender.encrypt([bytes(1385), bytes(1390)], 1390)] == [1390, 1390]
 
 
 def test_a_repeated_or_changed_datagram_is_refused() -> None:
     sender, receiver = pair()
-    (datagram,) = sender.seal([b"packet"], 16)
+    (datagram,) = sender.encrypt([b"packet"], 16)
     for at in range(8, len(datagram)):  # the index was looked up before
         changed = bytearray(datagram)
         changed[at] ^= 1
         with pytest.raises(MalformedMessageError):
-            opened(receiver, bytes(changed))
-    opened(receiver, datagram)
+            decrypted(receiver, bytes(changed))
+    decrypted(receiver, datagram)
     with pytest.raises(ReplayError):
-        opened(receiver, datagram)
+        decrypted(receiver, datagram)
 
 
 counters = st.one_of(
@@ -73,13 +73,13 @@ def test_the_replay_guard_accepts_each_counter_of_the_window_once(arriving: list
 
 def test_sessions_end() -> None:
     sender, receiver = pair()
-    assert not sender.is_due(120)
-    assert sender.is_due(120.1)
-    assert not receiver.is_due(170)  # who began the handshake begins the next one
+    assert not sender.needs_rekey(120)
+    assert sender.needs_rekey(120.1)
+    assert not receiver.needs_rekey(170)  # who began the handshake begins the next one
     assert sender.is_usable(179.9)
     assert not sender.is_usable(180)
 
     receiver.sent = REKEY_AFTER_MESSAGES + 1
-    assert receiver.is_due(0)
+    assert receiver.needs_rekey(0)
     receiver.sent = REJECT_AFTER_MESSAGES
     assert not receiver.is_usable(0)

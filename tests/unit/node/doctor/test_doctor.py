@@ -21,7 +21,7 @@ from cluster.node.doctor.connectivity_checks import (
     summarize,
 )
 from cluster.node.doctor.host_checks import diagnose_ports
-from dataplane.driver import Paths, Tunnel
+from dataplane.driver import PathMtus, Tunnel
 from gossip.peer import MemberView, State
 
 NODE = NodeInfo(
@@ -78,10 +78,10 @@ def test_a_blocked_tunnel_is_named() -> None:
     [(1500, "1500 bytes pass"), (1420, "`ip link set eth1 mtu 1420`"), (0, "ufw allow 4789/udp")],
 )
 def test_paths(longest: int, words: str) -> None:
-    ((_, verdict, text),) = diagnose_path(NODE, Paths(1500, {2: longest}), 4789, "eth1")
+    ((_, verdict, text),) = diagnose_path(NODE, PathMtus(1500, {2: longest}), 4789, "eth1")
     assert verdict is (Severity.OK if longest == 1500 else Severity.ERROR)
     assert words in text
-    assert diagnose_path(NODE, Paths(1500), 4789, "eth1") == []
+    assert diagnose_path(NODE, PathMtus(1500), 4789, "eth1") == []
 
 
 def test_clocks() -> None:

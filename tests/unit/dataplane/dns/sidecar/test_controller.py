@@ -45,10 +45,10 @@ class Node:
     @asynccontextmanager
     async def daemon(self, version: str = "one") -> AsyncGenerator[DnsController]:
         """Run the daemon's part; in the end it goes as if killed, without a word."""
-        keeper = DnsController(self.directory, self.open, version=version)
+        controller = DnsController(self.directory, self.open, version=version)
         async with asyncio.TaskGroup() as group:
-            running = group.create_task(keeper.run())
-            yield keeper
+            running = group.create_task(controller.run())
+            yield controller
             running.cancel()
 
     def pids(self) -> set[int]:
@@ -84,8 +84,8 @@ async def wait_until(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0.01)
 
 
-async def apply(keeper: DnsController, plan: NodePlan) -> None:
-    await keeper.apply(plan)
+async def apply(controller: DnsController, plan: NodePlan) -> None:
+    await controller.apply(plan)
 
 
 @pytest.fixture
@@ -101,20 +101,20 @@ async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 
 
 async def test_names_outlive_the_daemon_and_the_next_one_goes_on(node: Node) -> None:
-    async with node.daemon() as keeper:
-        await apply(keeper, PLAN)
+    async with node.daemon() as controller:
+        await apply(controller, PLAN)
         (first,) = node.pids()
     assert await node.ask("in-red") == "10.0.0.2"
     assert await node.ask("in-both") == "10.0.0.102"
     assert os.getsid(first) != os.getsid(0)
     assert target(Path(f"/proc/{first}/cwd")) == target(Path(f"/proc/{first}/root"))
-    async with node.daemon() as keeper:
+    async with node.daemon() as controller:
         node.gone = set(node.ports)  # the next daemon opens nothing
-        await apply(keeper, PLAN)
+        await apply(controller, PLAN)
         assert node.pids() == {first}
-        assert keeper.stats().sandboxes == 3
-        assert keeper.stats().answered == 2
-        await apply(keeper, NodePlan())
+        assert controller.stats().sandboxes == 3
+        assert controller.stats().answered == 2
+        await apply(controller, NodePlan())
         await wait_until(lambda: not node.pids())
     assert [path.name for path in node.directory.iterdir()] == [LOG]
 
@@ -122,8 +122,8 @@ async def test_names_outlive_the_daemon_and_the_next_one_goes_on(node: Node) -> 
 async def test_a_companion_of_another_version_is_replaced_without_losing_a_question(
     node: Node,
 ) -> None:
-    async with node.daemon("one") as keeper:
-        await apply(keeper, PLAN)
+    async with node.daemon("one") as controller:
+        await apply(controller, PLAN)
     old = node.pids()
     asked = 0
     enough = False
@@ -139,8 +139,8 @@ async def test_a_companion_of_another_version_is_replaced_without_losing_a_quest
         for _ in range(4):
             group.create_task(ask_on())
         await wait_until(lambda: asked > 50)
-        async with node.daemon("two") as keeper:
-            await apply(keeper, PLAN)
+        async with node.daemon("two") as controller:
+            await apply(controller, PLAN)
             await wait_until(lambda: not node.pids() & old)
             replaced = asked
             await wait_until(lambda: asked > replaced + 50)
@@ -150,33 +150,33 @@ async def test_a_companion_of_another_version_is_replaced_without_losing_a_quest
 
 async def test_what_a_restarted_daemon_remembers_replaces_no_names(node: Node) -> None:
     remembered = replace(PLAN, networks=tuple(replace(n, names=()) for n in PLAN.networks))
-    async with node.daemon("one") as keeper:
-        await keeper.apply(remembered, is_early=True)
-        assert keeper.stats().sandboxes == 3, "nobody answers yet: it is better than nothing"
-        await apply(keeper, PLAN)
+    async with node.daemon("one") as controller:
+        await controller.apply(remembered, is_early=True)
+        assert controller.stats().sandboxes == 3, "nobody answers yet: it is better than nothing"
+        await apply(controller, PLAN)
     for version in ("one", "two"):
-        async with node.daemon(version) as keeper:
-            await keeper.apply(remembered, is_early=True)
+        async with node.daemon(version) as controller:
+            await controller.apply(remembered, is_early=True)
             assert await node.ask("in-red") == "10.0.0.2"
 
 
 async def test_one_that_was_killed_is_back_at_once(node: Node) -> None:
-    async with node.daemon() as keeper:
+    async with node.daemon() as controller:
         node.gone = {"alone"}
-        await apply(keeper, PLAN)
+        await apply(controller, PLAN)
         assert node.ports.keys() == {"in-red", "in-both"}, "one cannot be served, the others are"
         (first,) = node.pids()
         node.gone = set()
         os.kill(first, signal.SIGKILL)
         await wait_until(lambda: bool(node.pids() - {first}))
-        await apply(keeper, PLAN)  # returns when the round that has begun is over
+        await apply(controller, PLAN)  # returns when the round that has begun is over
         assert await node.ask("in-red") == "10.0.0.2"
         assert "alone" in node.ports
 
 
 async def test_one_that_hangs_is_killed(node: Node) -> None:
-    async with node.daemon() as keeper:
-        await apply(keeper, PLAN)
+    async with node.daemon() as controller:
+        await apply(controller, PLAN)
     (hanging,) = node.pids()
     os.kill(hanging, signal.SIGSTOP)
     (path,) = node.directory.glob("*.sock")
@@ -188,16 +188,16 @@ async def test_one_that_hangs_is_killed(node: Node) -> None:
 
 
 async def test_junk_on_its_socket_ends_only_the_connection(node: Node) -> None:
-    async with node.daemon() as keeper:
-        await apply(keeper, PLAN)
+    async with node.daemon() as controller:
+        await apply(controller, PLAN)
     (path,) = node.directory.glob("*.sock")
     assert path.stat().st_mode & 0o777 == 0o600
     for junk in (b"{", b"[]", b'{"do": "names", "sandbox": ""}', struct.pack("64B", *range(64))):
-        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as stranger:
-            stranger.connect(str(path))
-            stranger.send(junk)
-            stranger.setblocking(False)
-            assert await asyncio.get_running_loop().sock_recv(stranger, 1) == b""
+        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as peer:
+            peer.connect(str(path))
+            peer.send(junk)
+            peer.setblocking(False)
+            assert await asyncio.get_running_loop().sock_recv(peer, 1) == b""
     assert await node.ask("in-red") == "10.0.0.2"
 
 
@@ -225,8 +225,8 @@ async def test_confined_process_forwards_to_the_resolvers_that_the_daemon_sends(
 
     monkeypatch.setattr("dataplane.dns.resolv_conf.ResolvConf.read", read_resolvers)
     with udp:
-        async with node.daemon() as keeper:
-            await apply(keeper, PLAN)
+        async with node.daemon() as controller:
+            await apply(controller, PLAN)
         async with await asyncio.start_server(serve_tcp, sock=tcp), asyncio.TaskGroup() as group:
             group.create_task(serve_udp())
             for ask in (dns.asyncquery.udp, dns.asyncquery.tcp):
