@@ -14,6 +14,9 @@ from cluster.api.docker_json.fields import as_list, as_object
 from cluster.api.http.patterns import Pattern
 from cluster.model.errors import InvalidArgumentError
 
+PATTERNS_MAX = 128
+"""The maximum number of regular expressions per filter key, which bounds a request's memory."""
+
 
 class Filters:
     """A checked set of filters."""
@@ -46,6 +49,10 @@ class Filters:
         Raises:
             Invalid: one of them is none, or not offered.
         """
+        if len(self.values(key)) > PATTERNS_MAX:
+            raise InvalidArgumentError(
+                f"invalid filter '{key}': expected at most {PATTERNS_MAX} regular expressions"
+            )
         for value in self.values(key):
             if value not in self._patterns:
                 self._patterns[value] = Pattern(value)

@@ -8,7 +8,8 @@ from random import Random
 
 import pytest
 
-from cluster.api.http.patterns import Pattern
+from cluster.api.http.filters import PATTERNS_MAX, Filters
+from cluster.api.http.patterns import PATTERN_LENGTH_MAX, Pattern
 from cluster.model.errors import InvalidArgumentError
 
 
@@ -31,6 +32,15 @@ from cluster.model.errors import InvalidArgumentError
         ("^(|a)b?$", "a", True),
         ("^$", "", True),
         ("[]a]", "]", True),
+        ("(?i)WEB", "web", True),
+        (r"\bweb\b", "shop.web.1", True),
+        (r"\bweb\b", "cobweb", False),
+        ("^[[:alpha:]]+$", "web", True),
+        ("^[[:alpha:]]+$", "web1", False),
+        (r"^\pL+$", "wéb", True),
+        ("{", "{", True),
+        ("a" * 500, "a" * 500, True),
+        ("b$", "\ud800b", True),
     ],
 )
 def test_finds_what_a_pattern_says(pattern: str, name: str, *, is_found: bool) -> None:
@@ -68,7 +78,7 @@ def test_agrees_with_python() -> None:
         "(a*)*b",
         ".*.*.*.*.*.*b",
         "(a?){30}b",
-        "(((((){999}){999}){999}){999}){999}b",
+        "(.?){200}b",
     ],
 )
 def test_no_pattern_keeps_a_daemon_busy(pattern: str) -> None:
@@ -79,9 +89,21 @@ def test_no_pattern_keeps_a_daemon_busy(pattern: str) -> None:
 
 @pytest.mark.parametrize(
     "pattern",
-    ["(", ")", "a)", "(a", "[a", "*", "a**", "+a", "{", "\\", r"\b", r"\1", "(?i)a", "(?=a)",
-     "[[:alpha:]]", "[z-a]", "((a{99}){99}){99}", "(" * 500, "a" * 500],
+    ["(", ")", "a)", "(a", "[a", "*", "a**", "+a", "\\", r"\1", "(?=a)", "[z-a]",
+     "((a{99}){99}){99}", "(((((){999}){999}){999}){999}){999}b", "(" * 500, r"\pL{100}",
+     "a" * (PATTERN_LENGTH_MAX + 1), "\ud800"],
+    ids=lambda pattern: ascii(pattern[:20]),
 )  # fmt: skip
-def test_refuses_the_rest(pattern: str) -> None:
+def test_invalid_or_oversized_pattern_is_rejected_without_logging(
+    pattern: str, capfd: pytest.CaptureFixture[str]
+) -> None:
     with pytest.raises(InvalidArgumentError, match="invalid regular expression"):
         Pattern(pattern)
+    assert capfd.readouterr().err == ""
+
+
+def test_filter_rejects_too_many_patterns() -> None:
+    patterns = tuple(f"^{number}$" for number in range(PATTERNS_MAX + 1))
+    assert Filters({"name": patterns[:-1]}).pattern("name", "7")
+    with pytest.raises(InvalidArgumentError, match="at most 128 regular expressions"):
+        Filters({"name": patterns}).pattern("name", "7")
