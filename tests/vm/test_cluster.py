@@ -46,7 +46,7 @@ def test_an_encrypted_network_uses_the_kernels_wireguard(cluster: Cluster) -> No
     told = manager.run(f"curl -s --unix-socket {SOCKET} http://localhost/metrics")
     assert 'hivewire_tunnel_nodes{state="answered"} 1' in told
     assert "hivewire_tunnel_by_kernel 1" in told
-    assert re.search(r"hivewire_tunnel_received_bytes_total{.*} \d{3}", told)
+    assert re.search(r"hivewire_tunnel_received_bytes_total{.*} (\d{3}|[\d.]+e\+)", told)
     found = manager.run(f"curl -s --unix-socket {SOCKET} http://localhost/hivewire/doctor")
     assert "the kernel encrypts networks" in found
     assert "bytes pass; the encrypted tunnel is open" in found

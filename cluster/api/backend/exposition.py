@@ -4,9 +4,6 @@ A `Metric` says once what a number is and how it is read from what a component c
 reads it, `render` prints it. So the list of metrics is there without anything that counts: the
 documentation is checked against it.
 
-prometheus_client would not make it shorter: our numbers live in the components that count, so of
-its registry and its live metrics only the rendering below would be used.
-
 Sources: prometheus.io/docs/instrumenting/exposition_formats, OpenMetrics 1.0 (RFC draft), naming:
 prometheus.io/docs/practices/naming.
 """
@@ -15,11 +12,16 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from itertools import accumulate
 from typing import Generic, TypeVar
+
+from prometheus_client import exposition as text_format
+from prometheus_client import metrics_core
+from prometheus_client.openmetrics import exposition as openmetrics_format
+from prometheus_client.utils import floatToGoString
 
 TEXT = "text/plain; version=0.0.4; charset=utf-8"
 OPEN_METRICS = "application/openmetrics-text; version=1.0.0; charset=utf-8"
@@ -94,10 +96,8 @@ def collect(metrics: Iterable[Metric[S]], numbers: S) -> list[MetricFamily]:
 
 def render(families: Iterable[MetricFamily], *, is_openmetrics: bool = False) -> str:
     """Return what a scraper reads; `is_openmetrics`: as OpenMetrics. Families have distinct names."""
-    lines = [line for family in families for line in _lines(family, is_openmetrics=is_openmetrics)]
-    if is_openmetrics:
-        lines.append("# EOF")
-    return "\n".join(lines) + "\n"
+    encoder = openmetrics_format if is_openmetrics else text_format
+    return encoder.generate_latest(_Collector(families)).decode()
 
 
 def _samples(
@@ -111,46 +111,26 @@ def _samples(
         yield tuple(zip(metric.labels, texts, strict=True)), value
 
 
-def _lines(family: MetricFamily, *, is_openmetrics: bool) -> Iterator[str]:
-    name, kind = family.name, family.kind.value
-    if is_openmetrics:
-        name = name.removesuffix(_SUFFIX.get(family.kind, ""))
-    elif family.kind is MetricKind.INFO:
-        kind = "gauge"
-    yield f"# HELP {name} {_escape(family.help, is_quoted=is_openmetrics)}"
-    yield f"# TYPE {name} {kind}"
+@dataclass(frozen=True, slots=True)
+class _Collector:
+    """Adapts collected metrics to the `Collector` protocol of prometheus_client."""
+
+    families: Iterable[MetricFamily]
+
+    def collect(self) -> Iterator[metrics_core.Metric]:
+        return map(_convert, self.families)
+
+
+def _convert(family: MetricFamily) -> metrics_core.Metric:
+    name = family.name
+    base_name = name.removesuffix(_SUFFIX.get(family.kind, ""))
+    metric = metrics_core.Metric(base_name, family.help, family.kind.value)
     for labels, value in family.samples:
-        if isinstance(value, Histogram):
-            yield from _histogram_lines(family.name, labels, value)
-        else:
-            yield f"{family.name}{_labels(labels)} {_number(value)}"
-
-
-def _histogram_lines(
-    name: str, labels: Sequence[tuple[str, str]], value: Histogram
-) -> Iterator[str]:
-    sums = list(accumulate(value.counts))
-    for bound, count in zip((*value.bounds, math.inf), sums, strict=True):
-        yield f"{name}_bucket{_labels([*labels, ('le', _number(float(bound)))])} {count}"
-    yield f"{name}_sum{_labels(labels)} {_number(value.total)}"
-    yield f"{name}_count{_labels(labels)} {sums[-1]}"
-
-
-def _labels(labels: Sequence[tuple[str, str]]) -> str:
-    if not labels:
-        return ""
-    pairs = [f'{name}="{_escape(value, is_quoted=True)}"' for name, value in labels]
-    return f"{{{','.join(pairs)}}}"
-
-
-def _escape(text: str, *, is_quoted: bool) -> str:
-    text = text.replace("\\", "\\\\").replace("\n", "\\n")
-    return text.replace('"', '\\"') if is_quoted else text
-
-
-def _number(value: float) -> str:
-    if math.isnan(value):
-        return "NaN"
-    if math.isinf(value):
-        return "+Inf" if value > 0 else "-Inf"
-    return repr(value)
+        if not isinstance(value, Histogram):
+            metric.add_sample(name, dict(labels), value)
+            continue
+        for bound, count in zip((*value.bounds, math.inf), accumulate(value.counts), strict=True):
+            metric.add_sample(f"{name}_bucket", dict(labels, le=floatToGoString(bound)), count)
+        metric.add_sample(f"{name}_sum", dict(labels), value.total)
+        metric.add_sample(f"{name}_count", dict(labels), sum(value.counts))
+    return metric

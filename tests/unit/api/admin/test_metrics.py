@@ -38,7 +38,7 @@ async def test_strange_methods_make_no_series(outside: Caller) -> None:
         async with outside.client.request(method, "/_ping") as response:
             assert response.status == 404
     async with outside.client.get("/metrics") as response:
-        assert 'hivewire_api_requests_total{method="other",code="404"} 3' in await response.text()
+        assert 'hivewire_api_requests_total{code="404",method="other"} 3.0' in await response.text()
 
 
 async def test_tcp_address_has_metrics_and_nothing_else(tmp_path: Path) -> None:

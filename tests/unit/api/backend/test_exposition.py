@@ -52,21 +52,21 @@ def test_text_format() -> None:
         render(families)
         == r"""# HELP x_sent_bytes_total It.
 # TYPE x_sent_bytes_total counter
-x_sent_bytes_total 12
+x_sent_bytes_total 12.0
 # HELP x_members A "b"\\\n.
 # TYPE x_members gauge
-x_members{state="alive"} 3
-x_members{state="dead"} 0
+x_members{state="alive"} 3.0
+x_members{state="dead"} 0.0
 # HELP x_lag_seconds It.
 # TYPE x_lag_seconds histogram
-x_lag_seconds_bucket{path="a",le="0.1"} 2
-x_lag_seconds_bucket{path="a",le="1.0"} 2
-x_lag_seconds_bucket{path="a",le="+Inf"} 3
+x_lag_seconds_bucket{le="0.1",path="a"} 2.0
+x_lag_seconds_bucket{le="1.0",path="a"} 2.0
+x_lag_seconds_bucket{le="+Inf",path="a"} 3.0
 x_lag_seconds_sum{path="a"} 7.5
-x_lag_seconds_count{path="a"} 3
+x_lag_seconds_count{path="a"} 3.0
 # HELP x_build_info It.
 # TYPE x_build_info gauge
-x_build_info{version="1.0"} 1
+x_build_info{version="1.0"} 1.0
 """
     )
 
@@ -83,10 +83,10 @@ def test_open_metrics_differ_in_names_quotes_and_end() -> None:
         render(families, is_openmetrics=True)
         == r"""# HELP x_bytes A \"b\".
 # TYPE x_bytes counter
-x_bytes_total 12
+x_bytes_total 12.0
 # HELP x_build It.
 # TYPE x_build info
-x_build_info{version="1.0"} 1
+x_build_info{version="1.0"} 1.0
 # EOF
 """
     )

@@ -1,0 +1,3 @@
+from prometheus_client.registry import Collector
+
+def generate_latest(registry: Collector) -> bytes: ...
