@@ -11,7 +11,8 @@ import contextlib
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from pathlib import Path
+
+import psutil
 
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.agent_view import AgentView
@@ -240,20 +241,22 @@ def _flattened(task: str, counters: NamespaceCounters) -> Totals:
 
 
 def _cpu_times() -> Totals:
-    """Return the machine's busy and idle time (proc_stat(5))."""
-    with Path("/proc/stat").open() as file:
-        user, nice, system, idle, waiting, *interrupts = map(int, file.readline().split()[1:9])
-    busy = user + nice + system + sum(interrupts)
-    return {("busy", "", ""): busy, ("idle", "", ""): idle + waiting}
+    """Return the host's busy and idle CPU time in milliseconds.
+
+    `rates` rounds to one decimal, which would be too coarse for seconds. Guest time is already
+    included in user time (proc_stat(5)).
+    """
+    times = psutil.cpu_times()
+    busy_s = times.user + times.nice + times.system + times.irq + times.softirq + times.steal
+    return {("busy", "", ""): busy_s * 1e3, ("idle", "", ""): (times.idle + times.iowait) * 1e3}
 
 
 def _load(found: Totals, traffic: Mapping[str, Traffic]) -> Load:
     busy, idle = found["busy", "", ""], found["idle", "", ""]
-    lines = map(str.split, Path("/proc/meminfo").read_text().splitlines())
-    memory = {words[0]: int(words[1]) for words in lines}
+    memory = psutil.virtual_memory()
     return Load(
         cpu=round(busy / (busy + idle or 1), 2),
-        memory=round(max(0, 1 - memory["MemAvailable:"] / memory["MemTotal:"]), 2),
+        memory=round(1 - memory.available / memory.total, 2),
         received_bytes=round(sum(each.received_bytes for each in traffic.values())),
         sent_bytes=round(sum(each.sent_bytes for each in traffic.values())),
         tunnels={key[2]: rate for key, rate in found.items() if key[:2] == ("sent", "") and rate},
