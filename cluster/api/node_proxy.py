@@ -18,7 +18,6 @@ from contextlib import suppress
 from dataclasses import replace
 from http import HTTPStatus
 from string import hexdigits
-from typing import TYPE_CHECKING
 
 from aiohttp import web
 
@@ -29,6 +28,7 @@ from cluster.api.engine.execs import exec_id_prefix
 from cluster.api.engine.hijack import is_upgrade, pass_through
 from cluster.api.http.access import NODE_PATH, ROLE_HEADER, USER_HEADER, is_read_only
 from cluster.api.http.lookup import find_node
+from cluster.api.http.node_client import NodeCall, open_node_call
 from cluster.api.http.request import Route, require_manager
 from cluster.api.http.streaming import abort_on_error, stream, while_connected
 from cluster.model.errors import InvalidArgumentError, NotFoundError, UnavailableError
@@ -43,9 +43,6 @@ from cluster.model.task import (
     task_name,
 )
 from cluster.state.snapshot import Snapshot
-
-if TYPE_CHECKING:
-    from cluster.api.http.node_client import NodeCall
 
 PROXIED_HEADER = "Hivewire-Proxied"
 """A manager has passed the request on. Not `Via`: proxies in front of the socket set that, too."""
@@ -127,8 +124,6 @@ class NodeProxy:
         return next((node for node in nodes if exec_id.startswith(exec_id_prefix(node.id))), None)
 
     async def _forward(self, request: web.Request, node: Node, target: str) -> web.StreamResponse:
-        from cluster.api.http.node_client import open_node_call  # noqa: PLC0415  (only managers need it)
-
         if node.state is NodeState.DOWN:
             raise UnavailableError(f"node {node_name(node)} is down")
         async with open_node_call(self._backend, node.id) as call:

@@ -5,18 +5,16 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
 from http import HTTPStatus
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 import msgspec
 
 from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.remote_nodes import RemoteNodes
+from cluster.api.http.node_client import NodeCall, open_node_call
 from cluster.model.errors import ConflictError, UnavailableError
 from cluster.model.node import Node, node_name
 from cluster.model.text import loggable
-
-if TYPE_CHECKING:
-    from cluster.api.http.node_client import NodeCall
 
 RESPONSE_BYTES_MAX = 8 * 1024 * 1024
 _T = TypeVar("_T")
@@ -69,8 +67,6 @@ class VolumePeer:
         content_type: str = "application/octet-stream",
     ) -> AsyncGenerator[AsyncIterator[bytes]]:
         """Yield the body of a successful response."""
-        from cluster.api.http.node_client import open_node_call  # noqa: PLC0415  (only managers need it)
-
         headers = {"Transfer-Encoding": "chunked", "Content-Type": content_type} if body else {}
         async with open_node_call(self._backend, self.id) as call:
             async with TaskGroup() as group:  # a node whose disk is full responds during the upload

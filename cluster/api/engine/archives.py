@@ -8,7 +8,7 @@ import errno
 from asyncio.subprocess import PIPE
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from aiohttp import web
 
@@ -18,9 +18,7 @@ from cluster.api.engine.stats import first_pid
 from cluster.api.http.request import Route, query_flag
 from cluster.api.http.streaming import abort_on_error, read_chunks, stream, while_connected
 from cluster.model.errors import ForbiddenError, InvalidArgumentError, NotFoundError
-
-if TYPE_CHECKING:
-    from cluster.runtime.archiver import Verb
+from cluster.runtime.archiver import Verb, command
 
 PATH = "/containers/{id}/archive"
 STAT_HEADER = "X-Docker-Container-Path-Stat"
@@ -102,8 +100,6 @@ class ArchiveRoutes:
 
     @asynccontextmanager
     async def _archiver(self, request: web.Request, verb: Verb) -> AsyncGenerator[_Archiver]:
-        from cluster.runtime.archiver import command  # noqa: PLC0415  (needed once in a while)
-
         name, path = request.match_info["id"], request.query.get("path", "")
         if not path or "\0" in path:
             raise InvalidArgumentError(f"invalid path {path!r}")
