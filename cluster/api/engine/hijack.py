@@ -14,8 +14,9 @@ import fcntl
 import select
 import socket
 import termios
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import aclosing, asynccontextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from aiohttp import web
@@ -134,30 +135,7 @@ async def attach_streams(
     if not is_upgrade(request):
         await program.close_input()
         return await stream(request, kind, output_to_end())
-    has_exited, grace_period = asyncio.Event(), _OutputGracePeriod()
-
-    async def watch() -> None:
-        await wait_for_exit()
-        has_exited.set()
-        await grace_period.wait_until_expired()
-        raise _SessionClosedError
-
-    async with _upgraded(request, kind) as (response, reader, writer):
-        try:
-            async with TaskGroup() as group:
-                watching = [
-                    group.create_task(_raise_on_disconnect(writer)),
-                    group.create_task(_pass_input(reader, program)),
-                    group.create_task(watch()),
-                ]
-                async for chunk in output():
-                    await grace_period.write(writer, chunk)
-                await has_exited.wait()
-                for task in watching:
-                    task.cancel()
-        except* (_SessionClosedError, ConnectionError):
-            pass
-    return response
+    return await _relay(request, kind, output(), partial(_pass_input, program), wait_for_exit)
 
 
 async def pass_through(
@@ -175,21 +153,7 @@ async def pass_through(
                 await peer.drain()
             peer.write_eof()
 
-    async with _upgraded(request, kind) as (response, reader, writer):
-        try:
-            async with TaskGroup() as group:
-                watching = [
-                    group.create_task(_raise_on_disconnect(writer)),
-                    group.create_task(pass_input(reader)),
-                ]
-                async for chunk in output:
-                    writer.write(chunk)
-                    await writer.drain()
-                for task in watching:
-                    task.cancel()
-        except* (_SessionClosedError, ConnectionError):
-            pass
-    return response
+    return await _relay(request, kind, output, pass_input)
 
 
 async def send_error_output(request: web.Request, text: str, *, is_raw: bool) -> web.StreamResponse:
@@ -206,6 +170,47 @@ async def send_error_output(request: web.Request, text: str, *, is_raw: bool) ->
 def is_upgrade(request: web.Request) -> bool:
     """Return whether the client wants to go on without HTTP."""
     return request.headers.get("Upgrade", "").lower() == "tcp" and request.transport is not None
+
+
+async def _relay(
+    request: web.Request,
+    kind: str,
+    output: AsyncIterator[bytes],
+    pass_input: Callable[[asyncio.StreamReader], Coroutine[None, None, None]],
+    wait_for_exit: Callable[[], Awaitable[None]] | None = None,
+) -> web.StreamResponse:
+    """Upgrade the connection, and relay data until the output ends or the client disconnects.
+
+    With `wait_for_exit`, the connection stays open until the process has exited, and is closed
+    after a grace period even if the output has not ended.
+    """
+    has_exited, grace_period = asyncio.Event(), _OutputGracePeriod()
+
+    async def watch_exit() -> None:
+        if wait_for_exit is None:
+            has_exited.set()
+            return
+        await wait_for_exit()
+        has_exited.set()
+        await grace_period.wait_until_expired()
+        raise _SessionClosedError
+
+    async with _upgraded(request, kind) as (response, reader, writer):
+        try:
+            async with TaskGroup() as group:
+                watching = [
+                    group.create_task(_raise_on_disconnect(writer)),
+                    group.create_task(pass_input(reader)),
+                    group.create_task(watch_exit()),
+                ]
+                async for chunk in output:
+                    await grace_period.write(writer, chunk)
+                await has_exited.wait()
+                for task in watching:
+                    task.cancel()
+        except* (_SessionClosedError, ConnectionError):
+            pass
+    return response
 
 
 @asynccontextmanager
@@ -248,7 +253,7 @@ def _has_unread_output(writer: asyncio.StreamWriter) -> bool:
     return any(fcntl.ioctl(connection.fileno(), termios.TIOCOUTQ, bytes(4)))
 
 
-async def _pass_input(reader: asyncio.StreamReader, program: Streams) -> None:
+async def _pass_input(program: Streams, reader: asyncio.StreamReader) -> None:
     """Give a program what its client types."""
     async for data in read_chunks(reader):
         await program.write(data)
