@@ -22,11 +22,9 @@ Modules:
     http_client: Sends one HTTP request, or opens a WebSocket, to a manager, and sorts its errors.
     inbox: Assembles the pages of an assignment on the node (pure).
     join: The joining node's side of a join.
+    legacy_logs: Responds to log requests from managers of 0.2.0 during a rolling upgrade.
     listener: The TLS server of port 2377, shared by HTTP and Raft: the peer says which by ALPN.
     liveness: Records when each node was last heard, and by which manager (pure).
-    log_sender: The node's side of log requests: reads tasks' output and sends it as far as there is
-        credit.
-    logs: Collects the output of tasks from the nodes that they run on.
     manager_client: A node's requests to managers outside its session: certificates, Raft
         membership, logs.
     messages: Messages of a session, and their wire form: msgpack arrays of [tag, message] (pure).

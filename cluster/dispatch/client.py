@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from random import Random
@@ -30,13 +30,12 @@ from cluster.dispatch.client_session import (
 )
 from cluster.dispatch.connections import NODE_DIAL_BACKS_MAX
 from cluster.dispatch.inbox import AssignmentInbox
-from cluster.dispatch.messages import DialBack, LogRecord, ManagerAddress, Registration
+from cluster.dispatch.messages import DialBack, ManagerAddress, Registration
 from cluster.dispatch.outbox import StatusOutbox
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.conditions import Condition
 from cluster.model.errors import ClusterError
 from cluster.model.ids import NodeId, TaskId
-from cluster.model.logs import LogOptions
 from cluster.model.task import TaskStatus
 
 logger = logging.getLogger(__name__)
@@ -63,10 +62,6 @@ class Agent(Protocol):
 
     async def assigned(self, assignment: Assignment) -> None:
         """Take everything that the node is to run; `informed` came before."""
-        ...
-
-    def read_log(self, task: TaskId, options: LogOptions) -> AsyncGenerator[LogRecord]:
-        """Yield the output of a task; may raise ClusterError or OSError, nothing else."""
         ...
 
     async def dial_back(self, ticket: str) -> None:
@@ -272,7 +267,6 @@ class SessionClient:
             inbox=self._inbox,
             outbox=self._outbox,
             registration=self._registration(),
-            read_log=self._agent.read_log,
             informed=self._take_info,
             assigned=self._take_assignment,
             dial_back=self._take_ticket,

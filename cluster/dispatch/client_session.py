@@ -18,7 +18,7 @@ from cluster.aio.task_group import TaskGroup
 from cluster.dispatch.channel import Channel, ChannelClosedError, CloseCode, first_of
 from cluster.dispatch.cluster_info import patch
 from cluster.dispatch.inbox import AssignmentInbox, SequenceError
-from cluster.dispatch.log_sender import LogSender, ReadLog
+from cluster.dispatch.legacy_logs import reject_log_request
 from cluster.dispatch.messages import (
     AssignmentDiff,
     ClusterInfoDiff,
@@ -74,7 +74,6 @@ class SessionUser:
     inbox: AssignmentInbox
     outbox: StatusOutbox
     registration: Registration
-    read_log: ReadLog
     informed: Callable[[ClusterInfo], None]
     assigned: Callable[[], None]
     """`inbox` has a new assignment."""
@@ -108,7 +107,7 @@ class ClientSession:
         try:
             await self._greet()
             async with TaskGroup() as group:
-                group.create_task(self._listen(group))
+                group.create_task(self._listen())
                 group.create_task(self._beat())
                 group.create_task(self._announce_restart())
                 group.create_task(self._tell_statuses())
@@ -137,14 +136,13 @@ class ClientSession:
             raise MalformedMessageError("the first message is no welcome")
         self._period_s = welcome.heartbeat_period_s
 
-    async def _listen(self, group: TaskGroup) -> None:
-        logs = LogSender(self._user.read_log, self._send, group)
+    async def _listen(self) -> None:
         while True:
             message = decode_from_manager_untrusted(await self._channel.receive())
             self._heard_at = self._loop.time()
-            await self._receive(message, logs)
+            await self._receive(message)
 
-    async def _receive(self, message: ManagerMessage, logs: LogSender) -> None:
+    async def _receive(self, message: ManagerMessage) -> None:
         match message:
             case ClusterInfo():
                 self._inform(message)
@@ -155,12 +153,12 @@ class ClientSession:
                     self._user.assigned()
             case StatusAck(number=number):
                 self._acks.put_nowait(number)
-            case LogRequest() | LogCredit() | LogStop():
-                await logs.receive(message)
+            case LogRequest():
+                await reject_log_request(message, self._send)
             case DialBack():
                 self._user.dial_back(message)
-            case HeartbeatAck():
-                pass  # hearing it was all
+            case HeartbeatAck() | LogCredit() | LogStop():
+                pass
             case Welcome():
                 raise MalformedMessageError("a second welcome")
             case _:

@@ -14,7 +14,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import aclosing, nullcontext, suppress
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
@@ -24,14 +24,14 @@ from urllib.parse import quote
 
 from aiohttp import web
 
-from cluster.aio.task_group import TaskGroup
 from cluster.ca.certificates import PeerIdentity
 from cluster.ca.errors import CertificateError
 from cluster.ca.tls import identity_of
 from cluster.control.standalone import CreateContainer, decide
 from cluster.control.volume_removal import VolumeRemoval, decide_removal
 from cluster.dispatch.admission import Admission
-from cluster.dispatch.channel import CLOSE_S, ChannelClosedError, CloseCode, WebSocketChannel
+from cluster.dispatch.channel import CLOSE_S, WebSocketChannel
+from cluster.dispatch.legacy_logs import reject_log_query
 from cluster.dispatch.messages import (
     NODE_MESSAGE_BYTES_MAX,
     MalformedMessageError,
@@ -59,8 +59,6 @@ from cluster.dispatch.requests import (
     ErrorBody,
     JoinRequest,
     LivenessReport,
-    LogPage,
-    LogQuery,
     RaftJoinRequest,
     RaftJoinResponse,
     RenewRequest,
@@ -73,7 +71,7 @@ from cluster.dispatch.server import SessionServer
 from cluster.dispatch.splice import MESSAGE_BYTES_MAX, splice
 from cluster.model.container import is_engine_socket
 from cluster.model.errors import ClusterError, ForbiddenError, UnavailableError, error_code
-from cluster.model.ids import ClusterId, NodeId
+from cluster.model.ids import ClusterId, NodeId, TaskId
 from cluster.model.task import TaskState, is_ended, is_standalone
 from cluster.model.text import loggable
 from cluster.state.changes import Change
@@ -139,7 +137,7 @@ class Handlers:
                 web.post(RAFT_JOIN_PATH, self._raft_join),
                 web.get(SESSION_PATH, self._session),
                 web.post(SIGHTINGS_PATH, self._sightings),
-                web.get(LOGS_PATH, self._logs),
+                web.get(LOGS_PATH, self._legacy_logs),
                 web.post(CONTAINERS_PATH, self._containers),
                 web.post(VOLUME_REMOVAL_PATH, self._volume_removal),
                 web.get(DIAL_BACK_PATH, self._dial_back),
@@ -281,38 +279,17 @@ class Handlers:
             await splice(WebSocketChannel(socket), connection, is_client=False)
         return socket
 
-    async def _logs(self, request: web.Request) -> web.StreamResponse:
+    async def _legacy_logs(self, request: web.Request) -> web.StreamResponse:
         self.admission.manager(self._identity(request))
-        socket = await _upgrade(request, REPORT_BYTES_MAX)
-        channel = WebSocketChannel(socket)
-        try:
-            async with asyncio.timeout(BODY_S):
-                query = decode_untrusted(await channel.receive(), LogQuery)
-            await self._send_logs(channel, query)
-        except (ChannelClosedError, TimeoutError):
-            pass
-        except MalformedMessageError as error:
-            await channel.close(CloseCode.MALFORMED, str(error))
-        return socket
-
-    async def _send_logs(self, channel: WebSocketChannel, query: LogQuery) -> None:
         tasks = self.replica.snapshot().tasks
-        wanted = [
-            (task.id, task.node)
-            for task in map(tasks.get, query.tasks)
-            if task is not None and task.node is not None
-        ]
 
-        async def send() -> None:
-            async with aclosing(self.sessions.logs.read(wanted, query.options)) as pages:
-                async for page in pages:
-                    await channel.send(encode_body(LogPage(page)))
-            await channel.close(CloseCode.NORMAL, "")
+        def is_reached_here(task: TaskId) -> bool:
+            node = tasks[task].node if task in tasks else None
+            return node is not None and self.sessions.has_session(node)
 
-        async with TaskGroup() as group:
-            sending = group.create_task(_until_closed(send()))
-            await _until_closed(channel.receive())
-            sending.cancel()
+        socket = await _upgrade(request, REPORT_BYTES_MAX)
+        await reject_log_query(WebSocketChannel(socket), is_reached_here)
+        return socket
 
     def _identity(self, request: web.Request, *, max_expired_s: float = 0.0) -> PeerIdentity:
         try:
@@ -343,11 +320,6 @@ async def _upgrade(request: web.Request, message_bytes_max: int) -> web.WebSocke
     socket = web.WebSocketResponse(max_msg_size=message_bytes_max, compress=False, timeout=CLOSE_S)
     await socket.prepare(request)
     return socket
-
-
-async def _until_closed(work: Awaitable[object]) -> None:
-    with suppress(ChannelClosedError, UnavailableError):
-        await work
 
 
 async def _body(request: web.Request, kind: type[_B], bytes_max: int) -> _B:

@@ -20,12 +20,10 @@ from cluster.control.standalone import (
     StartContainer,
 )
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
-from cluster.dispatch.channel import Channel, ChannelClosedError, CloseCode
+from cluster.dispatch.channel import Channel
 from cluster.dispatch.http_client import HttpSession, Reply, ask_time, call, connect, reading
-from cluster.dispatch.logs import LogPages
 from cluster.dispatch.messages import (
     MANAGER_MESSAGE_BYTES_MAX,
-    NODE_MESSAGE_BYTES_MAX,
     MalformedMessageError,
     ManagerAddress,
 )
@@ -33,7 +31,6 @@ from cluster.dispatch.requests import (
     API_PATH,
     CONTAINERS_PATH,
     DIAL_BACK_PATH,
-    LOGS_PATH,
     NODE_API_PATH,
     RAFT_JOIN_PATH,
     RENEW_PATH,
@@ -43,14 +40,11 @@ from cluster.dispatch.requests import (
     Body,
     ContainerCall,
     LivenessReport,
-    LogPage,
-    LogQuery,
     RaftJoinRequest,
     RaftJoinResponse,
     RenewRequest,
     RenewResponse,
     decode_untrusted,
-    encode_body,
 )
 from cluster.dispatch.splice import MESSAGE_BYTES_MAX, splice
 from cluster.model.errors import UnavailableError
@@ -246,23 +240,6 @@ class ManagerClient:
             except UnavailableError as error:
                 unanswered.append(str(error))
         raise UnavailableError("; ".join(unanswered) or "no manager is known")
-
-    async def logs(self, manager: ManagerAddress, query: LogQuery) -> LogPages:
-        """Yield what another manager can reach of the logs.
-
-        Raises:
-            ClusterError: not answered, or refused.
-            MalformedMessage: what came is no log.
-        """
-        channel = await self._connect(manager, LOGS_PATH, 2 * NODE_MESSAGE_BYTES_MAX)
-        try:
-            await channel.send(encode_body(query))
-            while True:
-                yield decode_untrusted(await channel.receive(), LogPage).records
-        except ChannelClosedError:
-            return
-        finally:
-            await channel.close(CloseCode.NORMAL, "")
 
 
 def _decoded(manager: ManagerAddress, answer: bytes, kind: type[_Answer]) -> _Answer:

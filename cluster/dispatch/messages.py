@@ -37,8 +37,6 @@ TUNNEL_KEY_BYTES = 32
 DIGEST_BYTES = 32
 LOG_RECORDS_MAX = 64
 """Most lines in one LogData message."""
-LOG_CREDIT = 8
-"""LogData messages that a node may send before the manager asks for more."""
 
 
 class MalformedMessageError(Exception):

@@ -41,7 +41,6 @@ from cluster.dispatch.assignments import (
 from cluster.dispatch.channel import Channel, ChannelClosedError, CloseCode, first_of
 from cluster.dispatch.cluster_info import difference as difference_of_facts
 from cluster.dispatch.liveness import REPORT_AFTER_S, LivenessTable
-from cluster.dispatch.logs import LogBroker, NodeLogs
 from cluster.dispatch.messages import (
     AssignmentDiff,
     ClusterInfoDiff,
@@ -123,7 +122,6 @@ class _Session:
     channel: Channel
     hello: Hello
     id: str
-    logs: NodeLogs
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     told_info: ClusterInfo | None = None
     told: Assignment | None = None
@@ -157,7 +155,6 @@ class SessionServer:
         sessions_max: int = SESSIONS_MAX,
     ) -> None:
         """clock: unix time, seconds."""
-        self.logs = LogBroker()
         self.write_budget = WriteBudget()
         self._barrier = FaultBarrier("sessions")
         self._replica = replica
@@ -187,7 +184,6 @@ class SessionServer:
                 group.create_task(self._watch())
                 group.create_task(self._statuses.run())
                 group.create_task(self._report())
-                group.create_task(self.logs.run())
         finally:
             await self._end_all()
 
@@ -331,12 +327,7 @@ class SessionServer:
         self, channel: Channel, identity: PeerIdentity, hello: Hello, address: str
     ) -> None:
         node = identity.node
-
-        async def send(message: ManagerMessage) -> None:
-            await channel.send(encode(message))
-
-        logs = self.logs.attach(node, send)
-        session = _Session(identity, channel, hello, new_id(self._rng), logs)
+        session = _Session(identity, channel, hello, new_id(self._rng))
         older = self._sessions.get(node)
         self._sessions[node] = session
         if older is not None:
@@ -351,7 +342,6 @@ class SessionServer:
                 group.create_task(self._keep_described(session, address))
                 group.create_task(self._listen(session, group))
         finally:
-            self.logs.detach(node, logs)
             if self._sessions.get(node) is session:
                 del self._sessions[node]
                 self._sightings.lost(node, self._loop.time())
@@ -497,7 +487,7 @@ class SessionServer:
                     raise MalformedMessageError("a batch of statuses before the last was answered")
                 session.status_batch = group.create_task(self._commit(session, message))
             case LogData() | LogEnd():
-                session.logs.receive_untrusted(message)
+                pass  # only managers of 0.2.0 request these
             case Hello():
                 raise MalformedMessageError("a second hello")
             case _:

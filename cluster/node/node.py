@@ -26,7 +26,6 @@ from cluster.api.backend.exposition import MetricFamily
 from cluster.api.backend.local_node import LocalGossip, LocalTasks, LocalTunnels
 from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequest
 from cluster.api.backend.node_context import EngineInfo, Membership
-from cluster.api.backend.remote_nodes import TaskLogLine
 from cluster.ca.tokens import new_token
 from cluster.control.standalone import ContainerRequest, decide
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval, decide_removal
@@ -38,8 +37,7 @@ from cluster.model.cluster import Cluster
 from cluster.model.conditions import Condition, describe_conditions
 from cluster.model.errors import UnavailableError
 from cluster.model.finding import Finding
-from cluster.model.ids import NodeId, TaskId
-from cluster.model.logs import LogOptions
+from cluster.model.ids import NodeId
 from cluster.node.doctor.connectivity_checks import check_cluster
 from cluster.node.doctor.host_checks import check_before_joining, check_host
 from cluster.node.member import conditions, description
@@ -52,7 +50,6 @@ from cluster.node.storage.backup import format_key
 from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.keystore import KeyStore
 from cluster.node.storage.state_file import MembershipRecord
-from cluster.runtime.base import LogLine
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.features import find_features, missing_programs
 from cluster.state.changes import Change
@@ -294,21 +291,6 @@ class Node:
     def new_join_token(self, cluster: Cluster) -> str:
         """See `Backend`."""
         return new_token(cluster.signer.certificate)
-
-    async def service_logs(
-        self, tasks: Sequence[TaskId], options: LogOptions
-    ) -> AsyncGenerator[TaskLogLine]:
-        """See `Backend`."""
-        member = self._member
-        if member is None or member.manager is None:
-            return
-        known = member.manager.replica.snapshot().tasks
-        async with contextlib.aclosing(member.manager.logs(tasks, options)) as records:
-            async for record in records:
-                task = known.get(record.task)
-                if task is not None and task.node is not None:
-                    line = LogLine(record.stream, record.written_at_ns, record.data)
-                    yield TaskLogLine(record.task, task.node, line)
 
     def now(self) -> float:
         """See `Backend`."""

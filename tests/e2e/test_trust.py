@@ -22,7 +22,7 @@ from cluster.dispatch.http_client import PeerIdentityError, call, http_session
 from cluster.dispatch.join import join
 from cluster.dispatch.manager_client import ManagerClient
 from cluster.dispatch.messages import ManagerAddress, Registration
-from cluster.dispatch.requests import JOIN_PATH, LivenessReport, LogQuery, RenewRequest
+from cluster.dispatch.requests import JOIN_PATH, LivenessReport, RenewRequest
 from cluster.model.errors import (
     ConflictError,
     ForbiddenError,
@@ -30,7 +30,6 @@ from cluster.model.errors import (
     UnavailableError,
 )
 from cluster.model.ids import ClusterId, NodeId
-from cluster.model.logs import LogOptions
 from cluster.model.node import Availability, NodeDescription, Role
 from cluster.state.changes import DeleteNode, PutCluster, PutNode
 from tests.unit.dispatch.control_plane import (
@@ -414,8 +413,7 @@ async def test_manager_endpoints_need_a_manager_by_certificate_and_by_wish(
         with pytest.raises(ForbiddenError, match="is not a manager"):
             await peers.report_sightings(manager.at, LivenessReport(()))
         with pytest.raises(ForbiddenError, match="is not a manager"):
-            async for _ in peers.logs(manager.at, LogQuery((), LogOptions())):
-                pass
+            await peers.connect_through(manager.at, manager.node)
     assert manager.raft_joins == []
 
 
@@ -434,8 +432,7 @@ async def test_whoever_was_removed_may_nothing_and_hears_what_to_do(
         with pytest.raises(ForbiddenError, match=words):
             await peers.report_sightings(manager.at, LivenessReport(()))
         with pytest.raises(ForbiddenError, match=words):
-            async for _ in peers.logs(manager.at, LogQuery((), LogOptions())):
-                pass
+            await peers.connect_through(manager.at, manager.node)
     assert await first_word(certified, manager.at) is CloseCode.REMOVED
     assert manager.raft_joins == []
 

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from contextlib import AbstractContextManager, asynccontextmanager
+from collections import deque
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import AbstractContextManager, aclosing, asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -25,7 +26,6 @@ from cluster.api.backend.exposition import Metric, MetricFamily, MetricKind, col
 from cluster.api.backend.local_node import LocalGossip, LocalTasks, LocalTunnels
 from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequest
 from cluster.api.backend.node_context import EngineInfo, LocalState, ManagerPeer, Membership
-from cluster.api.backend.remote_nodes import TaskLogLine
 from cluster.control.standalone import ContainerRequest, decide
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval, decide_removal
 from cluster.dispatch.http_client import Reply
@@ -36,7 +36,7 @@ from cluster.model.errors import ForbiddenError, InvalidArgumentError, Unavailab
 from cluster.model.finding import Finding
 from cluster.model.health import HealthReport
 from cluster.model.ids import ClusterId, NetworkId, NodeId, TaskId, new_id
-from cluster.model.logs import LogOptions, LogStream
+from cluster.model.logs import LogStream
 from cluster.model.meta import Meta
 from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import Feature, Node, NodeDescription, NodeSpec, NodeState, Role
@@ -66,6 +66,26 @@ from tests.fakes.runtime import MemoryRuntime
 START = 1_700_000_000.0
 
 
+class _RuntimeWithSampleLogs(MemoryRuntime):
+    """Provides two log lines for each task that runs only in the cluster state."""
+
+    async def logs(
+        self, task_id: str, *, follow: bool, tail: int | None, since_ns: int
+    ) -> AsyncGenerator[LogLine]:
+        if task_id in self._tasks:
+            log = super().logs(task_id, follow=follow, tail=tail, since_ns=since_ns)
+            async with aclosing(log):
+                async for line in log:
+                    yield line
+            return
+        lines = [
+            LogLine(LogStream.STDOUT, int(START * 1e9), b"hello\n"),
+            LogLine(LogStream.STDERR, int(START * 1e9) + 1, b"oh\n"),
+        ]
+        for line in deque((it for it in lines if it.written_at_ns >= since_ns), maxlen=tail):
+            yield line
+
+
 class MemoryBackend:
     """One node: inactive until `swarm_init`."""
 
@@ -92,7 +112,7 @@ class MemoryBackend:
         self.start_failure = ""
         """Why no container can be started; empty: they all can."""
         self.volumes = VolumeStore(Path("/dev/null"), self.now)
-        self.runtime = MemoryRuntime(clock_ns=lambda: int(self.now() * 1e9))
+        self.runtime = _RuntimeWithSampleLogs(clock_ns=lambda: int(self.now() * 1e9))
         self.health: dict[TaskId, HealthReport] = {}
         """Of tasks with a health check."""
         self._proposer = Proposer(LocalConsensus(self.replica))
@@ -281,20 +301,6 @@ class MemoryBackend:
     def new_join_token(self, cluster: Cluster) -> str:
         assert cluster.ca_certificate
         return f"SWMTKN-1-{new_id(self._rng)}"
-
-    async def service_logs(
-        self, tasks: Sequence[TaskId], options: LogOptions
-    ) -> AsyncIterator[TaskLogLine]:
-        for task_id in tasks:
-            task = self.snapshot().tasks[task_id]
-            assert task.node is not None
-            lines = [
-                LogLine(LogStream.STDOUT, int(START * 1e9), b"hello\n"),
-                LogLine(LogStream.STDERR, int(START * 1e9) + 1, b"oh\n"),
-            ]
-            for line in lines[-options.tail or len(lines) :] if options.tail is not None else lines:
-                if options.has(line.stream):
-                    yield TaskLogLine(task_id, task.node, line)
 
     def set_time(self, now: float) -> None:
         """Let the clock go on from another time (Unix)."""

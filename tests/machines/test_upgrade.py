@@ -30,6 +30,7 @@ import pytest
 from click.testing import CliRunner
 
 from cluster.cli.main import main
+from cluster.dispatch.legacy_logs import NOTICE
 from cluster.local import whoami
 from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout, LocalNode
@@ -94,6 +95,7 @@ def test_no_request_fails_in_an_upgrade(installed: Path) -> None:
             for name in ("m2", "w1", "m1", "m3"):
                 upgrade(layout, name)
                 check_control_plane(layout, f"after-{name}")
+                check_logs(layout)
                 if name == "m2":
                     check_features_stay_available(lab.api_of(layout, name))
         calls = api.call("GET", "/services/caller/logs?stdout=1").decode(errors="replace")
@@ -202,6 +204,21 @@ def check_control_plane(layout: Layout, name: str) -> None:
     create(lab.api_of(layout, "m2"), name, ["sleep", "600"])
     for manager in ("m1", "m3"):
         assert len(lab.api_of(layout, manager).running(name)) == len(layout.nodes)
+
+
+def check_logs(layout: Layout) -> None:
+    """Check that an upgraded manager reads all logs, and that the others name the missing ones."""
+    upgraded = lab.api_of(layout, "m2")
+    tasks = [task.id for task in upgraded.running("caller")]
+
+    def covers_all(manager: str, *texts: str) -> bool:
+        path = "/services/caller/logs?stdout=1&stderr=1&details=1&tail=1"
+        output = lab.api_of(layout, manager).call("GET", path).decode(errors="replace")
+        return all(any(f"{task} {text}" in output for text in texts) for task in tasks)
+
+    assert len(tasks) >= len(layout.nodes)
+    assert covers_all("m2", "<ok>")
+    lab.wait_until("m3 covers all tasks", lambda: covers_all("m3", "<ok>", f"hivewire: {NOTICE}"))
 
 
 def check_features_stay_available(api: Api) -> None:

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
 from cluster.api.backend.node_context import NodeContext
 from cluster.model.ids import NodeId, TaskId
-from cluster.model.logs import LogOptions
 from cluster.runtime.base import LogLine
 
 if TYPE_CHECKING:
@@ -49,15 +47,5 @@ class RemoteNodes(NodeContext, Protocol):
 
         Raises:
             ClusterError: If this node is not a manager, or no manager can reach the given node.
-        """
-        ...
-
-    def service_logs(
-        self, tasks: Sequence[TaskId], options: LogOptions
-    ) -> AsyncIterator[TaskLogLine]:
-        """Yield the log lines of the given tasks, preserving the order within each task.
-
-        Without `options.follow`, the stream ends after the existing lines, and omits tasks on
-        unresponsive nodes. With it, the stream ends when all the tasks have exited.
         """
         ...

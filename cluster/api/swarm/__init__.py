@@ -7,9 +7,11 @@ Modules:
     https_commit: Commits changes to services and secrets so that simultaneous requests see each
         other.
     key_pairs: Checks the secrets that a service brings for its names on the web (pure).
-    log_follow: Follows the output of a service, with tasks that start later.
+    log_collector: Merges the logs of tasks on many nodes into one stream for one client.
+    log_follow: Follows the logs of a service, including tasks that start later.
     logs: `/services/{id}/logs`, `/tasks/{id}/logs`: what tasks wrote.
     networks: `/networks`: overlay networks.
+    node_logs: Transfers the logs of many tasks from one node to a manager, over one reverse tunnel.
     nodes: `/nodes`: members of the cluster.
     rebalance: `/hivewire/services/{id}/rebalance`: spreads a service's replicas evenly.
     registries: `/distribution`, `/auth` and what else clients ask of registries, which this node

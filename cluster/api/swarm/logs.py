@@ -10,6 +10,7 @@ unavailable.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from functools import partial
 
 from aiohttp import web
 
@@ -20,10 +21,13 @@ from cluster.api.docker_json.formats import read_time_ns_untrusted, timestamp_ns
 from cluster.api.http.lookup import find_service, find_task
 from cluster.api.http.request import Route, client_version, fresh_snapshot, is_true, query_flag
 from cluster.api.http.streaming import stream
+from cluster.api.swarm.log_collector import LogCollector, LogSlots
 from cluster.api.swarm.log_follow import LogFollower, has_output, unavailable_nodes
+from cluster.api.swarm.node_logs import NODE_LOGS_PATH, serve_node_logs
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.logs import LogOptions, LogStream
+from cluster.model.node import node_name
 from cluster.model.task import Task, slot_name
 
 _MULTIPLEXED = "application/vnd.docker.multiplexed-stream"
@@ -42,12 +46,14 @@ class LogRoutes:
 
     def __init__(self, backend: StoreLocalAndRemote) -> None:
         self._backend = backend
+        self._slots = LogSlots()
 
     def routes(self) -> list[Route]:
         """Return the calls that this object answers."""
         return [
             Route("GET", "/services/{id}/logs", self.service_logs),
             Route("GET", "/tasks/{id}/logs", self.task_logs),
+            Route("POST", NODE_LOGS_PATH, partial(serve_node_logs, self._backend)),
         ]
 
     async def service_logs(self, request: web.Request) -> web.StreamResponse:
@@ -56,7 +62,7 @@ class LogRoutes:
         service = find_service(snapshot, request.match_info["id"])
         options = read_options_untrusted(request.query)
         if options.follow:
-            return await self._follow(request, LogFollower(self._backend, service.id, options))
+            return await self._follow(request, service.id, options)
         tasks = [t for t in snapshot.tasks.values() if t.service == service.id]
         return await self._read(request, service.id, tasks, options)
 
@@ -70,25 +76,31 @@ class LogRoutes:
     async def _read(
         self, request: web.Request, service: ServiceId, tasks: Sequence[Task], options: LogOptions
     ) -> web.StreamResponse:
-        unanswered = {task.id: task for task in tasks if has_output(task)}
-        unavailable = unavailable_nodes(self._backend)
+        collector = LogCollector(self._backend, self._slots, retries=False)
 
-        async def lines() -> AsyncIterator[TaskLogLine]:
-            async for line in self._backend.service_logs(list(unanswered), options):
-                if not options.follow:
-                    unanswered.pop(line.task, None)
-                yield line
+        async def collect() -> None:
+            async with collector.collecting():
+                collector.add(filter(has_output, tasks), options)
 
         def error() -> str:
-            nodes = unavailable | unavailable_nodes(self._backend)
-            return _omissions(list(unanswered.values()), nodes)
+            nodes = self._backend.snapshot().nodes.values()
+            causes = {node.id: f"{node_name(node)} is unavailable" for node in nodes}
+            return _omissions(collector.failed, causes | unavailable_nodes(self._backend))
 
-        return await _stream(request, lines(), service, error)
-
-    async def _follow(self, request: web.Request, follower: LogFollower) -> web.StreamResponse:
         async with TaskGroup() as group:
-            reading = group.create_task(follower.read())
-            response = await _stream(request, follower.lines(), follower.service)
+            reading = group.create_task(collect())
+            response = await _stream(request, collector.lines(), service, error)
+            reading.cancel()
+        return response
+
+    async def _follow(
+        self, request: web.Request, service: ServiceId, options: LogOptions
+    ) -> web.StreamResponse:
+        collector = LogCollector(self._backend, self._slots, retries=True)
+        follower = LogFollower(self._backend, collector, service, options)
+        async with TaskGroup() as group:
+            reading = group.create_task(follower.run())
+            response = await _stream(request, collector.lines(), service)
             reading.cancel()
         return response
 

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
-from collections.abc import AsyncGenerator, Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
@@ -23,19 +22,16 @@ from cluster.consensus.config import RaftConfig
 from cluster.consensus.node import NodeStats, RaftNode
 from cluster.consensus.storage.reserve import ReservedDirectory
 from cluster.control.liveness import LivenessInputs
-from cluster.dispatch import messages
 from cluster.dispatch.admission import INDEX_MAX, Admission, host_port
 from cluster.dispatch.handlers import Handlers
 from cluster.dispatch.listener import ControlPort, PortStats
-from cluster.dispatch.logs import LogPages
 from cluster.dispatch.manager_client import ManagerClient
-from cluster.dispatch.messages import LogRecord, ManagerAddress
-from cluster.dispatch.requests import LivenessReport, LogQuery
+from cluster.dispatch.messages import ManagerAddress
+from cluster.dispatch.requests import LivenessReport
 from cluster.dispatch.reverse_tunnel import DialBacks, NodeConnector
 from cluster.dispatch.server import ServerStats, SessionServer
 from cluster.model.errors import ClusterError, UnavailableError
-from cluster.model.ids import NodeId, TaskId
-from cluster.model.logs import LogOptions
+from cluster.model.ids import NodeId
 from cluster.node.manager.acme_certificates import AcmeCertificates
 from cluster.node.manager.leader import Leader
 from cluster.node.manager.leader_health import LeaderHealthCheck
@@ -59,8 +55,6 @@ logger = logging.getLogger(__name__)
 RAFT_JOIN_RETRY_S = 0.5
 LOCK_CHECK_S = 1.0
 """Least time between two looks at the cluster's unlock key."""
-MAX_LOG_TASKS = 1000
-"""Tasks whose output one request may read."""
 QUORUM_LOSS_S = 10.0
 """Time without a leader that is too long for an ordinary election."""
 QUORUM_RECOVERY_S = 20.0
@@ -239,26 +233,6 @@ class Manager:
         except UnavailableError:
             return False
         return True
-
-    async def logs(self, tasks: Sequence[TaskId], options: LogOptions) -> AsyncGenerator[LogRecord]:
-        """Yield the output of tasks from whichever nodes they run on."""
-        wanted = tuple(tasks[:MAX_LOG_TASKS])
-        known = self.replica.snapshot().tasks
-        placed = [(t, node) for t in wanted if t in known and (node := known[t].node) is not None]
-        query = LogQuery(wanted, options)
-        others = [self._logs_of(manager, query) for manager in self._other_managers()]
-        async with contextlib.aclosing(self.sessions.logs.read(placed, options, others)) as pages:
-            async for page in pages:
-                for record in page:
-                    yield record
-
-    async def _logs_of(self, manager: ManagerAddress, query: LogQuery) -> LogPages:
-        try:
-            async with contextlib.aclosing(self._peers.logs(manager, query)) as pages:
-                async for page in pages:
-                    yield page
-        except (ClusterError, messages.MalformedMessageError) as error:
-            logger.info("no logs from manager: node=%s error=%s", manager.node, error)
 
     def _other_managers(self) -> list[ManagerAddress]:
         return [

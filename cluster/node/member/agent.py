@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 import platform
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from random import Random
@@ -20,12 +20,11 @@ from cluster.ca.tls import TlsContexts
 from cluster.dispatch.channel import Channel
 from cluster.dispatch.client import ClientStats, SessionClient
 from cluster.dispatch.manager_client import ManagerClient
-from cluster.dispatch.messages import LogRecord, ManagerAddress, Registration
+from cluster.dispatch.messages import ManagerAddress, Registration
 from cluster.images.store import ImageStore
 from cluster.model.assignment import Assignment, ClusterInfo
-from cluster.model.errors import NotFoundError, UnavailableError
+from cluster.model.errors import UnavailableError
 from cluster.model.ids import NodeId, TaskId
-from cluster.model.logs import LogOptions
 from cluster.model.node import NodeDescription
 from cluster.model.task import TaskStatus
 from cluster.node.member.addresses import is_behind_nat
@@ -38,7 +37,6 @@ from cluster.node.storage import gossip_keys
 from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.keystore import KeyStore
 from cluster.node.storage.state_file import MembershipRecord
-from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.supervised import SupervisedRuntime
 from cluster.volumes.mounts import TaskMounts
@@ -337,19 +335,6 @@ class Agent:
         self._network_names = _network_names(assignment)
         self._disconnected_at = None
         self.has_session.set()
-
-    async def read_log(self, task: TaskId, options: LogOptions) -> AsyncGenerator[LogRecord]:
-        """Yield the output of a task."""
-        lines = self.runtime.logs(
-            task, follow=options.follow, tail=options.tail, since_ns=options.since_ns
-        )
-        try:
-            async with contextlib.aclosing(lines):
-                async for line in lines:
-                    if options.has(line.stream):
-                        yield LogRecord(task, line.stream, line.written_at_ns, line.data)
-        except TaskRuntimeError as error:
-            raise NotFoundError(f"no output of task {task}: {error}") from error
 
     async def dial_back(self, ticket: str) -> None:
         """Connect the session's manager to this node's API."""

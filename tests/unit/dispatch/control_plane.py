@@ -24,15 +24,13 @@ from cluster.dispatch.http_client import http_session
 from cluster.dispatch.join import Joined, join
 from cluster.dispatch.listener import ControlPort
 from cluster.dispatch.manager_client import ManagerClient
-from cluster.dispatch.messages import LogRecord, ManagerAddress, Registration
+from cluster.dispatch.messages import ManagerAddress, Registration
 from cluster.dispatch.requests import LivenessReport
 from cluster.dispatch.reverse_tunnel import DialBacks
 from cluster.dispatch.server import SessionServer
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.cluster import Cluster, ClusterSpec, RootCa
-from cluster.model.errors import NotFoundError
-from cluster.model.ids import ClusterId, NodeId, TaskId, new_id
-from cluster.model.logs import LogOptions
+from cluster.model.ids import ClusterId, NodeId, new_id
 from cluster.model.node import Node, NodeDescription, NodeSpec, Role
 from cluster.state.changes import Change, PutCluster, PutNode
 from cluster.state.snapshot import Snapshot
@@ -307,8 +305,6 @@ class RecordingAgent:
     def __init__(self) -> None:
         self.infos: list[ClusterInfo] = []
         self.assignments: list[Assignment] = []
-        self.logs: dict[TaskId, list[LogRecord]] = {}
-        self.open_logs = 0
         self.tickets: list[str] = []
         self.changed = asyncio.Event()
 
@@ -322,18 +318,6 @@ class RecordingAgent:
 
     async def dial_back(self, ticket: str) -> None:
         self.tickets.append(ticket)
-
-    async def read_log(self, task: TaskId, options: LogOptions) -> AsyncGenerator[LogRecord]:
-        if task not in self.logs:
-            raise NotFoundError(f"task {task} is not here")
-        self.open_logs += 1
-        try:
-            for record in self.logs[task]:
-                yield record
-            if options.follow:
-                await asyncio.get_running_loop().create_future()
-        finally:
-            self.open_logs -= 1
 
 
 async def wait_until(condition: Callable[[], bool], *, timeout_s: float = 5.0) -> None:

@@ -14,11 +14,17 @@ from random import Random
 from cluster.dispatch.channel import ChannelClosedError, CloseCode
 from cluster.dispatch.client import ClientTiming, SessionClient
 from cluster.dispatch.client_session import SessionTiming
+from cluster.dispatch.legacy_logs import NOTICE
 from cluster.dispatch.messages import (
     FullAssignment,
     Heartbeat,
     HeartbeatAck,
     Hello,
+    LogCredit,
+    LogData,
+    LogEnd,
+    LogRequest,
+    LogStop,
     ManagerAddress,
     ManagerMessage,
     NodeMessage,
@@ -166,6 +172,21 @@ async def test_it_is_told_and_stays() -> None:
         await wait_until(lambda: sum(isinstance(m, Heartbeat) for m in manager.heard) > 3)
         assert network.attempts == [M1.node]
     assert manager.heard[0] == Hello(REGISTRATION, 0, can_dial_back=True)
+
+
+@virtual
+async def test_log_request_of_an_older_manager_gets_a_notice_and_keeps_the_session() -> None:
+    network = Network({M1.node: lambda m: m.serve(M1)})
+    async with client_of(network, M1) as (client, agent):
+        await wait_until(lambda: len(agent.assignments) == 1)
+        manager = network.sessions[0][1]
+        for message in (LogRequest(7, TaskId("t1")), LogCredit(7, 1), LogStop(7)):
+            await manager.send(message)
+        await wait_until(lambda: LogEnd(7, NOTICE) in manager.heard)
+        (data,) = [it for it in manager.heard if isinstance(it, LogData)]
+        assert [(it.task, NOTICE.encode() in it.data) for it in data.records] == [("t1", True)]
+        await asyncio.sleep(1)
+        assert (client.stats().sessions, client.stats().failures) == (1, 0)
 
 
 @virtual

@@ -6,7 +6,7 @@ import asyncio
 import gc
 from asyncio.sslproto import SSLProtocol
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -20,10 +20,12 @@ from cluster.ca.tls import pinning_context
 from cluster.control import standalone
 from cluster.control.standalone import CreateContainer, RemoveContainer, StartContainer
 from cluster.dispatch import write_budget
+from cluster.dispatch.channel import ChannelClosedError
 from cluster.dispatch.client import SessionClient
 from cluster.dispatch.connections import WORKER_CONNECTIONS_MAX, PortLimits
-from cluster.dispatch.messages import LogRecord, ManagerAddress
-from cluster.dispatch.requests import LogQuery
+from cluster.dispatch.http_client import connect, http_session
+from cluster.dispatch.messages import ManagerAddress
+from cluster.dispatch.requests import LOGS_PATH, LogPage, LogQuery, decode_untrusted, encode_body
 from cluster.model.container import ENGINE_SOCKETS, Mount, MountKind
 from cluster.model.errors import (
     ForbiddenError,
@@ -32,7 +34,7 @@ from cluster.model.errors import (
     UnavailableError,
 )
 from cluster.model.ids import NodeId, ServiceId, TaskId
-from cluster.model.logs import LogOptions, LogStream
+from cluster.model.logs import LogOptions
 from cluster.model.node import Role
 from cluster.model.service import TaskSpec
 from cluster.model.task import Task, TaskState, TaskStatus
@@ -187,29 +189,27 @@ async def test_a_manager_that_has_not_caught_up_has_no_sessions(world: World) ->
             await wait_until(lambda: bool(agent.assignments))
 
 
-async def test_logs_are_read_through_any_manager(world: World) -> None:
+async def test_log_requests_of_an_older_manager_get_a_notice(world: World) -> None:
     worker = world.certify(Role.WORKER)
-    records = [LogRecord(T1, LogStream.STDOUT, n, b"line %d\n" % n) for n in range(500)]
-    async with running_managers(world, 2) as (here, there):
+    async with running_managers(world, 1) as (manager,):
         await world.add_node(worker, Role.WORKER)
         await world.propose(PutTask(task_on(worker.node)))
-        async with session_of(worker, [there.at]) as (_, agent):
-            agent.logs[T1] = records
-            await wait_until(lambda: there.sessions.has_session(worker.node))
-            async with here.certified.peers() as peers:
-                for follow in (False, True):
-                    query = LogQuery((T1, TaskId("unknown")), LogOptions(follow=follow))
-                    pages = here.sessions.logs.read(
-                        [(T1, worker.node)], query.options, [peers.logs(there.at, query)]
-                    )
-                    read: list[LogRecord] = []
-                    async with asyncio.timeout(5), aclosing(pages) as source:
-                        async for page in source:
-                            read.extend(page)
-                            if len(read) == len(records):
-                                break
-                    assert read == records
-                    await wait_until(lambda: agent.open_logs == 0)
+        async with session_of(worker, [manager.at]), http_session() as http:
+            await wait_until(lambda: manager.sessions.has_session(worker.node))
+            channel = await connect(
+                http,
+                manager.address,
+                LOGS_PATH,
+                context=manager.certified.contexts().http,
+                node=manager.node,
+                message_bytes_max=2**20,
+            )
+            await channel.send(encode_body(LogQuery((T1, TaskId("unknown")), LogOptions())))
+            (record,) = decode_untrusted(await channel.receive(), LogPage).records
+            assert record.task == T1
+            assert b"from an upgraded manager" in record.data
+            with pytest.raises(ChannelClosedError):
+                await channel.receive()
 
 
 def where(manager: Manager) -> tuple[str, int]:

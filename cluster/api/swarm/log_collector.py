@@ -1,0 +1,310 @@
+"""Merges the logs of tasks on many nodes into one stream for one client.
+
+Each node is read independently over one reverse tunnel, so a slow or dead node does not delay the
+others. A cursor per task lets an interrupted read resume without repeating or losing lines, unless
+the node's clock was set back.
+
+Logs use only a small share of the reverse tunnels (`LogSlots`), so that they cannot starve exec. A
+follower that finds no free streaming slot polls the node instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+from weakref import WeakValueDictionary
+
+from cluster.aio.task_group import TaskGroup
+from cluster.api.backend.interfaces import StoreLocalAndRemote
+from cluster.api.backend.remote_nodes import TaskLogLine
+from cluster.api.swarm.node_logs import (
+    LogEvent,
+    NodeLogQuery,
+    read_container_log,
+    read_node_logs,
+)
+from cluster.model.errors import ClusterError, NotFoundError, UnavailableError
+from cluster.model.ids import NodeId, TaskId
+from cluster.model.logs import LogOptions
+from cluster.model.node import NodeState
+from cluster.model.task import Task, is_ended
+from cluster.runtime.base import LogLine
+
+logger = logging.getLogger(__name__)
+
+LINES_MAX = 256
+"""Maximum number of lines buffered for a slow client. Reading pauses while the buffer is full."""
+NODE_STREAMS_MAX, STREAMS_MAX = 3, 48
+"""Maximum number of a manager's tunnels that follow logs: to one node, and to all nodes."""
+NODE_READS_MAX, READS_MAX = 2, 32
+"""Maximum number of a manager's tunnels that read existing lines: to one node, and to all nodes."""
+READ_TIMEOUT_S = 10.0
+"""Maximum time that a read holds its slot. It then queues again, or fails if it got no data."""
+POLL_PERIOD_S = 1.0
+"""Delay before a follower polls again, or reconnects after an error."""
+RECONNECT_DELAY_S = 0.2
+"""Delay before a stream is reopened to include new tasks, so that they are added in batches."""
+
+
+class LogSlots:
+    """Limits the reverse tunnels that all log clients of one manager hold together."""
+
+    def __init__(self) -> None:
+        self._streams = Counter[NodeId]()
+        self._reads = asyncio.Semaphore(READS_MAX)
+        self._node_reads = WeakValueDictionary[NodeId, asyncio.Semaphore]()
+
+    @asynccontextmanager
+    async def acquire(self, node: NodeId, *, follow: bool) -> AsyncGenerator[bool]:
+        """Hold a slot for a tunnel to `node`, and yield whether it may stay open to follow logs.
+
+        Without `follow`, or if all streaming slots are taken, this waits for a read slot.
+        """
+        has_capacity = (
+            self._streams[node] < NODE_STREAMS_MAX and self._streams.total() < STREAMS_MAX
+        )
+        if follow and has_capacity:
+            self._streams[node] += 1
+            try:
+                yield True
+            finally:
+                self._streams -= Counter([node])
+        else:
+            node_reads = self._node_reads.setdefault(node, asyncio.Semaphore(NODE_READS_MAX))
+            async with node_reads, self._reads:
+                yield False
+
+
+@dataclass(slots=True)
+class _Cursor:
+    """The position in one task's log. Lines that were written together share a timestamp."""
+
+    task: Task
+    options: LogOptions
+    """Selects the unread lines, and the `seen` lines before them."""
+    seen: int = 0
+    """Number of delivered lines whose timestamp is `options.since_ns`."""
+    last_data: bytes = b""
+    """The last of those lines."""
+    skipped: int | None = None
+    """Number of lines that the current response has repeated, or None once its lines are new."""
+
+    def start_at(self, time_ns: int) -> None:
+        self.options = replace(
+            self.options, tail=None, since_ns=max(time_ns, self.options.since_ns)
+        )
+
+    def advance(self, line: LogLine) -> bool:
+        """Move past a received line, and return whether it is new."""
+        if self.options.tail is not None or line.written_at_ns > self.options.since_ns:
+            self.start_at(line.written_at_ns)
+            self.seen, self.skipped = 0, None
+        if line.written_at_ns != self.options.since_ns:
+            return True
+        if self.skipped is None:
+            self.seen, self.last_data = self.seen + 1, line.data
+            return True
+        self.skipped += 1
+        # A tail can start among lines with equal timestamps, so the count is only a lower bound.
+        if self.skipped >= self.seen and line.data == self.last_data:
+            self.seen, self.skipped = self.skipped, None
+        return False
+
+
+class LogCollector:
+    """Collects task logs for one client. Call `add` inside `collecting`, and consume `lines`.
+
+    Attributes:
+        failed: The tasks whose logs are incomplete because their node could not be read.
+    """
+
+    def __init__(self, backend: StoreLocalAndRemote, slots: LogSlots, *, retries: bool) -> None:
+        """Create a collector without tasks.
+
+        Args:
+            backend: Provides the cluster state and the tunnels.
+            slots: The limits shared by all collectors of this manager.
+            retries: Whether to reconnect after errors for as long as a task's service exists.
+        """
+        self.failed: list[Task] = []
+        self._backend = backend
+        self._slots = slots
+        self._retries = retries
+        self._lines: asyncio.Queue[TaskLogLine | None] = asyncio.Queue(LINES_MAX)
+        self._readers: dict[NodeId, _NodeReader] = {}
+        self._group = TaskGroup()
+
+    @asynccontextmanager
+    async def collecting(self) -> AsyncGenerator[None]:
+        """Read the added tasks in the background. On exit, wait for their logs and end `lines`."""
+        async with self._group:
+            yield
+        await self._lines.put(None)
+
+    def add(self, tasks: Iterable[Task], options: LogOptions) -> None:
+        """Start reading the logs of `tasks`. Each task must be added only once."""
+        nodes = self._backend.snapshot().nodes
+        for task in tasks:
+            if task.node is None:
+                continue
+            reader = self._readers.get(task.node)
+            if reader is None or not reader.cursors:
+                node = nodes.get(task.node)
+                is_legacy = node is not None and node.description.engine_version.startswith("0.2.")
+                reader = _NodeReader(self._backend, task.node, self._lines, is_legacy=is_legacy)
+                if not is_legacy:  # a legacy reader handles only one task
+                    self._readers[task.node] = reader
+                self._group.create_task(self._run(reader))
+            reader.add(task, options)
+
+    async def insert(self, line: TaskLogLine) -> None:
+        """Add a line of the manager's own to the stream."""
+        await self._lines.put(line)
+
+    async def lines(self) -> AsyncIterator[TaskLogLine]:
+        """Yield the lines as they arrive, preserving the order within each task."""
+        while (line := await self._lines.get()) is not None:
+            yield line
+
+    async def _run(self, reader: _NodeReader) -> None:
+        last_error = ""
+        while reader.cursors:
+            try:
+                must_wait = await reader.read(self._slots)
+            except (ClusterError, OSError) as error:
+                if str(error) != last_error:
+                    logger.warning("failed to read task logs: node=%s error=%s", reader.node, error)
+                last_error, must_wait = str(error), True
+                for cursor in list(reader.cursors.values()):
+                    if not self._should_retry(cursor.task):
+                        reader.fail(cursor.task.id)
+            if must_wait and reader.cursors:
+                await asyncio.sleep(POLL_PERIOD_S)
+        self.failed += reader.failed
+
+    def _should_retry(self, task: Task) -> bool:
+        snapshot = self._backend.snapshot()
+        return self._retries and task.service in snapshot.services and task.id in snapshot.tasks
+
+
+class _NodeReader:
+    """Reads the logs of tasks on one node, over one tunnel at a time."""
+
+    def __init__(
+        self,
+        backend: StoreLocalAndRemote,
+        node: NodeId,
+        lines: asyncio.Queue[TaskLogLine | None],
+        *,
+        is_legacy: bool,
+    ) -> None:
+        self.node = node
+        self.cursors: dict[TaskId, _Cursor] = {}
+        """The tasks whose logs have not ended."""
+        self.failed: list[Task] = []
+        self._backend = backend
+        self._lines = lines
+        self._is_legacy = is_legacy
+        self._pending: TaskLogLine | None = None
+        """A line that is past its cursor but not yet in the client's buffer."""
+        # The remaining fields describe the current request.
+        self._requested: set[TaskId] = set()
+        self._final: set[TaskId] = set()
+        """The tasks whose logs are complete when they end in this response."""
+        self._timeout: asyncio.Timeout | None = None
+        self._is_streaming = False
+        self._has_progress = False
+
+    def add(self, task: Task, options: LogOptions) -> None:
+        self.cursors[task.id] = _Cursor(task, options)
+        self._reconnect_for_new_tasks()
+
+    def fail(self, task: TaskId) -> None:
+        self.failed.append(self.cursors.pop(task).task)
+
+    async def read(self, slots: LogSlots) -> bool:
+        """Make one request, and return whether it was a poll that read all existing lines.
+
+        Raises:
+            ClusterError: If the node is down, is unreachable, or sends an invalid response.
+        """
+        node = self._backend.snapshot().nodes.get(self.node)
+        if node is None or node.state is NodeState.DOWN:
+            raise UnavailableError("the node is down or was removed")
+        follow = any(map(self._may_grow, self.cursors.values()))
+        try:
+            async with slots.acquire(self.node, follow=follow) as self._is_streaming:
+                self._has_progress = False
+                async with asyncio.timeout(READ_TIMEOUT_S) as self._timeout:
+                    await self._request()
+        except TimeoutError:
+            if not self._has_progress:
+                raise UnavailableError(f"no response within {READ_TIMEOUT_S:g} seconds") from None
+            self._timeout = None
+            if self._pending is not None:  # wait for a slow client without holding a slot
+                await self._lines.put(self._pending)
+                self._pending = None
+            return False
+        finally:
+            self._timeout = None
+        return not self._is_streaming
+
+    def opened(self, node_time_ns: int) -> None:
+        for cursor in (self.cursors[task] for task in self._requested):
+            if cursor.options.tail == 0:
+                cursor.start_at(node_time_ns)
+        if self._is_streaming and self._timeout is not None and not self._timeout.expired():
+            self._has_progress = True
+            self._timeout.reschedule(None)
+            self._reconnect_for_new_tasks()
+
+    async def receive(self, event: LogEvent) -> None:
+        cursor = self.cursors[event.task]
+        if event.line is not None:
+            if cursor.advance(event.line):
+                self._has_progress = True
+                self._pending = TaskLogLine(event.task, self.node, event.line)
+                await self._lines.put(self._pending)
+                self._pending = None
+            return
+        self._has_progress = True
+        if event.has_failed:
+            self.fail(event.task)
+        elif event.task in self._final:
+            del self.cursors[event.task]
+        else:
+            cursor.start_at(0)  # the tail applies only to the first poll
+
+    async def _request(self) -> None:
+        cursors = self.cursors
+        self._requested = set(cursors)
+        self._final = {t for t in cursors if self._is_streaming or not self._may_grow(cursors[t])}
+        options: dict[TaskId, LogOptions] = {}
+        for task, cursor in cursors.items():
+            cursor.skipped = 0 if cursor.seen else None
+            options[task] = replace(cursor.options, follow=self._is_streaming)
+        if not self._is_legacy:
+            await read_node_logs(self._backend, self.node, NodeLogQuery(options), self)
+            return
+        (cursor,) = cursors.values()
+        try:
+            await read_container_log(self._backend, cursor.task, options[cursor.task.id], self)
+        except NotFoundError:
+            if self._may_grow(cursor):  # the node's daemon may be restarting
+                raise
+            cursors.clear()
+
+    def _may_grow(self, cursor: _Cursor) -> bool:
+        """Return whether the log is followed and its task may still write to it."""
+        task = self._backend.snapshot().tasks.get(cursor.task.id)
+        return cursor.options.follow and task is not None and not is_ended(task.status.state)
+
+    def _reconnect_for_new_tasks(self) -> None:
+        timeout = self._timeout
+        is_open_ended = timeout is not None and timeout.when() is None
+        if timeout is not None and is_open_ended and self.cursors.keys() - self._requested:
+            timeout.reschedule(asyncio.get_running_loop().time() + RECONNECT_DELAY_S)

@@ -1,0 +1,291 @@
+"""Transfers the logs of many tasks from one node to a manager, over one reverse tunnel.
+
+The manager posts a `NodeLogQuery` to `NODE_LOGS_PATH` of the node's API. The node responds with one
+JSON `LogEvent` per line, and ends each task's log with an event that has no log line. Nodes of
+0.2.0 lack this endpoint, so their tasks are read one by one from `/containers/{id}/logs`.
+
+Nodes are untrusted: their responses are validated here, and may only cover the requested tasks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import aclosing
+from dataclasses import dataclass, replace
+from datetime import datetime
+from http import HTTPStatus
+from typing import Protocol
+from urllib.parse import urlencode
+
+import msgspec
+from aiohttp import web
+
+from cluster.aio.task_group import TaskGroup
+from cluster.api.backend.interfaces import StoreLocalAndRemote
+from cluster.api.http.node_client import open_node_call
+from cluster.api.http.streaming import Write, lines, stream_written
+from cluster.model.errors import InvalidArgumentError, NotFoundError, UnavailableError
+from cluster.model.ids import NodeId, TaskId
+from cluster.model.logs import LogOptions, LogStream
+from cluster.model.task import Task, container_id
+from cluster.runtime.base import LogLine, Runtime, TaskRuntimeError
+
+logger = logging.getLogger(__name__)
+
+NODE_LOGS_PATH = "/hivewire/task-logs"
+TIME_HEADER = "hivewire-time"
+"""Response header with the node's Unix time in nanoseconds, taken before it reads any log."""
+LINE_BYTES_MAX = 64 * 1024
+"""Longer log lines are truncated. The runtime itself splits lines at 16 KiB."""
+_TIME_NS_MAX = 2**32 * 10**9
+_FRAME_HEADER_BYTES = 8
+_FRAME_STREAMS = {1: LogStream.STDOUT, 2: LogStream.STDERR}
+_TIMESTAMP = re.compile(rb"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)\.(\d{9})Z ")
+
+
+@dataclass(frozen=True, slots=True)
+class NodeLogQuery:
+    """The tasks whose logs a node should send, each with its own options."""
+
+    tasks: dict[TaskId, LogOptions]
+
+
+@dataclass(frozen=True, slots=True)
+class LogEvent:
+    """A log line of a task, or the end of its log."""
+
+    task: TaskId
+    line: LogLine | None = None
+    """None at the end of the log."""
+    has_failed: bool = False
+    """Whether the log ended early because the node could not read it."""
+
+
+class LogReceiver(Protocol):
+    """The consumer of one node's response."""
+
+    def opened(self, node_time_ns: int) -> None:
+        """Record that the node accepted the query at the given Unix time, by its own clock."""
+        ...
+
+    async def receive(self, event: LogEvent) -> None:
+        """Process an event. Waiting here applies backpressure to the node."""
+        ...
+
+
+async def serve_node_logs(backend: StoreLocalAndRemote, request: web.Request) -> web.StreamResponse:
+    """Respond to a manager's `NodeLogQuery` with the logs that this node stores.
+
+    Raises:
+        InvalidArgumentError: If the request body is not a valid query.
+        UnavailableError: If this node's agent is not running.
+    """
+    try:
+        query = msgspec.json.decode(await request.read(), type=NodeLogQuery)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise InvalidArgumentError(f"invalid log query: {error}") from error
+    if any(not 0 <= (options.tail or 0) < 2**31 for options in query.tasks.values()):
+        raise InvalidArgumentError("invalid log query: tail is out of range")
+    runtime, lock = _runtime(backend), asyncio.Lock()
+
+    async def run(write: Write) -> None:
+        async def send(event: LogEvent) -> None:
+            async with lock:
+                await write(msgspec.json.encode(event) + b"\n")
+
+        await _read_runtime(runtime, query, send)
+
+    headers = {"Content-Type": "application/x-ndjson", TIME_HEADER: str(_now_ns(backend))}
+    return await stream_written(request, headers, run)
+
+
+async def read_node_logs(
+    backend: StoreLocalAndRemote, node: NodeId, query: NodeLogQuery, receiver: LogReceiver
+) -> None:
+    """Pass the logs in `query` from `node` to `receiver`, until all of them have ended.
+
+    Raises:
+        ClusterError: If the node is unreachable, or its response is invalid or incomplete.
+    """
+    if node == backend.membership().node:
+        runtime = _runtime(backend)
+        receiver.opened(_now_ns(backend))
+        await _read_runtime(runtime, query, receiver.receive)
+        return
+    body = msgspec.json.encode(query)
+
+    async def chunks() -> AsyncIterator[bytes]:
+        yield body
+
+    async with open_node_call(backend, node) as call:
+        await call.send("POST", NODE_LOGS_PATH, {"Content-Length": str(len(body))}, chunks())
+        status, headers = await call.read_head_untrusted()
+        _check_status(status)
+        receiver.opened(_time_ns_untrusted(headers.get(TIME_HEADER, "")))
+        unfinished = set(query.tasks)
+        async for data in lines(call.body_untrusted()):
+            event = decode_event_untrusted(data)
+            if event.task not in unfinished:
+                raise UnavailableError("the node sent the log of a task that was not requested")
+            if event.line is None:
+                unfinished.remove(event.task)
+            await receiver.receive(event)
+        if unfinished:
+            raise UnavailableError("the node's log stream ended early")
+
+
+def decode_event_untrusted(data: bytes) -> LogEvent:
+    """Decode one line of a node's response, and truncate its log line to `LINE_BYTES_MAX`.
+
+    Raises:
+        UnavailableError: If the data is not a valid event.
+    """
+    try:
+        event = msgspec.json.decode(data, type=LogEvent)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise UnavailableError("the node sent an invalid log event") from error
+    return event if event.line is None else replace(event, line=_validated(event.line))
+
+
+async def read_container_log(
+    backend: StoreLocalAndRemote, task: Task, options: LogOptions, receiver: LogReceiver
+) -> None:
+    """Pass the log of one task on a node of release 0.2.0 to `receiver`, until it ends.
+
+    Raises:
+        NotFoundError: If the node has no container for the task.
+        ClusterError: If the node is unreachable, or its response is invalid or incomplete.
+    """
+    seconds, nanoseconds = divmod(options.since_ns, 10**9)
+    query = {
+        "follow": int(options.follow),
+        "stdout": int(options.stdout),
+        "stderr": int(options.stderr),
+        "tail": "all" if options.tail is None else options.tail,
+        "since": f"{seconds}.{nanoseconds:09d}",
+        "timestamps": 1,
+    }
+    target = f"/containers/{container_id(task.id)}/logs?{urlencode(query)}"
+    async with open_node_call(backend, task.node or NodeId("")) as call:
+        # Without this header, a manager that lacks the container would proxy the request to itself.
+        await call.send("GET", target, {"Hivewire-Proxied": "1"})
+        status, _ = await call.read_head_untrusted()
+        if status == HTTPStatus.NOT_FOUND:
+            raise NotFoundError(f"the node has no container for task {task.id}")
+        _check_status(status)
+        receiver.opened(_now_ns(backend))
+        split = _terminal_lines if task.spec.options.has_tty else _framed_lines
+        async for line in split(call.body_untrusted()):
+            await receiver.receive(LogEvent(task.id, line))
+    await receiver.receive(LogEvent(task.id))
+
+
+async def _read_runtime(
+    runtime: Runtime, query: NodeLogQuery, send: Callable[[LogEvent], Awaitable[None]]
+) -> None:
+    """Send the local logs in `query`: followed logs concurrently, and the others one by one."""
+
+    async def read(task: TaskId, options: LogOptions) -> None:
+        async with aclosing(_task_events(runtime, task, options)) as events:
+            async for event in events:
+                await send(event)
+
+    async with TaskGroup() as group:
+        for task, options in query.tasks.items():
+            if options.follow:
+                group.create_task(read(task, options))
+            else:
+                await read(task, options)
+
+
+async def _task_events(
+    runtime: Runtime, task: TaskId, options: LogOptions
+) -> AsyncGenerator[LogEvent]:
+    try:
+        log = runtime.logs(
+            task, follow=options.follow, tail=options.tail, since_ns=options.since_ns
+        )
+        async with aclosing(log):
+            async for line in log:
+                if options.has(line.stream):
+                    yield LogEvent(task, line)
+    except (TaskRuntimeError, OSError) as error:
+        logger.warning("failed to read task log: task=%r error=%s", task, error)
+        yield LogEvent(task, has_failed=True)
+    else:
+        yield LogEvent(task)
+
+
+async def _framed_lines(chunks: AsyncIterator[bytes]) -> AsyncIterator[LogLine]:
+    """Parse Docker's multiplexed stream format, in which each frame holds one line."""
+    buffer = bytearray()
+    async for chunk in chunks:
+        buffer += chunk
+        while len(buffer) >= _FRAME_HEADER_BYTES:
+            size = int.from_bytes(buffer[4:_FRAME_HEADER_BYTES])
+            if buffer[0] not in _FRAME_STREAMS or size > LINE_BYTES_MAX:
+                raise UnavailableError("the node sent an invalid log frame")
+            end = _FRAME_HEADER_BYTES + size
+            if len(buffer) < end:
+                break
+            yield _timestamped(_FRAME_STREAMS[buffer[0]], bytes(buffer[_FRAME_HEADER_BYTES:end]))
+            del buffer[:end]
+
+
+async def _terminal_lines(chunks: AsyncIterator[bytes]) -> AsyncIterator[LogLine]:
+    """Parse the unframed log of a task with a TTY."""
+    is_unterminated = False
+
+    async def terminated() -> AsyncIterator[bytes]:
+        nonlocal is_unterminated
+        async for chunk in chunks:
+            yield chunk
+        is_unterminated = True
+        yield b"\n"
+
+    async for data in lines(terminated()):
+        if data:
+            yield _timestamped(LogStream.STDOUT, data if is_unterminated else data + b"\n")
+
+
+def _timestamped(stream: LogStream, data: bytes) -> LogLine:
+    """Parse a line that starts with an RFC 3339 timestamp with nanoseconds."""
+    match = _TIMESTAMP.match(data)
+    if match is None:
+        raise UnavailableError("the node sent a log line without a timestamp")
+    try:
+        seconds = int(datetime.fromisoformat(f"{match[1].decode()}Z").timestamp())
+    except ValueError as error:
+        raise UnavailableError("the node sent an invalid timestamp") from error
+    return _validated(LogLine(stream, seconds * 10**9 + int(match[2]), data[match.end() :]))
+
+
+def _validated(line: LogLine) -> LogLine:
+    if not 0 <= line.written_at_ns < _TIME_NS_MAX:
+        raise UnavailableError("the node sent an invalid timestamp")
+    return replace(line, data=line.data[:LINE_BYTES_MAX])
+
+
+def _time_ns_untrusted(text: str) -> int:
+    if not re.fullmatch(r"[0-9]{1,19}", text):
+        raise UnavailableError("the node sent an invalid timestamp")
+    return int(text)
+
+
+def _check_status(status: int) -> None:
+    if status != HTTPStatus.OK:
+        raise UnavailableError(f"the node responded with HTTP status {status}")
+
+
+def _runtime(backend: StoreLocalAndRemote) -> Runtime:
+    local = backend.local_tasks()
+    if local is None:
+        raise UnavailableError("failed to read task logs: this node's agent is not running")
+    return local.runtime
+
+
+def _now_ns(backend: StoreLocalAndRemote) -> int:
+    return int(backend.now() * 1e9)

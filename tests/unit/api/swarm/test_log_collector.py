@@ -1,0 +1,323 @@
+"""Service logs from remote nodes: order, backpressure, limits, resumption and hostile nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from collections import defaultdict
+from collections.abc import AsyncGenerator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cluster.api.backend.local_node import LocalTasks
+from cluster.api.server import serve
+from cluster.api.swarm import log_collector
+from cluster.api.swarm.log_collector import (
+    LINES_MAX,
+    NODE_READS_MAX,
+    NODE_STREAMS_MAX,
+    LogCollector,
+    LogSlots,
+)
+from cluster.api.swarm.node_logs import LINE_BYTES_MAX, LogEvent, decode_event_untrusted
+from cluster.model.assignment import Assignment
+from cluster.model.errors import UnavailableError
+from cluster.model.ids import NodeId, TaskId
+from cluster.model.logs import LogOptions, LogStream
+from cluster.model.node import Role
+from cluster.model.task import Task
+from cluster.runtime.base import LogLine
+from cluster.runtime.logs import read_logs
+from cluster.runtime.shim.log_format import STDOUT, LogWriter
+from cluster.state.changes import PutNode
+from tests.fakes.backend import MemoryBackend, make_node
+from tests.unit.api.caller import Caller
+from tests.unit.dispatch.control_plane import wait_until
+
+W1, W2 = NodeId("w1"), NodeId("w2")
+ALL, FOLLOW = LogOptions(), LogOptions(follow=True)
+RELEASES = pytest.mark.parametrize("release", ["0.2.0", "0.3.0"])
+
+
+class Cluster:
+    """A manager, and one API server with real log files that stands in for all its workers."""
+
+    def __init__(self, api: Caller, manager: MemoryBackend, directory: Path) -> None:
+        self.api, self.manager, self.directory = api, manager, directory
+        self.slots = LogSlots()
+        self.open_logs = self.lines_read = 0
+        self.tunnels: list[socket.socket] = []
+        self.tunnels_max = 0
+        self.responses: dict[NodeId, bytes | None] = {}
+        """Replaces a node's response. None makes the node unreachable."""
+        self.peers: list[socket.socket] = []
+
+    async def deploy(
+        self, count: int, release: str = "0.3.0", *, has_tty: bool = False
+    ) -> list[Task]:
+        """Return `count` running tasks on w1, followed by one on w2."""
+        task = {"ContainerSpec": {"Image": "nginx", "TTY": has_tty}}
+        spec = {
+            "Name": "web",
+            "TaskTemplate": task,
+            "Mode": {"Replicated": {"Replicas": count + 1}},
+        }
+        await self.api.post("/services/create", spec, 201)
+        for index, name in enumerate((W1, W2), 2):
+            node = make_node(name, name, Role.WORKER, index)
+            description = replace(node.description, engine_version=release)
+            await self.manager.commit([PutNode(replace(node, description=description))])
+        *tasks, last = self.manager.snapshot().tasks.values()
+        return [*(replace(task, node=W1) for task in tasks), replace(last, node=W2)]
+
+    def write(self, task: Task, *numbers: int) -> None:
+        """Append one line per number, all with the same timestamp."""
+        (self.directory / task.id).mkdir(exist_ok=True)
+        writer = LogWriter(str(self.directory / task.id))
+        now_ns = int(self.manager.now() * 1e9)
+        writer.write(STDOUT, b"".join(numbered(*numbers)), now_ns)
+        writer.close(now_ns)
+
+    async def logs(
+        self, task_id: str, *, follow: bool, tail: int | None, since_ns: int
+    ) -> AsyncGenerator[LogLine]:
+        log = read_logs(
+            self.directory / task_id,
+            is_ended=lambda: False,
+            follow=follow,
+            tail=tail,
+            since_ns=since_ns,
+        )
+        self.open_logs += 1
+        try:
+            async with contextlib.aclosing(log):
+                async for line in log:
+                    self.lines_read += 1
+                    yield line
+        finally:
+            self.open_logs -= 1
+
+    async def connect_node(self, node: NodeId) -> socket.socket:
+        await asyncio.sleep(0)  # an aborted transport closes its socket in the next iteration
+        if node not in self.responses:
+            tunnel = socket.socket(socket.AF_UNIX)
+            tunnel.connect(str(self.directory / "api"))
+        elif (response := self.responses[node]) is None:
+            raise UnavailableError("unreachable")
+        else:
+            tunnel, peer = socket.socketpair()
+            peer.sendall(response)
+            self.peers.append(peer)
+        self.tunnels = [it for it in (*self.tunnels, tunnel) if it.fileno() >= 0]
+        self.tunnels_max = max(self.tunnels_max, len(self.tunnels))
+        return tunnel
+
+    @asynccontextmanager
+    async def collect(
+        self, tasks: list[Task], options: LogOptions, *, reads: bool = True
+    ) -> AsyncGenerator[Client]:
+        client = Client(LogCollector(self.manager, self.slots, retries=options.follow))
+
+        async def run() -> None:
+            async with client.collector.collecting():
+                client.collector.add(tasks, options)
+                if options.follow:
+                    await asyncio.Event().wait()
+
+        async with asyncio.timeout(30), asyncio.TaskGroup() as group:
+            running = [group.create_task(run())]
+            if reads:
+                running.append(group.create_task(client.read()))
+            yield client
+            if options.follow or not reads:
+                for task in running:
+                    task.cancel()
+
+
+class Client:
+    def __init__(self, collector: LogCollector) -> None:
+        self.collector = collector
+        self.lines: defaultdict[TaskId, list[bytes]] = defaultdict(list)
+
+    async def read(self) -> None:
+        async for line in self.collector.lines():
+            self.lines[line.task].append(line.line.data)
+
+    async def expect(self, task: Task, *numbers: int) -> None:
+        await wait_until(lambda: len(self.lines[task.id]) >= len(numbers), timeout_s=20)
+        assert self.lines[task.id] == numbered(*numbers)
+
+
+def numbered(*numbers: int) -> list[bytes]:
+    return [b"line %d\n" % number for number in numbers]
+
+
+@pytest.fixture
+async def cluster(
+    api: Caller, backend: MemoryBackend, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncGenerator[Cluster]:
+    made, worker = Cluster(api, backend, tmp_path), MemoryBackend()
+    local = backend.local_tasks()
+    assert local is not None
+
+    def local_tasks() -> LocalTasks:
+        tasks = dict(backend.snapshot().tasks)
+        return replace(local, assignment=Assignment(tasks=tasks), runtime=worker.runtime)
+
+    monkeypatch.setattr(worker, "local_tasks", local_tasks)
+    monkeypatch.setattr(worker, "now", backend.now)
+    monkeypatch.setattr(worker.runtime, "logs", made.logs)
+    monkeypatch.setattr(backend, "connect_node", made.connect_node)
+    monkeypatch.setattr(log_collector, "POLL_PERIOD_S", 0.05)
+    async with serve(worker, tmp_path / "api"):
+        yield made
+    for peer in made.peers:
+        peer.close()
+
+
+@RELEASES
+async def test_all_lines_arrive_in_order_within_the_tunnel_limit(
+    cluster: Cluster, release: str
+) -> None:
+    tasks = await cluster.deploy(200, release)
+    for task in tasks:
+        cluster.write(task, *range(1000 if task is tasks[0] else 3))
+    async with cluster.collect(tasks, ALL) as client:
+        pass
+    assert client.lines.pop(tasks[0].id) == numbered(*range(1000))
+    assert client.lines == {task.id: numbered(0, 1, 2) for task in tasks[1:]}
+    assert not client.collector.failed
+    assert cluster.tunnels_max <= NODE_READS_MAX + 1
+
+
+async def test_log_with_a_tty_is_read_from_an_older_node(cluster: Cluster) -> None:
+    (task,) = await cluster.deploy(0, "0.2.0", has_tty=True)
+    assert task.spec.options.has_tty
+    cluster.write(task, 1, 2)
+    async with cluster.collect([task], ALL) as client:
+        await client.expect(task, 1, 2)
+
+
+@RELEASES
+async def test_followers_beyond_the_limit_poll_and_get_each_line_once(
+    cluster: Cluster, release: str
+) -> None:
+    task, _ = await cluster.deploy(1, release)
+    cluster.write(task, 0, 1, 2)
+    async with contextlib.AsyncExitStack() as stack:
+        clients = [
+            await stack.enter_async_context(cluster.collect([task], replace(FOLLOW, tail=1)))
+            for _ in range(3 * NODE_STREAMS_MAX)
+        ]
+        for last in (2, 4, 6):
+            for client in clients:
+                await client.expect(task, *range(2, last + 1))
+            cluster.write(task, last + 1, last + 2)
+    assert cluster.tunnels_max <= NODE_STREAMS_MAX + NODE_READS_MAX
+
+
+@RELEASES
+@pytest.mark.parametrize("tail", [None, 0])
+async def test_following_resumes_after_the_node_reconnects(
+    cluster: Cluster, release: str, tail: int | None
+) -> None:
+    task, _ = await cluster.deploy(1, release)
+    cluster.write(task, 0, 1)
+    async with cluster.collect([task], replace(FOLLOW, tail=tail)) as client:
+        await wait_until(lambda: cluster.open_logs == 1)
+        await asyncio.sleep(0.05)  # the response header is in flight
+        cluster.responses[W1] = None
+        cluster.tunnels[0].shutdown(socket.SHUT_RDWR)
+        await wait_until(lambda: cluster.open_logs == 0)
+        cluster.write(task, 2, 3)
+        del cluster.responses[W1]
+        await client.expect(task, *range(2 if tail == 0 else 0, 4))
+
+
+async def test_new_task_shares_the_tunnel_to_its_node(cluster: Cluster) -> None:
+    first, second, _ = await cluster.deploy(2)
+    cluster.write(first, 0, 1)
+    cluster.write(second, 5)
+    async with cluster.collect([first], FOLLOW) as client:
+        await client.expect(first, 0, 1)
+        client.collector.add([second], FOLLOW)
+        await client.expect(second, 5)
+        cluster.write(first, 2)
+        await client.expect(first, 0, 1, 2)
+        assert len(cluster.tunnels) == 1
+    await wait_until(lambda: cluster.open_logs == 0)
+
+
+async def test_slow_client_pauses_the_node_and_releases_its_slot(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(log_collector, "READ_TIMEOUT_S", 1.5)
+    (task,) = await cluster.deploy(0)
+    count = 60 * LINES_MAX
+    cluster.write(task, -1, *range(count))
+    async with cluster.collect([task], LogOptions(tail=count), reads=False) as client:
+        await wait_until(lambda: cluster.open_logs == 1)
+        await wait_until(lambda: cluster.open_logs == 0)
+        assert cluster.lines_read < count
+        assert cluster.tunnels[0].fileno() < 0
+        await client.read()
+    assert client.lines[task.id] == numbered(*range(count))
+
+
+def response(*events: LogEvent) -> bytes:
+    body = b"".join(msgspec.json.encode(event) + b"\n" for event in events)
+    return b"HTTP/1.1 200 OK\r\nHivewire-Time: 1\r\nContent-Length: %d\r\n\r\n%s" % (
+        len(body),
+        body,
+    )
+
+
+LINE = LogLine(LogStream.STDOUT, 1, b"forged\n")
+BAD_RESPONSES: dict[str, Callable[[TaskId, TaskId], bytes | None]] = {
+    "unreachable": lambda _own, _other: None,
+    "silent": lambda _own, _other: b"",
+    "not HTTP": lambda _own, _other: b"junk\r\n\r\n",
+    "truncated": lambda _own, _other: response(),
+    "unreadable": lambda own, _other: response(LogEvent(own, has_failed=True)),
+    "another task": lambda own, other: response(LogEvent(other, LINE), LogEvent(own)),
+    "bad time": lambda own, _other: response(LogEvent(own, replace(LINE, written_at_ns=2**63))),
+}
+
+
+@pytest.mark.parametrize("kind", BAD_RESPONSES)
+async def test_faulty_node_fails_only_its_own_tasks(
+    cluster: Cluster, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(log_collector, "READ_TIMEOUT_S", 1.0)
+    bad, good = await cluster.deploy(1)
+    cluster.write(good, 0, 1, 2)
+    cluster.responses[W1] = BAD_RESPONSES[kind](bad.id, good.id)
+    async with cluster.collect([bad, good], ALL) as client:
+        pass
+    assert client.lines == {good.id: numbered(0, 1, 2)}
+    assert client.collector.failed == [bad]
+
+
+async def test_stream_without_tasks_ends_at_once(cluster: Cluster) -> None:
+    async with cluster.collect([], ALL) as client:
+        pass
+    assert not client.lines
+
+
+def test_long_line_is_truncated() -> None:
+    event = LogEvent(TaskId("t"), replace(LINE, data=b"x" * 2 * LINE_BYTES_MAX))
+    line = decode_event_untrusted(msgspec.json.encode(event)).line
+    assert line == replace(LINE, data=b"x" * LINE_BYTES_MAX)
+
+
+@given(st.binary(max_size=100))
+def test_any_event_is_decoded_or_rejected(data: bytes) -> None:
+    with contextlib.suppress(UnavailableError):
+        decode_event_untrusted(data)
