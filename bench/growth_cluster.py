@@ -33,7 +33,7 @@ from cluster.dispatch.messages import (
     encode,
 )
 from cluster.dispatch.requests import LivenessReport
-from cluster.dispatch.server import SessionServer
+from cluster.dispatch.sessions.server import SessionServer
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
 from cluster.model.ids import ClusterId, NetworkId, NodeId, ServiceId, new_id
 from cluster.model.network import Network, NetworkSpec

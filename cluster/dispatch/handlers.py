@@ -67,7 +67,7 @@ from cluster.dispatch.requests import (
     encode_body,
 )
 from cluster.dispatch.reverse_tunnel import DialBacks
-from cluster.dispatch.server import SessionServer
+from cluster.dispatch.sessions.server import SessionServer
 from cluster.dispatch.splice import MESSAGE_BYTES_MAX, splice
 from cluster.model.container import is_engine_socket
 from cluster.model.errors import ClusterError, ForbiddenError, UnavailableError, error_code

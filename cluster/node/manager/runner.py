@@ -29,7 +29,7 @@ from cluster.dispatch.manager_client import ManagerClient
 from cluster.dispatch.messages import ManagerAddress
 from cluster.dispatch.requests import LivenessReport
 from cluster.dispatch.reverse_tunnel import DialBacks, NodeConnector
-from cluster.dispatch.server import ServerStats, SessionServer
+from cluster.dispatch.sessions.server import ServerStats, SessionServer
 from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.ids import NodeId
 from cluster.node.manager.acme_certificates import AcmeCertificates

@@ -7,7 +7,7 @@ from collections import Counter
 from cluster.api.backend.exposition import Metric, MetricKind
 from cluster.consensus.node import NodeStats
 from cluster.dispatch.listener import PortStats
-from cluster.dispatch.server import ServerStats
+from cluster.dispatch.sessions.server import ServerStats
 from cluster.model.conditions import Condition
 from cluster.model.node import NodeState, current_conditions
 from cluster.model.service import RestartCondition

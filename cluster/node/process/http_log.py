@@ -25,7 +25,7 @@ CLIENT_LOGGERS = (
     "aiohttp.server",
     "cluster.dispatch.handlers",
     "cluster.dispatch.listener",
-    "cluster.dispatch.server",
+    "cluster.dispatch.sessions.server",
 )
 
 

@@ -27,7 +27,7 @@ from cluster.dispatch.manager_client import ManagerClient
 from cluster.dispatch.messages import ManagerAddress, Registration
 from cluster.dispatch.requests import LivenessReport
 from cluster.dispatch.reverse_tunnel import DialBacks
-from cluster.dispatch.server import SessionServer
+from cluster.dispatch.sessions.server import SessionServer
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.cluster import Cluster, ClusterSpec, RootCa
 from cluster.model.ids import ClusterId, NodeId, new_id

@@ -19,13 +19,13 @@ from cluster.ca.files import CertificateDirectory
 from cluster.ca.tls import pinning_context
 from cluster.control import standalone
 from cluster.control.standalone import CreateContainer, RemoveContainer, StartContainer
-from cluster.dispatch import write_budget
 from cluster.dispatch.channel import ChannelClosedError
 from cluster.dispatch.client import SessionClient
 from cluster.dispatch.connections import WORKER_CONNECTIONS_MAX, PortLimits
 from cluster.dispatch.http_client import connect, http_session
 from cluster.dispatch.messages import ManagerAddress
 from cluster.dispatch.requests import LOGS_PATH, LogPage, LogQuery, decode_untrusted, encode_body
+from cluster.dispatch.sessions import write_budget
 from cluster.model.container import ENGINE_SOCKETS, Mount, MountKind
 from cluster.model.errors import (
     ForbiddenError,

@@ -22,8 +22,8 @@ from cluster.consensus.network.transport import MeshStats
 from cluster.consensus.node import NodeStats
 from cluster.dispatch.client import ClientStats
 from cluster.dispatch.listener import PortStats
-from cluster.dispatch.server import ServerStats
-from cluster.dispatch.statuses import StatusStats
+from cluster.dispatch.sessions.server import ServerStats
+from cluster.dispatch.sessions.statuses import StatusStats
 from cluster.model.conditions import Condition, Resource, ResourceSample
 from cluster.model.ids import NodeId
 from cluster.model.task import TaskState

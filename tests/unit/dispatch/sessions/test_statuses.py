@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from cluster.dispatch.messages import STATUSES_MAX, StatusReport
-from cluster.dispatch.statuses import WAITING_MAX, Propose, StatusBatcher
+from cluster.dispatch.sessions.statuses import WAITING_MAX, Propose, StatusBatcher
 from cluster.model.errors import InvalidArgumentError, UnavailableError
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.task import TaskState, TaskStatus

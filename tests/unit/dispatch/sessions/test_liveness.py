@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from cluster.dispatch.liveness import GONE_KEPT_S, REPORTS_KEPT_S, LastSeen, LivenessTable
 from cluster.dispatch.requests import LivenessEntry
+from cluster.dispatch.sessions.liveness import GONE_KEPT_S, REPORTS_KEPT_S, LastSeen, LivenessTable
 from cluster.model.ids import NodeId
 
 A, B = NodeId("a"), NodeId("b")

@@ -13,7 +13,6 @@ import pytest
 
 from cluster.ca.certificates import PeerIdentity
 from cluster.dispatch.channel import ChannelClosedError, CloseCode
-from cluster.dispatch.liveness import REPORT_AFTER_S
 from cluster.dispatch.messages import (
     AssignmentDiff,
     FullAssignment,
@@ -32,8 +31,9 @@ from cluster.dispatch.messages import (
     encode,
 )
 from cluster.dispatch.requests import LivenessEntry, LivenessReport
-from cluster.dispatch.server import DESCRIPTIONS, OUT_OF_TOUCH_S, SessionServer
-from cluster.dispatch.write_budget import BURST_BYTES, BYTES_PER_S
+from cluster.dispatch.sessions.liveness import REPORT_AFTER_S
+from cluster.dispatch.sessions.server import DESCRIPTIONS, OUT_OF_TOUCH_S, SessionServer
+from cluster.dispatch.sessions.write_budget import BURST_BYTES, BYTES_PER_S
 from cluster.model.assignment import ClusterInfo
 from cluster.model.conditions import Condition
 from cluster.model.errors import UnavailableError

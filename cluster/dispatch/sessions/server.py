@@ -40,7 +40,6 @@ from cluster.dispatch.assignments import (
 )
 from cluster.dispatch.channel import Channel, ChannelClosedError, CloseCode, first_of
 from cluster.dispatch.cluster_info import difference as difference_of_facts
-from cluster.dispatch.liveness import REPORT_AFTER_S, LivenessTable
 from cluster.dispatch.messages import (
     AssignmentDiff,
     ClusterInfoDiff,
@@ -61,8 +60,9 @@ from cluster.dispatch.messages import (
     encode,
 )
 from cluster.dispatch.requests import LivenessReport
-from cluster.dispatch.statuses import RETRY_S, Propose, StatusBatcher, StatusStats
-from cluster.dispatch.write_budget import WriteBudget
+from cluster.dispatch.sessions.liveness import REPORT_AFTER_S, LivenessTable
+from cluster.dispatch.sessions.statuses import RETRY_S, Propose, StatusBatcher, StatusStats
+from cluster.dispatch.sessions.write_budget import WriteBudget
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.conditions import Condition
 from cluster.model.errors import ClusterError, FailedPreconditionError, NotFoundError

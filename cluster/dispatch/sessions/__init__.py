@@ -1,0 +1,1 @@
+"""The manager's side of node sessions: assignments out, heartbeats and task statuses in."""
