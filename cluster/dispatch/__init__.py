@@ -24,15 +24,12 @@ Modules:
     join: The joining node's side of a join.
     legacy_logs: Responds to log requests from managers of 0.2.0 during a rolling upgrade.
     listener: The TLS server of port 2377, shared by HTTP and Raft: the peer says which by ALPN.
-    liveness: Records when each node was last heard, and by which manager (pure).
     manager_client: A node's requests to managers outside its session: certificates, Raft
         membership, logs.
     messages: Messages of a session, and their wire form: msgpack arrays of [tag, message] (pure).
     outbox: Holds the latest status of each task until a manager has committed it.
     requests: Bodies of the HTTP endpoints of port 2377, and their codec: msgpack maps (pure).
     reverse_tunnel: Connects a manager to the API of any node, although nodes open no port for that.
-    server: The managers' side of sessions, on any manager, leading or not.
+    sessions: The manager's side of node sessions: assignments out, heartbeats and task statuses in.
     splice: Carries the bytes of a unix stream socket over a channel, in both directions.
-    statuses: Batches task statuses into few proposals: at most 100 in one, at most ten a second.
-    write_budget: Limits the rate at which each node adds to the Raft log through this manager.
 """

@@ -14,37 +14,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from random import Random
 from typing import assert_never
 
-from cluster.aio.fault_barrier import FaultBarrier
 from cluster.aio.task_group import TaskGroup
-from cluster.allocation.issue import Issuer
 from cluster.ca.certificates import PeerIdentity
 from cluster.control.liveness import LivenessSample
-from cluster.dispatch.admission import described
 from cluster.dispatch.assignments import (
     HEARTBEATS_MISSED_MAX,
-    Sources,
-    View,
-    assignment_of,
-    concerned,
-    diff_pages,
-    difference,
-    full_pages,
-    is_same,
-    sources_of,
-    view_of,
 )
 from cluster.dispatch.channel import Channel, ChannelClosedError, CloseCode, first_of
-from cluster.dispatch.cluster_info import difference as difference_of_facts
 from cluster.dispatch.messages import (
-    AssignmentDiff,
-    ClusterInfoDiff,
     DialBack,
-    FullAssignment,
     Heartbeat,
     HeartbeatAck,
     Hello,
@@ -60,14 +43,19 @@ from cluster.dispatch.messages import (
     encode,
 )
 from cluster.dispatch.requests import LivenessReport
-from cluster.dispatch.sessions.liveness import REPORT_AFTER_S, LivenessTable
-from cluster.dispatch.sessions.statuses import RETRY_S, Propose, StatusBatcher, StatusStats
+from cluster.dispatch.sessions.feed import NodeFeed, SharedView
+from cluster.dispatch.sessions.liveness import LivenessTable
+from cluster.dispatch.sessions.registration import (
+    DESCRIPTIONS_BURST,
+    DESCRIPTIONS_PER_S,
+    RegistrationSync,
+)
+from cluster.dispatch.sessions.reporter import LivenessReporter, SendReport
+from cluster.dispatch.sessions.statuses import Propose, StatusBatcher, StatusStats
 from cluster.dispatch.sessions.write_budget import WriteBudget
-from cluster.model.assignment import Assignment, ClusterInfo
-from cluster.model.conditions import Condition
-from cluster.model.errors import ClusterError, FailedPreconditionError, NotFoundError
+from cluster.model.errors import FailedPreconditionError, NotFoundError
 from cluster.model.ids import NodeId, new_id
-from cluster.model.node import check_release, with_status
+from cluster.model.node import check_release
 from cluster.model.text import loggable
 from cluster.state.tasks import NO_TASKS
 from cluster.store.replica import Replica
@@ -81,19 +69,8 @@ CATCH_UP_S = 2.0
 """How long a session waits for this manager to have seen what its node has seen."""
 CHANGES_S = 0.1
 """Least time between two differences of one assignment (swarmkit manager/dispatcher)."""
-OUT_OF_TOUCH_S = 5.0
-"""A manager that the leader has not heard for so long tells nodes nothing new, and nobody of them:
-they need another manager. Well above an election; with the search for that manager, well below the
-three heartbeat periods after which the leader takes a node for DOWN."""
 SESSIONS_MAX = 6_000
 """More than a cluster has nodes."""
-DESCRIPTIONS, DESCRIPTIONS_S = 3, 0.1
-"""How often a node may describe itself anew at once, and for each second that passes: each time is
-an entry in every manager's log."""
-
-Forward = Callable[[LivenessReport], Awaitable[None]]
-"""Brings a report to the leader; does nothing on the leader itself. Raises ClusterError where there
-is no leader, or this manager learns nothing of what it decides."""
 
 
 class SessionClosedError(Exception):
@@ -120,18 +97,14 @@ class ServerStats:
 class _Session:
     identity: PeerIdentity
     channel: Channel
-    hello: Hello
     id: str
+    sequence: int
+    """Raft index of the assignment that the node had when it connected."""
+    feed: NodeFeed
+    registration: RegistrationSync
     changed: asyncio.Event = field(default_factory=asyncio.Event)
-    told_info: ClusterInfo | None = None
-    told: Assignment | None = None
-    sequence: int = 0
-    """Of what it was told last."""
-    sources: Sources = ()
-    """What the assignment that it was told follows from."""
     status_batch: asyncio.Task[None] | None = None
     is_restarting: bool = False
-    must_describe: asyncio.Event = field(default_factory=asyncio.Event)
 
     @property
     def node(self) -> NodeId:
@@ -149,32 +122,25 @@ class SessionServer:
         *,
         replica: Replica,
         propose: Propose,
-        forward: Forward,
+        forward: SendReport,
         clock: Callable[[], float],
         rng: Random,
         sessions_max: int = SESSIONS_MAX,
     ) -> None:
         """clock: unix time, seconds."""
         self.write_budget = WriteBudget()
-        self._barrier = FaultBarrier("sessions")
         self._replica = replica
         self._propose = propose
-        self._forward = forward
         self._clock = clock
         self._rng = rng
         self._sessions_max = sessions_max
         self._loop = asyncio.get_running_loop()
-        self._view = view_of(replica.snapshot())
-        self._issuer = Issuer()
-        self._latest: tuple[ClusterInfo, ClusterInfo, ClusterInfoDiff] | None = None
-        """The last difference that was told, and of what."""
+        self._shared = SharedView(replica, self._wake)
         self._sessions: dict[NodeId, _Session] = {}
         self._sightings = LivenessTable()
-        self._sighted = asyncio.Event()
-        self._is_out_of_touch = False
+        self._reporter = LivenessReporter(self._sightings, forward, self._wake_all)
         self._statuses = StatusBatcher(propose)
-        self._descriptions = TokenBuckets(rate=DESCRIPTIONS_S, most=DESCRIPTIONS)
-        """By node."""
+        self._descriptions = TokenBuckets(rate=DESCRIPTIONS_PER_S, most=DESCRIPTIONS_BURST)
         self._begun = self._malformed = self._silent = self._sent = 0
 
     async def run(self) -> None:
@@ -183,7 +149,7 @@ class SessionServer:
             async with TaskGroup() as group:
                 group.create_task(self._watch())
                 group.create_task(self._statuses.run())
-                group.create_task(self._report())
+                group.create_task(self._reporter.run())
         finally:
             await self._end_all()
 
@@ -234,7 +200,7 @@ class SessionServer:
             NotFound, ChannelClosed: it has no session here.
         """
         session = self._sessions.get(node)
-        if session is None or session.told_info is None:  # its first message must be the welcome
+        if session is None or not session.feed.has_started:  # Welcome must be sent first
             raise NotFoundError(f"node {node} has no session with this manager")
         await session.send(request)
 
@@ -255,57 +221,23 @@ class SessionServer:
         with self._replica.watch() as changed:
             while True:
                 changed.clear()
-                self._current_view()
+                self._shared.refresh()
                 await asyncio.sleep(CHANGES_S)
                 await changed.wait()
 
-    def _current_view(self) -> View:
-        """Return the view of the latest snapshot, made once for all sessions.
+    def _wake(self, node: NodeId) -> None:
+        if node in self._sessions:
+            self._sessions[node].changed.set()
 
-        A new one wakes the sessions that it concerns: what they know is what the last one said.
-        """
-        snapshot = self._replica.snapshot()
-        if snapshot is not self._view.snapshot:
-            before, self._view = self._view, view_of(snapshot, self._view)
-            for node in concerned(self._view, before):
-                if node in self._sessions:
-                    self._sessions[node].changed.set()
-        return self._view
+    def _wake_all(self) -> None:
+        for session in self._sessions.values():
+            session.changed.set()
 
     async def _end_all(self) -> None:
         async with TaskGroup() as group:
             for session in self._sessions.values():
                 reason = "this manager is stopping"
                 group.create_task(session.channel.close(CloseCode.GOING_AWAY, reason))
-
-    async def _report(self) -> None:
-        reported_at = self._loop.time()
-        while True:
-            self._sighted.clear()
-            report = LivenessReport(self._sightings.report(self._loop.time()))
-            try:
-                await self._forward(report)
-            except ClusterError as error:
-                logger.debug("sightings not reported: error=%s", error)
-                if self._loop.time() - reported_at >= OUT_OF_TOUCH_S:
-                    self._lose_touch(error)
-            else:
-                if self._is_out_of_touch:
-                    logger.info("in touch with the leader again")
-                reported_at, self._is_out_of_touch = self._loop.time(), False
-            await asyncio.sleep(CHANGES_S)
-            try:
-                async with asyncio.timeout(REPORT_AFTER_S):
-                    await self._sighted.wait()
-            except TimeoutError:
-                pass
-
-    def _lose_touch(self, error: ClusterError) -> None:
-        if not self._is_out_of_touch:
-            logger.warning("out of touch with the leader, sessions end: error=%s", error)
-        self._is_out_of_touch = True
-        for session in self._sessions.values():
-            session.changed.set()
 
     # One session.
 
@@ -327,29 +259,38 @@ class SessionServer:
         self, channel: Channel, identity: PeerIdentity, hello: Hello, address: str
     ) -> None:
         node = identity.node
-        session = _Session(identity, channel, hello, new_id(self._rng))
+        registration = RegistrationSync(
+            node=node,
+            registration=hello.registration,
+            address=address,
+            replica=self._replica,
+            propose=self._propose,
+            rate_limit=self._descriptions,
+        )
+        feed = NodeFeed(self._shared, node)
+        session = _Session(identity, channel, new_id(self._rng), hello.sequence, feed, registration)
         older = self._sessions.get(node)
         self._sessions[node] = session
         if older is not None:
             older.changed.set()
         self._begun += 1
         self._sightings.saw(node, self._loop.time())
-        self._sighted.set()
+        self._reporter.report_soon()
         logger.info("session begun: node=%s address=%s", node, address)
         try:
             async with TaskGroup() as group:
                 group.create_task(self._tell(session))
-                group.create_task(self._keep_described(session, address))
+                group.create_task(registration.run())
                 group.create_task(self._listen(session, group))
         finally:
             if self._sessions.get(node) is session:
                 del self._sessions[node]
                 self._sightings.lost(node, self._loop.time())
-                self._sighted.set()
+                self._reporter.report_soon()
 
     async def _tell(self, session: _Session) -> None:
         """Tell the node all that concerns it, again whenever that changes."""
-        period_s = self._current_view().info.heartbeat_period_s
+        period_s = self._shared.refresh().info.heartbeat_period_s
         await session.send(Welcome(session.id, period_s))
         await self._catch_up(session)
         while True:
@@ -357,97 +298,34 @@ class SessionServer:
             self._check_touch()
             if self._sessions.get(session.node) is not session:
                 raise SessionClosedError(CloseCode.SUPERSEDED, "the node has begun another session")
-            view = self._current_view()
+            view = self._shared.refresh()
             if session.node not in view.snapshot.nodes:
                 raise _removed()
-            if view.info is not session.told_info:
-                await session.send(self._facts(session.told_info, view.info))
-                session.told_info = view.info
-            await self._tell_assignment(session, view)
+            if (info := session.feed.info_update(view)) is not None:
+                await session.send(info)
+            if (pages := session.feed.assignment_update(view)) is not None:
+                for page in pages:
+                    await session.send(page)
+                self._sent += 1
             await session.changed.wait()
-
-    def _facts(self, told: ClusterInfo | None, info: ClusterInfo) -> ManagerMessage:
-        """Return what brings a node up to date; most were told the same before."""
-        if told is None:
-            return info
-        if self._latest is None or self._latest[0] is not told or self._latest[1] is not info:
-            self._latest = (told, info, difference_of_facts(told, info))
-        return self._latest[2]
-
-    async def _tell_assignment(self, session: _Session, view: View) -> None:
-        sources = sources_of(view, session.node)
-        if is_same(sources, session.sources):
-            return
-        assignment = assignment_of(view, session.node, self._issuer, self._barrier)
-        sequence = view.snapshot.index
-        session.sources = sources
-        pages: Iterator[FullAssignment | AssignmentDiff]
-        if session.told is None:
-            pages = full_pages(sequence, assignment)
-        else:
-            changes = difference(session.told, assignment)
-            if changes is None:
-                return
-            pages = diff_pages(session.sequence, sequence, changes)
-        for page in pages:
-            await session.send(page)
-        self._sent += 1
-        session.told, session.sequence = assignment, sequence
 
     async def _catch_up(self, session: _Session) -> None:
         try:
             with self._replica.watch() as changed:
                 async with asyncio.timeout(CATCH_UP_S):
-                    while self._replica.snapshot().index < session.hello.sequence:
+                    while self._replica.snapshot().index < session.sequence:
                         changed.clear()
                         await changed.wait()
         except TimeoutError:
             raise SessionClosedError(
                 CloseCode.BEHIND,
                 f"this manager knows state {self._replica.snapshot().index}, "
-                f"the node has already seen {session.hello.sequence}",
+                f"the node has already seen {session.sequence}",
             ) from None
-
-    async def _keep_described(self, session: _Session, address: str) -> None:
-        while True:
-            await self._describe(session, address)
-            await session.must_describe.wait()
-            session.must_describe.clear()
-
-    def _take_conditions(self, session: _Session, conditions: frozenset[Condition]) -> None:
-        """Also restore the stored status, which a concurrent `node update` may have reset."""
-        registration = session.hello.registration
-        has_changed = conditions != registration.description.conditions
-        if has_changed:
-            description = replace(registration.description, conditions=conditions)
-            registration = replace(registration, description=description)
-            session.hello = replace(session.hello, registration=registration)
-        node = self._replica.snapshot().nodes.get(session.node)
-        stored = registration.description if node is None else node.description
-        if has_changed or stored != with_status(stored, registration.description):
-            session.must_describe.set()
-
-    async def _describe(self, session: _Session, address: str) -> None:
-        """See to it that the replicated state knows what the node says of itself."""
-        while True:
-            node = self._replica.snapshot().nodes.get(session.node)
-            change = None if node is None else described(node, session.hello.registration, address)
-            if change is None:
-                return
-            if not self._descriptions.take(session.node, now=self._loop.time()):
-                await asyncio.sleep(RETRY_S)
-                continue
-            try:
-                await self._propose([change])
-            except ClusterError as error:
-                logger.warning("node not described, will retry: error=%s", error)
-                await asyncio.sleep(RETRY_S)
-            else:
-                return
 
     async def _listen(self, session: _Session, group: TaskGroup) -> None:
         while True:
-            grace_s = HEARTBEATS_MISSED_MAX * self._view.info.heartbeat_period_s
+            grace_s = HEARTBEATS_MISSED_MAX * self._shared.view.info.heartbeat_period_s
             try:
                 async with asyncio.timeout(grace_s):  # a node that does not read is silent, too
                     data = await session.channel.receive()
@@ -460,7 +338,7 @@ class SessionServer:
                 ) from None
 
     def _check_touch(self) -> None:
-        if self._is_out_of_touch:
+        if self._reporter.is_isolated:
             raise SessionClosedError(
                 CloseCode.GOING_AWAY, "this manager is out of touch with the leader"
             )
@@ -479,8 +357,9 @@ class SessionServer:
                 if message.is_restarting and not session.is_restarting:
                     session.is_restarting = True
                     self._check_still_welcome(session)
-                    self._sighted.set()
-                self._take_conditions(session, message.conditions)
+                    self._reporter.report_soon()
+                session.registration.set_conditions(message.conditions)
+                session.registration.repair_status()
                 await session.send(HeartbeatAck(number))
             case StatusBatch():
                 if session.status_batch is not None and not session.status_batch.done():

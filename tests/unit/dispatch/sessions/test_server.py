@@ -32,7 +32,9 @@ from cluster.dispatch.messages import (
 )
 from cluster.dispatch.requests import LivenessEntry, LivenessReport
 from cluster.dispatch.sessions.liveness import REPORT_AFTER_S
-from cluster.dispatch.sessions.server import DESCRIPTIONS, OUT_OF_TOUCH_S, SessionServer
+from cluster.dispatch.sessions.registration import DESCRIPTIONS_BURST
+from cluster.dispatch.sessions.reporter import ISOLATION_TIMEOUT_S
+from cluster.dispatch.sessions.server import SessionServer
 from cluster.dispatch.sessions.write_budget import BURST_BYTES, BYTES_PER_S
 from cluster.model.assignment import ClusterInfo
 from cluster.model.conditions import Condition
@@ -222,12 +224,12 @@ async def test_what_a_node_says_of_itself_is_proposed_once(served: Served) -> No
 async def test_a_node_that_describes_itself_anew_all_the_time_fills_no_log(served: Served) -> None:
     node = await served.new_node()
     proposals = len(served.proposed)
-    for number in range(3 * DESCRIPTIONS):
+    for number in range(3 * DESCRIPTIONS_BURST):
         end = NodeEnd(served.connect(node))
         await end.send(Hello(Registration(NodeDescription(f"name {number}"))))
         await end.expect(FullAssignment)
         await end.channel.close(CloseCode.NORMAL, "")
-    assert proposals < len(served.proposed) <= proposals + DESCRIPTIONS
+    assert proposals < len(served.proposed) <= proposals + DESCRIPTIONS_BURST
 
 
 async def test_conditions_are_stored_once_and_keep_the_node_version(served: Served) -> None:
@@ -273,7 +275,7 @@ async def test_flapping_conditions_cause_few_writes(served: Served) -> None:
     for number in range(200):
         await end.send(Heartbeat(number, conditions=frozenset(Condition if number % 2 else ())))
         await end.expect(HeartbeatAck)
-    assert len(served.proposed) <= DESCRIPTIONS
+    assert len(served.proposed) <= DESCRIPTIONS_BURST
     await end.channel.close(CloseCode.NORMAL, "")
 
 
@@ -352,9 +354,9 @@ async def test_a_manager_out_of_touch_with_the_leader_sends_nodes_to_others(
         node = await served.new_node()
         end = await served.session(node)
         beating = served.group.create_task(end.beat())
-        await asyncio.sleep(2 * OUT_OF_TOUCH_S)
+        await asyncio.sleep(2 * ISOLATION_TIMEOUT_S)
         served.has_leader = False
-        await asyncio.sleep(OUT_OF_TOUCH_S - REPORT_AFTER_S)
+        await asyncio.sleep(ISOLATION_TIMEOUT_S - REPORT_AFTER_S)
         assert served.server.has_session(node), "an election takes a while"
 
         assert (await end.ended()).code == CloseCode.GOING_AWAY

@@ -1,0 +1,94 @@
+"""Turns the replicated state into the messages that keep each node up to date.
+
+A session first receives the complete cluster info and assignment, and then only differences.
+Assignments carry the Raft index of the snapshot that they were computed from.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from cluster.aio.fault_barrier import FaultBarrier
+from cluster.allocation.issue import Issuer
+from cluster.dispatch import assignments, cluster_info
+from cluster.dispatch.assignments import Sources, View
+from cluster.dispatch.messages import AssignmentDiff, ClusterInfoDiff, FullAssignment
+from cluster.model.assignment import Assignment, ClusterInfo
+from cluster.model.ids import NodeId
+from cluster.store.replica import Replica
+
+
+class SharedView:
+    """The view of the latest snapshot, computed once for all sessions."""
+
+    def __init__(self, replica: Replica, on_change: Callable[[NodeId], None]) -> None:
+        """Create the view. `refresh` calls `on_change` for each node that a change may affect."""
+        self.view = assignments.view_of(replica.snapshot())
+        self._replica = replica
+        self._on_change = on_change
+        self._issuer = Issuer()
+        self._barrier = FaultBarrier("sessions")
+        self._cached_diff: tuple[ClusterInfo, ClusterInfo, ClusterInfoDiff] | None = None
+
+    def refresh(self) -> View:
+        """Update the view to the replica's latest snapshot, and return it."""
+        snapshot = self._replica.snapshot()
+        if snapshot is not self.view.snapshot:
+            before, self.view = self.view, assignments.view_of(snapshot, self.view)
+            for node in assignments.concerned(self.view, before):
+                self._on_change(node)
+        return self.view
+
+    def assignment(self, view: View, node: NodeId) -> Assignment:
+        """Return the assignment of `node` in `view`."""
+        return assignments.assignment_of(view, node, self._issuer, self._barrier)
+
+    def info_diff(self, old: ClusterInfo, new: ClusterInfo) -> ClusterInfoDiff:
+        """Return the difference from `old` to `new`. It is cached, as most sessions need it."""
+        cached = self._cached_diff
+        if cached is None or cached[0] is not old or cached[1] is not new:
+            cached = self._cached_diff = (old, new, cluster_info.difference(old, new))
+        return cached[2]
+
+
+class NodeFeed:
+    """Tracks the state that one session has received, and computes its next messages."""
+
+    def __init__(self, shared: SharedView, node: NodeId) -> None:
+        self._shared = shared
+        self._node = node
+        self._info: ClusterInfo | None = None
+        self._assignment: Assignment | None = None
+        self._sequence = 0
+        self._sources: Sources = ()
+
+    @property
+    def has_started(self) -> bool:
+        """Whether the feed has produced its first message."""
+        return self._info is not None
+
+    def info_update(self, view: View) -> ClusterInfo | ClusterInfoDiff | None:
+        """Return the message that updates the node's cluster info, or None if it is current."""
+        old, self._info = self._info, view.info
+        if old is view.info:
+            return None
+        return view.info if old is None else self._shared.info_diff(old, view.info)
+
+    def assignment_update(self, view: View) -> Iterable[FullAssignment | AssignmentDiff] | None:
+        """Return the pages that update the node's assignment, or None if it is current."""
+        sources = assignments.sources_of(view, self._node)
+        if assignments.is_same(sources, self._sources):
+            return None
+        assignment = self._shared.assignment(view, self._node)
+        sequence = view.snapshot.index
+        self._sources = sources
+        pages: Iterable[FullAssignment | AssignmentDiff]
+        if self._assignment is None:
+            pages = assignments.full_pages(sequence, assignment)
+        else:
+            changes = assignments.difference(self._assignment, assignment)
+            if changes is None:
+                return None
+            pages = assignments.diff_pages(self._sequence, sequence, changes)
+        self._assignment, self._sequence = assignment, sequence
+        return pages

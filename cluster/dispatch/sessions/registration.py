@@ -1,0 +1,96 @@
+"""Keeps a node's object in the replicated state equal to the registration that it reports."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from dataclasses import replace
+
+from cluster.dispatch.admission import described
+from cluster.dispatch.messages import Registration
+from cluster.dispatch.sessions.statuses import RETRY_S, Propose
+from cluster.model.conditions import Condition
+from cluster.model.errors import ClusterError
+from cluster.model.ids import NodeId
+from cluster.model.node import with_status
+from cluster.store.replica import Replica
+from gossip.timers import TokenBuckets
+
+logger = logging.getLogger(__name__)
+
+DESCRIPTIONS_BURST, DESCRIPTIONS_PER_S = 3, 0.1
+"""Rate limit for one node's description updates, each of which is a Raft log entry."""
+
+
+class RegistrationSync:
+    """Stores the registration of one session's node, and stores it again when it changes."""
+
+    def __init__(
+        self,
+        *,
+        node: NodeId,
+        registration: Registration,
+        address: str,
+        replica: Replica,
+        propose: Propose,
+        rate_limit: TokenBuckets,
+    ) -> None:
+        """Create the synchronizer. Nothing is stored before `run`.
+
+        Args:
+            node: The session's node.
+            registration: The registration from the node's Hello message.
+            address: The source IP address of the session.
+            replica: The local copy of the cluster state.
+            propose: Commits changes to the cluster state.
+            rate_limit: Limits updates per node, across its sessions.
+        """
+        self._node = node
+        self._registration = registration
+        self._address = address
+        self._replica = replica
+        self._propose = propose
+        self._rate_limit = rate_limit
+        self._is_outdated = asyncio.Event()
+
+    async def run(self) -> None:
+        """Keep the stored description up to date until canceled."""
+        while True:
+            await self._store()
+            await self._is_outdated.wait()
+            self._is_outdated.clear()
+
+    def set_conditions(self, conditions: frozenset[Condition]) -> None:
+        """Record the conditions from a heartbeat, and store them if they have changed."""
+        if conditions != self._registration.description.conditions:
+            description = replace(self._registration.description, conditions=conditions)
+            self._registration = replace(self._registration, description=description)
+            self._is_outdated.set()
+
+    def repair_status(self) -> None:
+        """Store the conditions and the shutdown and reboot flags again if they were overwritten.
+
+        They do not change the node's version, so a concurrent `node update` can reset them.
+        """
+        node = self._replica.snapshot().nodes.get(self._node)
+        reported = self._registration.description
+        if node is not None and node.description != with_status(node.description, reported):
+            self._is_outdated.set()
+
+    async def _store(self) -> None:
+        while True:
+            node = self._replica.snapshot().nodes.get(self._node)
+            change = None if node is None else described(node, self._registration, self._address)
+            if change is None:
+                return
+            if self._rate_limit.take(self._node, now=asyncio.get_running_loop().time()):
+                try:
+                    await self._propose([change])
+                except ClusterError as error:
+                    logger.warning(
+                        "failed to store node description, retrying: node=%s error=%s",
+                        *(self._node, error),
+                    )
+                else:
+                    return
+            await asyncio.sleep(RETRY_S)

@@ -1,0 +1,84 @@
+"""Sends this manager's liveness reports to the leader, and detects when that keeps failing."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from cluster.dispatch.requests import LivenessReport
+from cluster.dispatch.sessions.liveness import REPORT_AFTER_S, LivenessTable
+from cluster.model.errors import ClusterError
+
+logger = logging.getLogger(__name__)
+
+REPORT_INTERVAL_S_MIN = 0.1
+ISOLATION_TIMEOUT_S = 5.0
+"""Time without a successful report after which a manager closes its sessions.
+
+An isolated manager has no updates for its nodes and cannot report that they are alive, so they need
+another manager. The timeout is well above an election. Together with the time to reconnect, it is
+well below the three heartbeat periods after which the leader marks a node DOWN.
+"""
+
+SendReport = Callable[[LivenessReport], Awaitable[None]]
+"""Sends a report to the leader, or does nothing on the leader itself.
+
+Raises ClusterError if there is no leader, or if this manager cannot apply the leader's changes.
+"""
+
+
+class LivenessReporter:
+    """Reports a `LivenessTable` to the leader periodically, and on request.
+
+    Attributes:
+        is_isolated: Whether reports have failed for `ISOLATION_TIMEOUT_S`.
+    """
+
+    def __init__(
+        self, table: LivenessTable, send: SendReport, on_isolated: Callable[[], None]
+    ) -> None:
+        """Create the reporter.
+
+        Args:
+            table: The table to report.
+            send: Delivers one report.
+            on_isolated: Called after each failed report while this manager is isolated.
+        """
+        self.is_isolated = False
+        self._table = table
+        self._send = send
+        self._on_isolated = on_isolated
+        self._is_due = asyncio.Event()
+
+    def report_soon(self) -> None:
+        """Send the next report without waiting for the period to end."""
+        self._is_due.set()
+
+    async def run(self) -> None:
+        """Send reports until canceled."""
+        loop = asyncio.get_running_loop()
+        reported_at = loop.time()
+        while True:
+            self._is_due.clear()
+            try:
+                await self._send(LivenessReport(self._table.report(loop.time())))
+            except ClusterError as error:
+                logger.debug("failed to send liveness report: error=%s", error)
+                if loop.time() - reported_at >= ISOLATION_TIMEOUT_S:
+                    self._isolate(error)
+            else:
+                if self.is_isolated:
+                    logger.info("contact with the leader restored")
+                reported_at, self.is_isolated = loop.time(), False
+            await asyncio.sleep(REPORT_INTERVAL_S_MIN)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(REPORT_AFTER_S):
+                    await self._is_due.wait()
+
+    def _isolate(self, error: ClusterError) -> None:
+        if not self.is_isolated:
+            logger.warning("lost contact with the leader, closing node sessions: error=%s", error)
+        self.is_isolated = True
+        self._on_isolated()
