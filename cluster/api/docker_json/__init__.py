@@ -7,7 +7,7 @@ Invariants: a reader raises nothing but `Invalid` or `Unimplemented` whatever JS
 what a view returns can be sent back as an update.
 
 Modules:
-    canonical: Keys as Docker spells them, and no nulls (pure).
+    canonical: Normalizes the keys of a request body and reports unknown keys (pure).
     cluster: The swarm's settings, init and join requests, and what `info` says of them (pure).
     container: Tasks as the containers that they are on their node -> Docker's JSON (pure).
     container_options: What few containers ask for: capabilities, limits of the kernel's, groups
@@ -28,6 +28,7 @@ Modules:
     node: Nodes <-> Docker's JSON (pure).
     node_network: Network options of one task, and the networks that every node has by itself
         (pure).
+    request_keys: The keys that each Engine API request body may contain, by position (pure).
     run_spec: `docker run` -> TaskSpec (pure).
     secret_config: Secrets and configs <-> Docker's JSON (pure).
     service_spec: What a user asks to run -> ServiceSpec (pure).

@@ -1,110 +1,76 @@
-"""Keys as Docker spells them, and no nulls (pure).
+"""Normalizes the keys of a request body and reports unknown keys (pure).
 
-Go's decoder takes keys in any case, and docker-py uses that (`replicated`). Only known keys are
-respelled: keys under `_USER_KEYS` are the user's own (labels, options), unknown ones stay as they
-are, so that a newer client reads back what it wrote; the answer warns of them.
+Go's JSON decoder matches keys in any case, and docker-py relies on that (`replicated`). A key is
+respelled only if it is valid at its position, according to a tree from `request_keys`. Unknown and
+misplaced keys are kept, so that a newer client reads back what it wrote, and produce a warning.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+from itertools import islice
+
 from cluster.api.docker_json.fields import Json, as_list, as_object
-
-_USER_KEYS = frozenset({
-    "Labels", "Options", "DriverOpts", "Sysctls", "AuxiliaryAddresses", "PortBindings",
-    "EndpointsConfig", "Tmpfs", "Volumes",
-})  # fmt: skip
-"""Objects whose keys are the user's."""
-
-_KNOWN = (
-    # requests and their parts, in Docker's spelling (swagger v1.51)
-    "Name", "Labels", "TaskTemplate", "Mode", "UpdateConfig", "RollbackConfig", "Networks",
-    "EndpointSpec",
-    "ContainerSpec", "PluginSpec", "NetworkAttachmentSpec", "Resources", "RestartPolicy",
-    "Placement", "ForceUpdate", "Runtime", "LogDriver",
-    "Image", "Command", "Args", "Hostname", "Env", "Dir", "User", "Groups", "Privileges", "Init",
-    "StopSignal", "TTY", "OpenStdin", "ReadOnly", "Mounts", "StopGracePeriod", "Healthcheck",
-    "Hosts", "DNSConfig", "Secrets", "Configs", "Isolation", "Sysctls", "CapabilityAdd",
-    "CapabilityDrop", "Ulimits", "Soft", "Hard", "OomScoreAdj",
-    "Limits", "Reservations", "NanoCPUs", "MemoryBytes", "Pids", "GenericResources",
-    "Condition", "Delay", "MaxAttempts", "Window",
-    "Constraints", "Preferences", "Spread", "SpreadDescriptor", "MaxReplicas", "Platforms",
-    "Architecture", "OS",
-    "Target", "Aliases", "DriverOpts",
-    "Replicated", "Replicas", "Global", "ReplicatedJob", "MaxConcurrent", "TotalCompletions",
-    "GlobalJob",
-    "Parallelism", "FailureAction", "Monitor", "MaxFailureRatio", "Order",
-    "Ports", "Protocol", "TargetPort", "PublishedPort", "PublishMode",
-    "Nameservers", "Search", "Options", "Test", "Interval", "Timeout", "StartPeriod",
-    "StartInterval", "Retries",
-    "Type", "Source", "Consistency", "BindOptions", "VolumeOptions", "TmpfsOptions", "ImageOptions",
-    "ClusterOptions", "ClusterVolumeSpec", "Propagation", "NonRecursive", "CreateMountpoint",
-    "ReadOnlyNonRecursive",
-    "ReadOnlyForceRecursive", "NoCopy", "Subpath", "DriverConfig", "SizeBytes",
-    "CredentialSpec", "SELinuxContext", "NoNewPrivileges", "Seccomp", "AppArmor",
-    "Driver", "Scope", "IPAM", "Config", "Subnet", "IPRange", "Gateway", "AuxiliaryAddresses",
-    "Internal", "Attachable", "Ingress", "ConfigOnly", "ConfigFrom", "EnableIPv6", "EnableIPv4",
-    "CheckDuplicate", "Network",
-    "Role", "Availability",
-    "ListenAddr", "AdvertiseAddr", "DataPathAddr", "DataPathPort", "EncryptedPathPort",
-    "EncryptNetworks", "ForceNewCluster", "Spec",
-    "AutoLockManagers", "DefaultAddrPool", "GatewayAddrPool", "SubnetSize",
-    "RemoteAddrs", "JoinToken",
-    "Orchestration", "TaskHistoryRetentionLimit", "Raft", "SnapshotInterval", "KeepOldSnapshots",
-    "LogEntriesForSlowFollowers", "ElectionTick", "HeartbeatTick", "Dispatcher",
-    "HeartbeatPeriod", "CAConfig", "NodeCertExpiry", "ExternalCAs", "SigningCACert",
-    "SigningCAKey", "ForceRotate", "TaskDefaults", "EncryptionConfig",
-    "ACME", "Directory", "Mail", "TermsAgreed", "CACertificate", "TLSConstraints",
-    "Data", "Templating", "UnlockKey",
-    "File", "UID", "GID", "SecretID", "SecretName", "ConfigID", "ConfigName",
-    "Cmd", "AttachStdin", "AttachStdout", "AttachStderr", "Privileged", "WorkingDir", "Detach",
-    "ConsoleSize", "Entrypoint", "StopTimeout", "Volumes", "ExposedPorts", "StdinOnce", "OnBuild",
-    "HostConfig", "NetworkingConfig", "EndpointsConfig", "AutoRemove", "Binds", "CapAdd", "CapDrop",
-    "Dns", "DnsOptions", "DnsSearch", "ExtraHosts", "GroupAdd", "LogConfig", "Memory",
-    "NetworkMode", "PidsLimit", "PortBindings", "ReadonlyRootfs", "SecurityOpt", "Tmpfs",
-    "CSR", "Expiry", "RenewalGrace", "ReplacementDelay",
-)  # fmt: skip
+from cluster.api.docker_json.request_keys import ANY_KEYS, KeyTree
 
 WARNINGS_MAX = 10
 _PATH_CHARS_MAX = 200
-_SPELLING = {name.lower(): name for name in _KNOWN}
+_NO_KEYS = KeyTree()
 
 
-def canonical(value: Json) -> Json:
-    """Return the request with known keys respelled and nulls left out."""
-    return {
-        _spelling(key): _canonical(item, _spelling(key))
-        for key, item in value.items()
-        if item is not None
-    }
+def canonical(body: Json, keys: KeyTree) -> Json:
+    """Return a copy of `body` without nulls, in which the valid keys have Docker's spelling."""
+    if keys is ANY_KEYS:
+        return {key: value for key, value in body.items() if value is not None}
+    result: Json = {}
+    for key, value in body.items():
+        if value is not None:
+            spelling, subtree = keys.children.get(key.lower(), (key, _NO_KEYS))
+            result[spelling] = _canonical_value(value, subtree)
+    return result
 
 
-def unknown_warnings(value: Json) -> list[str]:
-    """Return what the user should know of keys that mean nothing here, at most `WARNINGS_MAX`."""
-    paths = _unknown_keys(value, "")[:WARNINGS_MAX]
-    return [f"{path[:_PATH_CHARS_MAX]} is not known here and has no effect" for path in paths]
+def unknown_key_warnings(
+    body: Json, keys: KeyTree, *, is_unset: Callable[[object], bool] = lambda value: value is None
+) -> list[str]:
+    """Return a warning for each unknown or misplaced key, up to `WARNINGS_MAX`.
+
+    Args:
+        body: The request body.
+        keys: The keys that are valid in this kind of request.
+        is_unset: Selects the values that need no warning, because they request nothing.
+    """
+    paths = (path for path, value in _unknown_keys(body, keys, "") if not is_unset(value))
+    return [
+        f"{path[:_PATH_CHARS_MAX]} is not a known field and has no effect"
+        for path in islice(paths, WARNINGS_MAX)
+    ]
 
 
-def _unknown_keys(value: Json, path: str) -> list[str]:
-    found: list[str] = []
-    for key, item in value.items():
-        where = f"{path}.{key}" if path else key
-        if key.lower() not in _SPELLING:
-            found.append(where)
-        elif _spelling(key) not in _USER_KEYS:
-            for inner in map(as_object, as_list(item) or [item]):
-                found += _unknown_keys(inner or {}, where)
-    return found
+def warnings_field(body: Json, keys: KeyTree) -> Json:
+    """Return `{"Warnings": [...]}` if `body` has unknown keys, and an empty object otherwise.
+
+    This extends the responses for which Docker defines no `Warnings` field.
+    """
+    warnings = unknown_key_warnings(body, keys)
+    return {"Warnings": warnings} if warnings else {}
 
 
-def _canonical(value: object, key: str) -> object:
-    inner = as_object(value)
-    if inner is not None:
-        if key in _USER_KEYS:
-            return {k: v for k, v in inner.items() if v is not None}
-        return canonical(inner)
+def _unknown_keys(value: object, keys: KeyTree, path: str) -> Iterator[tuple[str, object]]:
+    if keys is ANY_KEYS:
+        return
+    for item in as_list(value) or ():
+        yield from _unknown_keys(item, keys, path)
+    for key, item in (as_object(value) or {}).items():
+        item_path = f"{path}.{key}" if path else key
+        if child := keys.children.get(key.lower()):
+            yield from _unknown_keys(item, child[1], item_path)
+        else:
+            yield item_path, item
+
+
+def _canonical_value(value: object, keys: KeyTree) -> object:
+    if (inner := as_object(value)) is not None:
+        return canonical(inner, keys)
     items = as_list(value)
-    return value if items is None else [_canonical(item, key) for item in items]
-
-
-def _spelling(key: str) -> str:
-    return _SPELLING.get(key.lower(), key)
+    return value if items is None else [_canonical_value(item, keys) for item in items]

@@ -14,6 +14,7 @@ from cluster.api.backend.node_context import LocalState, Membership
 from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.fields import INT64_MAX, Fields, Json, as_object
 from cluster.api.docker_json.formats import nanoseconds
+from cluster.api.docker_json.request_keys import SWARM_INIT, SWARM_JOIN, SWARM_SPEC
 from cluster.api.docker_json.service_view import meta_view
 from cluster.control.certificates.tls_nodes import validate_tls_constraints
 from cluster.model.cluster import (
@@ -59,7 +60,7 @@ def read_init(body: Json) -> InitRequest:
     Raises:
         Invalid, Unimplemented: with the words that the user reads.
     """
-    request = Fields(canonical(body))
+    request = Fields(canonical(body, SWARM_INIT))
     size = request.integer("SubnetSize", maximum=INT64_MAX) or DEFAULT_SUBNET_SIZE
     data_path_port = _data_path_port(request, "DataPathPort") or DATA_PATH_PORT
     encrypted_path_port = _data_path_port(request, "EncryptedPathPort") or ENCRYPTED_PATH_PORT
@@ -95,7 +96,7 @@ def read_join(body: Json) -> JoinRequest:
     Raises:
         Invalid: with the words that the user reads.
     """
-    request = Fields(canonical(body))
+    request = Fields(canonical(body, SWARM_JOIN))
     remotes = tuple(a for a in request.texts("RemoteAddrs") if a)
     if not remotes:
         raise InvalidArgumentError("at least 1 RemoteAddr is required to join")
@@ -120,7 +121,7 @@ def read_cluster_spec(body: Json, old: ClusterSpec) -> ClusterSpec:
     Raises:
         Invalid, Unimplemented: with the words that the user reads.
     """
-    value = canonical(body)
+    value = canonical(body, SWARM_SPEC)
     spec = Fields(value)
     if spec.text("Name") not in ("", "default"):
         raise InvalidArgumentError(f'{_INVALID}swarm must be named "default"')
@@ -178,7 +179,7 @@ def read_ca_wish(body: Json) -> CaRotationRequest | None:
     Raises:
         Invalid: a certificate without its key, or the other way round.
     """
-    ca = Fields(canonical(body)).fields("CAConfig")
+    ca = Fields(canonical(body, SWARM_SPEC)).fields("CAConfig")
     certificate, key = ca.text("SigningCACert"), ca.text("SigningCAKey")
     if bool(certificate) != bool(key):
         raise InvalidArgumentError(

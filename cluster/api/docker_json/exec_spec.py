@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.fields import Fields, Json
+from cluster.api.docker_json.request_keys import EXEC_CREATE
 from cluster.model.errors import InvalidArgumentError, UnimplementedError
 from cluster.runtime.base import ExecSpec
 
@@ -30,13 +31,13 @@ def read_exec(body: Json) -> ExecRequest:
     Raises:
         Invalid, Unimplemented: with the words that the user reads.
     """
-    fields = Fields(canonical(body))
+    fields = Fields(canonical(body, EXEC_CREATE))
     command = fields.texts("Cmd")
     if not any(command[:1]):
         raise InvalidArgumentError("No exec command specified")
     if fields.flag("Privileged"):
-        raise UnimplementedError("`docker exec --privileged` is not offered: a command has its task's "
-                            "rights")  # fmt: skip
+        raise UnimplementedError("`docker exec --privileged` is not supported: an exec process has the same "
+"privileges as its task")  # fmt: skip
     directory = fields.text("WorkingDir")
     if directory and not directory.startswith("/"):
         raise InvalidArgumentError(f"the working directory {directory!r} must be an absolute path")

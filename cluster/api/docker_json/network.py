@@ -5,9 +5,10 @@ from __future__ import annotations
 import msgspec
 
 from cluster.api.backend.local_node import LocalTunnels
-from cluster.api.docker_json.canonical import canonical, unknown_warnings
+from cluster.api.docker_json.canonical import canonical, unknown_key_warnings
 from cluster.api.docker_json.fields import Fields, Json, as_object
 from cluster.api.docker_json.formats import check_network_name, timestamp, whole_number
+from cluster.api.docker_json.request_keys import NETWORK_CREATE
 from cluster.api.docker_json.service_view import meta_view, with_prefix
 from cluster.model.errors import ForbiddenError, InvalidArgumentError, UnimplementedError
 from cluster.model.ids import NetworkId, NodeId
@@ -33,7 +34,7 @@ def read_network_spec(body: Json) -> NetworkSpec:
     Raises:
         Invalid, Forbidden, Unimplemented: with the words that the user reads.
     """
-    value = canonical(body)
+    value = canonical(body, NETWORK_CREATE)
     request = Fields(value)
     name = request.text("Name")
     check_network_name(name)
@@ -58,7 +59,8 @@ def read_network_spec(body: Json) -> NetworkSpec:
 
 def network_warning(spec: NetworkSpec) -> str:
     """Return what the user should know of wishes that have no effect; empty: nothing."""
-    return "; ".join(unknown_warnings(as_object(msgspec.json.decode(spec.docker)) or {}))
+    sent = as_object(msgspec.json.decode(spec.docker)) or {}
+    return "; ".join(unknown_key_warnings(sent, NETWORK_CREATE))
 
 
 def _check_kind(request: Fields) -> None:

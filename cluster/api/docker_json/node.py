@@ -9,6 +9,7 @@ from cluster.api.backend.cluster_store import RaftView
 from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.cluster import read_availability
 from cluster.api.docker_json.fields import Fields, Json
+from cluster.api.docker_json.request_keys import NODE_SPEC
 from cluster.api.docker_json.service_view import meta_view
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.node import (
@@ -29,7 +30,7 @@ def read_node_spec(body: Json, old: NodeSpec) -> NodeSpec:
     Raises:
         Invalid: with the words that the user reads.
     """
-    spec = Fields(canonical(body))
+    spec = Fields(canonical(body, NODE_SPEC))
     role = spec.text("Role").lower() or old.role.value
     if role not in (Role.MANAGER.value, Role.WORKER.value):
         raise InvalidArgumentError(f"invalid Role: {spec.text('Role')!r}")

@@ -13,11 +13,12 @@ from dataclasses import replace
 
 import msgspec
 
-from cluster.api.docker_json.canonical import canonical
+from cluster.api.docker_json.canonical import canonical, unknown_key_warnings
 from cluster.api.docker_json.container_spec import read_container_spec
 from cluster.api.docker_json.fields import Fields, Json, as_list, as_object
 from cluster.api.docker_json.formats import check_dns_name
 from cluster.api.docker_json.node_network import split_networks
+from cluster.api.docker_json.request_keys import CONTAINER_CREATE
 from cluster.api.docker_json.service_view import task_spec_view
 from cluster.control.standalone import CreateContainer
 from cluster.model.errors import InvalidArgumentError, UnimplementedError
@@ -57,7 +58,7 @@ def read_run(body: Json) -> TaskSpec:
     Raises:
         Invalid, Unimplemented: what cannot be had, by name.
     """
-    config = Fields(canonical(body))
+    config = Fields(canonical(body, CONTAINER_CREATE))
     host = config.fields("HostConfig")
     _refuse_the_rest(config, {*_CONFIG, *_CONFIG_READ})
     _refuse_the_rest(host, {*_HOST_CONFIG, *_HOST_CONFIG_READ})
@@ -72,6 +73,15 @@ def read_run(body: Json) -> TaskSpec:
             "--publish is not offered for containers: see `docker service create --publish`"
         )
     return _task_spec(Fields(_container(config, host)), config, host)
+
+
+def run_warnings(body: Json) -> list[str]:
+    """Return warnings about the settings that `read_run` accepts but that have no effect."""
+    config = canonical(body, CONTAINER_CREATE)
+    warnings = unknown_key_warnings(config, CONTAINER_CREATE, is_unset=_says_nothing)
+    if not _says_nothing(Fields(config).fields("HostConfig").raw().get("LogConfig")):
+        warnings.append("HostConfig.LogConfig has no effect: only services support log options")
+    return warnings
 
 
 def validate_container(request: CreateContainer) -> None:
@@ -187,8 +197,7 @@ def _tmpfs(host: Fields) -> Mapping[str, str]:
     wanted = host.text_map("Tmpfs")
     for path, options in wanted.items():
         if options:
-            raise UnimplementedError(f"--tmpfs {path}:{options}: options are not offered; use --mount "
-                                "type=tmpfs,…")  # fmt: skip
+            raise UnimplementedError(f"--tmpfs {path}:{options}: options are not supported; use --mount type=tmpfs,…")  # fmt: skip
     return wanted
 
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.fields import Fields, Json
+from cluster.api.docker_json.request_keys import SECRET_CONFIG_SPEC
 from cluster.api.docker_json.service_view import meta_view
 from cluster.model.errors import InvalidArgumentError, UnimplementedError
 from cluster.model.secret_config import FileKind, SecretOrConfig
@@ -38,7 +39,7 @@ def read_file_spec(kind: FileKind, body: Json) -> FileSpec:
     Raises:
         Invalid, Unimplemented: with Swarm's words, where it has some.
     """
-    spec = Fields(canonical(body))
+    spec = Fields(canonical(body, SECRET_CONFIG_SPEC))
     if spec.fields("Driver").text("Name"):
         raise UnimplementedError(
             f"{kind} drivers are plugins, which are not offered: give the {kind}'s data"

@@ -15,7 +15,7 @@ from cluster.api.backend.local_node import LocalNode
 from cluster.api.docker_json.container import ContainerState, container_state
 from cluster.api.docker_json.fields import Fields
 from cluster.api.docker_json.formats import check_dns_name, read_moment_untrusted
-from cluster.api.docker_json.run_spec import read_run
+from cluster.api.docker_json.run_spec import read_run, run_warnings
 from cluster.api.engine.containers import (
     POLL_S,
     find_container,
@@ -75,7 +75,7 @@ class ContainerCreateRoutes:
         except BaseException:
             await remove_container(self._backend, task_id)
             raise
-        return json_response({"Id": container_id(task_id), "Warnings": []}, 201)
+        return json_response({"Id": container_id(task_id), "Warnings": run_warnings(body)}, 201)
 
     async def start(self, request: web.Request) -> web.Response:
         """Start a container that was created."""

@@ -9,9 +9,10 @@ from aiohttp import web
 
 from cluster.api.backend.local_node import LocalNode
 from cluster.api.backend.node_context import LocalState
-from cluster.api.docker_json.canonical import canonical
+from cluster.api.docker_json.canonical import canonical, warnings_field
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.formats import timestamp
+from cluster.api.docker_json.request_keys import VOLUME_CREATE
 from cluster.api.http.filters import read_filters_untrusted
 from cluster.api.http.request import (
     Route,
@@ -76,7 +77,7 @@ class VolumeRoutes:
 
     async def create(self, request: web.Request) -> web.Response:
         """Make a volume; one that there is stays as it is."""
-        body = Fields(canonical(await read_body_untrusted(request)))
+        body = Fields(canonical(await read_body_untrusted(request), VOLUME_CREATE))
         if body.has("ClusterVolumeSpec"):
             raise UnimplementedError(
                 "cluster volumes (CSI) are not offered: a volume is on one node"
@@ -85,7 +86,8 @@ class VolumeRoutes:
         volume = await self._backend.volumes.create(
             body.text("Name"), body.text_map("Labels"), body.text_map("DriverOpts")
         )
-        return json_response(volume_view(self._backend.volumes, volume), 201)
+        warnings = warnings_field(body.raw(), VOLUME_CREATE)
+        return json_response({**volume_view(self._backend.volumes, volume), **warnings}, 201)
 
     async def delete(self, request: web.Request) -> web.Response:
         """Delete a volume that no task or service needs; `offline` skips asking the managers."""

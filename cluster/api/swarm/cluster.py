@@ -9,6 +9,7 @@ from aiohttp import web
 from cluster.api.backend.cluster_store import RaftView, Reachability
 from cluster.api.backend.interfaces import StoreAndMembership
 from cluster.api.backend.node_context import LocalState
+from cluster.api.docker_json.canonical import warnings_field
 from cluster.api.docker_json.cluster import (
     cluster_view,
     read_ca_wish,
@@ -18,6 +19,7 @@ from cluster.api.docker_json.cluster import (
     tokens_view,
 )
 from cluster.api.docker_json.fields import Fields
+from cluster.api.docker_json.request_keys import SWARM_SPEC
 from cluster.api.http.errors import ALREADY_IN_SWARM, NOT_PART_OF_SWARM, NodeRoleError
 from cluster.api.http.request import (
     Route,
@@ -141,7 +143,8 @@ class SwarmRoutes:
             meta=replace(cluster.meta, updated_at=self._backend.now()),
         )
         await self._backend.propose([PutCluster(changed, expect=version)])
-        return web.Response()
+        warnings = warnings_field(body, SWARM_SPEC)
+        return json_response(warnings) if warnings else web.Response()
 
     async def unlock_key(self, _request: web.Request) -> web.Response:
         """Answer with what opens a manager after a restart; empty: nothing is locked."""

@@ -9,7 +9,9 @@ from aiohttp import web
 
 from cluster.aio.fault_barrier import FaultBarrier
 from cluster.api.backend.cluster_store import ClusterStore, RaftView, Reachability
+from cluster.api.docker_json.canonical import unknown_key_warnings
 from cluster.api.docker_json.node import node_view, read_node_spec
+from cluster.api.docker_json.request_keys import NODE_SPEC
 from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.lookup import find_node
 from cluster.api.http.request import (
@@ -105,13 +107,13 @@ class NodeRoutes:
             # Two demotions at once must not end all managers: the second finds another version.
             changes.append(PutCluster(cluster, expect=cluster.meta.version))
         await self._backend.propose(changes)
-        if changed.spec.availability is not Availability.DRAIN:
-            return web.Response()
-        warnings = bound_volume_warnings(
-            snapshot, node, "a drain does not move or stop their tasks"
-        )
-        for warning in warnings:  # the Docker CLI ignores the response body
-            logger.warning("node drained: node=%s advice=%s", node.id, warning)
+        warnings = unknown_key_warnings(body, NODE_SPEC)
+        if changed.spec.availability is Availability.DRAIN:
+            consequence = "a drain does not move or stop their tasks"
+            for warning in bound_volume_warnings(snapshot, node, consequence):
+                warnings.append(warning)
+                # The Docker CLI ignores the response body.
+                logger.warning("node drained: node=%s advice=%s", node.id, warning)
         return json_response({"Warnings": warnings}) if warnings else web.Response()
 
     async def delete(self, request: web.Request) -> web.Response:

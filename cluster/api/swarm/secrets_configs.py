@@ -11,6 +11,8 @@ from dataclasses import replace
 from aiohttp import web
 
 from cluster.api.backend.cluster_store import ClusterStore
+from cluster.api.docker_json.canonical import warnings_field
+from cluster.api.docker_json.request_keys import SECRET_CONFIG_SPEC
 from cluster.api.docker_json.secret_config import (
     FileSpec,
     check_file_name,
@@ -83,7 +85,8 @@ class SecretConfigRoutes:
     async def create(self, request: web.Request) -> web.Response:
         """Create one."""
         require_manager(self._backend.membership())
-        spec = read_file_spec(self._kind, await read_body_untrusted(request))
+        body = await read_body_untrusted(request)
+        spec = read_file_spec(self._kind, body)
         check_file_name(spec.name)
         snapshot = await fresh_snapshot(self._backend)
         file = self._new(spec, snapshot)
@@ -92,12 +95,13 @@ class SecretConfigRoutes:
         if query_flag(request, DRY_RUN):
             return json_response({})
         await commit_file(self._backend, snapshot, file, [PutFile(file)])
-        return json_response({"ID": file.id}, 201)
+        return json_response({"ID": file.id, **warnings_field(body, SECRET_CONFIG_SPEC)}, 201)
 
     async def update(self, request: web.Request) -> web.Response:
         """Change the labels; Docker's clients may send the rest again."""
         version = query_version(request, self._kind)
-        spec = read_file_spec(self._kind, await read_body_untrusted(request))
+        body = await read_body_untrusted(request)
+        spec = read_file_spec(self._kind, body)
         file = await self._find(request)
         check_version(file.meta, version)
         if spec.name != file.name or (spec.data and spec.data != file.data):
@@ -110,7 +114,8 @@ class SecretConfigRoutes:
             file.id, file.name, spec.labels, self._backend.now(), file.replaced, expect=version
         )
         await self._backend.propose([change])
-        return web.Response()
+        warnings = warnings_field(body, SECRET_CONFIG_SPEC)
+        return json_response(warnings) if warnings else web.Response()
 
     async def replace(self, request: web.Request) -> web.Response:
         """Give all services that use one new data; answer with their ids."""

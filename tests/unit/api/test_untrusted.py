@@ -15,13 +15,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cluster.api.backend.membership import InitRequest
-from cluster.api.docker_json import canonical as canonical_json
+from cluster.api.docker_json import request_keys
 from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.cluster import read_init, read_join
 from cluster.api.docker_json.fields import Fields, decode_object_untrusted
 from cluster.api.docker_json.formats import check_dns_name, check_service_name, whole_number
 from cluster.api.docker_json.network import read_network_spec
 from cluster.api.docker_json.node import read_node_spec
+from cluster.api.docker_json.request_keys import SERVICE_SPEC, KeyTree
 from cluster.api.docker_json.service_spec import read_service_spec
 from cluster.api.docker_json.service_view import spec_view
 from cluster.api.http.filters import read_filters_untrusted
@@ -97,17 +98,23 @@ def test_what_was_shown_can_be_sent_back(body: dict[str, Any]) -> None:
 def test_what_is_read_is_known() -> None:
     """Else a client is told that it has no effect."""
     reading = re.compile(r"\.(?:text\w*|flag|integer|fields|items|seconds|has)\(\s*\"([A-Z]\w+)\"")
-    rooms = Path(canonical_json.__file__).parents[1].rglob("*.py")
+    rooms = Path(request_keys.__file__).parents[1].rglob("*.py")
     read = {key for path in rooms for key in reading.findall(path.read_text())}
     assert len(read) > 100
-    assert canonical_json.unknown_warnings(dict.fromkeys(read, 1)) == []
+    trees = [tree for tree in vars(request_keys).values() if isinstance(tree, KeyTree)]
+    known = {"CSR", "Expiry", "UnlockKey"}  # in request bodies that have no key tree
+    while trees:
+        for key, subtree in trees.pop().children.values():
+            known.add(key)
+            trees.append(subtree)
+    assert read - known == set()
 
 
 @given(_objects)
 @settings(deadline=None)
 def test_canonical_is_a_fixed_point(body: dict[str, Any]) -> None:
-    once = canonical(body)
-    assert canonical(once) == once
+    once = canonical(body, SERVICE_SPEC)
+    assert canonical(once, SERVICE_SPEC) == once
     assert None not in once.values()
 
 

@@ -11,6 +11,7 @@ import pytest
 from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.fields import Fields
 from cluster.api.docker_json.mounts import mount_view, read_mounts
+from cluster.api.docker_json.request_keys import CONTAINER_SPEC
 from cluster.model.errors import ClusterError
 from cluster.volumes.catalog import VolumeRequest
 from cluster.volumes.store import VolumeStore
@@ -115,7 +116,7 @@ MOUNTS: list[dict[str, Any]] = [
 
 
 def test_mounts_are_shown_as_written() -> None:
-    mounts = read_mounts(Fields(canonical({"mounts": MOUNTS})))
+    mounts = read_mounts(Fields(canonical({"mounts": MOUNTS}, CONTAINER_SPEC)))
     assert list(map(mount_view, mounts)) == MOUNTS
 
 

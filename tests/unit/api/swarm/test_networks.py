@@ -44,7 +44,7 @@ async def test_create_as_the_docker_cli_sends_it(api: Caller) -> None:
 async def test_unknown_fields_are_told(api: Caller) -> None:
     body = {"Name": "n", "Labels": {"a": "b"}, "IPAM": {"Subnets": "10.9.0.0/24"}}
     answer = await api.post("/networks/create", body, 201)
-    assert answer["Warning"] == "IPAM.Subnets is not known here and has no effect"
+    assert answer["Warning"] == "IPAM.Subnets is not a known field and has no effect"
 
 
 @pytest.mark.parametrize(

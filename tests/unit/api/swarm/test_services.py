@@ -363,9 +363,9 @@ async def test_unknown_fields_are_told(api: Caller) -> None:
     )
     answer = await api.post("/services/create", spec, 201)
     assert answer["Warnings"] == [
-        "Replicas_ is not known here and has no effect",
-        "EndpointSpec.Ports.targetport  is not known here and has no effect",
-        "endpointspecs is not known here and has no effect",
+        "Replicas_ is not a known field and has no effect",
+        "EndpointSpec.Ports.targetport  is not a known field and has no effect",
+        "endpointspecs is not a known field and has no effect",
     ]
     many = service_spec("other", **{f"x{n}": "y" for n in range(100)})
     assert len((await api.post("/services/create", many, 201))["Warnings"]) == 10

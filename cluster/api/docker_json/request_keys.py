@@ -1,0 +1,160 @@
+"""The keys that each Engine API request body may contain, by position (pure).
+
+`canonical` uses these trees to correct the case of keys, and to report unknown or misplaced keys.
+A key that a reader consumes must be listed here; otherwise clients are told that it has no effect.
+
+Source: the Engine API specification v1.51, plus hivewire's extensions and the older keys that
+clients still send. The readers look up `Healthcheck`, `TTY` and `NanoCPUs`, so the trees use these
+spellings even where the specification differs in case.
+"""
+
+from __future__ import annotations
+
+
+class KeyTree:
+    """The valid keys of one JSON object, or of every object in a list."""
+
+    def __init__(self, leaves: str = "", /, **branches: KeyTree) -> None:
+        """Define the keys.
+
+        Args:
+            leaves: Space-separated keys whose values contain no objects.
+            **branches: Keys whose values are objects or lists of objects.
+        """
+        children = {key: KeyTree() for key in leaves.split()} | branches
+        self.children = {key.lower(): (key, tree) for key, tree in children.items()}
+        """Docker's spelling and the subtree of each key, indexed by the lowercase key."""
+
+
+ANY_KEYS = KeyTree()
+"""Marks an object whose keys are neither respelled nor checked, such as a map of labels."""
+
+_DRIVER = KeyTree("Name", Options=ANY_KEYS)
+_HEALTH_CHECK = KeyTree("Test Interval Timeout Retries StartPeriod StartInterval")
+_ULIMIT = KeyTree("Name Soft Hard")
+_FILE = KeyTree("Name UID GID Mode")
+_MOUNT = KeyTree(
+    "Type Source Target ReadOnly Consistency",
+    BindOptions=KeyTree(
+        "Propagation NonRecursive CreateMountpoint ReadOnlyNonRecursive ReadOnlyForceRecursive"
+    ),
+    VolumeOptions=KeyTree("NoCopy Subpath", Labels=ANY_KEYS, DriverConfig=_DRIVER),
+    TmpfsOptions=KeyTree("SizeBytes Mode Options"),
+    ImageOptions=KeyTree("Subpath"),
+    ClusterOptions=KeyTree(),
+)
+CONTAINER_SPEC = KeyTree(
+    "Image Command Args Hostname Env Dir User Groups TTY OpenStdin ReadOnly StopSignal "
+    "StopGracePeriod Hosts OomScoreAdj Isolation Init CapabilityAdd CapabilityDrop",
+    Labels=ANY_KEYS,
+    Privileges=KeyTree(
+        "NoNewPrivileges",
+        CredentialSpec=KeyTree("Config File Registry"),
+        SELinuxContext=KeyTree("Disable User Role Type Level"),
+        Seccomp=KeyTree("Mode Profile"),
+        AppArmor=KeyTree("Mode"),
+    ),
+    Mounts=_MOUNT,
+    Healthcheck=_HEALTH_CHECK,
+    DNSConfig=KeyTree("Nameservers Search Options"),
+    Secrets=KeyTree("SecretID SecretName Runtime", File=_FILE),
+    Configs=KeyTree("ConfigID ConfigName Runtime", File=_FILE),
+    Sysctls=ANY_KEYS,
+    Ulimits=_ULIMIT,
+)
+_ATTACHMENT = KeyTree("Target Aliases", DriverOpts=ANY_KEYS)
+_UPDATE_CONFIG = KeyTree("Parallelism Delay FailureAction Monitor MaxFailureRatio Order")
+SERVICE_SPEC = KeyTree(
+    "Name",
+    Labels=ANY_KEYS,
+    TaskTemplate=KeyTree(
+        "ForceUpdate Runtime",
+        ContainerSpec=CONTAINER_SPEC,
+        PluginSpec=ANY_KEYS,
+        Resources=KeyTree(
+            Limits=KeyTree("NanoCPUs MemoryBytes Pids", GenericResources=ANY_KEYS),
+            Reservations=KeyTree("NanoCPUs MemoryBytes", GenericResources=ANY_KEYS),
+        ),
+        RestartPolicy=KeyTree("Condition Delay MaxAttempts Window"),
+        Placement=KeyTree(
+            "Constraints MaxReplicas",
+            Preferences=KeyTree(Spread=KeyTree("SpreadDescriptor")),
+            Platforms=KeyTree("Architecture OS"),
+        ),
+        Networks=_ATTACHMENT,
+        LogDriver=_DRIVER,
+    ),
+    Mode=KeyTree(
+        "Global GlobalJob",
+        Replicated=KeyTree("Replicas"),
+        ReplicatedJob=KeyTree("MaxConcurrent TotalCompletions"),
+    ),
+    UpdateConfig=_UPDATE_CONFIG,
+    RollbackConfig=_UPDATE_CONFIG,
+    Networks=_ATTACHMENT,
+    EndpointSpec=KeyTree(
+        "Mode", Ports=KeyTree("Name Protocol TargetPort PublishedPort PublishMode")
+    ),
+)
+NETWORK_CREATE = KeyTree(
+    "Name Driver Scope Internal Attachable Ingress ConfigOnly EnableIPv4 EnableIPv6 CheckDuplicate",
+    ConfigFrom=KeyTree("Network"),
+    IPAM=KeyTree(
+        "Driver",
+        Config=KeyTree("Subnet IPRange Gateway", AuxiliaryAddresses=ANY_KEYS),
+        Options=ANY_KEYS,
+    ),
+    Options=ANY_KEYS,
+    Labels=ANY_KEYS,
+)
+SWARM_SPEC = KeyTree(
+    "Name TLSConstraints",
+    Labels=ANY_KEYS,
+    Orchestration=KeyTree("TaskHistoryRetentionLimit ReplacementDelay"),
+    Raft=KeyTree(
+        "SnapshotInterval KeepOldSnapshots LogEntriesForSlowFollowers ElectionTick HeartbeatTick"
+    ),
+    Dispatcher=KeyTree("HeartbeatPeriod"),
+    CAConfig=KeyTree(
+        "NodeCertExpiry RenewalGrace SigningCACert SigningCAKey ForceRotate", ExternalCAs=ANY_KEYS
+    ),
+    EncryptionConfig=KeyTree("AutoLockManagers"),
+    TaskDefaults=KeyTree(LogDriver=_DRIVER),
+    ACME=KeyTree("Directory Mail TermsAgreed CACertificate"),
+)
+SWARM_INIT = KeyTree(
+    "ListenAddr AdvertiseAddr DataPathAddr DataPathPort EncryptedPathPort EncryptNetworks "
+    "DefaultAddrPool GatewayAddrPool SubnetSize ForceNewCluster AutoLockManagers Availability",
+    Spec=SWARM_SPEC,
+)
+SWARM_JOIN = KeyTree("ListenAddr AdvertiseAddr DataPathAddr RemoteAddrs JoinToken Availability")
+NODE_SPEC = KeyTree("Name Role Availability", Labels=ANY_KEYS)
+SECRET_CONFIG_SPEC = KeyTree("Name Data", Labels=ANY_KEYS, Driver=_DRIVER, Templating=_DRIVER)
+VOLUME_CREATE = KeyTree(
+    "Name Driver", DriverOpts=ANY_KEYS, Labels=ANY_KEYS, ClusterVolumeSpec=ANY_KEYS
+)
+EXEC_CREATE = KeyTree(
+    "Cmd Env User WorkingDir Privileged TTY ConsoleSize AttachStdin AttachStdout AttachStderr "
+    "Detach DetachKeys"
+)
+CONTAINER_CREATE = KeyTree(
+    "Image Cmd Entrypoint Env Hostname User WorkingDir TTY OpenStdin StdinOnce StopSignal "
+    "StopTimeout AttachStdin AttachStdout AttachStderr OnBuild ArgsEscaped",
+    Labels=ANY_KEYS,
+    Volumes=ANY_KEYS,
+    ExposedPorts=ANY_KEYS,
+    Healthcheck=_HEALTH_CHECK,
+    HostConfig=KeyTree(
+        "AutoRemove Binds CapAdd CapDrop ConsoleSize Dns DnsOptions DnsSearch ExtraHosts GroupAdd "
+        "Init Memory NanoCPUs NetworkMode OomScoreAdj PidsLimit ReadonlyRootfs SecurityOpt",
+        LogConfig=KeyTree("Type", Config=ANY_KEYS),
+        Mounts=_MOUNT,
+        PortBindings=ANY_KEYS,
+        RestartPolicy=KeyTree("Name MaximumRetryCount"),
+        Sysctls=ANY_KEYS,
+        Tmpfs=ANY_KEYS,
+        Ulimits=_ULIMIT,
+    ),
+    NetworkingConfig=KeyTree(EndpointsConfig=ANY_KEYS),
+)
+"""Lists only the supported keys; `run_spec` rejects other keys unless they have a default value."""

@@ -1,0 +1,84 @@
+"""Unknown and misplaced keys produce a warning; the keys that Docker's clients send do not."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from cluster.api.docker_json.canonical import unknown_key_warnings
+from cluster.api.docker_json.request_keys import NETWORK_CREATE, SECRET_CONFIG_SPEC, SERVICE_SPEC
+from cluster.api.docker_json.run_spec import read_run, run_warnings
+from tests.unit.api.caller import Caller, container, service_spec
+from tests.unit.compose.record import RECORDED
+from tests.unit.migration.recorded import recorded
+
+PROCESS = {"Image": "host", "Args": ["true"]}
+
+
+def warning(path: str) -> str:
+    return f"{path} is not a known field and has no effect"
+
+
+@pytest.mark.parametrize(
+    ("spec", "path"),
+    [
+        (service_spec(Replicas=3), "Replicas"),
+        (service_spec(Replicas=0), "Replicas"),
+        (service_spec(TaskTemplate={"ContainerSpec": PROCESS, "User": "1"}), "TaskTemplate.User"),
+        (
+            service_spec(TaskTemplate={"ContainerSpec": PROCESS, "ReadOnly": True}),
+            "TaskTemplate.ReadOnly",
+        ),
+        (service_spec(Mode={"Global": {"Replicas": 3}}), "Mode.Global.Replicas"),
+        (container(Options={"a": "b"}), "TaskTemplate.ContainerSpec.Options"),
+        (
+            container(Mounts=[{"Type": "tmpfs", "Target": "/a", "SizeBytes": 1}]),
+            "TaskTemplate.ContainerSpec.Mounts.SizeBytes",
+        ),
+    ],
+)
+async def test_misplaced_service_key_produces_warning(api: Caller, spec: object, path: str) -> None:
+    assert (await api.post("/services/create", spec, 201))["Warnings"] == [warning(path)]
+
+
+async def test_misplaced_network_key_produces_warning(api: Caller) -> None:
+    created = await api.post("/networks/create", {"Name": "n", "Subnet": "10.9.0.0/24"}, 201)
+    assert created["Warning"] == warning("Subnet")
+
+
+async def test_misplaced_secret_key_produces_warning(api: Caller) -> None:
+    created = await api.post("/secrets/create", {"Name": "s", "Data": "eA==", "Mode": 1}, 201)
+    assert created["Warnings"] == [warning("Mode")]
+
+
+@pytest.mark.parametrize("path", ["/swarm", "/nodes/n1", "/secrets/s"])
+async def test_misplaced_key_in_update_produces_warning(api: Caller, path: str) -> None:
+    await api.post("/secrets/create", {"Name": "s", "Data": "eA=="}, 201)
+    current = await api.get(path)
+    body = {**current["Spec"], "HeartbeatPeriod": 1}
+    response = await api.post(f"{path}/update", body, version=str(current["Version"]["Index"]))
+    assert response == {"Warnings": [warning("HeartbeatPeriod")]}
+
+
+def test_container_settings_without_effect_produce_warnings() -> None:
+    mount = {"Type": "volume", "Target": "/a", "NoCopy": True}
+    host = {"Mounts": [mount], "CpuShares": 0, "LogConfig": {"Type": "none"}}
+    body: dict[str, object] = {"Image": "nginx", "Domainname": "", "HostConfig": host}
+    read_run(body)
+    misplaced, log_config = run_warnings(body)
+    assert misplaced == warning("HostConfig.Mounts.NoCopy")
+    assert log_config.startswith("HostConfig.LogConfig has no effect")
+
+
+def test_specs_recorded_from_docker_produce_no_warnings() -> None:
+    trees = {
+        "services": SERVICE_SPEC, "networks": NETWORK_CREATE, "secrets": SECRET_CONFIG_SPEC,
+        "configs": SECRET_CONFIG_SPEC,
+    }  # fmt: skip
+    for stack in json.loads(RECORDED.read_text()).values():
+        for kind, bodies in stack.items():
+            for body in bodies.values():
+                assert unknown_key_warnings(body, trees[kind]) == []
+    for service in recorded()["services"]:
+        assert unknown_key_warnings(service["Spec"], SERVICE_SPEC) == []
