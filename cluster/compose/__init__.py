@@ -18,7 +18,7 @@ Modules:
     ports: `ports` of a service -> the ports of its endpoint (pure).
     project: Compose files -> one project: read, filled in, checked, extended and merged.
     reader: YAML text -> tree, and back. The only door to PyYAML.
-    schema: Checks a tree against the Compose specification's own JSON schema (pure).
+    schema: Validates a Compose file against the JSON Schema of the Compose specification (pure).
     service: A service of a Compose file -> the spec that the API takes (pure).
     stack: A project -> all that a stack needs from the API, as `docker stack deploy` asks for it
         (pure).

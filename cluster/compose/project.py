@@ -13,7 +13,7 @@ from cluster.compose.environment import read_env
 from cluster.compose.interpolation import interpolate
 from cluster.compose.merge import merge
 from cluster.compose.reader import read_yaml
-from cluster.compose.schema import problems_of
+from cluster.compose.schema import schema_problems
 from cluster.compose.tree import ComposeError, Location, Problem, Problems, YamlNode
 
 Read = Callable[[str], bytes]
@@ -119,7 +119,7 @@ class _Loader:
         # Old files have a version, which says nothing any more.
         tree = tree.with_value({k: v for k, v in tree.entries().items() if k != "version"})
         tree = interpolate(tree, variables, self._problems)
-        problems = problems_of(tree)
+        problems = schema_problems(tree)
         if problems:
             raise ComposeError(problems)
         return tree

@@ -1,7 +1,8 @@
-"""Checks a tree against the Compose specification's own JSON schema (pure).
+"""Validates a Compose file against the JSON Schema of the Compose specification (pure).
 
-Understands the part of JSON Schema that this one uses; `tests/unit/compose` says when that changes.
-A general validator would be one dependency more, and could not say "did you mean".
+jsonschema finds the errors; this module adds line numbers and spelling suggestions. Validation is
+more lenient than the schema in two ways: null is valid everywhere, because a key whose content is
+commented out counts as absent, and lists may contain duplicates.
 """
 
 from __future__ import annotations
@@ -9,162 +10,128 @@ from __future__ import annotations
 import difflib
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import cache
 from importlib import resources
-from typing import Any
+from typing import Any, cast
 
-from cluster.compose.tree import Problem, YamlNode
+from jsonschema import Draft202012Validator, ValidationError, validators
+from jsonschema.protocols import Validator
+
+from cluster.compose.tree import Problem, YamlNode, plain
 
 Schema = Mapping[str, Any]
 
-_KINDS: Mapping[str, str] = {
-    "string": "a text", "integer": "a whole number", "number": "a number", "null": "nothing",
-    "boolean": "true or false", "array": "a list", "object": "a mapping (`key: value`)",
+_TYPE_NAMES: Mapping[str, str] = {
+    "string": "a string", "integer": "an integer", "number": "a number", "boolean": "true or false",
+    "array": "a list", "object": "a mapping (`key: value`)",
 }  # fmt: skip
-_ANYTHING: Schema = {}
 
 
 @cache
 def specification() -> Schema:
-    """Return the schema of whole files."""
+    """Return the bundled JSON Schema for a complete Compose file."""
     text = resources.files("cluster.compose").joinpath("compose-spec.json").read_text("utf-8")
     schema: Schema = json.loads(text)
     return schema
 
 
-def problems_of(tree: YamlNode) -> list[Problem]:
-    """Return everything in a file that the specification does not know or allow."""
-    return _problems(tree, specification())
+def schema_problems(tree: YamlNode) -> list[Problem]:
+    """Return every violation of the Compose schema in a parsed file, in document order."""
+    errors = _validator().iter_errors(cast("Any", plain(tree)))
+    found = dict.fromkeys(problem for error in errors for problem in _explain(tree, error))
+    position = {node.path: index for index, node in enumerate(tree.walk())}
+    return sorted(found, key=lambda problem: position[problem.path])
 
 
-def _problems(node: YamlNode, schema: Schema) -> list[Problem]:
-    if node.is_null:
-        return []  # a key with nothing behind it (all its lines are comments) says nothing
-    schema = _resolved(schema)
-    choices = schema.get("oneOf") or schema.get("anyOf")
-    if choices:
-        return _choice_problems(node, choices)
-    kinds = schema.get("type", ())
-    allowed = [kinds] if isinstance(kinds, str) else list(kinds)
-    if allowed and not any(_is_kind(node, kind) for kind in allowed):
-        wanted = " or ".join(_KINDS[kind] for kind in allowed if kind != "null")
-        return [node.problem(f"must be {wanted}, not {_kind(node)}")]
-    if isinstance(node.value, dict):
-        return _mapping_problems(node, schema)
-    if isinstance(node.value, list):
-        return [p for item in node.value for p in _problems(item, schema.get("items", _ANYTHING))]
-    return _scalar_problems(node, schema)
+@cache
+def _validator() -> Validator:
+    def unless_null(keyword: str) -> object:
+        check: Any = Draft202012Validator.VALIDATORS[keyword]
+
+        def lenient(validator: Validator, rule: object, instance: object, schema: Schema) -> object:
+            return () if instance is None else check(validator, rule, instance, schema)
+
+        return lenient
+
+    def accept(*_: object) -> None:
+        return None
+
+    keywords = {keyword: unless_null(keyword) for keyword in ("type", "enum", "oneOf")}
+    extend = cast("Any", validators).extend
+    lenient_class = extend(Draft202012Validator, {**keywords, "uniqueItems": accept})
+    return cast("Validator", lenient_class(specification()))
 
 
-def _resolved(schema: Schema) -> Schema:
-    """Return a schema with what it refers to joined in."""
-    while "$ref" in schema:
-        name = schema["$ref"].rpartition("/")[2]
-        schema = {
-            **specification()["$defs"][name],
-            **{k: v for k, v in schema.items() if k != "$ref"},
-        }
-    if "allOf" not in schema:
-        return schema
-    parts = [_resolved(part) for part in schema["allOf"]]
-    return {
-        "type": "object",
-        "properties": {
-            key: value
-            for part in (*parts, schema)
-            for key, value in part.get("properties", {}).items()
-        },
-        "patternProperties": {"^x-": {}},
-        "additionalProperties": False,
-    }
+def _explain(tree: YamlNode, error: ValidationError) -> Iterator[Problem]:
+    """Yield the problems that correspond to one validation error."""
+    node = tree
+    for step in error.absolute_path:
+        node = node.items()[step] if isinstance(step, int) else node.at(step)
+    # Of the alternatives in a `oneOf`, the one for this type of value has the most specific errors.
+    causes = error.context or []
+    other_types = {it.schema_path[0] for it in causes if it.validator == "type" and not it.path}
+    if specific := [it for it in causes if it.schema_path[0] not in other_types]:
+        for cause in specific:
+            yield from _explain(tree, cause)
+    elif causes or error.validator == "type":
+        yield node.problem(_wrong_type(node, causes or [error]))
+    elif error.validator in ("additionalProperties", "unevaluatedProperties"):
+        yield from _unknown_keys(node, cast("Schema", error.schema))
+    elif error.validator == "required":
+        missing = (key for key in cast("Any", error.validator_value) if key not in node.entries())
+        yield from (node.problem(f"missing required key {key}") for key in missing)
+    else:
+        yield node.problem(_wrong_value(node, error))
 
 
-def _choice_problems(node: YamlNode, choices: list[Schema]) -> list[Problem]:
-    """Return why no choice fits, as the one says that comes nearest."""
-    found = [(choice, _problems(node, choice)) for choice in choices]
-    if any(not problems for _, problems in found):
-        return []
-    # The choice for values of this kind knows best what is wrong inside them.
-    fitting = [p for choice, p in found if _fits_kind(node, _resolved(choice))]
-    if fitting:
-        return min(fitting, key=len)
-    kinds: list[str] = []
-    for choice, _ in found:
-        kind = _resolved(choice).get("type", ())
-        kinds += [kind] if isinstance(kind, str) else kind
-    wanted = " or ".join(dict.fromkeys(_KINDS[kind] for kind in kinds if kind != "null"))
-    return [node.problem(f"must be {wanted}, not {_kind(node)}")]
+def _wrong_type(node: YamlNode, errors: list[ValidationError]) -> str:
+    values: list[Any] = [error.validator_value for error in errors if error.validator == "type"]
+    types = [name for value in values for name in ([value] if isinstance(value, str) else value)]
+    expected = " or ".join(dict.fromkeys(_TYPE_NAMES[name] for name in types if name != "null"))
+    match node.value:
+        case list():
+            found = "a list"
+        case dict():
+            found = "a mapping"
+        case _:
+            found = repr(node.value) if isinstance(node.value, str) else node.text()
+    return f"must be {expected}, not {found}"
 
 
-def _fits_kind(node: YamlNode, schema: Schema) -> bool:
-    kinds = schema.get("type", ())
-    return any(_is_kind(node, kind) for kind in ([kinds] if isinstance(kinds, str) else kinds))
+def _wrong_value(node: YamlNode, error: ValidationError) -> str:
+    limit = cast("Any", error.validator_value)
+    if isinstance(node.value, list | dict):
+        return error.message
+    match error.validator:
+        case "enum":
+            return f"must be one of {', '.join(map(str, limit))}, not {node.text()!r}"
+        case "pattern":
+            return f"{node.text()!r} does not match the pattern {limit}"
+        case "minimum":
+            return f"must be at least {limit}, not {node.text()}"
+        case "maximum":
+            return f"must be at most {limit}, not {node.text()}"
+        case _:
+            return error.message
 
 
-def _mapping_problems(node: YamlNode, schema: Schema) -> list[Problem]:
-    known: Mapping[str, Schema] = schema.get("properties", {})
-    patterns: Mapping[str, Schema] = schema.get("patternProperties", {})
-    others = schema.get("additionalProperties", _ANYTHING)
-    problems: list[Problem] = []
+def _unknown_keys(node: YamlNode, schema: Schema) -> Iterator[Problem]:
+    known, patterns = _inherited(schema, "properties"), _inherited(schema, "patternProperties")
     for key, value in node.entries().items():
-        pattern = next((p for p in patterns if re.search(p, key)), None)
-        if key in known:
-            problems += _problems(value, known[key])
-        elif pattern is not None:
-            problems += _problems(value, patterns[pattern])
-        elif others is False:
-            problems.append(value.problem(_unknown(key, known, patterns)))
-        elif others is not True:
-            problems += _problems(value, others)
-    missing = [key for key in schema.get("required", ()) if key not in node.entries()]
-    return problems + [node.problem(f"needs the key {key}") for key in missing]
+        if key in known or any(re.search(pattern, key) for pattern in patterns):
+            continue
+        if not known and patterns:
+            yield value.problem("invalid name: expected only letters, digits, '.', '_' and '-'")
+        elif similar := difflib.get_close_matches(key, known, n=1):
+            yield value.problem(f"unknown key; did you mean {similar[0]}?")
+        else:
+            yield value.problem("unknown key")
 
 
-def _unknown(key: str, known: Mapping[str, Schema], patterns: Mapping[str, Schema]) -> str:
-    if not known and patterns:
-        return "names have letters, digits, '.', '_' and '-' only"
-    near = difflib.get_close_matches(key, known, n=1)
-    return "unknown key" + (f"; did you mean {near[0]}?" if near else "")
-
-
-def _scalar_problems(node: YamlNode, schema: Schema) -> list[Problem]:
-    allowed = schema.get("enum")
-    if allowed and node.value not in allowed:
-        return [node.problem(f"must be one of {', '.join(map(str, allowed))}, not {node.text()!r}")]
-    if "pattern" in schema and not re.search(schema["pattern"], node.text()):
-        return [node.problem(f"{node.text()!r} does not match {schema['pattern']}")]
-    if isinstance(node.value, int | float):
-        for key, word, is_out in (
-            ("minimum", "at least", node.value < schema.get("minimum", node.value)),
-            ("maximum", "at most", node.value > schema.get("maximum", node.value)),
-        ):
-            if is_out:
-                return [node.problem(f"must be {word} {schema[key]}, not {node.text()}")]
-    return []
-
-
-def _is_kind(node: YamlNode, kind: str) -> bool:
-    match node.value:
-        case bool():
-            return kind == "boolean"
-        case int():
-            return kind in ("integer", "number")
-        case float():
-            return kind == "number" or (kind == "integer" and node.value.is_integer())
-        case str():
-            return kind == "string"
-        case list():
-            return kind == "array"
-        case _:
-            return kind == "object" and node.value is not None
-
-
-def _kind(node: YamlNode) -> str:
-    match node.value:
-        case str() | int() | float():
-            return repr(node.value) if isinstance(node.value, str) else node.text()
-        case list():
-            return "a list"
-        case _:
-            return "a mapping"
+def _inherited(schema: Schema, keyword: str) -> list[str]:
+    """Return the keys under `keyword` in a schema and in the parts of its `allOf`."""
+    if "$ref" in schema:
+        schema = specification()["$defs"][schema["$ref"].rpartition("/")[2]]
+    parts = schema.get("allOf", ())
+    return [*schema.get(keyword, ()), *(key for part in parts for key in _inherited(part, keyword))]

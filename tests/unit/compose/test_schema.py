@@ -1,10 +1,13 @@
-"""The bundled Compose schema uses only JSON Schema keywords that the validator accounts for."""
+"""Schema violations are reported with a line number and a readable message."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from cluster.compose.schema import Schema, specification
+import pytest
+
+from cluster.compose.reader import read_yaml
+from cluster.compose.schema import Schema, schema_problems, specification
 
 NAMED_SUBSCHEMAS = {"$defs", "patternProperties", "properties"}
 LISTED_SUBSCHEMAS = {"allOf", "anyOf", "oneOf"}
@@ -29,3 +32,33 @@ def test_schema_uses_only_known_keywords() -> None:
     known = NAMED_SUBSCHEMAS | LISTED_SUBSCHEMAS | SINGLE_SUBSCHEMAS | ASSERTIONS | NOT_ENFORCED
 
     assert set(keywords(specification())) == known
+
+
+def messages(service: str) -> list[str]:
+    tree = read_yaml(f"services:\n  a: {service}", "f", "")
+    return [str(problem).removeprefix("f:2: services.a") for problem in schema_problems(tree)]
+
+
+@pytest.mark.parametrize(
+    ("service", "message"),
+    [
+        ("5", ": must be a mapping (`key: value`), not 5"),
+        ("{image: [x], x-mine: 1}", ".image: must be a string, not a list"),
+        ("{dns: {a: b}}", ".dns: must be a string or a list, not a mapping"),
+        ("{cgroup: mine}", ".cgroup: must be one of host, private, not 'mine'"),
+        ("{oom_score_adj: 1001}", ".oom_score_adj: must be at most 1000, not 1001"),
+        ("{volumes: [{target: /a}]}", ".volumes[0]: missing required key type"),
+        ("{ports: [{targt: 1}]}", ".ports[0].targt: unknown key; did you mean target?"),
+        ("{imag: }", ".imag: unknown key; did you mean image?"),
+    ],
+)
+def test_violation_is_reported_once(service: str, message: str) -> None:
+    assert messages(service) == [message]
+
+
+@pytest.mark.parametrize(
+    "service",
+    ["", "{ports: , cgroup: , dns: }", "{volumes: [{type: bind, bind: }]}", "{cap_add: [A, A]}"],
+)
+def test_nulls_and_duplicates_are_accepted(service: str) -> None:
+    assert messages(service) == []
