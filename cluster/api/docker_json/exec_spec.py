@@ -36,8 +36,10 @@ def read_exec(body: Json) -> ExecRequest:
     if not any(command[:1]):
         raise InvalidArgumentError("No exec command specified")
     if fields.flag("Privileged"):
-        raise UnimplementedError("`docker exec --privileged` is not supported: an exec process has the same "
-"privileges as its task")  # fmt: skip
+        raise UnimplementedError(
+            "`docker exec --privileged` is not supported: an exec process has the same "
+            "privileges as its task"
+        )
     directory = fields.text("WorkingDir")
     if directory and not directory.startswith("/"):
         raise InvalidArgumentError(f"the working directory {directory!r} must be an absolute path")

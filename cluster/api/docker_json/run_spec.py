@@ -197,7 +197,9 @@ def _tmpfs(host: Fields) -> Mapping[str, str]:
     wanted = host.text_map("Tmpfs")
     for path, options in wanted.items():
         if options:
-            raise UnimplementedError(f"--tmpfs {path}:{options}: options are not supported; use --mount type=tmpfs,…")  # fmt: skip
+            raise UnimplementedError(
+                f"--tmpfs {path}:{options}: options are not supported; use --mount type=tmpfs,…"
+            )
     return wanted
 
 

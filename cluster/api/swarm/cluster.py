@@ -35,6 +35,7 @@ from cluster.api.http.request import (
 from cluster.api.swarm.hostnames import check_acme
 from cluster.api.swarm.tls_info import wanted_tls_info
 from cluster.api.swarm.tls_keys import check_tls_node_remains
+from cluster.ca.rotation import next_root
 from cluster.ca.unlock_keys import KEY_BYTES, format_unlock_key
 from cluster.model.cluster import JoinTokens
 from cluster.model.errors import ConflictError, FailedPreconditionError
@@ -128,8 +129,6 @@ class SwarmRoutes:
                     "the root certificate is being replaced already; a node that is down holds it "
                     "up: wait for it, or remove it by `docker node rm --force`"
                 )
-            from cluster.ca.rotation import next_root  # noqa: PLC0415  (needed once in a while)
-
             next_ca = next_root(wish.certificate, wish.key, self._backend.now())
         unlock_key = cluster.unlock_key
         if not unlock_key or query_flag(request, "rotateManagerUnlockKey"):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from cluster.api.swarm.key_pairs import check_key_pair
 from cluster.model.acme_certificate import certificate_key
 from cluster.model.cluster import LETS_ENCRYPT, ClusterSpec
 from cluster.model.errors import FailedPreconditionError
@@ -109,8 +110,6 @@ def _check_name_conflict(spec: ServiceSpec, snapshot: Snapshot) -> None:
 def _check_secrets(
     https: Https, snapshot: Snapshot, now: float, *, is_rehearsal: bool = False
 ) -> None:
-    from cluster.api.swarm.key_pairs import check_key_pair  # noqa: PLC0415  (takes long, seldom needed)
-
     there = {file.name for file in snapshot.files.values() if file.kind is FileKind.SECRET}
     if not is_rehearsal or {https.secret, https.client_ca} - {""} <= there:
         check_key_pair(https, snapshot, now)

@@ -7,6 +7,9 @@ from collections.abc import Mapping
 from functools import lru_cache
 from hashlib import sha256
 
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
 from cluster.model.cluster import Cluster
 from cluster.model.node import NodeDescription
 
@@ -14,12 +17,6 @@ from cluster.model.node import NodeDescription
 @lru_cache(maxsize=4)
 def tls_info(certificate_pem: bytes) -> Mapping[str, str]:
     """Return Docker's TLSInfo of a CA certificate; of an unreadable one only the PEM."""
-    from cryptography import x509  # noqa: PLC0415  (a daemon in no cluster starts without it)
-    from cryptography.hazmat.primitives.serialization import (  # noqa: PLC0415
-        Encoding,
-        PublicFormat,
-    )
-
     trust = {"TrustRoot": certificate_pem.decode("ascii", "replace")}
     try:
         certificate = x509.load_pem_x509_certificate(certificate_pem)
