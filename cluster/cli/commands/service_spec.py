@@ -200,6 +200,10 @@ def changed_spec(spec: dict[str, object], options: Options) -> dict[str, object]
 
 
 def _put_single(spec: dict[str, object], options: Options) -> None:
+    has_update_option = any(options.get(f"update_{it}") is not None for it in ("delay", "order"))
+    if has_update_option and not spec.get("UpdateConfig"):
+        # In an UpdateConfig, an absent Parallelism means 0, which updates all tasks at once.
+        spec["UpdateConfig"] = {"Parallelism": 1}
     for option, path in _SINGLE.items():
         value = options.get(option)
         if value is not None:

@@ -116,9 +116,9 @@ def _mount(text: str) -> dict[str, object]:
             case "target" | "destination" | "dst":
                 mount["Target"] = value
             case "readonly" | "ro":
-                mount["ReadOnly"] = value in ("true", "1") if has_value else True
+                mount["ReadOnly"] = _mount_flag(name, value) if has_value else True
             case "volume-nocopy":
-                mount["VolumeOptions"] = {"NoCopy": True}
+                mount["VolumeOptions"] = {"NoCopy": _mount_flag(name, value) if has_value else True}
             case "bind-propagation":
                 mount["BindOptions"] = {"Propagation": value}
             case "tmpfs-size":
@@ -129,6 +129,13 @@ def _mount(text: str) -> dict[str, object]:
                     "volume-nocopy, bind-propagation, tmpfs-size"
                 )
     return mount
+
+
+def _mount_flag(name: str, value: str) -> bool:
+    """Parse a boolean of `--mount` like Go's `strconv.ParseBool`, but in any case."""
+    if value.lower() not in ("1", "t", "true", "0", "f", "false"):
+        raise click.UsageError(f"invalid mount option {name} {value!r}: expected true or false")
+    return value.lower() in ("1", "t", "true")
 
 
 def _long_port(text: str) -> dict[str, object]:
