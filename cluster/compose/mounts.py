@@ -67,6 +67,7 @@ def _short(node: YamlNode) -> Json:
 def _long(node: YamlNode) -> Json:
     kind = node.at("type").text("volume")
     bind, volume, tmpfs = node.at("bind"), node.at("volume"), node.at("tmpfs")
+    recursive = bind.at("recursive").text()
     if not node.has("target"):
         raise node.wrong("needs a target, the path inside the container")
     return {
@@ -79,9 +80,14 @@ def _long(node: YamlNode) -> Json:
             BindOptions=given(
                 Propagation=bind.at("propagation").text(),
                 CreateMountpoint=bind.at("create_host_path").flag(),
+                NonRecursive=recursive == "disabled",
+                ReadOnlyNonRecursive=recursive == "writable",
+                ReadOnlyForceRecursive=recursive == "readonly",
             ),
             VolumeOptions=given(
-                NoCopy=volume.at("nocopy").flag(), Subpath=volume.at("subpath").text()
+                NoCopy=volume.at("nocopy").flag(),
+                Subpath=volume.at("subpath").text(),
+                Labels=labels(volume.at("labels")),
             ),
             TmpfsOptions=given(
                 SizeBytes=tmpfs.at("size").read(parse_size_bytes) if tmpfs.has("size") else 0,
@@ -116,7 +122,8 @@ def _named(node: YamlNode, mount: Json, volumes: Mapping[str, YamlNode], stack: 
         Name=volume.at("driver").text(),
         Options={key: item.text() for key, item in volume.at("driver_opts").entries().items()},
     )
-    known["Labels"] = {**labels(volume.at("labels")), STACK_LABEL: stack}
+    mount_labels = labels(node.at("volume").at("labels"))
+    known["Labels"] = {**labels(volume.at("labels")), **mount_labels, STACK_LABEL: stack}
     return {
         "Source": volume.at("name").text() or scoped(stack, name),
         "VolumeOptions": {**known, **given(DriverConfig=driver)},

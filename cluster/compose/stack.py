@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from cluster.compose.environment import read_env, read_raw_env, service_environment
 from cluster.compose.fields import Json, texts
-from cluster.compose.ignored import notes_of
+from cluster.compose.ignored import ignored_key_notes
 from cluster.compose.merge import as_mapping
 from cluster.compose.mounts import is_external, outer_name
 from cluster.compose.objects import read_file_object, read_network
@@ -73,7 +73,7 @@ def translate(project: Project, name: str, read: Read) -> Stack:
                 made.append(read_file_object(key, node, name, project.variables, read))
                 places[str(made[-1]["Name"])] = node
     problems.check()
-    notes = notes_of(project)
+    notes = ignored_key_notes(project)
     return Stack(
         name, stack.networks, stack.secrets, stack.configs, stack.services, stack.externals, notes,
         places,

@@ -130,6 +130,10 @@ def _unknown_to_docker(container: Fields) -> str:
         "security_opt": container.has("Privileges"),
         "tmpfs.mode": any(m.fields("TmpfsOptions").has("Mode") for m in mounts),
         "create_host_path": any(m.fields("BindOptions").has("CreateMountpoint") for m in mounts),
+        "bind.recursive": any(m.fields("BindOptions").has("NonRecursive") for m in mounts),
+        "volume.labels": any(
+            m.fields("VolumeOptions").has("Labels") for m in mounts if not m.has("Source")
+        ),
     }
     return ", ".join(key for key, is_used in used.items() if is_used)
 

@@ -106,8 +106,10 @@ class StackFile:
             type=kind,
             source=source,
             **renamed(mount, target="Target", read_only="ReadOnly", consistency="Consistency"),
-            bind=renamed(bind, propagation="Propagation", create_host_path="CreateMountpoint"),
-            volume=renamed(volume, nocopy="NoCopy", subpath="Subpath"),
+            bind=renamed(bind, propagation="Propagation", create_host_path="CreateMountpoint")
+            | given(recursive=bind.flag("NonRecursive") and "disabled"),
+            volume=renamed(volume, nocopy="NoCopy", subpath="Subpath")
+            | given(labels=not source and user_labels(volume)),
             tmpfs=renamed(mount.fields("TmpfsOptions"), size="SizeBytes", mode="Mode"),
         )
 

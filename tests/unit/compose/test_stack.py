@@ -116,7 +116,7 @@ services:
   db: {image: x}
 """)  # fmt: skip
     assert [s["Name"] for s in stack.services] == ["st_db", "st_app", "st_web"]
-    assert stack.notes[0].startswith("depends_on (web, app) orders the start only")
+    assert stack.notes[0].startswith("depends_on (web, app) only sets the creation order")
 
 
 def test_environment_of_files() -> None:
@@ -204,3 +204,10 @@ def test_shm_size_becomes_a_tmpfs_unless_the_service_mounts_its_own() -> None:
     sized = {**tmpfs, "TmpfsOptions": {"SizeBytes": 2**30}}
     assert container(deploy(text % ""))["Mounts"] == [sized]
     assert container(deploy(text % "tmpfs: /dev/shm"))["Mounts"] == [tmpfs]
+
+
+def test_every_ignored_key_produces_a_note() -> None:
+    stack = deploy("services: {a: {image: x, cpu_shares: 2, restart: no, x-mine: 1}}")
+    cpu_shares, restart = stack.notes
+    assert cpu_shares == "cpu_shares (a) is not supported and is ignored"
+    assert restart.startswith('restart: "no" (a) is ignored, as in Docker Swarm')
