@@ -1,0 +1,495 @@
+"""Every service field, and how to set it through the API, the CLI, Compose and `hivewire import`.
+
+`test_service_fields.py` runs this table, and fails if a field of `ServiceSpec` has no row. Each row
+changes a minimal service named `st_web`. The network `net`, the config `page` and the secrets
+`key`, `site` and `ca` exist; `id of NAME` stands for their IDs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+SECOND_NS = 10**9
+PRIVATE_IMAGE = "127.0.0.1:1/app:1"
+"""The user has a login for this image's registry."""
+Json = dict[str, object]
+
+
+@dataclass(frozen=True, slots=True)
+class Unsupported:
+    """Marks a field that a translator cannot express."""
+
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class MissingFlag:
+    """Marks a flag of `docker service create` that the CLI lacks; the test fails once it exists."""
+
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class Reported:
+    """Marks a field that the import cannot preserve, but lists among the differences."""
+
+    text: str
+    """Part of the reported difference."""
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """Values for some service fields, and the input that produces them in each translator."""
+
+    fields: Mapping[str, object]
+    """Expected non-default values by path in `ServiceSpec`; None resets a field of the base."""
+    api: Json | Unsupported
+    """Values by dotted path in the body of `POST /services/create`."""
+    cli: str | MissingFlag | Unsupported
+    """Options of `hivewire service create`, optionally followed by `-- IMAGE COMMAND`."""
+    compose: str | Unsupported
+    """Keys of the service in a Compose file, in YAML flow style."""
+    imported: Reported | Unsupported | None = None
+    """None if `hivewire import` preserves the fields of the service that `api` creates."""
+    volumes: str = field(default="{}", kw_only=True)
+    """The top-level `volumes` of the Compose file."""
+
+
+def container(**keys: object) -> Json:
+    """Return API values for keys of `ContainerSpec`."""
+    return {f"TaskTemplate.ContainerSpec.{key}": value for key, value in keys.items()}
+
+
+def task(**keys: object) -> Json:
+    """Return API values for keys of `TaskTemplate`."""
+    return {f"TaskTemplate.{key}": value for key, value in keys.items()}
+
+
+def under(prefix: str, **values: object) -> Json:
+    """Return expected values for fields below `prefix`."""
+    return {f"{prefix}.{name}": value for name, value in values.items()}
+
+
+def option(name: str, value: object, api: Json, flag: str, compose: str) -> Row:
+    """Return the row of a field of `ContainerOptions`; some of them require a container image."""
+    return Row(
+        {"task.image": "nginx:1", f"task.options.{name}": value},
+        container(Image="nginx:1", **api),
+        MissingFlag(flag),
+        f"image: 'nginx:1', {compose}",
+    )
+
+
+def labeled(labels: dict[str, str], fields: Json) -> Row:
+    """Return the row of fields that are set by service labels."""
+    cli = " ".join(f"--label {key}={value}" for key, value in labels.items())
+    return Row(
+        {"labels": labels, **fields}, {"Labels": labels}, cli, f"deploy: {{labels: {labels}}}"
+    )
+
+
+def file_reference(kind: str, name: str) -> Row:
+    """Return the row of a reference to a secret or config."""
+    file = {"Name": "/etc/f", "UID": "1", "GID": "2", "Mode": 0o400}
+    reference = {"File": file, f"{kind.title()}ID": f"id of {name}", f"{kind.title()}Name": name}
+    return Row(
+        under(
+            f"task.{kind}s",
+            id=f"id of {name}",
+            name=name,
+            target="/etc/f",
+            uid=1,
+            gid=2,
+            mode=0o400,
+        ),
+        container(**{f"{kind.title()}s": [reference]}),
+        f"--{kind} source={name},target=/etc/f,uid=1,gid=2,mode=0400",
+        f"{kind}s: [{{source: {name}, target: /etc/f, uid: '1', gid: '2', mode: 0400}}]",
+    )
+
+
+BASE: Json = {
+    "name": "st_web", "task.image": "host", "task.command": ("sleep",),
+    "task.options.network": "bridge",
+}  # fmt: skip
+"""The non-default fields of the minimal service."""
+DERIVED = {"docker": "holds the request body itself, so that clients read back what they sent"}
+"""Fields that have no row, with the reason."""
+
+_VOLUME = under("task.mounts", kind="volume", source="data", target="/d")
+_BIND = under("task.mounts", kind="bind", source="/srv", target="/d")
+_NO_MOUNT_KEY = Unsupported("--mount does not have this key of Docker's yet")
+_NO_SUBPATH = Unsupported("the API rejects VolumeOptions.Subpath as not supported")
+_NOT_IN_DOCKER = Unsupported("Docker has a process limit, but no process reservation")
+_HTTPS = {"hivewire.https": "a.test", "hivewire.https.port": "80"}
+_HTTPS_OPTIONS = {
+    "hivewire.https.tls": "site", "hivewire.https.client-ca": "ca", "hivewire.https.speaks": "h2",
+    "hivewire.https.proxy-protocol": "2", "hivewire.https.balancers": "10.0.0.0/8",
+}  # fmt: skip
+_UPDATE = {
+    "Parallelism": 2, "Delay": 3 * SECOND_NS, "Monitor": 4 * SECOND_NS, "MaxFailureRatio": 0.5,
+    "FailureAction": "continue", "Order": "start-first",
+}  # fmt: skip
+_UPDATE_YAML = (
+    "{parallelism: 2, delay: 3s, monitor: 4s, max_failure_ratio: 0.5, failure_action: continue, "
+    "order: start-first}"
+)
+_UPDATE_FIELDS: Json = {
+    "parallelism": 2, "delay_s": 3, "monitor_s": 4, "failure_ratio_max": 0.5,
+    "failure_action": "continue", "order": "start-first",
+}  # fmt: skip
+
+ROWS = [
+    Row(BASE, {}, "", ""),
+    # The process
+    Row(
+        {"task.image": "/srv/root", "task.command": ("echo", "$A b")},
+        container(Image="/srv/root", Args=["echo", "$A b"]),
+        "-- /srv/root echo '$A b'",
+        "image: /srv/root, command: [echo, $$A b]",
+    ),
+    Row(
+        {"task.image": PRIVATE_IMAGE, "task.registry_auth": "me"},
+        container(Image=PRIVATE_IMAGE),
+        f"--with-registry-auth -- {PRIVATE_IMAGE} sleep",
+        f"image: '{PRIVATE_IMAGE}'",
+    ),
+    Row(
+        {"task.entry_point": ("env",)},
+        container(Command=["env"]),
+        MissingFlag("--entrypoint"),
+        "entrypoint: env",
+    ),
+    Row(
+        under("task", environment=(("A", "1"),), working_directory="/srv", hostname="h", user="1"),
+        container(Env=["A=1"], Dir="/srv", Hostname="h", User="1"),
+        "--env A=1 --workdir /srv --hostname h --user 1",
+        "environment: [A=1], working_dir: /srv, hostname: h, user: '1'",
+    ),
+    Row(
+        under("task", labels={"a": "b"}, hosts=(("192.0.2.1", "db"),)),
+        container(Labels={"a": "b"}, Hosts=["192.0.2.1 db"]),
+        "--container-label a=b --host db:192.0.2.1",
+        "labels: {a: b}, extra_hosts: ['db:192.0.2.1']",
+    ),
+    Row(
+        under("task", stop_signal="SIGINT", stop_grace_s=90),
+        container(StopSignal="SIGINT", StopGracePeriod=90 * SECOND_NS),
+        "--stop-signal SIGINT --stop-grace-period 1m30s",
+        "stop_signal: SIGINT, stop_grace_period: 1m30s",
+    ),
+    Row(
+        under("task.health", test=("CMD-SHELL", "true"), interval_s=1, timeout_s=2, retries=3)
+        | under("task.health", start_period_s=4, start_interval_s=5),
+        container(
+            Healthcheck={"Test": ["CMD-SHELL", "true"], "Interval": SECOND_NS, "Retries": 3}
+            | {"Timeout": 2 * SECOND_NS, "StartPeriod": 4 * SECOND_NS}
+            | {"StartInterval": 5 * SECOND_NS}
+        ),
+        MissingFlag("--health-cmd"),
+        "healthcheck: {test: 'true', interval: 1s, timeout: 2s, retries: 3, start_period: 4s, "
+        "start_interval: 5s}",
+    ),
+    Row(
+        under("task.log_driver", name="local", bytes_max=2_000_000),
+        task(LogDriver={"Name": "local", "Options": {"max-size": "1m", "max-file": "2"}}),
+        MissingFlag("--log-driver"),
+        "logging: {driver: local, options: {max-size: 1m, max-file: '2'}}",
+    ),
+    Row(
+        {"task.force_update": 1},
+        task(ForceUpdate=1),
+        Unsupported("only `service update --force` increments this counter"),
+        Unsupported("the Compose specification has no such key"),
+        Unsupported("the counter has no effect on a new service"),
+    ),
+    # Container options
+    option("groups", ("audio",), {"Groups": ["audio"]}, "--group", "group_add: [audio]"),
+    option(
+        "capabilities_added",
+        ("CAP_BPF",),
+        {"CapabilityAdd": ["CAP_BPF"]},
+        "--cap-add",
+        "cap_add: [BPF]",
+    ),
+    option(
+        "capabilities_dropped",
+        ("ALL",),
+        {"CapabilityDrop": ["ALL"]},
+        "--cap-drop",
+        "cap_drop: [ALL]",
+    ),
+    option(
+        "sysctls", (("net.a", "1"),), {"Sysctls": {"net.a": "1"}}, "--sysctl", "sysctls: [net.a=1]"
+    ),
+    option("has_init", True, {"Init": True}, "--init", "init: true"),
+    option("is_read_only", True, {"ReadOnly": True}, "--read-only", "read_only: true"),
+    option("has_tty", True, {"TTY": True}, "--tty", "tty: true"),
+    option("oom_score_adjustment", -5, {"OomScoreAdj": -5}, "--oom-score-adj", "oom_score_adj: -5"),
+    Row(
+        under("task.options", is_stdin_open=True, has_no_new_privileges=True),
+        container(OpenStdin=True, Privileges={"NoNewPrivileges": True}),
+        Unsupported("`docker service create` has no flags for these either"),
+        "stdin_open: true, security_opt: [no-new-privileges]",
+    ),
+    Row(
+        {"task.image": "nginx:1", **under("task.options.ulimits", name="nofile", soft=1, hard=2)},
+        container(Image="nginx:1", Ulimits=[{"Name": "nofile", "Soft": 1, "Hard": 2}]),
+        MissingFlag("--ulimit"),
+        "image: 'nginx:1', ulimits: {nofile: {soft: 1, hard: 2}}",
+    ),
+    Row(
+        under("task.options.dns", servers=("192.0.2.1",), search=("lan",), options=("rotate",)),
+        container(
+            DNSConfig={"Nameservers": ["192.0.2.1"], "Search": ["lan"], "Options": ["rotate"]}
+        ),
+        MissingFlag("--dns"),
+        "dns: 192.0.2.1, dns_search: lan, dns_opt: [rotate]",
+    ),
+    # Mounts, secrets and configs
+    Row(
+        _VOLUME | under("task.mounts", is_read_only=True, is_not_copied=True),
+        container(
+            Mounts=[
+                {
+                    "Type": "volume",
+                    "Source": "data",
+                    "Target": "/d",
+                    "ReadOnly": True,
+                    "VolumeOptions": {"NoCopy": True},
+                }
+            ]
+        ),
+        "--mount source=data,target=/d,readonly=True,volume-nocopy",
+        "volumes: ['data:/d:ro,nocopy']",
+        volumes="{data: {name: data}}",
+    ),
+    Row(
+        _VOLUME
+        | under("task.mounts", driver="local", labels=(("a", "b"),))
+        | under("task.mounts", driver_options=(("device", "tmpfs"), ("type", "tmpfs"))),
+        container(
+            Mounts=[
+                {
+                    "Type": "volume",
+                    "Source": "data",
+                    "Target": "/d",
+                    "VolumeOptions": {
+                        "Labels": {"a": "b"},
+                        "DriverConfig": {
+                            "Name": "local",
+                            "Options": {"device": "tmpfs", "type": "tmpfs"},
+                        },
+                    },
+                }
+            ]
+        ),
+        _NO_MOUNT_KEY,
+        "volumes: ['data:/d']",
+        volumes="{data: {name: data, labels: {a: b}, driver: local, "
+        "driver_opts: {device: tmpfs, type: tmpfs}}}",
+    ),
+    Row(
+        under("task.mounts", kind="volume", target="/d", labels=(("a", "b"),)),
+        container(
+            Mounts=[{"Type": "volume", "Target": "/d", "VolumeOptions": {"Labels": {"a": "b"}}}]
+        ),
+        _NO_MOUNT_KEY,
+        "volumes: [{type: volume, target: /d, volume: {labels: {a: b}}}]",
+    ),
+    Row({"task.mounts.subpath": "a"}, _NO_SUBPATH, _NO_SUBPATH, _NO_SUBPATH, _NO_SUBPATH),
+    Row(
+        _BIND | {"task.mounts.propagation": "rslave"},
+        container(
+            Mounts=[
+                {
+                    "Type": "bind",
+                    "Source": "/srv",
+                    "Target": "/d",
+                    "BindOptions": {"Propagation": "rslave"},
+                }
+            ]
+        ),
+        "--mount type=bind,source=/srv,target=/d,bind-propagation=rslave",
+        "volumes: ['/srv:/d:rslave']",
+    ),
+    Row(
+        _BIND | under("task.mounts", is_recursive=False, creates_source=True),
+        container(
+            Mounts=[
+                {
+                    "Type": "bind",
+                    "Source": "/srv",
+                    "Target": "/d",
+                    "BindOptions": {"NonRecursive": True, "CreateMountpoint": True},
+                }
+            ]
+        ),
+        _NO_MOUNT_KEY,
+        "volumes: [{type: bind, source: /srv, target: /d, "
+        "bind: {recursive: disabled, create_host_path: true}}]",
+    ),
+    Row(
+        under("task.mounts", kind="tmpfs", target="/d", size_bytes=2**20),
+        container(Mounts=[{"Type": "tmpfs", "Target": "/d", "TmpfsOptions": {"SizeBytes": 2**20}}]),
+        "--mount type=tmpfs,target=/d,tmpfs-size=1m",
+        "tmpfs: '/d:size=1m'",
+    ),
+    Row(
+        under("task.mounts", kind="tmpfs", target="/d", mode=0o700),
+        container(Mounts=[{"Type": "tmpfs", "Target": "/d", "TmpfsOptions": {"Mode": 0o700}}]),
+        _NO_MOUNT_KEY,
+        "tmpfs: '/d:mode=700'",
+    ),
+    file_reference("secret", "key"),
+    file_reference("config", "page"),
+    # Scheduling
+    Row(
+        under("task.limits", nano_cpus=1_500_000_000, memory_bytes=2**30, pids=9)
+        | under("task.reservations", nano_cpus=1_000_000, memory_bytes=2**23),
+        {
+            "TaskTemplate.Resources.Limits": {
+                "NanoCPUs": 1_500_000_000,
+                "MemoryBytes": 2**30,
+                "Pids": 9,
+            },
+            "TaskTemplate.Resources.Reservations": {"NanoCPUs": 1_000_000, "MemoryBytes": 2**23},
+        },
+        "--limit-cpu 1.5 --limit-memory 1g --limit-pids 9 --reserve-cpu 0.001 --reserve-memory 8m",
+        "deploy: {resources: {limits: {cpus: 1.5, memory: 1g, pids: 9}, "
+        "reservations: {cpus: 0.001, memory: 8m}}}",
+    ),
+    Row(
+        {"task.reservations.pids": 9},
+        _NOT_IN_DOCKER,
+        _NOT_IN_DOCKER,
+        _NOT_IN_DOCKER,
+        _NOT_IN_DOCKER,
+    ),
+    Row(
+        under("task.restart", condition="none", delay_s=0, attempts_max=3, window_s=60),
+        task(
+            RestartPolicy={
+                "Condition": "none",
+                "Delay": 0,
+                "MaxAttempts": 3,
+                "Window": 60 * SECOND_NS,
+            }
+        ),
+        "--restart-condition none --restart-delay 0s --restart-max-attempts 3 --restart-window 1m",
+        "deploy: {restart_policy: {condition: none, delay: 0s, max_attempts: 3, window: 1m}}",
+    ),
+    Row(
+        under("task.placement", constraints=("node.role==manager",), replicas_max_per_node=2)
+        | {"task.placement.spread_over": ("node.labels.zone",)},
+        task(
+            Placement={
+                "Constraints": ["node.role==manager"],
+                "MaxReplicas": 2,
+                "Preferences": [{"Spread": {"SpreadDescriptor": "node.labels.zone"}}],
+            }
+        ),
+        "--constraint node.role==manager --replicas-max-per-node 2 "
+        "--placement-pref spread=node.labels.zone",
+        "deploy: {placement: {constraints: [node.role==manager], max_replicas_per_node: 2, "
+        "preferences: [{spread: node.labels.zone}]}}",
+    ),
+    Row(
+        under("task.placement.platforms", os="linux", architecture="arm64"),
+        task(Placement={"Platforms": [{"OS": "linux", "Architecture": "arm64"}]}),
+        Unsupported("the CLI reads the platforms from the image's registry"),
+        Unsupported("`stack deploy` reads the platforms from the image's registry"),
+        Unsupported("`stack deploy` reads the platforms from the image's registry"),
+    ),
+    # Mode and updates
+    Row({"replicas": 0}, {"Mode.Replicated.Replicas": 0}, "--replicas 0", "deploy: {replicas: 0}"),
+    Row({"mode": "global"}, {"Mode.Global": {}}, "--mode global", "deploy: {mode: global}"),
+    Row(
+        {
+            "mode": "replicated-job",
+            "replicas": 3,
+            "concurrency_max": 3,
+            "task.restart.condition": "on-failure",
+        },
+        {"Mode.ReplicatedJob": {"TotalCompletions": 3, "MaxConcurrent": 3}},
+        "--mode replicated-job --replicas 3",
+        "deploy: {mode: replicated-job, replicas: 3}",
+    ),
+    Row(
+        {
+            "concurrency_max": 2,
+            "mode": "replicated-job",
+            "replicas": 3,
+            "task.restart.condition": "on-failure",
+        },
+        {"Mode.ReplicatedJob": {"TotalCompletions": 3, "MaxConcurrent": 2}},
+        "--mode replicated-job --replicas 3 --max-concurrent 2",
+        Unsupported("`replicas` sets both the completions and the concurrency, as in Docker"),
+        Reported("MaxConcurrent: 2 -> 3"),
+    ),
+    Row(
+        under("update", delay_s=3, order="start-first"),
+        {"UpdateConfig": {"Parallelism": 1, "Delay": 3 * SECOND_NS, "Order": "start-first"}},
+        "--update-delay 3s --update-order start-first",
+        "deploy: {update_config: {delay: 3s, order: start-first}}",
+    ),
+    Row(
+        {"update.parallelism": 0},
+        {"UpdateConfig.Parallelism": 0},
+        "--update-parallelism 0",
+        "deploy: {update_config: {parallelism: 0}}",
+    ),
+    Row(
+        under("update", **_UPDATE_FIELDS),
+        {"UpdateConfig": _UPDATE},
+        MissingFlag("--update-failure-action"),
+        f"deploy: {{update_config: {_UPDATE_YAML}}}",
+    ),
+    Row(
+        under("rollback", **_UPDATE_FIELDS),
+        {"RollbackConfig": _UPDATE},
+        MissingFlag("--rollback-parallelism"),
+        f"deploy: {{rollback_config: {_UPDATE_YAML}}}",
+    ),
+    # Networking
+    Row(
+        under("task.networks", target="id of net", aliases=("www", "web"))
+        | {"task.options.network": None},
+        task(Networks=[{"Target": "net", "Aliases": ["www", "web"]}]),
+        "--network name=net,alias=www,alias=web",
+        "networks: {net: {aliases: [www]}}",
+    ),
+    Row(
+        {"task.options.network": "host"},
+        task(Networks=[{"Target": "host"}]),
+        "--network host",
+        "networks: [host]",
+    ),
+    Row(
+        {"endpoint_mode": "dnsrr"}
+        | under("ports", protocol="udp", target_port=53, published_port=5353, mode="host"),
+        {
+            "EndpointSpec.Mode": "dnsrr",
+            "EndpointSpec.Ports": [
+                {"Protocol": "udp", "TargetPort": 53, "PublishedPort": 5353, "PublishMode": "host"}
+            ],
+        },
+        "--endpoint-mode dnsrr --publish target=53,published=5353,protocol=udp,mode=host",
+        "deploy: {endpoint_mode: dnsrr}, "
+        "ports: [{target: 53, published: 5353, protocol: udp, mode: host}]",
+    ),
+    Row(
+        under("ports", name="http", protocol="tcp", target_port=80, published_port=8080),
+        {"EndpointSpec.Ports": [{"Name": "http", "TargetPort": 80, "PublishedPort": 8080}]},
+        Unsupported("`docker service create --publish` has no key for the name either"),
+        "ports: [{name: http, target: 80, published: 8080}]",
+        Reported("8080 ingress http -> 8080 ingress"),  # Docker's client rejects the key `name`
+    ),
+    labeled(_HTTPS, under("https", names=("a.test",), port=80, is_automatic=True)),
+    labeled(
+        _HTTPS | _HTTPS_OPTIONS,
+        under("https", secret="site", client_ca="ca", speech="h2", proxy_protocol=2)  # noqa: S106
+        | under("https", names=("a.test",), port=80, balancers=("10.0.0.0/8",)),
+    ),
+]
