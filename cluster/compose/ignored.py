@@ -18,7 +18,7 @@ _USED = frozenset({
 _NOTES: Mapping[str, str] = {
     "build": "is ignored: nodes pull `image` from its registry",
     "container_name": "is ignored: a service has several containers; connect to the service name",
-    "depends_on": "only sets the creation order: a service must retry until its dependencies are up",
+    "depends_on": "only sets the creation order: services must retry until dependencies are up",
     "links": "is not needed: services on the same network resolve each other by name",
     "external_links": "is ignored: attach both services to the same network instead",
     "expose": "is not needed: services on the same network can reach all of each other's ports",

@@ -17,11 +17,12 @@ from typing import Any, cast
 import click
 import msgspec
 import pytest
-import yaml
 from msgspec import inspect
 
 from cluster.api.server import serve
 from cluster.cli.main import main
+from cluster.compose.reader import read_yaml
+from cluster.compose.tree import plain
 from cluster.images.reference import parse_reference
 from cluster.migration.bundle import Bundle, bundle_untrusted
 from cluster.model.service import ServiceSpec
@@ -152,6 +153,10 @@ class Cluster:
         assert found == {k: v for k, v in {**BASE, **row.fields}.items() if v is not None}
 
 
+def from_yaml(text: str) -> Json:
+    return cast("Json", plain(read_yaml(text, "row", "")))
+
+
 @cache
 def key_pair() -> Json:
     return secret("a.test")
@@ -218,13 +223,13 @@ def test_flag_marked_as_missing_does_not_exist(row: Row) -> None:
 
 @rows_where("compose", str)
 async def test_compose_sets_fields(cluster: Cluster, row: Row) -> None:
-    service = {"image": "host", "command": "sleep", "networks": ["bridge"]}
-    service |= yaml.safe_load(f"{{{row.compose}}}")
+    service: Json = {"image": "host", "command": "sleep", "networks": ["bridge"]}
+    service |= from_yaml(f"{{{row.compose}}}")
     project = {
         section: {name: {"external": True} for name in names.split()}
         for section, names in COMPOSE_OBJECTS.items()
     }
-    volumes = yaml.safe_load(row.volumes)
+    volumes = from_yaml(row.volumes)
     await cluster.deploy(json.dumps({"services": {"web": service}, "volumes": volumes, **project}))
     cluster.check(row)
 
