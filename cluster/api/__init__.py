@@ -1,13 +1,14 @@
-"""The Docker Engine API subset, for Docker's own clients and ours.
+"""The subset of the Docker Engine API that the Docker and hivewire clients use.
 
-Driven by the node: `server.serve(backend, socket)`. A handler reads the
-request (untrusted), asks for a fresh snapshot, checks the wish against it, proposes changes. All
-validation happens here, once; what is behind trusts the types.
+The node starts it with `server.serve(backend, socket_path)`. A handler that changes the cluster
+parses the untrusted request, reads a fresh snapshot, validates the request against it, and proposes
+changes. All validation happens in this package, once. Code behind it trusts the resulting types.
 
 Modules:
     admin: Administrative routes under `/hivewire`, and `/metrics`.
     backend: The interfaces through which the API reaches its node.
-    dashboard: The live page and its read model, which `hivewire top` shows too (`docs/guides/dashboard.md`).
+    dashboard: The live page and its read model, which `hivewire top` shows too
+        (`docs/guides/dashboard.md`).
     docker_json: Docker's JSON <-> the model's values (pure).
     engine: Engine API routes that concern one node: containers, images, volumes and events.
     http: HTTP support for all routes: requests, errors, filters, streaming and forwarding.

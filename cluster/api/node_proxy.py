@@ -1,13 +1,13 @@
-"""Managers pass requests on to the node that can answer them.
+"""Proxies API requests from a manager to the node that can handle them.
 
-| request | goes to |
+| Request | Destination |
 |---|---|
-| `/hivewire/nodes/{node}/PATH` | that node, as `/PATH` |
-| `/containers/{id}/...` of a container that is not here | the node of that task |
-| `/exec/{id}/...` | the node that made the id |
+| `/hivewire/nodes/{node}/PATH` | the named node, as `/PATH` |
+| `/containers/{id}/...`, if the container is not local | the node that runs the task |
+| `/exec/{id}/...` | the node that created the exec instance |
 
-So `docker exec`, `logs` and `cp` on any manager reach every task. The caller's role goes along, and
-the node checks it again (`access`).
+This lets `docker exec`, `docker logs` and `docker cp` reach any task from any manager. The caller's
+role is forwarded, and the destination node checks it again (see `http.access`).
 """
 
 from __future__ import annotations
@@ -45,9 +45,12 @@ from cluster.model.task import (
 from cluster.state.snapshot import Snapshot
 
 PROXIED_HEADER = "Hivewire-Proxied"
-"""A manager has passed the request on. Not `Via`: proxies in front of the socket set that, too."""
+"""Marks a request forwarded by a manager. `Via` is unsuitable because other proxies also set it."""
 READERS_MAX = 16
-"""Requests of read-only users that a node takes from managers: half of what it dials back for."""
+"""The maximum number of concurrent proxied requests from read-only users to one node.
+
+It is half of the node's dial-back connections, which leaves the rest for administrators.
+"""
 _REQUEST_HEADERS = (
     "Accept", "Content-Length", "Content-Type", "Transfer-Encoding", "X-Registry-Auth",
     ROLE_HEADER, USER_HEADER,
@@ -56,29 +59,41 @@ _RESPONSE_HEADERS = ("content-length", STAT_HEADER.lower())
 
 
 class NodeProxy:
-    """Answers with what other nodes answer."""
+    """Forwards requests to other nodes and relays their responses."""
 
     def __init__(self, backend: StoreLocalAndRemote) -> None:
         self._backend = backend
         self._readers = asyncio.Semaphore(READERS_MAX)
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the route for `/hivewire/nodes/{node}/...`."""
         return [Route("*", NODE_PATH, self.forward_to_named_node)]
 
     async def forward_to_named_node(self, request: web.Request) -> web.StreamResponse:
-        """Pass a request on to the node that its path names."""
+        """Forward a request to the node named in its path.
+
+        Raises:
+            NodeRoleError: If this node is not a manager.
+            NotFoundError: If the node does not exist.
+            InvalidArgumentError: If the request has already been forwarded once.
+            UnavailableError: If the node is down or unreachable.
+        """
         require_manager(self._backend.membership())
         node = find_node(self._backend.snapshot(), request.match_info["node"])
         if PROXIED_HEADER in request.headers:
-            raise InvalidArgumentError("a request is passed on to one node, not along several")
+            raise InvalidArgumentError(
+                "the request has already been forwarded: only one hop is allowed"
+            )
         version = f"/v{request.match_info['version']}" if "version" in request.match_info else ""
-        # By position: any letter of the prefix may be percent-encoded.
+        # Strip the prefix by position, because any of its characters may be percent-encoded.
         rest = request.rel_url.raw_path_qs.split("/", (version + NODE_PATH).count("/"))[-1]
         return await self._forward(request, node, f"{version}/{rest}")
 
     def routed(self, route: Route) -> Route:
-        """Return `route`, answered by another node where that one has the container."""
+        """Wrap a container or exec route so that requests go to the node that has the container.
+
+        Other routes are returned unchanged.
+        """
         locate: Callable[[str], Node | None]
         if route.path.startswith("/containers/{id}"):
             locate = self._node_of_container
@@ -88,7 +103,7 @@ class NodeProxy:
             return route
 
         async def handler(request: web.Request) -> web.StreamResponse:
-            # Two managers may disagree for a moment on where a task is: one hop at most.
+            # Managers can briefly disagree about a task's node, so forward at most once.
             node = None if PROXIED_HEADER in request.headers else locate(request.match_info["id"])
             if node is None or node.id == self._backend.membership().node:
                 return await route.handler(request)
@@ -97,14 +112,17 @@ class NodeProxy:
         return replace(route, handler=handler)
 
     def limited(self, route: Route) -> Route:
-        """Return `route`, refused to read-only users before they lock administrators out."""
+        """Wrap a route so that read-only users cannot occupy all proxied connections.
+
+        The wrapped handler raises `UnavailableError` beyond `READERS_MAX` concurrent requests.
+        """
 
         async def handler(request: web.Request) -> web.StreamResponse:
             if PROXIED_HEADER not in request.headers or not is_read_only(request):
                 return await route.handler(request)
             if self._readers.locked():
                 raise UnavailableError(
-                    f"read-only users hold {READERS_MAX} connections to this node"
+                    f"too many connections from read-only users to this node (limit: {READERS_MAX})"
                 )
             async with self._readers:
                 return await route.handler(request)
@@ -137,10 +155,11 @@ class NodeProxy:
 
 
 def find_remote_task(snapshot: Snapshot, name: str) -> Task | None:
-    """Return the task, of any node, whose container has this name or id.
+    """Return the task, on any node, whose container has the given name or ID, or None.
 
-    Stricter than on a node itself, so that nobody meets a stranger's container by chance: an id has
-    12 digits at least, and the names of `docker run` count on their own node only.
+    Matching is stricter than for local containers, so that a request cannot reach an unrelated
+    container by accident: an ID prefix needs at least 12 digits, and the names of standalone
+    containers match only on their own node.
     """
     tasks = snapshot.tasks.values()
     if len(name) >= SHORT_ID_LENGTH and set(name) <= set(hexdigits):
@@ -155,7 +174,7 @@ def find_remote_task(snapshot: Snapshot, name: str) -> Task | None:
             or (task.status.state is TaskState.RUNNING and name == slot_name(task))
         )
     ]
-    # A task on a lost node stays RUNNING beside the one that has replaced it.
+    # Prefer the newest, because a task on a lost node stays RUNNING after it is replaced.
     return max(found, key=lambda task: task.meta.created_at, default=None)
 
 
@@ -163,9 +182,11 @@ async def _send_request(
     call: NodeCall, request: web.Request, target: str
 ) -> tuple[int, dict[str, str]]:
     headers = {name: request.headers[name] for name in _REQUEST_HEADERS if name in request.headers}
-    # A second request, smuggled in a body or behind an upgrade, would come without its role.
+    # A second request smuggled in a body or after an upgrade would not carry the role header.
     if is_read_only(request) and (request.body_exists or is_upgrade(request)):
-        raise InvalidArgumentError("a request that only reads has no body, and no upgrade")
+        raise InvalidArgumentError(
+            "a read-only user's request must not have a body or upgrade the connection"
+        )
     headers |= {PROXIED_HEADER: "1", "Connection": "close"}
     if is_upgrade(request):
         headers |= {"Connection": "Upgrade", "Upgrade": "tcp"}

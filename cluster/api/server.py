@@ -1,10 +1,11 @@
-"""The API server: routes, versions, headers and errors.
+"""The API server: listeners, route registration, version checks and error responses.
 
-Driven by the node: `serve(backend, path)` answers on a unix socket while its context lasts.
+`serve(backend, path)` serves the API on a Unix socket for the duration of its context.
 
-Invariants: whatever a client sends, it gets one answer, and errors are JSON. There are at most so
-many connections; where there are more, the oldest of the process, or for metrics of the address,
-that holds most is closed. So a client that leaks event streams loses its own.
+Invariants: every request gets exactly one response, and error responses are JSON. The number of
+connections is limited. At the limit, the server closes the oldest connection of the process that
+holds the most (of the source address, on the metrics port). A client that leaks event streams
+therefore loses only its own.
 """
 
 from __future__ import annotations
@@ -78,19 +79,28 @@ from gossip.connections import ConnectionLimit
 logger = logging.getLogger(__name__)
 
 SOCKET_MODE = 0o660
-"""Like Docker's: the owner and the socket's group."""
+"""Read and write access for the owner and the socket's group, as in Docker."""
 BACKLOG = 128
 CONNECTIONS_MAX = 128
-"""Event streams and logs that are followed included."""
+"""The connection limit of the Unix socket, including event streams and followed logs."""
 METRICS_CONNECTIONS_MAX = 32
-"""Of those who read the metrics over TCP, and of strangers there."""
+"""The connection limit of the unauthenticated TCP metrics port."""
 SHUTDOWN_TIMEOUT_S = 0.1
-"""How long open requests may go on when the server stops. Streams never end by themselves, and
-gossip has stopped already: a daemon that lingers in an upgrade is taken for dead."""
+"""How long open requests may continue after the server stops.
+
+It is short because streams never end on their own and gossip has already stopped, so peers would
+declare a daemon dead that exits slowly during an upgrade.
+"""
 
 
 def make_app(backend: Backend, events: EventRoutes, requests: RequestStats) -> web.Application:
-    """Return the API of one node; the caller runs `events`."""
+    """Return the aiohttp application that serves a node's complete API.
+
+    Args:
+        backend: The node.
+        events: The event history. The caller must run `events.run`.
+        requests: The counters that are updated for each request.
+    """
     app = web.Application(
         client_max_size=BODY_BYTES_MAX, middlewares=[requests.count, _error_middleware]
     )
@@ -103,7 +113,10 @@ def make_app(backend: Backend, events: EventRoutes, requests: RequestStats) -> w
 
 
 def make_worker_app(backend: StoreLocalAndRemote, events: EventRoutes) -> web.Application:
-    """Return the part of a manager's API that workers may read; the caller runs `events`."""
+    """Return the application that serves the read-only part of a manager's API to workers.
+
+    The caller must run `events.run`.
+    """
     app = web.Application(middlewares=[_error_middleware])
     parts = (
         NodeRoutes(backend), NetworkRoutes(backend), ServiceRoutes(backend), TaskRoutes(backend),
@@ -116,7 +129,8 @@ def make_worker_app(backend: StoreLocalAndRemote, events: EventRoutes) -> web.Ap
 
 def _add_routes(app: web.Application, routes: Iterable[Route]) -> None:
     for route in routes:
-        # aiohttp adds HEAD to GET; Docker's clients ask HEAD only of _ping, which has its own.
+        # Unlike `add_get`, `add_route` does not register HEAD. The paths that need it have explicit
+        # HEAD routes.
         app.router.add_route(route.method, route.path, route.handler)
         app.router.add_route(route.method, r"/v{version:\d+\.\d+}" + route.path, route.handler)
 
@@ -147,14 +161,20 @@ async def serve(
     api_names: Sequence[str] = (),
     connections_max: int = CONNECTIONS_MAX,
 ) -> AsyncGenerator[None]:
-    """Serve on a unix socket while the context lasts.
+    """Serve the API on a Unix socket for the duration of the context.
 
-    An old socket file is replaced, unless somebody still answers there. `group`: numeric id of the
-    group that may use the API beside the owner. `metrics_listen`: where anybody may read the
-    metrics, and nothing else. `api_listen`, `api_names`: see `tcp_port`.
+    Args:
+        backend: The node.
+        socket_path: The socket to create. An existing one is replaced unless a process is listening
+            on it.
+        group: The numeric ID of a group that may use the socket, in addition to its owner.
+        metrics_listen: A TCP address that serves only `/metrics`, without authentication.
+        api_listen: A TCP address that serves the API with mutual TLS. See `tcp_port`.
+        api_names: Additional hostnames and addresses for the server certificate of `api_listen`.
+        connections_max: The connection limit of the Unix socket.
 
     Raises:
-        OSError: a socket cannot be made, or another daemon has it.
+        OSError: If a socket cannot be created, or another daemon is listening on it.
     """
     await _remove_stale_socket(socket_path)
     events, requests = EventRoutes(backend), RequestStats()
@@ -171,7 +191,7 @@ async def serve(
                 await _serve_metrics(MetricsRoutes(backend, requests), *metrics_listen, stack)
             server = await asyncio.get_running_loop().create_unix_server(api, sock=listener)
             stack.callback(server.close)
-            logger.info("API listens socket=%s", socket_path)
+            logger.info("API listening: socket=%s", socket_path)
             async with TaskGroup() as tasks:
                 running = [tasks.create_task(loop()) for loop in loops]
                 yield
@@ -182,14 +202,14 @@ async def serve(
 async def _serve_metrics(
     metrics: MetricsRoutes, host: str, port: int, stack: AsyncExitStack
 ) -> None:
-    """Serve the metrics alone on a TCP address until the stack is left."""
+    """Serve only the metrics route on a TCP address until `stack` is closed."""
     app = web.Application(middlewares=[_error_middleware])
     for route in metrics.routes():
         app.router.add_route(route.method, route.path, route.handler)
     protocols = _limited(await _run(app, stack), METRICS_CONNECTIONS_MAX, _peer_address)
     server = await asyncio.get_running_loop().create_server(protocols, host, port)
     stack.callback(server.close)
-    logger.info("metrics are for anybody at address=%s port=%d", host, port)
+    logger.info("metrics endpoint listening without authentication: address=%s port=%d", host, port)
 
 
 async def _run(app: web.Application, stack: AsyncExitStack) -> web.AppRunner:
@@ -204,18 +224,18 @@ async def _run(app: web.Application, stack: AsyncExitStack) -> web.AppRunner:
 def _limited(
     runner: web.AppRunner, connections_max: int, holder_of: Callable[[asyncio.Transport], str]
 ) -> Callable[[], Connection]:
-    """Return what makes the protocols of a server with so many connections at most."""
+    """Return a protocol factory for the runner's server that enforces a connection limit."""
     limit = ConnectionLimit[Connection](connections_max)
 
     def choose(connection: Connection, transport: asyncio.Transport) -> asyncio.Protocol | None:
         connection.acquire_slot(limit, holder_of(transport))
-        return None if runner.server is None else runner.server()  # none: it is closing
+        return None if runner.server is None else runner.server()  # None: shutting down
 
     return lambda: Connection(choose)
 
 
 def _peer_process(transport: asyncio.Transport) -> str:
-    """Return the id of the process that connected to a unix socket (unix(7), SO_PEERCRED)."""
+    """Return the PID of a Unix socket's client (`SO_PEERCRED` in unix(7))."""
     peer = transport.get_extra_info("socket")
     credentials = peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
     return str(struct.unpack("3i", credentials)[0])
@@ -227,7 +247,7 @@ def _peer_address(transport: asyncio.Transport) -> str:
 
 @contextmanager
 def _listening_socket(path: Path, group: int | None) -> Generator[socket.socket]:
-    """Lend a unix socket that nobody could connect to before its mode was right."""
+    """Yield a Unix socket that starts listening only after its group and mode are set."""
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         listener.bind(str(path))
@@ -252,15 +272,17 @@ async def _remove_stale_socket(socket_path: Path) -> None:
     else:
         writer.close()
         await writer.wait_closed()
-        raise FileExistsError(f"another daemon answers at {socket_path}")
+        raise FileExistsError(f"another daemon is already listening on {socket_path}")
 
 
 @web.middleware
 async def _error_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Check the headers and the version, and turn every failure into an answer."""
+    """Validate the headers and the API version, and convert exceptions to error responses."""
     try:
         if "Content-Encoding" in request.headers:
-            return error_response(415, "a request's body may not be compressed (Content-Encoding)")
+            return error_response(
+                415, "compressed request bodies (Content-Encoding) are not supported"
+            )
         problem = _version_error(request.match_info.get("version"))
         return error_response(400, problem) if problem else await handler(request)
     except ClusterError as error:
@@ -270,10 +292,10 @@ async def _error_middleware(request: web.Request, handler: Handler) -> web.Strea
     except web.HTTPException as error:
         return error_response(error.status, error.text or error.reason)
     except ConnectionResetError:
-        raise  # the client has gone: there is nobody to answer
+        raise  # the client disconnected, so no response can be sent
     except Exception:
-        logger.exception("API call failed method=%s path=%s", request.method, request.path)
-        return error_response(500, "internal error; the daemon's log has the details")
+        logger.exception("API request failed: method=%s path=%s", request.method, request.path)
+        return error_response(500, "internal error: see the daemon's log for details")
 
 
 def _version_error(version: str | None) -> str:

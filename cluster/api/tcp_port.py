@@ -1,10 +1,12 @@
-"""Serves the API on a manager's TCP port, to users with a client certificate.
+"""Serves the API on a manager's TCP port to users who authenticate with a client certificate.
 
-Driven by `run`. Users and their authority are in the cluster's state (`users`), as this manager has
-it, so the port also answers while there is no leader. A node without that state hangs up.
+Users and their CA are stored in the cluster state (see `admin.users`). They are read from the local
+snapshot, so the port also works without a leader. A node that does not have this state closes every
+connection.
 
-Invariants: every request carries the role of its connection's user (`access`); the connections of
-a user who was removed, or whose certificate has expired, end within `REVOCATION_CHECK_PERIOD_S`.
+Invariants: every request carries the role of the connection's user (see `http.access`). When a user
+is removed or the certificate expires, that user's connections are closed within
+`REVOCATION_CHECK_PERIOD_S`.
 """
 
 from __future__ import annotations
@@ -34,23 +36,36 @@ from gossip.connections import AcceptQueue, ConnectionLimit
 logger = logging.getLogger(__name__)
 
 HANDSHAKES_MAX = 32
-"""Under way; as many may wait."""
+"""The maximum number of TLS handshakes in progress. The same number may be queued."""
 CONNECTIONS_MAX = 64
 DESCRIPTORS_MAX = 2 * HANDSHAKES_MAX + 4 * CONNECTIONS_MAX
 HANDSHAKE_S = 5.0
 ACCEPT_PAUSE_S = 0.1
-"""After the machine had no descriptor left for a connection."""
+"""The delay after a failed accept, which usually means that file descriptors are exhausted."""
 REVOCATION_CHECK_PERIOD_S = 1.0
-_NO_USER = "this certificate is no user's any more: an administrator can `hivewire user add` again"
+_NO_USER = (
+    "the client certificate was revoked or has expired: an administrator can issue a new one "
+    "with `hivewire user add`"
+)
 
 
 class TcpPort:
-    """The listening socket and its connections."""
+    """The API's TLS listener and its connections."""
 
     def __init__(
         self, backend: ClusterStore, api: web.Server, address: tuple[str, int], names: Sequence[str]
     ) -> None:
-        """Listen. names: what else clients call this machine. Raises OSError."""
+        """Bind the listening socket.
+
+        Args:
+            backend: The source of the users and their CA.
+            api: The server that handles authenticated requests.
+            address: The host and port to listen on.
+            names: Additional hostnames and addresses for the server certificate.
+
+        Raises:
+            OSError: If the address cannot be bound.
+        """
         self._backend = backend
         self._api = api
         self._names = (*names, address[0], backend.engine_info().hostname, "localhost", "127.0.0.1")
@@ -61,16 +76,16 @@ class TcpPort:
         self._handshakes = ConnectionLimit[socket.socket](HANDSHAKES_MAX)
         self._connections = ConnectionLimit[socket.socket](CONNECTIONS_MAX)
         self._context = lru_cache(maxsize=1)(self._make_context)
-        logger.info("API listens for users at address=%s port=%d", *address)
+        logger.info("API listening with mutual TLS: address=%s port=%d", *address)
 
     async def run(self) -> None:
-        """Serve until cancelled."""
+        """Accept and serve connections until canceled."""
         async with TaskGroup() as group:
             while True:
                 try:
                     tcp, (host, _) = await self._queue.accept()
                 except OSError as error:
-                    logger.warning("connection not accepted: error=%s", error)
+                    logger.warning("failed to accept an API connection: error=%s", error)
                     await asyncio.sleep(ACCEPT_PAUSE_S)
                 else:
                     group.create_task(self._serve(tcp, host))
@@ -80,7 +95,7 @@ class TcpPort:
         self._queue.close()
 
     def _make_context(self, ca: RootCa, address: str) -> ssl.SSLContext:
-        from cluster.ca.users import server_context  # noqa: PLC0415  (only managers need it)
+        from cluster.ca.users import server_context  # noqa: PLC0415  (slow import)
 
         return server_context(ca, (*self._names, address), self._backend.now())
 
@@ -99,7 +114,7 @@ class TcpPort:
                 with _counted(self._connections, fingerprint.hex(), tcp):
                     await self._serve_http(tls, fingerprint)
             except OSError as error:
-                logger.debug("no connection: address=%s error=%r", host, error)
+                logger.debug("API connection failed: address=%s error=%r", host, error)
 
     async def _serve_http(self, tls: TlsBridge, fingerprint: bytes) -> None:
         server = web.Server(
@@ -119,12 +134,13 @@ class TcpPort:
                         bridging.cancel()
         finally:
             ours.close()
-            transport.close()  # its request may go on, as that of `docker exec --detach` does
+            transport.close()  # the handler may keep running, as for `docker exec --detach`
 
     def _make_request(
         self, fingerprint: bytes, message: RawRequestMessage, *rest: object
     ) -> web.BaseRequest:
-        # Not `request.clone`: the application adds its headers only to the answer of the original.
+        # `request.clone` is unsuitable: the application adds its response headers only for the
+        # original request object.
         user, headers = self._user(fingerprint), message.headers.copy()
         headers[USER_HEADER] = user.name if user else ""
         headers[ROLE_HEADER] = user.role.value if user else ""
@@ -135,7 +151,7 @@ class TcpPort:
         if request.headers[USER_HEADER]:
             return await self._api.request_handler(request)
         response = error_response(403, _NO_USER)
-        response.headers["Api-Version"] = API_VERSION  # or docker blames the daemon's version
+        response.headers["Api-Version"] = API_VERSION  # else docker reports a version mismatch
         return response
 
     def _user(self, fingerprint: bytes) -> User | None:
@@ -149,7 +165,7 @@ def _counted(
     limit: ConnectionLimit[socket.socket], holder: str, tcp: socket.socket
 ) -> Generator[None]:
     if (surplus := limit.add(holder, tcp)) is not None:
-        with suppress(OSError):  # it has just ended
+        with suppress(OSError):  # already closed
             surplus.shutdown(socket.SHUT_RDWR)
     try:
         yield

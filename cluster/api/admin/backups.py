@@ -1,4 +1,4 @@
-"""`/hivewire/backup`: all of a cluster in one sealed file, and back; hivewire's own calls."""
+"""The `/hivewire/backup` and `/hivewire/restore` routes for encrypted cluster backups."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ from cluster.state.changes import PutCluster
 
 BACKUP_BYTES_MAX = 256 * 1024 * 1024
 KEY_HEADER = "Hivewire-Backup-Key"
-"""Of a request to restore: the key, which must not be in a path that servers log."""
+"""The header that carries the key of a restore request. A key in the URL could end up in logs."""
 
 
 class BackupRoutes:
-    """Makes backups, and takes them back."""
+    """Handlers that create and restore backups and manage the backup key."""
 
     def __init__(self, backend: StoreAndMembership) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the backup and restore routes."""
         return [
             Route("GET", "/hivewire/backup", self.make),
             Route("GET", "/hivewire/backup/key", self.key),
@@ -41,13 +41,13 @@ class BackupRoutes:
         ]
 
     async def make(self, _request: web.Request) -> web.Response:
-        """Answer with a backup."""
+        """Respond with an encrypted backup of this manager's identity and the cluster state."""
         require_manager(self._backend.membership())
         encrypted = await self._backend.backup()
         return web.Response(body=encrypted, content_type="application/octet-stream")
 
     async def key(self, _request: web.Request) -> web.Response:
-        """Answer with what this cluster's backups open with."""
+        """Respond with the key that decrypts this cluster's backups."""
         require_manager(self._backend.membership())
         return json_response({"Key": self._backend.backup_key()})
 
@@ -61,14 +61,22 @@ class BackupRoutes:
         return await self.key(request)
 
     async def restore(self, request: web.Request) -> web.Response:
-        """Make this node the manager that a backup was made of."""
+        """Restore the backup in the request body, making this node the backed-up manager.
+
+        Raises:
+            NodeRoleError: If this node is already in a cluster.
+            BodyTooLargeError: If the backup exceeds `BACKUP_BYTES_MAX`.
+            InvalidArgumentError: If the key is wrong or the backup is corrupt.
+        """
         if self._backend.membership().state is not LocalState.INACTIVE:
             raise NodeRoleError(ALREADY_IN_SWARM)
         data = bytearray()
         async for chunk in request.content.iter_any():
             data += chunk
             if len(data) > BACKUP_BYTES_MAX:
-                raise BodyTooLargeError(f"a backup has at most {BACKUP_BYTES_MAX} bytes")
+                raise BodyTooLargeError(
+                    f"the backup exceeds the size limit of {BACKUP_BYTES_MAX} bytes"
+                )
         advertised = request.query.get("advertiseAddr", "")
         key = request.headers.get(KEY_HEADER, "")
         return json_response(

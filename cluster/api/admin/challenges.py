@@ -1,7 +1,7 @@
-"""`/hivewire/challenges`: lets `hivewire machine` verify which node a machine is.
+"""The `/hivewire/challenges` routes, with which `hivewire machine` verifies a host's node ID.
 
-The client sends a nonce through a manager to the node's session, which the node's key
-authenticates, and then asks the machine for it over SSH. Another worker never sees the nonce.
+The client sends a nonce through a manager to the node's session, which is authenticated by the
+node's key. It then reads the nonce back from the host over SSH. No other worker sees the nonce.
 """
 
 from __future__ import annotations
@@ -25,11 +25,15 @@ class ChallengeRoutes:
         self._nonces: deque[str] = deque(maxlen=NONCES_MAX)
 
     def routes(self) -> list[Route]:
-        """Return the routes of this endpoint."""
+        """Return the routes that add and list nonces."""
         return [Route("POST", PATH, self.add), Route("GET", PATH, self.latest)]
 
     async def add(self, request: web.Request) -> web.Response:
-        """Store the query parameter `nonce`."""
+        """Store the query parameter `nonce`, evicting the oldest one beyond `NONCES_MAX`.
+
+        Raises:
+            InvalidArgumentError: If the nonce is not alphanumeric or is too long.
+        """
         nonce = request.query.get("nonce", "")
         if not nonce.isalnum() or len(nonce) > NONCE_LENGTH_MAX:
             raise InvalidArgumentError(

@@ -1,6 +1,6 @@
-"""`/hivewire/doctor`: what is right and wrong with this node; hivewire's own call.
+"""The `/hivewire/doctor` route, which runs this node's diagnostic checks.
 
-Answered on every node, workers included.
+It is available on both managers and workers.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ PATH = "/hivewire/doctor"
 
 
 class DoctorRoutes:
-    """Examines this node."""
+    """The handler behind `hivewire doctor`."""
 
     def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the `/hivewire/doctor` route."""
         return [Route("GET", PATH, self.run_diagnostics)]
 
     async def run_diagnostics(self, _request: web.Request) -> web.Response:
-        """Answer with all findings."""
+        """Run all diagnostic checks, and respond with the findings as a JSON list."""
         found = await self._backend.run_diagnostics()
         return json_response(
             [

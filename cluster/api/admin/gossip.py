@@ -1,7 +1,7 @@
-"""`/hivewire/gossip/...`: what this node believes, since when and from whom; hivewire's own calls.
+"""The `/hivewire/gossip` routes, which show this node's local gossip state.
 
-They are answered on every node, workers included, from what the node has in memory: no manager is
-asked, so that nodes can be compared when they disagree.
+They are available on both managers and workers. Responses come from local memory without contacting
+a manager, so that an operator can compare nodes that disagree.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ if TYPE_CHECKING:
     from gossip.peer import LogView, MemberView, StoredView
 
 PREFIX = "/hivewire/gossip"
-_REMEDY = 'use "swarm init" or "swarm join" to make it part of one'
+_REMEDY = 'use "swarm init" or "swarm join" to create or join one'
 
 
 class GossipRoutes:
-    """Shows the gossip layer of this node."""
+    """Handlers that show the gossip members and records known to this node."""
 
     def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the `/hivewire/gossip` routes."""
         return [
             Route("GET", f"{PREFIX}/members", self.members),
             Route("GET", f"{PREFIX}/tables", self.tables),
@@ -40,23 +40,27 @@ class GossipRoutes:
         ]
 
     async def members(self, _request: web.Request) -> web.Response:
-        """Answer with all members that this node knows of, itself first."""
+        """Respond with all gossip members known to this node, starting with itself."""
         local = self._local()
         return json_response([_member(view, local) for view in local.peer.members()])
 
     async def tables(self, _request: web.Request) -> web.Response:
-        """Answer with the logs held: one for each owner in each scope."""
+        """Respond with a summary of each stored gossip log, one per owner and scope."""
         local = self._local()
         return json_response([_log(view, local) for view in local.peer.logs()])
 
     async def records(self, request: web.Request) -> web.Response:
-        """Answer with the records held in one scope, which the id or the name of a network is."""
+        """Respond with the stored records of one scope, identified by network ID or name.
+
+        Raises:
+            NotFoundError: If this node stores no log in that scope.
+        """
         local = self._local()
         scope_or_name = request.match_info["scope"]
         for scope in {view.scope for view in local.peer.logs()}:
             if scope_or_name in (scope, local.names.get(scope)):
                 return json_response([_record(view, local) for view in local.peer.stored(scope)])
-        raise NotFoundError(f"this node holds no table {scope_or_name!r}")
+        raise NotFoundError(f"gossip table {scope_or_name!r} not found on this node")
 
     def _local(self) -> LocalGossip:
         local = self._backend.gossip()
@@ -64,7 +68,9 @@ class GossipRoutes:
             return local
         if self._backend.membership().state is LocalState.INACTIVE:
             raise NodeRoleError(f"{NOT_PART_OF_SWARM}: {_REMEDY}")
-        raise UnavailableError("no manager has told this node about its swarm yet; try again")
+        raise UnavailableError(
+            "this node has not received the cluster configuration from a manager yet; try again"
+        )
 
 
 def _member(view: MemberView, local: LocalGossip) -> Json:

@@ -1,6 +1,6 @@
-"""`/metrics`: everything that this node counts, for Prometheus.
+"""The `/metrics` route, which exposes this node's metrics to Prometheus.
 
-On the API's socket, and, where the operator wants it, alone on a TCP address.
+It is served on the API socket, and optionally on a dedicated TCP address.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ _METHODS = frozenset({"GET", "HEAD", "POST", "PUT", "DELETE"})
 
 
 class RequestStats:
-    """Counts the API's requests."""
+    """Counters of completed and in-progress API requests."""
 
     def __init__(self) -> None:
         self.completed: Counter[tuple[str, str]] = Counter()
-        """By method and status code: as many as there are, whatever clients send."""
+        """Counts by method and status code. Unknown methods share one key, to bound the size."""
         self.in_progress = 0
 
     @web.middleware
     async def count(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Count one request, which `handler` answers."""
+        """Call the handler and count the request (aiohttp middleware)."""
         method = request.method if request.method in _METHODS else "other"
         code = "none"
         self.in_progress += 1
@@ -45,32 +45,35 @@ API: tuple[Metric[RequestStats], ...] = (
     Metric(
         MetricKind.COUNTER,
         "hivewire_api_requests_total",
-        "Requests to the API that were answered, by method and status; code none: the client went.",
+        (
+            "Completed API requests by method and status code. The code is none if the client "
+            "disconnected."
+        ),
         lambda s: dict(s.completed),
         ("method", "code"),
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_api_requests_in_progress",
-        "Requests being answered, event streams and followed logs included.",
+        "API requests in progress, including event streams and followed logs.",
         lambda s: s.in_progress,
     ),
 )
 
 
 class MetricsRoutes:
-    """Answers `/metrics`."""
+    """The handler of Prometheus scrapes."""
 
     def __init__(self, backend: LocalNode, requests: RequestStats) -> None:
         self._backend = backend
         self._requests = requests
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the `/metrics` route."""
         return [Route("GET", PATH, self.metrics)]
 
     async def metrics(self, request: web.Request) -> web.Response:
-        """Answer with all metrics, in the format that the scraper prefers."""
+        """Respond with all metrics, in OpenMetrics format if accepted and in text format otherwise."""
         is_openmetrics = "application/openmetrics-text" in request.headers.get("Accept", "")
         families = [*await self._backend.metrics(), *collect(API, self._requests)]
         return web.Response(

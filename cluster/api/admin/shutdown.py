@@ -1,7 +1,7 @@
-"""`/hivewire/shutdown`: prepares this node for the shutdown of its machine, or cancels that.
+"""The `/hivewire/shutdown` routes, which prepare this node for a host shutdown or cancel that.
 
-Only clients of the node's own socket may call it. A remote user who named the wrong daemon would
-stop all tasks of a machine that stays up.
+Only clients of the node's own Unix socket may call them. Otherwise, a remote user who addressed the
+wrong daemon would stop all tasks on a host that is not shutting down.
 """
 
 from __future__ import annotations
@@ -20,17 +20,22 @@ MOVE_TIMEOUT_S_MAX = 600
 
 
 class ShutdownRoutes:
-    """Handles the shutdown calls, on workers and managers."""
+    """Handlers that prepare for and cancel a host shutdown, on workers and managers."""
 
     def __init__(self, backend: MembershipControl) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
-        """Return the routes of this handler."""
+        """Return the `/hivewire/shutdown` routes."""
         return [Route("POST", PATH, self.prepare), Route("DELETE", PATH, self.cancel)]
 
     async def prepare(self, request: web.Request) -> web.Response:
-        """Respond when the machine may be turned off. `moveTimeout` is in seconds."""
+        """Stop this node's tasks, and respond once the host can be powered off.
+
+        Raises:
+            ForbiddenError: If the request did not come from the local socket.
+            InvalidArgumentError: If `moveTimeout`, in seconds, is out of range.
+        """
         _require_local(request)
         timeout_s = query_integer(request, "moveTimeout", MOVE_TIMEOUT_S)
         if not 0 <= timeout_s <= MOVE_TIMEOUT_S_MAX:
@@ -41,7 +46,7 @@ class ShutdownRoutes:
         return web.Response(status=204)
 
     async def cancel(self, request: web.Request) -> web.Response:
-        """Let the node run tasks again."""
+        """Cancel a prepared shutdown, so that the node runs tasks again."""
         _require_local(request)
         await self._backend.cancel_shutdown()
         return web.Response(status=204)
@@ -49,4 +54,4 @@ class ShutdownRoutes:
 
 def _require_local(request: web.Request) -> None:
     if USER_HEADER in request.headers or PROXIED_HEADER in request.headers:
-        raise ForbiddenError("a shutdown is controlled only through the node's own socket")
+        raise ForbiddenError("shutdown requests are accepted only on the node's local socket")

@@ -1,6 +1,6 @@
-"""`/hivewire/users`: who may use the API over TCP (`tcp_port`).
+"""The `/hivewire/users` routes, which manage the users of the API's TCP port.
 
-The users' root certificate is made with the first user and forgotten with the last one.
+The user CA is created with the first user and deleted with the last one. See `tcp_port`.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.@-]{0,63}")
 
 
 class UserRoutes:
-    """Adds, lists and removes users."""
+    """Handlers that add, list and remove API users."""
 
     def __init__(self, backend: ClusterStore) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the `/hivewire/users` routes."""
         return [
             Route("GET", PATH, self.list),
             Route("POST", f"{PATH}/create", self.create),
@@ -51,13 +51,22 @@ class UserRoutes:
         ]
 
     async def list(self, _request: web.Request) -> web.Response:
-        """Answer with all users, oldest first."""
+        """Respond with all users, oldest first."""
         cluster = require_cluster(await fresh_snapshot(self._backend))
         return json_response([_view(user) for user in cluster.users])
 
     async def create(self, request: web.Request) -> web.Response:
-        """Add a user: `Name`, `Role`, `Expiry` (nanoseconds), `CSR`; answer with certificates."""
-        from cluster.ca import certificates  # noqa: PLC0415  (only managers need it)
+        """Add a user, and respond with the signed client certificate and the CA certificate.
+
+        The request body has the fields `Name`, `Role`, `Expiry` (a duration in nanoseconds) and
+        `CSR`.
+
+        Raises:
+            InvalidArgumentError: If a field is invalid.
+            ConflictError: If the user already exists.
+            FailedPreconditionError: If the user limit is reached, or an upgrade is in progress.
+        """
+        from cluster.ca import certificates  # noqa: PLC0415  (slow import)
 
         body = Fields(await read_body_untrusted(request))
         name, role, validity_s = _read_user(body)
@@ -65,10 +74,11 @@ class UserRoutes:
         cluster, now = require_cluster(snapshot), self._backend.now()
         if any(user.name == name for user in cluster.users):
             raise ConflictError(
-                f"user {name} exists: for a new certificate, `hivewire user rm` first"
+                f"user {name} already exists: to issue a new certificate, run `hivewire user "
+                "rm` first"
             )
         if len(cluster.users) >= USERS_MAX:
-            raise FailedPreconditionError(f"a cluster has at most {USERS_MAX} users")
+            raise FailedPreconditionError(f"the cluster has reached the limit of {USERS_MAX} users")
         root = cluster.user_ca or certificates.new_root_ca(now, "hivewire-user-ca")
         try:
             issued = certificates.issue_for_api(
@@ -82,7 +92,11 @@ class UserRoutes:
         return json_response(_view(user) | pems, 201)
 
     async def remove(self, request: web.Request) -> web.Response:
-        """Remove a user, which revokes the certificate."""
+        """Remove a user, which revokes the user's certificate.
+
+        Raises:
+            NotFoundError: If the user does not exist.
+        """
         cluster = require_cluster(await fresh_snapshot(self._backend))
         name = request.match_info["name"]
         users = tuple(user for user in cluster.users if user.name != name)
@@ -98,11 +112,16 @@ class UserRoutes:
 def _read_user(body: Fields) -> tuple[str, UserRole, float]:
     name, role, validity_s = body.text("Name"), body.text("Role"), body.seconds("Expiry", 0.0)
     if not _NAME.fullmatch(name):
-        raise InvalidArgumentError(f"invalid user name {name!r}: up to 64 letters, digits and _.@-")
+        raise InvalidArgumentError(
+            f"invalid user name {name!r}: expected up to 64 letters, digits and _.@-, starting "
+            "with a letter or digit"
+        )
     if role not in set(UserRole):
-        raise InvalidArgumentError(f"invalid role {role!r}: one of {', '.join(UserRole)}")
+        raise InvalidArgumentError(f"invalid role {role!r}: expected one of {', '.join(UserRole)}")
     if not 0 < validity_s <= VALIDITY_S_MAX:
-        raise InvalidArgumentError("a user's certificate needs an expiry, of ten years at most")
+        raise InvalidArgumentError(
+            "invalid certificate expiry: expected a positive duration of at most ten years"
+        )
     return name, UserRole(role), validity_s
 
 

@@ -33,7 +33,10 @@ class _Listing(msgspec.Struct, rename="pascal"):
 
 
 class VolumePeer:
-    """The source or the target of a move. Methods raise ClusterError, possibly in a group."""
+    """A client for the source or target node of a volume move.
+
+    Methods raise `ClusterError`, possibly inside an exception group.
+    """
 
     def __init__(self, backend: RemoteNodes, node: Node) -> None:
         self.id = node.id
@@ -45,12 +48,12 @@ class VolumePeer:
         return {it.name for it in (await self.get("/volumes", _Listing)).volumes}
 
     async def get(self, path: str, kind: type[_T]) -> _T:
-        """Return a JSON response of the given type."""
+        """Send a GET request, and return the JSON response decoded as `kind`."""
         async with self.request("GET", path) as body:
             return await self.decode_untrusted(body, kind)
 
     async def post(self, path: str, value: object) -> None:
-        """Send a value as JSON."""
+        """Send a POST request with `value` as its JSON body."""
 
         async def body() -> AsyncIterator[bytes]:
             yield msgspec.json.encode(value)
@@ -66,7 +69,18 @@ class VolumePeer:
         body: AsyncIterator[bytes] | None = None,
         content_type: str = "application/octet-stream",
     ) -> AsyncGenerator[AsyncIterator[bytes]]:
-        """Yield the body of a successful response."""
+        """Send a request to the node, and yield an iterator over the response body.
+
+        Args:
+            method: The HTTP method.
+            path: The percent-encoded path and query string.
+            body: The chunks of the request body, if any.
+            content_type: The content type of `body`.
+
+        Raises:
+            ConflictError: If the node responds with a status other than 200.
+            UnavailableError: If the connection fails or the response is invalid.
+        """
         headers = {"Transfer-Encoding": "chunked", "Content-Type": content_type} if body else {}
         async with open_node_call(self._backend, self.id) as call:
             async with TaskGroup() as group:  # a node whose disk is full responds during the upload
@@ -82,7 +96,11 @@ class VolumePeer:
             yield self._body(call)
 
     async def decode_untrusted(self, body: AsyncIterator[bytes], kind: type[_T]) -> _T:
-        """Read and decode a JSON body of at most `RESPONSE_BYTES_MAX`."""
+        """Read a JSON response body and decode it as `kind`.
+
+        Raises:
+            UnavailableError: If the body is invalid or exceeds `RESPONSE_BYTES_MAX`.
+        """
         data = bytearray()
         async for chunk in body:
             data += chunk

@@ -1,7 +1,9 @@
-"""`/hivewire/volume-moves`: the manager that receives the request relays volumes between nodes.
+"""The `/hivewire/volume-moves` route, with which a manager copies volumes between nodes.
 
-The response is a stream of `MoveProgress` lines. The move is aborted if the client disconnects, and
-its lease expires if this manager fails. See `docs/decisions/0024-volume-moves.md`.
+The manager that receives the request relays the data. The response is a stream of `MoveProgress`
+lines. The move is aborted if the client disconnects, and its lease expires if this manager fails.
+In this module, the "users" of a volume are the tasks that mount it. See
+`docs/decisions/0024-volume-moves.md`.
 
 Invariants: the source is only read. The bindings change last, after all copies are verified and
 durable on the target.
@@ -46,13 +48,13 @@ PROGRESS_PERIOD_S = 0.25
 RENEW_PERIOD_S = LEASE_S / 10
 RETRY_S = 0.5
 STOP_MARGIN_S = 60.0
-"""Time for the users to stop, in addition to their longest grace period."""
+"""The time allowed for the volume's tasks to stop, in addition to their longest grace period."""
 START_TIMEOUT_S = 120.0
 VOLUME_BYTES_MAX = 2**60
 
 
 class MoveProgress(msgspec.Struct, rename="pascal", omit_defaults=True):
-    """One line of the response. The last one has `done` or `error`."""
+    """One JSON line of a volume move's response. The last line has `done` or `error` set."""
 
     status: str = ""
     current_bytes: int = 0
@@ -62,17 +64,24 @@ class MoveProgress(msgspec.Struct, rename="pascal", omit_defaults=True):
 
 
 class VolumeMoveRoutes:
-    """Moves volumes."""
+    """The handler that moves a volume from one node to another."""
 
     def __init__(self, backend: StoreAndRemote) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
-        """Return the routes of this resource."""
+        """Return the `/hivewire/volume-moves` route."""
         return [Route("POST", "/hivewire/volume-moves", self.move)]
 
     async def move(self, request: web.Request) -> web.StreamResponse:
-        """Run the move given by the query parameters `volume`, `from` and `to`."""
+        """Move a volume as given by the query parameters `volume`, `from` and `to`.
+
+        The response streams `MoveProgress` lines, which also report failures during the move.
+
+        Raises:
+            InvalidArgumentError: If the volume name is invalid, or both nodes are the same.
+            NotFoundError: If a node does not exist.
+        """
         snapshot = await fresh_snapshot(self._backend)
         name = request.query.get("volume", "")
         check_name(name)
@@ -87,7 +96,7 @@ class VolumeMoveRoutes:
 
 
 class _Mover:
-    """Runs one move."""
+    """Runs one volume move, from the initial checks to the restart of the volume's tasks."""
 
     def __init__(
         self, backend: StoreAndRemote, name: str, source: Node, target: Node, write: Write
@@ -156,7 +165,7 @@ class _Mover:
                 raise ConflictError(f"node {peer.name} is down")
         if (availability := nodes[self._target.id].spec.availability) is not Availability.ACTIVE:
             raise ConflictError(
-                f"node {self._target.name} has availability {availability}. Activate it"
+                f"node {self._target.name} has availability {availability}. Activate it first"
             )
 
     async def _plan(self) -> dict[str, int]:
@@ -168,7 +177,9 @@ class _Mover:
         sizes: dict[str, int] = {}
         for name in names:
             if name.startswith("/") or "{{" in name:
-                raise ConflictError(f"its users also need {name}, which is specific to the node")
+                raise ConflictError(
+                    f"the tasks that use it also mount {name}, which is specific to the node"
+                )
             size_bytes = await self._source.get(f"{EXPORT_PATH}/{name}/size", int)
             sizes[name] = min(max(1, size_bytes), VOLUME_BYTES_MAX)
         if others := ", ".join(names[1:]):
@@ -188,7 +199,7 @@ class _Mover:
             )
 
     async def _pull_images(self) -> None:
-        """Make sure that the target has the images of the running users, before they stop."""
+        """Pull the images of the volume's tasks on the target before the tasks are stopped."""
         snapshot = self._backend.snapshot()
         logins = {
             service.spec.task.image: service.spec.task.registry_auth
@@ -211,7 +222,7 @@ class _Mover:
             await self._report(MoveProgress(f"Stopping {_slots(users)}"))
         timeout_s = STOP_MARGIN_S + max((it.spec.stop_grace_s for it in users), default=0)
         if not await self._wait(lambda it: it.moves.get(move.id, move).is_stopped, timeout_s):
-            raise ConflictError(f"its users did not stop within {timeout_s:g} s")
+            raise ConflictError(f"the tasks that use it did not stop within {timeout_s:g} s")
 
     async def _copy(self, name: str, size_bytes: int) -> None:
         status, clock = f"Copying {name}", asyncio.get_running_loop().time
@@ -234,7 +245,7 @@ class _Mover:
             await self._report(MoveProgress(status, size_bytes, size_bytes))
 
     async def _verify(self, name: str) -> None:
-        """Read both volumes again, which also detects writes to the source during the copy."""
+        """Compare the digests of both copies, which also detects writes to the source meanwhile."""
         await self._report(MoveProgress(f"Verifying {name}"))
         async with TaskGroup() as group:
             original = group.create_task(self._source.get(f"{EXPORT_PATH}/{name}/digest", str))
@@ -306,7 +317,7 @@ def _slots(tasks: Sequence[Task]) -> str:
 
 
 def _starting(snapshot: Snapshot, users: Sequence[Task]) -> list[Task]:
-    """Return the replacements of the stopped users that do not run yet."""
+    """Return the replacements of the stopped tasks that are not running yet."""
     return [
         task
         for user in users

@@ -1,7 +1,7 @@
-"""The source's and the target's side of a volume move. Managers call these routes.
+"""The routes that a manager calls on the source and target nodes of a volume move.
 
-A staging area on the target exists only while the request that opened it is connected, so a lost
-manager leaves no partial copy. Tasks see a copy only after it was installed.
+A staging area on the target exists only while the request that opened it is connected, so a failed
+manager leaves no partial copy. Tasks see a copy only after it has been installed.
 """
 
 from __future__ import annotations
@@ -37,27 +37,30 @@ EXPORT_PATH = "/hivewire/volume-exports"
 STAGING_PATH = "/hivewire/volume-staging"
 IMAGE_PATH = "/hivewire/volume-images"
 HELPERS_MAX = 8
-"""Concurrent helper processes. More are refused: two nodes that wait could deadlock."""
+"""The maximum number of concurrent archive helper processes.
+
+Further requests are rejected, not queued, because two waiting nodes could deadlock.
+"""
 RELEASE_ATTEMPTS_MAX, RELEASE_RETRY_S = 50, 0.2
 """How long to wait until the agent has cleaned up after a task that the managers have deleted."""
 
 
 class ImageRequest(msgspec.Struct):
-    """An image reference, and its X-Registry-Auth value or an empty string."""
+    """An image to pull: its reference, and its `X-Registry-Auth` value or an empty string."""
 
     image: str
     auth: str
 
 
 class VolumeTransferRoutes:
-    """Exports this node's volumes, and imports those of other nodes."""
+    """Handlers that export this node's volumes and import volumes from other nodes."""
 
     def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
         self._helpers = asyncio.Semaphore(HELPERS_MAX)
 
     def routes(self) -> list[Route]:
-        """Return the routes of this resource."""
+        """Return the volume export, staging and image routes."""
         routes: list[tuple[str, str, Handler]] = [
             ("GET", EXPORT_PATH + "/{name}", self.describe),
             ("GET", EXPORT_PATH + "/{name}/size", self.measure),
@@ -76,17 +79,17 @@ class VolumeTransferRoutes:
         return json_response(await self._find(request))
 
     async def measure(self, request: web.Request) -> web.Response:
-        """Return the bytes to copy, or refuse a volume that cannot be moved."""
+        """Respond with a volume's size in bytes, or with an error if it cannot be moved."""
         directory = self._backend.volumes.mount_point(await self._find(request))
         return await self._query(request, "measure", directory)
 
     async def digest(self, request: web.Request) -> web.Response:
-        """Return the SHA-256 of the data and metadata of an unused volume, or of a staged copy."""
+        """Respond with the SHA-256 of the data and metadata of an unused volume or a staged copy."""
         locate = self._staged if "move" in request.match_info else self._unused
         return await self._query(request, "digest", await locate(request))
 
     async def export(self, request: web.Request) -> web.StreamResponse:
-        """Stream an unused volume."""
+        """Stream the contents of a volume that no task is using, as an archive."""
 
         async def read(process: Process) -> AsyncIterator[bytes]:
             async for chunk in read_chunks(cast("asyncio.StreamReader", process.stdout)):
@@ -98,7 +101,12 @@ class VolumeTransferRoutes:
             return await stream(request, "application/octet-stream", chunks)
 
     async def ensure_image(self, request: web.Request) -> web.Response:
-        """Pull the image of an `ImageRequest`, unless this node already has it."""
+        """Pull the image of an `ImageRequest`, unless this node already has it.
+
+        Raises:
+            InvalidArgumentError: If the body is not an `ImageRequest`.
+            ConflictError: If the pull fails.
+        """
         try:
             image_request = msgspec.convert(await read_body_untrusted(request), ImageRequest)
             pull = self._backend.images.ensure(
@@ -112,7 +120,7 @@ class VolumeTransferRoutes:
         return json_response(None)
 
     async def open_staging(self, request: web.Request) -> web.StreamResponse:
-        """Keep a staging area for `size` bytes until the caller disconnects."""
+        """Create a staging area for `size` bytes, and keep it until the client disconnects."""
         size_bytes = whole_number(request.query.get("size", ""), UINT64_MAX) or 0
         async with self._backend.volumes.staging(request.match_info["move"], size_bytes):
             return await stream_written(request, {}, lambda _: asyncio.Future[None]())
@@ -136,7 +144,11 @@ class VolumeTransferRoutes:
         return json_response(None)
 
     async def install(self, request: web.Request) -> web.Response:
-        """Turn a staged copy into a volume. The body is the source's catalog entry."""
+        """Turn a staged copy into a volume, given the source's catalog entry as the request body.
+
+        Raises:
+            InvalidArgumentError: If the body is not a valid catalog entry.
+        """
         try:
             volume = msgspec.convert(await read_body_untrusted(request), Volume)
         except msgspec.ValidationError as error:
@@ -158,7 +170,10 @@ class VolumeTransferRoutes:
         return volume
 
     async def _unused(self, request: web.Request) -> Path:
-        """Return a volume's directory, unless a task uses it that the managers may not know."""
+        """Return a volume's directory once no local task uses it.
+
+        The check is local because the managers may not know every such task.
+        """
         store, volume = self._backend.volumes, await self._find(request)
         for _ in range(RELEASE_ATTEMPTS_MAX):
             users = set(await store.users(volume.name))

@@ -1,11 +1,12 @@
-"""Numbers as Prometheus reads them: text format 0.0.4, and OpenMetrics 1.0 (pure).
+"""Metric definitions and their encoding for Prometheus (pure).
 
-A `Metric` says once what a number is and how it is read from what a component counts; `collect`
-reads it, `render` prints it. So the list of metrics is there without anything that counts: the
-documentation is checked against it.
+A `Metric` describes a metric and how to read its value from a component's statistics. `collect`
+reads the values, and `render` encodes them with prometheus_client, as text format 0.0.4 or as
+OpenMetrics 1.0. Because the definitions exist without running components, tests can check the
+documentation against them.
 
-Sources: prometheus.io/docs/instrumenting/exposition_formats, OpenMetrics 1.0 (RFC draft), naming:
-prometheus.io/docs/practices/naming.
+Sources: https://prometheus.io/docs/instrumenting/exposition_formats and
+https://prometheus.io/docs/practices/naming.
 """
 
 from __future__ import annotations
@@ -31,37 +32,37 @@ _SUFFIX = {"counter": "_total", "info": "_info"}
 
 
 class MetricKind(StrEnum):
-    """What may be done with a number."""
+    """A Prometheus metric type."""
 
     COUNTER = "counter"
-    """Grows until what counts ends."""
+    """A value that only increases, until the component that owns it restarts."""
     GAUGE = "gauge"
     HISTOGRAM = "histogram"
     INFO = "info"
-    """Is 1; its labels tell."""
+    """A constant 1 whose labels carry the information."""
 
 
 @dataclass(frozen=True, slots=True)
 class Histogram:
-    """How often which size was seen."""
+    """A distribution of observed values over fixed buckets."""
 
     bounds: tuple[float, ...]
-    """Upper bounds, rising."""
+    """The upper bounds of the buckets, in ascending order."""
     counts: tuple[int, ...]
-    """Of each bucket alone; one more than bounds: the last is for what is above them all."""
+    """The count of each bucket, not cumulative, followed by the count above the highest bound."""
     total: float
-    """Sum of all that was seen."""
+    """The sum of all observed values."""
 
 
 Value = float | Histogram
 Values = Value | Mapping[str, Value] | Mapping[tuple[str, str], Value]
-"""One value; or one for each value of the label, or of the two labels in order."""
+"""A single value, or values keyed by one label value or by a pair of label values."""
 S = TypeVar("S")
 
 
 @dataclass(frozen=True, slots=True)
 class Metric(Generic[S]):
-    """One metric, read from a component's numbers `S`."""
+    """The definition of a metric, whose value is read from a statistics object of type `S`."""
 
     kind: MetricKind
     name: str
@@ -73,29 +74,37 @@ class Metric(Generic[S]):
         names = (self.name, *self.labels)
         suffix = next((s for s in _SUFFIX.values() if self.name.endswith(s)), "")
         if suffix != _SUFFIX.get(self.kind, "") or not all(map(_NAME.fullmatch, names)):
-            raise ValueError(f"{self.name} is no name for a {self.kind}")
+            raise ValueError(
+                f"invalid {self.kind} name {self.name!r}: expected lowercase metric and label "
+                "names, with the suffix _total on counters only and _info on info metrics only"
+            )
 
 
 @dataclass(frozen=True, slots=True)
 class MetricFamily:
-    """One metric with its values now."""
+    """A metric with its current samples."""
 
     kind: MetricKind
     name: str
     help: str
     samples: tuple[tuple[tuple[tuple[str, str], ...], Value], ...]
-    """Pairs of labels and value."""
+    """(labels, value) pairs, where the labels are (name, value) pairs."""
 
 
 def collect(metrics: Iterable[Metric[S]], numbers: S) -> list[MetricFamily]:
-    """Return the metrics with their values in `numbers`."""
+    """Read the current samples of each metric from a component's statistics."""
     return [
         MetricFamily(m.kind, m.name, m.help, tuple(_samples(m, m.read(numbers)))) for m in metrics
     ]
 
 
 def render(families: Iterable[MetricFamily], *, is_openmetrics: bool = False) -> str:
-    """Return what a scraper reads; `is_openmetrics`: as OpenMetrics. Families have distinct names."""
+    """Encode metrics as the body of a scrape response.
+
+    Args:
+        families: The metrics, which must have distinct names.
+        is_openmetrics: Whether to use OpenMetrics instead of the Prometheus text format.
+    """
     encoder = openmetrics_format if is_openmetrics else text_format
     return encoder.generate_latest(_Collector(families)).decode()
 

@@ -140,7 +140,7 @@ class MembershipControl(NodeContext, Protocol):
         See `cluster.node.member.shutdown`.
 
         Args:
-            move_timeout_s: How long to wait for the tasks to be replaced on other nodes.
+            move_timeout_s: How long to wait for a service's last serving replica to move.
         """
         ...
 

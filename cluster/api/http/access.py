@@ -1,12 +1,12 @@
-"""Decides what a caller may do: everything, or only read.
+"""Role-based authorization of API requests: admin or read-only.
 
-The unix socket's clients are administrators. `tcp_port` overwrites `ROLE_HEADER` with the role of
-the user's certificate, and `node_proxy` passes it on. A client of the socket that sends the header
-itself can only lose rights.
+Clients of the Unix socket are administrators. `tcp_port` overwrites `ROLE_HEADER` with the role of
+the authenticated user, and `node_proxy` forwards it. A socket client that sets the header itself
+can only reduce its own privileges.
 
-Invariant: a read-only user gets the calls of `READ_ONLY` and no others, so a new call is closed
-to that role until somebody lists it. None of them shows tokens, keys, environments, the data of
-configs, or the files of tasks.
+Invariant: a read-only user can call only the routes in `READ_ONLY`, so new routes are denied by
+default. None of these routes exposes tokens, keys, environment variables, config data or the files
+of tasks.
 """
 
 from __future__ import annotations
@@ -42,12 +42,16 @@ READ_ONLY = READABLE | {
 
 
 def is_read_only(request: web.Request) -> bool:
-    """Return whether the caller is no administrator."""
+    """Return whether the request carries a role other than admin."""
     return request.headers.get(ROLE_HEADER, UserRole.ADMIN) != UserRole.ADMIN
 
 
 def authorized(route: Route) -> Route:
-    """Return `route`, answered only as far as the caller's role allows."""
+    """Wrap a route with a role check and an audit log.
+
+    Read-only users get redacted responses from the routes in `READ_ONLY`, and `ForbiddenError` from
+    all others. A named user's requests are logged unless they are reads of these routes.
+    """
     redacted = redact_private_fields(route.handler)
 
     async def handler(request: web.Request) -> web.StreamResponse:
@@ -56,13 +60,15 @@ def authorized(route: Route) -> Route:
         is_admin = not is_read_only(request)
         if user and not is_reading:
             logger.info(
-                "API call: user=%s method=%s path=%r allowed=%s",
+                "API request: user=%s method=%s path=%r allowed=%s",
                 *(user, request.method, request.path, is_admin),
             )
         if is_admin:
             return await route.handler(request)
         if not is_reading:
-            raise ForbiddenError(f"user {user} is read-only: this call needs the role admin")
+            raise ForbiddenError(
+                f"user {user} is read-only: this operation requires the admin role"
+            )
         return await redacted(request)
 
     return replace(route, handler=handler)

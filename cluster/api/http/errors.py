@@ -1,4 +1,4 @@
-"""Errors -> HTTP status and Docker's words (pure)."""
+"""Maps errors to HTTP status codes and Docker-compatible messages (pure)."""
 
 from __future__ import annotations
 
@@ -35,19 +35,19 @@ _PREFIX: dict[type[e.ClusterError], str] = {
     e.FailedPreconditionError: "rpc error: code = FailedPrecondition desc = ",
     e.OutOfSequenceError: "rpc error: code = Unknown desc = ",
 }
-"""Swarm's words around an error that comes from the cluster's state."""
+"""The gRPC prefixes that Docker Swarm puts before errors from the cluster store."""
 
 
 class NodeRoleError(e.ClusterError):
-    """This node's standing in the cluster does not allow the call; Docker answers 503."""
+    """The node's role or membership state does not allow the request (HTTP 503, as in Docker)."""
 
 
 class UnauthorizedError(e.ClusterError):
-    """A registry refuses the password that came with the call, or asks for one."""
+    """A registry requires credentials, or rejected the ones in the request (HTTP 401)."""
 
 
 class BodyTooLargeError(e.ClusterError):
-    """The request body is larger than any legitimate one."""
+    """The request body exceeds the size limit (HTTP 413)."""
 
 
 _STATUS: dict[type, int] = {
@@ -63,16 +63,16 @@ _STATUS: dict[type, int] = {
     BodyTooLargeError: 413,
     UnauthorizedError: 401,
 }
-"""As Docker answers: out of sequence is 500, in use is 400."""
+"""Docker's status codes, which include 500 for "out of sequence" and 400 for "in use"."""
 
 
 def status_of(error: e.ClusterError) -> int:
-    """Return the HTTP status for an error, or for the kind of errors that it is one of."""
+    """Return the HTTP status code for an error's class or its nearest base class, or 500."""
     return next((_STATUS[kind] for kind in type(error).__mro__ if kind in _STATUS), 500)
 
 
 def message_of(error: e.ClusterError) -> str:
-    """Return the text that the user reads."""
+    """Return an error's message for the client, with the gRPC prefix that Docker would add."""
     text = str(error)
     prefix = _PREFIX.get(type(error), "")
     return text if text.startswith("rpc error:") else f"{prefix}{text}"

@@ -1,7 +1,8 @@
-"""The `filters` query parameter (pure).
+"""Parses and evaluates the `filters` query parameter (pure).
 
-Clients send `{"name": {"web": true}}` or, older ones, `{"name": ["web"]}`. All keys must match; of
-one key's values, any.
+Clients send `{"name": {"web": true}}`, and older clients send `{"name": ["web"]}`. An object must
+match every key. Within a key, it must match any one value, except for labels, which must all match.
+A key without values matches every object.
 """
 
 from __future__ import annotations
@@ -19,35 +20,37 @@ PATTERNS_MAX = 128
 
 
 class Filters:
-    """A checked set of filters."""
+    """The validated filters of a request. A key without values matches every object."""
 
     def __init__(self, selected: Mapping[str, tuple[str, ...]]) -> None:
         self._values_by_key = selected
         self._patterns: dict[str, Pattern] = {}
 
     def values(self, key: str) -> tuple[str, ...]:
-        """Return what the client gave for a key."""
+        """Return the values given for a filter key, or an empty tuple."""
         return self._values_by_key.get(key, ())
 
     def exact(self, key: str, *candidates: str) -> bool:
-        """Return whether a candidate is among the key's values, or the key is not filtered by."""
+        """Return whether any candidate equals one of the key's values, or the key is unset."""
         return not self.values(key) or any(c in self.values(key) for c in candidates)
 
     def prefix(self, key: str, *candidates: str) -> bool:
-        """Return whether a candidate starts with one of the key's values."""
+        """Return whether any candidate starts with one of the key's values, or the key is unset."""
         values = self.values(key)
         return not values or any(c.startswith(v) for c in candidates for v in values)
 
     def contains(self, key: str, *candidates: str) -> bool:
-        """Return whether a candidate contains one of the key's values."""
+        """Return whether any candidate contains one of the key's values, or the key is unset."""
         values = self.values(key)
         return not values or any(v in c for c in candidates for v in values)
 
     def pattern(self, key: str, *candidates: str) -> bool:
-        """Return whether a candidate has a part that one of the key's regular expressions matches.
+        """Return whether any candidate matches one of the key's patterns, or the key is unset.
+
+        The patterns are unanchored regular expressions in RE2 syntax.
 
         Raises:
-            Invalid: one of them is none, or not offered.
+            InvalidArgumentError: If a pattern is invalid, or there are more than `PATTERNS_MAX`.
         """
         if len(self.values(key)) > PATTERNS_MAX:
             raise InvalidArgumentError(
@@ -60,7 +63,7 @@ class Filters:
         return not self.values(key) or any(found)
 
     def labels(self, key: str, labels: Mapping[str, str]) -> bool:
-        """Return whether the labels have every `name` or `name=value` that was given."""
+        """Return whether `labels` satisfies every `name` or `name=value` given for the key."""
         for selected in self.values(key):
             name, equals, value = selected.partition("=")
             if name not in labels or (equals and labels[name] != value):
@@ -68,15 +71,15 @@ class Filters:
         return True
 
     def prunes(self, labels: Mapping[str, str]) -> bool:
-        """Return whether `prune` may take what has these labels: `label`, and not `label!`."""
+        """Return whether an object with these labels passes the prune filters `label` and `label!`."""
         is_kept = self.values("label!") and self.labels("label!", labels)
         return self.labels("label", labels) and not is_kept
 
     def flag(self, key: str) -> bool | None:
-        """Return a boolean filter's value, None when it is not filtered by.
+        """Return the value of a boolean filter, or None if the key is unset.
 
         Raises:
-            Invalid: it is no boolean.
+            InvalidArgumentError: If the values are not booleans, or contradict each other.
         """
         values = set(self.values(key))
         if not values:
@@ -89,10 +92,14 @@ class Filters:
 
 
 def read_filters_untrusted(text: str, allowed: frozenset[str]) -> Filters:
-    """Return the filters of a request.
+    """Parse the JSON value of the `filters` query parameter.
+
+    Args:
+        text: The parameter's value. An empty string means no filters.
+        allowed: The filter keys that the route supports.
 
     Raises:
-        Invalid: malformed, or a key that this list cannot be filtered by.
+        InvalidArgumentError: If the JSON is malformed or has an unsupported key.
     """
     if not text:
         return Filters({})
@@ -102,7 +109,7 @@ def read_filters_untrusted(text: str, allowed: frozenset[str]) -> Filters:
         raise InvalidArgumentError(f"invalid filter: {error}") from None
     value = as_object(decoded)
     if value is None:
-        raise InvalidArgumentError("invalid filter: an object is expected")
+        raise InvalidArgumentError("invalid filter: expected a JSON object")
     selected: dict[str, tuple[str, ...]] = {}
     for key, item in value.items():
         if key not in allowed:

@@ -1,12 +1,12 @@
-"""Workers ask a manager for what only managers know: services, tasks, nodes and so on.
+"""Forwards a worker's read requests for cluster objects to a manager.
 
-Docker's workers refuse such questions, and so does a worker here, unless one of its tasks mounts
-the engine's socket: Traefik, Prometheus and others read the cluster from wherever they run.
-Managers decide by their own state who may ask (`dispatch.endpoints`), and answer with
-`server.make_worker_app`.
+As in Docker, a worker rejects requests for services, tasks, nodes and other cluster objects. The
+exception is a worker with a task that mounts the Engine API socket, so that tools such as Traefik
+and Prometheus can run on any node. Managers authorize the worker from their own state (see
+`dispatch.endpoints`) and serve it with `server.make_worker_app`.
 
-Invariants: a worker changes nothing, and reads no tokens, keys, logs, environments or data of
-configs: a node that was broken into does not become the cluster's master.
+Invariants: a worker cannot change anything, and cannot read tokens, keys, logs, environment
+variables or config data. A compromised worker therefore cannot take over the cluster.
 """
 
 from __future__ import annotations
@@ -28,16 +28,17 @@ from cluster.model.errors import ForbiddenError
 
 _KINDS = ("services", "tasks", "nodes", "networks", "secrets", "configs")
 READABLE = frozenset({*(f"/{kind}" for kind in _KINDS), *(f"/{kind}/{{id}}" for kind in _KINDS)})
-"""Paths of GET calls that workers forward."""
+"""The paths of the GET routes that workers forward to a manager."""
 _PRIVATE = frozenset({"Env", "Data"})
-"""Keys that workers are not shown: many people keep passwords in variables and configs. As names of
-labels they mean nothing of the kind."""
+"""The JSON keys that are redacted, because environment variables and configs often contain
+passwords. Labels with these names are not redacted.
+"""
 FORWARDED_REQUESTS_MAX = 8
-"""That a worker has under way at a time; one more connection brings it events."""
+"""The limit on a worker's concurrent forwarded requests. Events use one additional connection."""
 
 
 def worker_readable_routes(routes: Iterable[Route]) -> list[Route]:
-    """Return what managers answer to workers."""
+    """Return the subset of routes that managers serve to workers, with redacted responses."""
     return [
         replace(route, handler=redact_private_fields(route.handler))
         for route in routes
@@ -46,14 +47,17 @@ def worker_readable_routes(routes: Iterable[Route]) -> list[Route]:
 
 
 class Forwarder:
-    """Asks managers what this node cannot know."""
+    """Forwards requests for cluster objects from a worker to a manager."""
 
     def __init__(self, backend: RemoteNodes) -> None:
         self._backend = backend
         self._semaphore = asyncio.Semaphore(FORWARDED_REQUESTS_MAX)
 
     def forwarded(self, route: Route) -> Route:
-        """Return `route`, answered by a manager where this node is none and may ask."""
+        """Wrap a route so that a worker forwards its requests to a manager, if it is authorized.
+
+        Routes other than GET on a path in `READABLE` are returned unchanged.
+        """
         if route.method != "GET" or route.path not in READABLE:
             return route
 
@@ -64,7 +68,7 @@ class Forwarder:
                 requested = self._backend.ask_managers(request.path_qs)
                 try:
                     reply = await stack.enter_async_context(requested)
-                except ForbiddenError:  # then this node answers as Docker's workers do
+                except ForbiddenError:  # respond as a Docker worker would
                     return await route.handler(request)
                 return await stream(request, reply.content_type, reply.pieces, status=reply.status)
 
@@ -72,14 +76,14 @@ class Forwarder:
 
 
 def is_worker(membership: Membership) -> bool:
-    """Return whether a node has managers to ask, and is none itself."""
+    """Return whether the node is an active cluster member that is not a manager."""
     return membership.state is LocalState.ACTIVE and not membership.is_manager
 
 
 def redact_private_fields(handler: Handler) -> Handler:
-    """Return `handler` with no environments and no data of configs in its JSON answers."""
+    """Wrap a handler to remove environment variables and config data from its JSON responses."""
 
-    async def answer(request: web.Request) -> web.StreamResponse:
+    async def redacting(request: web.Request) -> web.StreamResponse:
         response = await handler(request)
         is_json = response.content_type == "application/json"
         if is_json and isinstance(response, web.Response) and isinstance(response.body, bytes):
@@ -87,7 +91,7 @@ def redact_private_fields(handler: Handler) -> Handler:
             response.body = msgspec.json.encode(shown)
         return response
 
-    return answer
+    return redacting
 
 
 def _redact(value: object) -> object:

@@ -1,4 +1,4 @@
-"""Finding an object by id, name or id prefix, as Docker's clients name them (pure)."""
+"""Resolves an ID, name or ID prefix to an object, as Docker does (pure)."""
 
 from __future__ import annotations
 
@@ -29,18 +29,25 @@ _Object = TypeVar("_Object", bound=_Identified)
 
 
 def find_service(snapshot: Snapshot, text: str) -> Service:
-    """Return the service. Raises NotFound, or Invalid when it is ambiguous."""
+    """Return a service by ID, name or ID prefix.
+
+    Raises:
+        NotFoundError: If no service matches.
+        InvalidArgumentError: If several services match.
+    """
     return _find("service", text, snapshot.services.values(), lambda s: s.spec.name)
 
 
 def find_network(snapshot: Snapshot, text: str) -> Network:
-    """Return the cluster's network. Raises NotFound, or Invalid when it is ambiguous.
+    """Return a cluster network by ID, name or ID prefix.
 
     Raises:
-        Forbidden: it is one that every node has by itself.
+        ForbiddenError: If the name is that of a predefined node-local network, such as `host`.
+        NotFoundError: If no network matches.
+        InvalidArgumentError: If several networks match.
     """
     if text in set(NodeNetwork):
-        raise ForbiddenError(f"{text} is a pre-defined network: every node has it as it is")
+        raise ForbiddenError(f"{text} is a pre-defined network and cannot be modified or removed")
     return _find("network", text, snapshot.networks.values(), lambda n: n.spec.name)
 
 
@@ -50,8 +57,8 @@ def find_node(snapshot: Snapshot, text: str) -> Node:
     Workers choose their hostnames, so a hostname does not override another node's ID prefix.
 
     Raises:
-        NotFound: If no node matches.
-        Invalid: If several nodes match.
+        NotFoundError: If no node matches.
+        InvalidArgumentError: If several nodes match.
     """
     if node := snapshot.nodes.get(NodeId(text)):
         return node
@@ -64,7 +71,12 @@ def find_node(snapshot: Snapshot, text: str) -> Node:
 
 
 def find_task(snapshot: Snapshot, text: str) -> Task:
-    """Return the task. Raises NotFound, or Invalid when it is ambiguous."""
+    """Return a task by ID, name or ID prefix. A standalone container matches only by full ID.
+
+    Raises:
+        NotFoundError: If no task matches.
+        InvalidArgumentError: If several tasks match.
+    """
     if task := snapshot.tasks.get(TaskId(text)):
         return task
     # Workers choose the names and IDs of standalone containers, and must not shadow other tasks.
@@ -73,7 +85,17 @@ def find_task(snapshot: Snapshot, text: str) -> Task:
 
 
 def find_file(snapshot: Snapshot, kind: FileKind, text: str) -> SecretOrConfig:
-    """Return the secret or config. Raises NotFound, or Invalid when it is ambiguous."""
+    """Return a secret or config by ID, name or ID prefix.
+
+    Args:
+        snapshot: The state to search.
+        kind: Whether to search secrets or configs.
+        text: The ID, name or ID prefix.
+
+    Raises:
+        NotFoundError: If none matches.
+        InvalidArgumentError: If several match.
+    """
     files = [file for file in snapshot.files.values() if file.kind is kind]
     return _find(kind, text, files, lambda f: f.name)
 

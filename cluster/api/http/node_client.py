@@ -1,7 +1,8 @@
-"""One HTTP exchange with the API of another node, over a connection that the managers made.
+"""An HTTP client for a single request from a manager to another node's API.
 
-Invariant: the node is not trusted. Whatever it sends, or fails to send, is an answer or
-Unavailable; it sees one request, and never the connection of the client.
+Invariants: the node is untrusted. Any data that it sends, or a closed connection, results in either
+a response or `UnavailableError`. The node sees exactly one request, and never has access to the
+original client's connection.
 """
 
 from __future__ import annotations
@@ -22,13 +23,16 @@ HEAD_BYTES_MAX = 32 * 1024
 
 
 class NodeCall:
-    """`send` a request, `read_head_untrusted`, then read the `body_untrusted`."""
+    """One HTTP request to an untrusted node, and its response.
+
+    Call `send`, then `read_head_untrusted`, then iterate over `body_untrusted`.
+    """
 
     def __init__(
         self, node: NodeId, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         self.writer = writer
-        """For the client's bytes after an upgrade."""
+        """The raw connection, for forwarding the client's input after an upgrade."""
         self._node = node
         self._reader = reader
         self._http = h11.Connection(h11.CLIENT, HEAD_BYTES_MAX)
@@ -40,33 +44,52 @@ class NodeCall:
         headers: Mapping[str, str] | None = None,
         body: AsyncIterator[bytes] | None = None,
     ) -> None:
-        """Send the request. target: path and query, encoded. headers: frame the body, if any.
+        """Send the request.
+
+        Args:
+            method: The HTTP method.
+            target: The percent-encoded path and query string.
+            headers: The request headers. With a body, they must include `Content-Length` or
+                `Transfer-Encoding`.
+            body: The chunks of the request body, if any.
 
         Raises:
-            Invalid: it cannot be written as HTTP.
+            InvalidArgumentError: If the request is not valid HTTP.
         """
         fields = [("Host", self._node), *(headers or {}).items()]
         try:
-            with suppress(ConnectionError):  # its answer says why, or the lack of one
+            with suppress(ConnectionError):  # reported when the response is read
                 await self._write(h11.Request(method=method, target=target, headers=fields))
                 while body is not None and (chunk := await anext(body, b"")):
                     await self._write(h11.Data(chunk))
                 await self._write(h11.EndOfMessage())
         except (h11.LocalProtocolError, UnicodeError) as error:
-            raise InvalidArgumentError(f"the request cannot be passed on: {error}") from error
+            raise InvalidArgumentError(f"failed to forward the request: {error}") from error
 
     async def read_head_untrusted(self) -> tuple[int, dict[str, str]]:
-        """Return the answer's status, and its printable headers by lower-case name."""
+        """Read the response's status line and headers.
+
+        Returns:
+            The status code, and the headers by lowercase name. Headers with unprintable values are
+            omitted.
+
+        Raises:
+            UnavailableError: If the response is missing, truncated or malformed.
+        """
         head = await self._next_event()
         if not isinstance(head, h11.Response | h11.InformationalResponse) or (
             head.status_code < HTTPStatus.OK and self._http.their_state is not h11.SWITCHED_PROTOCOL
         ):
-            raise UnavailableError(f"node {self._node} did not answer")
+            raise UnavailableError(f"node {self._node} did not send a valid response")
         fields = ((name.decode(), value.decode("latin-1")) for name, value in head.headers)
         return head.status_code, {name: value for name, value in fields if value.isprintable()}
 
     async def body_untrusted(self) -> AsyncGenerator[bytes]:
-        """Yield the answer's body; after an upgrade, all that the node sends."""
+        """Yield the chunks of the response body, or of the raw stream after an upgrade.
+
+        Raises:
+            UnavailableError: If the body is truncated or malformed.
+        """
         if self._http.their_state is h11.SWITCHED_PROTOCOL:
             yield self._http.trailing_data[0]
             while data := await self._read():
@@ -90,13 +113,19 @@ class NodeCall:
             while (event := self._http.next_event()) is h11.NEED_DATA:
                 self._http.receive_data(await self._read())
         except h11.RemoteProtocolError as error:
-            raise UnavailableError(f"node {self._node} broke off its answer") from error
+            raise UnavailableError(
+                f"node {self._node} sent a truncated or malformed response"
+            ) from error
         return event
 
 
 @asynccontextmanager
 async def open_node_call(backend: RemoteNodes, node: NodeId) -> AsyncGenerator[NodeCall]:
-    """Lend an exchange with a node. Raises ClusterError, see `RemoteNodes.connect_node`."""
+    """Connect to a node's API for one request, and close the connection on exit.
+
+    Raises:
+        ClusterError: If this node is not a manager, or no manager can reach the given node.
+    """
     reader, writer = await asyncio.open_unix_connection(sock=await backend.connect_node(node))
     try:
         yield NodeCall(node, reader, writer)

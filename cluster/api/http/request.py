@@ -1,7 +1,7 @@
-"""One request and its answer: bodies, queries, and who may ask.
+"""Helpers for route handlers: bodies, query parameters, responses and preconditions.
 
-Invariants: error bodies are JSON, with the content type exactly `application/json` (with a charset
-the docker CLI prints the raw JSON).
+Invariant: error bodies are JSON with a content type of exactly `application/json`. If it had a
+charset parameter, the Docker CLI would print the raw JSON.
 """
 
 from __future__ import annotations
@@ -37,16 +37,16 @@ from cluster.state.snapshot import Snapshot
 API_VERSION = "1.51"
 API_VERSION_MIN = "1.24"
 DRY_RUN = "dryRun"
-"""Query of what creates or updates: all is checked, nothing is changed. Docker has no such."""
+"""The query parameter that validates a create or update without applying it (not in Docker)."""
 BODY_BYTES_MAX = 4 * 1024 * 1024
-"""Largest request body; consensus takes less than that anyway."""
+"""The size limit of a request body. The limit of a Raft proposal is lower."""
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """One call of the API; served with and without a version prefix."""
+    """An API endpoint, which is served both with and without a version prefix."""
 
     method: str
     path: str
@@ -54,22 +54,23 @@ class Route:
 
 
 def json_response(value: object, status: int = 200) -> web.Response:
-    """Return a JSON response."""
+    """Return a response whose body is `value` encoded as JSON."""
     return web.Response(
         body=msgspec.json.encode(value), status=status, content_type="application/json"
     )
 
 
 def error_response(status: int, message: str) -> web.Response:
-    """Return an error in Docker's form."""
+    """Return an error response in Docker's format, `{"message": ...}`."""
     return json_response({"message": message}, status)
 
 
 async def read_body_untrusted(request: web.Request) -> Json:
-    """Return the request's JSON object.
+    """Read the request body and decode it as a JSON object.
 
     Raises:
-        Invalid, TooLarge: it is none; or too large.
+        BodyTooLargeError: If the body exceeds `BODY_BYTES_MAX`.
+        InvalidArgumentError: If the body is not a JSON object, or has another content type.
     """
     if (request.content_length or 0) > BODY_BYTES_MAX:
         raise BodyTooLargeError(_TOO_LARGE)
@@ -78,7 +79,7 @@ async def read_body_untrusted(request: web.Request) -> Json:
     except web.HTTPRequestEntityTooLarge:
         raise BodyTooLargeError(_TOO_LARGE) from None
     except (web.RequestPayloadError, http_exceptions.BadHttpMessage) as error:
-        raise InvalidArgumentError(f"the request body cannot be read: {error}") from None
+        raise InvalidArgumentError(f"failed to read the request body: {error}") from None
     if body and request.content_type != "application/json":
         raise InvalidArgumentError(
             f"unsupported Content-Type header ({request.content_type}): must be 'application/json'"
@@ -90,45 +91,56 @@ _TOO_LARGE = f"the request body is larger than {BODY_BYTES_MAX} bytes"
 
 
 def version_numbers(version: str) -> tuple[int, ...]:
-    """Return `1.51` as numbers, which compare."""
+    """Parse an API version such as `1.51` into a tuple of integers for comparison."""
     return tuple(int(part[:6]) for part in version.split("."))
 
 
 def client_version(request: web.Request) -> tuple[int, ...]:
-    """Return the version of the API that a client speaks; the latest if its path names none."""
+    """Return the API version in the request's path, or the latest version if there is none."""
     return version_numbers(request.match_info.get("version") or API_VERSION)
 
 
 def query_flag(request: web.Request, name: str) -> bool:
-    """Return a boolean of the query."""
+    """Return the value of a boolean query parameter, or False if it is absent."""
     return is_true(request.query.get(name, ""))
 
 
 def is_true(text: str) -> bool:
-    """Return a boolean as a query writes it; Docker takes everything but these words as true."""
+    """Parse a boolean as Docker does: only "", "0", "no", "false" and "none" are false."""
     return text.lower() not in ("", "0", "no", "false", "none")
 
 
 def query_integer(request: web.Request, name: str, default: int = 0) -> int:
-    """Return a whole number of the query, within 32 bits.
+    """Return the value of an integer query parameter, clamped to the signed 32-bit range.
+
+    Args:
+        request: The request to read.
+        name: The parameter's name.
+        default: The value to return if the parameter is absent or empty.
 
     Raises:
-        Invalid: it is none.
+        InvalidArgumentError: If the value is not an integer of at most ten digits.
     """
     text = request.query.get(name, "")
     if not text:
         return default
     digits = text.removeprefix("-")
     if not (digits.isascii() and digits.isdecimal()) or len(digits) > len(str(2**31)):
-        raise InvalidArgumentError(f"invalid value for {name}: {text!r} is no whole number")
+        raise InvalidArgumentError(
+            f"invalid {name} {text!r}: expected an integer of at most ten digits"
+        )
     return max(-(2**31), min(int(text), 2**31 - 1))
 
 
 def query_version(request: web.Request, kind: str) -> int:
-    """Return the `version` of the query.
+    """Return the object version in the `version` query parameter of an update request.
+
+    Args:
+        request: The request to read.
+        kind: The object's type, such as `service`, for the error message.
 
     Raises:
-        Invalid: it is missing or no number.
+        InvalidArgumentError: If the parameter is missing or not an unsigned 64-bit integer.
     """
     text = request.query.get("version", "")
     version = whole_number(text, UINT64_MAX)
@@ -141,13 +153,21 @@ def query_version(request: web.Request, kind: str) -> int:
 
 
 def check_version(meta: Meta, version: int) -> None:
-    """Raise OutOfSequence unless the object is as its caller last saw it."""
+    """Check that an object has not changed since the client read it.
+
+    Raises:
+        OutOfSequenceError: If the object's version differs from `version`.
+    """
     if meta.version != version:
         raise OutOfSequenceError
 
 
 def require_manager(membership: Membership) -> None:
-    """Raise NotAllowed, with Swarm's words, unless this node is an active manager."""
+    """Check that this node is an active manager.
+
+    Raises:
+        NodeRoleError: If it is not. The message is Docker's for the node's state.
+    """
     match membership.state:
         case LocalState.ACTIVE if membership.is_manager:
             return
@@ -167,10 +187,13 @@ def _not_a_manager(membership: Membership) -> str:
 
 
 async def fresh_snapshot(backend: ClusterStore) -> Snapshot:
-    """Return the state with everything committed before this call.
+    """Return a snapshot that includes every change committed before this call.
+
+    If the membership is starting or restarting, wait briefly for it first.
 
     Raises:
-        NotAllowed: this node is no manager. Unavailable: there is no leader.
+        NodeRoleError: If this node is not a manager.
+        UnavailableError: If the cluster has no leader.
     """
     if backend.membership().state is LocalState.PENDING:
         await backend.wait_until_ready()
@@ -178,13 +201,17 @@ async def fresh_snapshot(backend: ClusterStore) -> Snapshot:
     try:
         return await backend.fresh_snapshot()
     except UnavailableError as error:
-        if backend.membership().state is LocalState.PENDING:  # it has begun anew meanwhile
+        if backend.membership().state is LocalState.PENDING:  # the membership is restarting
             return await fresh_snapshot(backend)
         raise UnavailableError(NO_LEADER) from error
 
 
 def require_cluster(snapshot: Snapshot) -> Cluster:
-    """Return the cluster object; a manager that has just started may not have it yet."""
+    """Return the snapshot's cluster object.
+
+    Raises:
+        UnavailableError: If the manager has just started and has not replicated it yet.
+    """
     if snapshot.cluster is None:
         raise UnavailableError("this manager has not caught up with the cluster yet; try again")
     return snapshot.cluster

@@ -1,4 +1,4 @@
-"""Streams an answer piece by piece until it ends or the client has gone."""
+"""Helpers for streaming responses and for detecting client disconnects."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from cluster.model.errors import ClusterError, UnavailableError
 logger = logging.getLogger(__name__)
 
 DISCONNECT_CHECK_PERIOD_S = 1.0
-"""How soon a client that went away is noticed while there is nothing to write to it."""
+"""The interval between checks for a disconnected client while there is nothing to write."""
 CHUNK_BYTES_MAX = 64 * 1024
 LINE_BYTES_MAX = 1024 * 1024
 _T = TypeVar("_T")
@@ -23,7 +23,7 @@ Write = Callable[[bytes], Awaitable[None]]
 
 
 class _ClientDisconnectedError(ConnectionResetError):
-    """Ends the writing."""
+    """Cancels the response when the client has disconnected."""
 
 
 async def stream(
@@ -34,7 +34,18 @@ async def stream(
     status: int = 200,
     headers: Mapping[str, str] | None = None,
 ) -> web.StreamResponse:
-    """Write the pieces as they come and return the finished response."""
+    """Stream a response body until it ends or the client disconnects.
+
+    Args:
+        request: The request to respond to.
+        content_type: The response's content type.
+        chunks: The body. Each chunk is written as soon as it is available.
+        status: The HTTP status code.
+        headers: Additional response headers.
+
+    Returns:
+        The completed response.
+    """
 
     async def run(write: Write) -> None:
         async for chunk in chunks:
@@ -51,7 +62,18 @@ async def stream_written(
     *,
     status: int = 200,
 ) -> web.StreamResponse:
-    """Return the response that `run` has written; it is cancelled when the client goes."""
+    """Stream a response whose body is written by a callback.
+
+    Args:
+        request: The request to respond to.
+        headers: The response headers.
+        run: Called with a write function, and canceled if the client disconnects. If it raises
+            `ClusterError`, the error is logged and the stream ends.
+        status: The HTTP status code.
+
+    Returns:
+        The completed response.
+    """
     response = web.StreamResponse(status=status, headers=headers)
     try:
         await response.prepare(request)
@@ -61,15 +83,17 @@ async def stream_written(
             watcher.cancel()
             await response.write_eof()
     except* ConnectionError:
-        logger.debug("client went away path=%s", request.path)
+        logger.debug("client disconnected: path=%s", request.path)
     except* ClusterError as errors:
-        # The status line is out: all that is left is to end the stream.
-        logger.warning("stream ended path=%s error=%s", request.path, errors.exceptions[0])
+        # The status line has been sent, so the error can only end the stream.
+        logger.warning(
+            "response stream failed: path=%s error=%s", request.path, errors.exceptions[0]
+        )
     return response
 
 
 async def read_chunks(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
-    """Yield what a reader gets, until its end."""
+    """Yield chunks of at most `CHUNK_BYTES_MAX` from a reader until EOF."""
     while chunk := await reader.read(CHUNK_BYTES_MAX):
         yield chunk
 
@@ -77,7 +101,10 @@ async def read_chunks(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
 async def abort_on_error(
     request: web.Request, chunks: AsyncIterator[bytes]
 ) -> AsyncIterator[bytes]:
-    """Yield the pieces; if they fail, close the connection, so that half does not look whole."""
+    """Yield the chunks, and close the client's connection if they raise `ClusterError`.
+
+    This prevents the client from mistaking a truncated body for a complete one.
+    """
     try:
         async for chunk in chunks:
             yield chunk
@@ -88,7 +115,11 @@ async def abort_on_error(
 
 
 async def while_connected(request: web.Request, work: Awaitable[_T]) -> _T:
-    """Return the result of `work`; raises ConnectionResetError if the client goes before."""
+    """Await `work` and return its result, canceling it if the client disconnects.
+
+    Raises:
+        ConnectionResetError: If the client disconnects first.
+    """
     try:
         async with TaskGroup() as group:
             watcher = group.create_task(_raise_on_disconnect(request))
@@ -100,10 +131,10 @@ async def while_connected(request: web.Request, work: Awaitable[_T]) -> _T:
 
 
 async def lines(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """Yield the lines of a stream, without their ends.
+    """Split a stream of chunks into lines, without their newline characters.
 
     Raises:
-        Unavailable: a line that does not end.
+        UnavailableError: If an unterminated line exceeds `LINE_BYTES_MAX`.
     """
     rest = bytearray()
     async for chunk in chunks:
@@ -113,7 +144,7 @@ async def lines(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
             rest.clear()
         rest += unfinished
         if len(rest) > LINE_BYTES_MAX:
-            raise UnavailableError(f"a line of more than {LINE_BYTES_MAX} bytes")
+            raise UnavailableError(f"received a line longer than {LINE_BYTES_MAX} bytes")
 
 
 async def _raise_on_disconnect(request: web.Request) -> None:
