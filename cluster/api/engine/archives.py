@@ -1,4 +1,4 @@
-"""`docker cp`: files into and out of the running containers of this node, as tar streams."""
+"""The `docker cp` routes, which copy files to and from running containers as tar streams."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from cluster.runtime.archiver import Verb, command
 PATH = "/containers/{id}/archive"
 STAT_HEADER = "X-Docker-Container-Path-Stat"
 COPIES_MAX = 16
-"""Under way, each a process; more wait."""
+"""The maximum number of concurrent copies, each of which is a process. Further requests wait."""
 _ERRORS = {errno.ENOENT: NotFoundError, errno.EROFS: ForbiddenError, errno.EACCES: ForbiddenError}
 
 
 class _Archiver:
-    """A running `cluster.runtime.archiver`."""
+    """The pipes of a running `cluster.runtime.archiver` process."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self._process = process
@@ -47,7 +47,7 @@ class _Archiver:
         await self.finish()
 
     async def write(self, chunks: AsyncIterator[bytes]) -> None:
-        with suppress(ConnectionError):  # it has read the archive's end, or failed
+        with suppress(ConnectionError):  # the archiver has finished reading, or has failed
             async for chunk in chunks:
                 self._input.write(chunk)
                 await self._input.drain()
@@ -58,19 +58,19 @@ class _Archiver:
         _, reason = await self._process.communicate()
         if code := self._process.returncode:
             raise _ERRORS.get(code, InvalidArgumentError)(
-                f"in the container, {reason.decode(errors='replace')}"
+                f"failed to access the path in the container: {reason.decode(errors='replace')}"
             )
 
 
 class ArchiveRoutes:
-    """Reads and writes the files of containers."""
+    """Handlers that read and write files in this node's running containers."""
 
     def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
         self._semaphore = asyncio.Semaphore(COPIES_MAX)
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the `/containers/{id}/archive` routes."""
         return [
             Route("HEAD", PATH, self.stat),
             Route("GET", PATH, self.download),
@@ -78,21 +78,24 @@ class ArchiveRoutes:
         ]
 
     async def stat(self, request: web.Request) -> web.Response:
-        """Answer with a header that describes a path."""
+        """Respond with the metadata of a path in the `X-Docker-Container-Path-Stat` header."""
         async with self._archiver(request, "stat") as archiver:
             headers = await while_connected(request, archiver.headers())
             await archiver.finish()
         return web.Response(headers=headers)
 
     async def download(self, request: web.Request) -> web.StreamResponse:
-        """Answer with a file or a tree."""
+        """Stream a file or directory from a container as a tar archive."""
         async with self._archiver(request, "pack") as archiver:
             headers = await while_connected(request, archiver.headers())
             chunks = abort_on_error(request, archiver.read())
             return await stream(request, "application/x-tar", chunks, headers=headers)
 
     async def upload(self, request: web.Request) -> web.Response:
-        """Unpack the body into a directory; a directory never replaces a file, nor the reverse."""
+        """Extract the tar archive in the request body into a directory of a container.
+
+        A directory never replaces a file, and a file never replaces a directory.
+        """
         verb: Verb = "unpack-as-task" if query_flag(request, "copyUIDGID") else "unpack"
         async with self._archiver(request, verb) as archiver:
             await while_connected(request, archiver.write(request.content.iter_any()))
@@ -102,7 +105,9 @@ class ArchiveRoutes:
     async def _archiver(self, request: web.Request, verb: Verb) -> AsyncGenerator[_Archiver]:
         name, path = request.match_info["id"], request.query.get("path", "")
         if not path or "\0" in path:
-            raise InvalidArgumentError(f"invalid path {path!r}")
+            raise InvalidArgumentError(
+                f"invalid path {path!r}: expected a non-empty path without NUL characters"
+            )
         async with self._semaphore:
             pid = await first_pid(*find_container(self._backend, name))
             process = await asyncio.create_subprocess_exec(

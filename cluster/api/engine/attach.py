@@ -1,7 +1,7 @@
-"""`docker attach`: what a container writes, and types for its terminal or open input.
+"""The `docker attach` routes, which connect a client to a container's standard streams.
 
-A client may come before the container starts, as `docker run` does, and then misses nothing. Where
-a container has neither terminal nor open input, clients see its log from then on.
+A client may attach before the container starts, as `docker run` does, and then receives all output.
+If the container has neither a TTY nor an open stdin, the client follows its log instead.
 """
 
 from __future__ import annotations
@@ -25,20 +25,20 @@ from cluster.runtime.base import Streams, TaskRuntimeError
 
 
 class AttachRoutes:
-    """Connects clients with the containers of this node."""
+    """Handlers that attach clients to this node's containers and resize their terminals."""
 
     def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the attach and resize routes of containers."""
         return [
             Route("POST", "/containers/{id}/attach", self.attach),
             Route("POST", "/containers/{id}/resize", self.resize),
         ]
 
     async def attach(self, request: web.Request) -> web.StreamResponse:
-        """Connect a client with a container until that ends or the client goes."""
+        """Attach a client to a container until the container exits or the client disconnects."""
         local, task = find_container(self._backend, request.match_info["id"])
         options = task.spec.options
         since_ns = 0
@@ -61,12 +61,16 @@ class AttachRoutes:
             await attached.close()
 
     async def resize(self, request: web.Request) -> web.Response:
-        """Set the size of a container's terminal."""
+        """Resize a container's terminal, if it has one.
+
+        Raises:
+            ConflictError: If the container is not running.
+        """
         local, task = find_container(self._backend, request.match_info["id"])
         rows, columns = read_terminal_size(request)
         if container_state(task) is not ContainerState.RUNNING:
             raise ConflictError(f"container {request.match_info['id']} is not running")
-        with contextlib.suppress(TaskRuntimeError):  # it has no terminal, or has just ended
+        with contextlib.suppress(TaskRuntimeError):  # no terminal, or it has just exited
             console = await local.runtime.attach(task.id, is_watching=False)
             console.resize(rows, columns)
             await console.close()
@@ -74,7 +78,7 @@ class AttachRoutes:
 
 
 class _ContainerStreams:
-    """A container's streams (see `runtime.base.Streams`), from before its start if need be."""
+    """A container's standard streams (`runtime.base.Streams`), usable before it has started."""
 
     def __init__(
         self,
@@ -94,9 +98,9 @@ class _ContainerStreams:
         self._is_open = asyncio.Event()
 
     async def output(self) -> AsyncGenerator[tuple[LogStream, bytes]]:
-        """Yield what the container writes, until it has ended."""
+        """Wait for the container to start, and yield its output until it exits."""
         await wait_for_start(self._backend, self._task)
-        with contextlib.suppress(TaskRuntimeError):  # it has no console, or none any more
+        with contextlib.suppress(TaskRuntimeError):  # no console, or it is already closed
             self._console = await self._local.runtime.attach(self._task)
         self._is_open.set()
         if self._console is not None:
@@ -110,31 +114,31 @@ class _ContainerStreams:
             yield line.stream, line.data
 
     async def write(self, data: bytes) -> None:
-        """Type this, once it runs."""
+        """Write to the container's stdin once it is running, if the client attached to stdin."""
         if self._has_input:
             await self._is_open.wait()
             if self._console is not None:
                 await self._console.write(data)
 
     async def close_input(self) -> None:
-        """End the input, once it runs."""
+        """Close the container's stdin once it is running, if the client attached to stdin."""
         if self._has_input:
             await self._is_open.wait()
             if self._console is not None:
                 await self._console.close_input()
 
     def resize(self, rows: int, columns: int) -> None:
-        """Set its terminal's size, if it has one."""
+        """Resize the container's terminal, if it has one."""
         if self._console is not None:
             self._console.resize(rows, columns)
 
     async def close(self) -> None:
-        """Detach."""
+        """Detach from the container's console."""
         if self._console is not None:
             await self._console.close()
 
     async def wait_for_exit(self) -> None:
-        """Return once the container has ended."""
+        """Wait until the container has exited."""
         await wait_for_start(self._backend, self._task)
         with contextlib.suppress(TaskRuntimeError):
             await self._local.runtime.wait(self._task)

@@ -1,8 +1,8 @@
-"""`docker run`: containers of this node that no service asked for.
+"""The `docker run` routes, which create, start and prune standalone containers.
 
-Each is a task that managers know (`control.standalone`), so it has addresses and names in the
-networks that it is attached to. Created, it is prepared and waits; it runs once, and then only its
-output is left, until it is removed.
+A standalone container is a task without a service. It is registered with the managers (see
+`control.standalone`), so it has addresses and DNS names in its networks. Creating it prepares the
+task. It can be started only once, and after it exits, only its logs remain until it is removed.
 """
 
 from __future__ import annotations
@@ -39,17 +39,17 @@ from cluster.runtime.base import TaskRuntimeError
 
 _PRUNE_FILTERS = frozenset({"label", "label!", "until"})
 READY_TIMEOUT_S = 60.0
-"""For a container to be prepared or started; its image is here already."""
+"""The time allowed for preparing or starting a container whose image is already present."""
 
 
 class ContainerCreateRoutes:
-    """Makes and starts containers."""
+    """Handlers that create, start and prune standalone containers on this node."""
 
     def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the create, start and prune routes of containers."""
         return [
             Route("POST", "/containers/create", self.create),
             Route("POST", "/containers/{id}/start", self.start),
@@ -57,7 +57,13 @@ class ContainerCreateRoutes:
         ]
 
     async def create(self, request: web.Request) -> web.Response:
-        """Prepare a container; clients pull its image when they hear that it is not here."""
+        """Create a standalone container, and respond with its ID once it is ready to start.
+
+        Raises:
+            NotFoundError: If the image is not on this node. Docker clients then pull it and retry.
+            InvalidArgumentError: If the request is invalid or the container cannot be prepared.
+            UnavailableError: If no manager is available, or the container is not ready in time.
+        """
         body = await read_body_untrusted(request)
         spec = read_run(body)
         if is_container_image(spec.image) and not await self._backend.images.restore(spec.image):
@@ -68,7 +74,7 @@ class ContainerCreateRoutes:
         is_removed = Fields(body).fields("HostConfig").flag("AutoRemove")
         try:
             await self._backend.change_container(CreateContainer(task_id, name, spec, is_removed))
-        except NotFoundError as error:  # a network: 404 would have clients pull the image again
+        except NotFoundError as error:  # a missing network: 404 would make clients pull the image
             raise InvalidArgumentError(str(error)) from error
         try:
             await self._wait(task_id, TaskState.READY)
@@ -78,14 +84,20 @@ class ContainerCreateRoutes:
         return json_response({"Id": container_id(task_id), "Warnings": run_warnings(body)}, 201)
 
     async def start(self, request: web.Request) -> web.Response:
-        """Start a container that was created."""
+        """Start a created container, or respond with 304 if it is already running.
+
+        Raises:
+            UnimplementedError: If the container has already exited.
+            InvalidArgumentError: If the container fails to start.
+        """
         _, task = find_container(self._backend, request.match_info["id"])
         match container_state(task):
             case ContainerState.RUNNING:
                 return web.Response(status=304)
             case ContainerState.EXITED:
                 raise UnimplementedError(
-                    "a container runs once: create another one (`docker run`), or a service"
+                    "restarting an exited container is not supported: create a new one with "
+                    "`docker run`, or use a service"
                 )
             case _:
                 await self._backend.change_container(StartContainer(task.id))
@@ -94,7 +106,10 @@ class ContainerCreateRoutes:
                 return web.Response(status=204)
 
     async def prune(self, request: web.Request) -> web.Response:
-        """Remove the containers that have ended; those of services are their history."""
+        """Remove the exited standalone containers that match the filters.
+
+        Exited service tasks are kept, because they form their service's task history.
+        """
         filters = read_filters_untrusted(request.query.get("filters", ""), _PRUNE_FILTERS)
         now = self._backend.now()
         before = [read_moment_untrusted(text, now) for text in filters.values("until")]
@@ -116,7 +131,7 @@ class ContainerCreateRoutes:
         return json_response({"ContainersDeleted": removed or None, "SpaceReclaimed": 0})
 
     async def _check_started(self, task_id: TaskId) -> None:
-        """Raise Invalid for a container that has ended without a start; the text says why."""
+        """Raise `InvalidArgumentError` with the task's error if it failed before it could start."""
         local, task = self._backend.local_tasks(), local_task(self._backend, task_id)
         if local is None or task is None or task.status.state is not TaskState.FAILED:
             return
@@ -126,10 +141,11 @@ class ContainerCreateRoutes:
             raise InvalidArgumentError(task.status.error) from None
 
     async def _wait(self, task_id: TaskId, state: TaskState) -> None:
-        """Return once a task has come so far.
+        """Wait until a task has reached the given state.
 
         Raises:
-            Invalid: it cannot; the text says why. Unavailable: it takes too long.
+            InvalidArgumentError: If the task was rejected, or removed before it was ready.
+            UnavailableError: If `READY_TIMEOUT_S` expires.
         """
         last: Task | None = None
         try:
@@ -140,7 +156,7 @@ class ContainerCreateRoutes:
                         if state is TaskState.READY:
                             reason = "the container was removed before it was ready"
                             raise InvalidArgumentError(last.status.error or reason)
-                        return  # it has ended, and was removed at once
+                        return  # it exited and was removed immediately
                     last = task
                     if task is not None and task.status.state is TaskState.REJECTED:
                         raise InvalidArgumentError(task.status.error)
@@ -148,7 +164,7 @@ class ContainerCreateRoutes:
                         return
                     await asyncio.sleep(POLL_S)
         except TimeoutError:
-            reason = "no manager gives it to this node: is that drained?"
+            reason = "it was not assigned to this node. Check whether the node is drained"
             if last is not None:
                 reason = last.status.error or last.status.message
             raise UnavailableError(

@@ -1,4 +1,4 @@
-"""Compares what a node runs with what it ran, and returns Docker's events of containers (pure)."""
+"""Derives Docker's container events from two states of a node's tasks (pure)."""
 
 from __future__ import annotations
 
@@ -17,11 +17,17 @@ from cluster.model.task import Task, container_id, task_name
 
 _LIFECYCLE_ACTIONS = {ContainerState.CREATED: "create", ContainerState.RUNNING: "start",
          ContainerState.EXITED: "die"}  # fmt: skip
-"""What happens to a container, in order, and the state that it has then."""
+"""The event action that leads to each container state, in lifecycle order."""
 
 
 def container_events(old: Assignment, new: Assignment, now: float) -> list[Event]:
-    """Return the events that lead from one look at a node's tasks to a later one."""
+    """Return the container events that occurred between two observations of a node's tasks.
+
+    Args:
+        old: The earlier assignment.
+        new: The later assignment.
+        now: The timestamp for the events, as Unix time in seconds.
+    """
     before, after = _states(old), _states(new)
     order = list(_LIFECYCLE_ACTIONS)
     events: list[Event] = []

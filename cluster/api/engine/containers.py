@@ -1,7 +1,7 @@
-"""`/containers`: the tasks of this node as Docker's clients see containers.
+"""The `/containers` routes, which present this node's tasks as Docker containers.
 
-Every node answers for its own, manager or not, without asking anybody. Whatever is done to a
-service's task here, its service starts another one in its place.
+Every node, manager or worker, serves its own containers from local state. If a service's task is
+stopped or removed through these routes, the service replaces it.
 """
 
 from __future__ import annotations
@@ -44,29 +44,29 @@ _FILTERS = frozenset({
     "ancestor", "exited", "health", "id", "is-task", "label", "name", "network", "status",
 })  # fmt: skip
 GRACE_S_MAX = 24 * 3600
-"""Longest that `docker stop` may let a task go on."""
+"""The longest grace period that `docker stop` can give a task."""
 KILL_GRACE_S = 10.0
 REMOVAL_TIMEOUT_S = 10.0
 POLL_S = 0.02
-"""Between two looks at a container that changes."""
+"""The polling interval while waiting for a container's state to change."""
 _UNSUPPORTED = {
-    ("GET", "changes"): "`docker diff` is not offered",
-    ("GET", "export"): "`docker export` is not offered",
-    ("POST", "pause"): "`docker pause` is not offered",
-    ("POST", "unpause"): "`docker unpause` is not offered",
-    ("POST", "rename"): "`docker rename` is not offered",
-    ("POST", "update"): "`docker update` is not offered: use `docker service update`",
+    ("GET", "changes"): "`docker diff` is not supported",
+    ("GET", "export"): "`docker export` is not supported",
+    ("POST", "pause"): "`docker pause` is not supported",
+    ("POST", "unpause"): "`docker unpause` is not supported",
+    ("POST", "rename"): "`docker rename` is not supported",
+    ("POST", "update"): "`docker update` is not supported: use `docker service update`",
 }
 
 
 class ContainerRoutes:
-    """Lists, shows and ends the tasks of this node."""
+    """Handlers that list, inspect, stop and remove this node's containers."""
 
     def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the container routes, including those that report an unsupported operation."""
         return [
             Route("GET", "/containers/json", self.list),
             Route("GET", "/containers/{id}/json", self.inspect),
@@ -83,7 +83,7 @@ class ContainerRoutes:
         ]
 
     async def list(self, request: web.Request) -> web.Response:
-        """Answer with the containers that the filters let through, the newest first."""
+        """Respond with the containers that match the filters, newest first."""
         filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
         limit = query_integer(request, "limit")
         local = self._backend.local_tasks()
@@ -103,12 +103,12 @@ class ContainerRoutes:
         )
 
     async def inspect(self, request: web.Request) -> web.Response:
-        """Answer with one container."""
+        """Respond with the details of a container, for `docker inspect`."""
         local, task = self._find(request)
         return json_response(container_view(_container_of(local, task)))
 
     async def logs(self, request: web.Request) -> web.StreamResponse:
-        """Stream what a container wrote."""
+        """Stream a container's logs, for `docker logs`."""
         local, task = self._find(request)
         options = read_options_untrusted(request.query)
         until_ns = read_time_ns_untrusted(request.query.get("until", ""))
@@ -129,7 +129,7 @@ class ContainerRoutes:
         return await stream(request, content_type(request, is_raw=is_raw), frames())
 
     async def wait(self, request: web.Request) -> web.StreamResponse:
-        """Answer at once that it will answer, and with the exit code when the container ends."""
+        """Send the response headers immediately, and the exit code once the container exits."""
         local, task = self._find(request)
 
         async def outcome() -> AsyncIterator[bytes]:
@@ -152,10 +152,19 @@ class ContainerRoutes:
         return await stream(request, "application/json", outcome())
 
     async def stop(self, request: web.Request) -> web.Response:
-        """Stop a container as its service would; `restart` too, for its service starts another."""
+        """Stop a container gracefully, by default with its stop signal and grace period.
+
+        This also handles `restart` for a service's task, because the service starts a replacement.
+
+        Raises:
+            UnimplementedError: If a standalone container is to be restarted.
+        """
         local, task = self._find(request)
         if request.path.endswith("/restart") and is_standalone(task):
-            raise UnimplementedError("a container runs once: create another one, or a service")
+            raise UnimplementedError(
+                "restarting a standalone container is not supported: create a new one, or use a "
+                "service"
+            )
         if container_state(task) is not ContainerState.RUNNING:
             return web.Response(status=304)
         grace_s = query_integer(request, "t", int(task.spec.stop_grace_s))
@@ -166,7 +175,12 @@ class ContainerRoutes:
         return web.Response(status=204)
 
     async def kill(self, request: web.Request) -> web.Response:
-        """Kill a container, or send it another signal, which it may handle."""
+        """Send a signal to a container, by default SIGKILL.
+
+        Raises:
+            ConflictError: If the container is not running.
+            UnimplementedError: If the signal is SIGSTOP.
+        """
         local, task = self._find(request)
         if container_state(task) is not ContainerState.RUNNING:
             raise ConflictError(f"cannot kill container: {request.match_info['id']}: container "
@@ -175,19 +189,27 @@ class ContainerRoutes:
             case "SIGKILL":
                 await local.runtime.stop(task.id, signal="SIGKILL", grace_s=KILL_GRACE_S)
             case "SIGSTOP":
-                raise UnimplementedError("SIGSTOP is not offered: a container cannot be paused")
+                raise UnimplementedError("SIGSTOP is not supported: containers cannot be paused")
             case signal:
                 local.runtime.send_signal(task.id, signal)
         return web.Response(status=204)
 
     async def remove(self, request: web.Request) -> web.Response:
-        """Kill a container; what is left of it goes with its task."""
+        """Kill a container, and delete it if it is standalone.
+
+        The files and logs of a service's container are deleted later, together with its task.
+
+        Raises:
+            ConflictError: If the container is running and `force` is not set, or if it is an exited
+                task of a service.
+        """
         local, task = self._find(request)
         is_running = container_state(task) is ContainerState.RUNNING
         if not is_running and not is_standalone(task):
             raise ConflictError(
-                f"{task_name(task)} has ended and belongs to service {task.service_name}, which "
-                "keeps it for a while: see `docker swarm update --task-history-limit`"
+                f"cannot remove container {task_name(task)}: it is part of the task history "
+                f"of service {task.service_name}. See `docker swarm update "
+                "--task-history-limit`"
             )
         if is_running and not query_flag(request, "force"):
             raise ConflictError(
@@ -201,7 +223,7 @@ class ContainerRoutes:
         return web.Response(status=204)
 
     def _find(self, request: web.Request) -> tuple[LocalTasks, Task]:
-        """Return what runs here, and the task whose container the request names."""
+        """Return the local tasks, and the task of the container named in the request's path."""
         return find_container(self._backend, request.match_info["id"])
 
 
@@ -213,12 +235,16 @@ def _unsupported_handler(message: str) -> Handler:
 
 
 def find_container(backend: LocalNode, text: str) -> tuple[LocalTasks, Task]:
-    """Return what runs on this node, and its task with this container id, name or id's beginning.
+    """Find a container on this node by ID, name or ID prefix.
 
-    `web.1` does as well for `web.1.<task id>`, as long as one of them runs.
+    A slot name such as `web.1` matches the running task `web.1.<task ID>`.
+
+    Returns:
+        The node's tasks and runtime, and the matching task.
 
     Raises:
-        NotFound, Invalid: there is none; or several.
+        NotFoundError: If no container matches.
+        InvalidArgumentError: If several containers match.
     """
     local = backend.local_tasks()
     if local is None:
@@ -240,7 +266,7 @@ def find_container(backend: LocalNode, text: str) -> tuple[LocalTasks, Task]:
 
 
 async def wait_for_start(backend: LocalNode, task_id: TaskId) -> None:
-    """Return once a container of this node runs, or has run, or will never run."""
+    """Wait until a local container has left the created state or has been removed."""
     while True:
         task = local_task(backend, task_id)
         if task is None or container_state(task) is not ContainerState.CREATED:
@@ -249,13 +275,16 @@ async def wait_for_start(backend: LocalNode, task_id: TaskId) -> None:
 
 
 async def remove_container(backend: LocalNode, task_id: TaskId) -> None:
-    """Have the managers remove a container; one that went by itself (`--rm`) is as good."""
+    """Request that the managers remove a standalone container.
+
+    It is not an error if the container was already removed, for example by `--rm`.
+    """
     with contextlib.suppress(NotFoundError):
         await backend.change_container(RemoveContainer(task_id))
 
 
 async def wait_until_removed(backend: LocalNode, task_id: TaskId) -> None:
-    """Return once the managers have forgotten a container, or after `REMOVAL_TIMEOUT_S`."""
+    """Wait up to `REMOVAL_TIMEOUT_S` for a task to disappear from this node's assignment."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(REMOVAL_TIMEOUT_S):
             while True:
@@ -265,7 +294,7 @@ async def wait_until_removed(backend: LocalNode, task_id: TaskId) -> None:
 
 
 def local_task(backend: LocalNode, task_id: TaskId) -> Task | None:
-    """Return a task of this node as it is now; None: it is not here."""
+    """Return the current state of a task on this node, or None if it is not assigned here."""
     local = backend.local_tasks()
     return None if local is None else local.assignment.tasks.get(task_id)
 
@@ -276,7 +305,7 @@ def _is_listed(task: Task, *, is_all: bool) -> bool:
 
 
 def _container_of(local: LocalTasks, task: Task) -> Container:
-    """Return a task of this node with all that is known of it here."""
+    """Combine a local task with its health, image and network details."""
     image = local.runtime.image(task.id)
     return Container(task, local.assignment, local.health(task.id), image, local.subnet)
 

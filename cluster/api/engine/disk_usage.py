@@ -1,4 +1,4 @@
-"""`/system/df`: what images and volumes take of this node's disk."""
+"""The `/system/df` route, which reports the disk usage of this node's images and volumes."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from cluster.images.inventory import total_bytes
 
 
 class DiskUsageRoutes:
-    """Measures what can be had back with `prune`."""
+    """The handler behind `docker system df`."""
 
     def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the `/system/df` route."""
         return [Route("GET", "/system/df", self.usage)]
 
     async def usage(self, request: web.Request) -> web.Response:
-        """Answer with everything, or the types that were asked for."""
+        """Respond with the disk usage of images and volumes, or of the types given by `type`."""
         types = request.query.getall("type", ["image", "volume"])
         images = await asyncio.to_thread(self._backend.images.stored) if "image" in types else []
         return json_response(

@@ -1,7 +1,7 @@
-"""Compares two snapshots and returns Docker's swarm events (pure).
+"""Derives Docker's swarm events from two snapshots (pure).
 
-Only what a user did or must know is an event: nodes, services, networks, secrets and configs that
-appear, change or go. Tasks have none in Docker.
+Events are generated when a node, service, network, secret or config is created, updated or removed.
+As in Docker, tasks have no swarm events.
 """
 
 from __future__ import annotations
@@ -22,12 +22,15 @@ CONTAINER = "container"
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """One thing that happened to one object."""
+    """A change to one object, as reported by `docker events`."""
 
     kind: str
-    """node, service, network, secret, config; or container, which others hear nothing of."""
+    """The object's type: node, service, network, secret, config or container.
+
+    Container events are local, and are never sent to other nodes.
+    """
     action: str
-    """create, update, remove, …"""
+    """The type of change, such as create, update or remove."""
     id: str
     attributes: Mapping[str, str] = field(default_factory=dict[str, str])
     labels: Mapping[str, str] = field(default_factory=dict[str, str])
@@ -44,7 +47,13 @@ _Key = TypeVar("_Key", bound=str)
 
 
 def events_between(old: Snapshot, new: Snapshot, now: float) -> list[Event]:
-    """Return the events that lead from one snapshot to a later one."""
+    """Return the events that occurred between two snapshots.
+
+    Args:
+        old: The earlier snapshot.
+        new: The later snapshot.
+        now: The timestamp for the events, as Unix time in seconds.
+    """
     time_ns = int(now * 1e9)
     events: list[Event] = []
     for node in _changed(old.nodes, new.nodes):
@@ -65,7 +74,7 @@ def events_between(old: Snapshot, new: Snapshot, now: float) -> list[Event]:
 
 
 def event_view(event: Event) -> Json:
-    """Return an event as `GET /events` sends it."""
+    """Return an event in the JSON format of `GET /events`."""
     return {
         "Type": event.kind,
         "Action": event.action,
@@ -77,7 +86,7 @@ def event_view(event: Event) -> Json:
 
 
 def matches_filters(event: Event, filters: Filters) -> bool:
-    """Return whether the filters let an event through."""
+    """Return whether an event matches the filters of a `GET /events` request."""
     name = event.attributes.get("name", "")
     return (
         filters.exact("scope", _scope(event))
@@ -101,17 +110,17 @@ _OBJECT_FILTERS = (
     "daemon",
 )  # fmt: skip
 FILTERS = frozenset({*_OBJECT_FILTERS, "scope", "type", "event", "label"})
-"""Keys that events can be filtered by."""
+"""The filter keys that `GET /events` accepts."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Difference(Generic[_Object]):
-    """One object before and after; None where it is absent."""
+    """The old and new versions of an object, with None where it does not exist."""
 
     before: _Object | None
     after: _Object | None
     subject: _Object
-    """The later of the two."""
+    """The latest version that exists."""
 
 
 def _changed(
@@ -142,7 +151,7 @@ def _event(
 
 
 def _certificate_events(old: Snapshot, new: Snapshot, time_ns: int) -> Iterator[Event]:
-    """Yield what became of the certificates that the cluster orders for services' names."""
+    """Yield a service update event for each ACME certificate order that succeeded or failed."""
     for service in new.services.values():
         https = service.spec.https
         if https is None or not https.is_automatic:

@@ -1,9 +1,10 @@
-"""`/events`: what happens in the cluster, as a stream of JSON objects.
+"""The `/events` route, which streams cluster and container events as JSON objects.
 
-A manager derives the events from the snapshots that it sees; a worker has them from a manager,
-while anybody listens. Events of containers are of this node only; it looks for them while anybody
-listens. The last events are kept for `since`. Driven by the server: `run` for as long as it serves.
-Two changes in quick succession may become one event.
+A manager derives cluster events from successive snapshots. A worker receives them from a manager,
+but only while a client is listening. Container events are local to the node, and are polled only
+while a client is listening. Recent events are kept for the `since` parameter.
+
+Two changes in quick succession may be merged into one event.
 """
 
 from __future__ import annotations
@@ -40,20 +41,20 @@ from cluster.model.errors import ClusterError
 logger = logging.getLogger(__name__)
 
 EVENTS_KEPT_MAX = 256
-"""As many as Docker keeps."""
+"""The size of the event history, which is the same as in Docker."""
 WATCH_PERIOD_S = 1.0
-"""How late the events of a cluster may begin that was joined right after another was left."""
+"""How often the watch is renewed, which bounds the delay of events after a change of cluster."""
 CONTAINERS_PERIOD_S = 0.5
-"""How late events of containers may come."""
+"""The polling interval for container events."""
 UNTIL_CHECK_PERIOD_S = 0.5
-"""How late a stream with `until` may end."""
+"""How often an idle stream checks whether its `until` time has passed."""
 
 MANAGERS_RETRY_S = 1.0
-"""Before a worker asks for events again."""
+"""The delay before a worker reconnects to a manager's event stream."""
 
 
 class EventRoutes:
-    """Remembers and streams events."""
+    """Keeps the event history and streams it to clients. The server must run `run`."""
 
     def __init__(self, backend: StoreLocalAndRemote) -> None:
         self._backend = backend
@@ -63,34 +64,38 @@ class EventRoutes:
         self._added = asyncio.Condition()
         self._listeners = 0
         self._has_listeners = asyncio.Event()
-        """Somebody listens."""
+        """Set while at least one client is streaming events."""
         self._has_no_listeners = asyncio.Event()
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the `/events` route."""
         return [Route("GET", "/events", self.stream)]
 
     def after(self, number: int) -> list[tuple[int, Event]]:
-        """Return the kept events with a higher number, oldest first; numbers begin at 1."""
+        """Return the stored events whose sequence number is greater than `number`.
+
+        Returns:
+            (sequence number, event) pairs, oldest first. Sequence numbers start at 1.
+        """
         return [kept for kept in self._history if kept[0] > number]
 
     async def run(self) -> None:
-        """Find out what happens until cancelled."""
+        """Collect cluster and container events until canceled."""
         async with TaskGroup() as group:
             group.create_task(self._watch_state())
             group.create_task(self._follow_managers_on_demand())
             group.create_task(self._watch_containers())
 
     async def _watch_state(self) -> None:
-        """Compare the snapshots.
+        """Derive events from successive snapshots.
 
-        The watch is renewed again and again, because a node may join and leave clusters meanwhile.
+        The watch is renewed periodically, because the node may leave its cluster and join another.
         """
         seen = self._backend.snapshot()
         while True:
             with self._backend.watch() as changed:
                 latest = self._backend.snapshot()
-                if seen.index and latest.index:  # else it has just joined, or left: no news
+                if seen.index and latest.index:  # joining or leaving generates no events
                     with self._barrier("snapshot"):
                         await self._add(events_between(seen, latest, self._backend.now()))
                 seen = latest
@@ -99,7 +104,7 @@ class EventRoutes:
                         await changed.wait()
 
     async def _watch_containers(self) -> None:
-        """Compare what this node runs, as long as somebody listens."""
+        """Poll the local tasks for container events while a client is listening."""
         seen: Assignment | None = None
         while True:
             if not self._has_listeners.is_set():
@@ -121,7 +126,7 @@ class EventRoutes:
                 following.cancel()
 
     async def _follow_managers(self) -> None:
-        """Take the events of the cluster from its managers, where this node is a worker."""
+        """Receive cluster events from a manager while this node is a worker."""
         since_ns = int(self._backend.now() * 1e9)
         while True:
             if is_worker(self._backend.membership()):
@@ -133,7 +138,7 @@ class EventRoutes:
                             since_ns = event.time_ns + 1
                             await self._add([event])
                 except (ClusterError, msgspec.DecodeError) as error:
-                    logger.debug("no events from managers: error=%s", error)
+                    logger.debug("failed to receive events from a manager: error=%s", error)
             await asyncio.sleep(MANAGERS_RETRY_S)
 
     async def _add(self, events: list[Event]) -> None:
@@ -144,7 +149,7 @@ class EventRoutes:
             self._added.notify_all()
 
     async def stream(self, request: web.Request) -> web.StreamResponse:
-        """Stream the events that the filters let through, `since` and `until` the given times."""
+        """Stream the events that match the query parameters `filters`, `since` and `until`."""
         filters = read_filters_untrusted(request.query.get("filters", ""), FILTERS)
         since_ns = read_time_ns_untrusted(request.query.get("since", ""))
         until_ns = read_time_ns_untrusted(request.query.get("until", ""))
@@ -154,7 +159,7 @@ class EventRoutes:
             return await stream(request, "application/json", views)
 
     async def stream_to_worker(self, request: web.Request) -> web.StreamResponse:
-        """Stream all events, `since` the given time, as `_follow_managers` reads them."""
+        """Stream all cluster events from the time `since` to a worker, as encoded `Event` lines."""
         since_ns = read_time_ns_untrusted(request.query.get("since", ""))
         events = self._events(Filters({}), since_ns, 0)
         views = (
@@ -179,7 +184,7 @@ class EventRoutes:
         seen = 0 if since_ns else self._count
         while True:
             fresh = [event for _, event in self.after(seen)]
-            seen = self._count  # wanted or not: else there would always be more
+            seen = self._count  # also skip filtered events, or the loop would spin
             for event in fresh:
                 if until_ns and event.time_ns > until_ns:
                     return

@@ -1,10 +1,11 @@
-"""`docker exec`: further commands in the containers of this node.
+"""The `docker exec` routes, which run additional processes in this node's containers.
 
-A client creates an exec, starts it over a connection that it takes over (`hijack`), and asks for
-its exit code afterwards. Where Docker leaves a command running whose client has gone, here it ends:
-nobody would hear of it any more. What was started with `--detach` goes on.
+A client creates an exec instance, starts it over a hijacked connection (see `hijack`), and then
+requests its exit code. Unlike in Docker, the process is killed when its client disconnects, because
+its output could no longer be read. A process started with `--detach` keeps running.
 
-Invariant: at most `EXECS_MAX` are remembered; the oldest that does not run is forgotten first.
+Invariant: at most `EXECS_MAX` instances are stored. The oldest one that is not running is evicted
+first.
 """
 
 from __future__ import annotations
@@ -32,35 +33,35 @@ from cluster.runtime.base import Exec, TaskRuntimeError
 
 EXECS_MAX = 256
 _NOT_FOUND, _CANNOT_RUN = 127, 126
-"""A shell's exit codes for commands that could not be started; Docker's, too."""
+"""The exit codes that shells and Docker use for a command that could not be started."""
 
 _KILLED = 137
 
 
 @dataclass(slots=True)
 class _ExecInstance:
-    """One exec, from its creation on."""
+    """The state of one exec instance, from creation to exit."""
 
     id: str
     local: LocalTasks
     task: Task
     request: ExecRequest
     program: Exec | None = None
-    """While it runs."""
+    """The process, or None if it is not running."""
     is_started: bool = False
     pid: int = 0
     code: int | None = None
 
 
 class ExecRoutes:
-    """Runs commands in the containers of this node."""
+    """Handlers that create, start, resize and inspect exec instances on this node."""
 
     def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
         self._instances: dict[str, _ExecInstance] = {}
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the exec routes."""
         return [
             Route("POST", "/containers/{id}/exec", self.create),
             Route("POST", "/exec/{id}/start", self.start),
@@ -69,7 +70,12 @@ class ExecRoutes:
         ]
 
     async def create(self, request: web.Request) -> web.Response:
-        """Take a command that is to be started."""
+        """Create an exec instance without starting it, and respond with its ID.
+
+        Raises:
+            ConflictError: If the container is not running.
+            UnavailableError: If `EXECS_MAX` exec processes are already running.
+        """
         local, task = find_container(self._backend, request.match_info["id"])
         options = read_exec(await read_body_untrusted(request))
         if container_state(task) is not ContainerState.RUNNING:
@@ -80,11 +86,17 @@ class ExecRoutes:
         return json_response({"Id": exec_id}, 201)
 
     async def start(self, request: web.Request) -> web.StreamResponse:
-        """Run the command, and connect the client with it unless it goes its own way."""
+        """Start an exec instance, and attach the client to it unless `Detach` is set.
+
+        Raises:
+            ConflictError: If the instance has already been started.
+            InvalidArgumentError: If a detached process fails to start. An attached client receives
+                that error as output instead.
+        """
         instance = self._find(request)
         body = Fields(await read_body_untrusted(request))
         if instance.is_started:
-            raise ConflictError(f"exec {instance.id} was started already")
+            raise ConflictError(f"exec {instance.id} has already been started")
         instance.is_started = True
         options, is_detached = instance.request, body.flag("Detach")
         try:
@@ -114,19 +126,23 @@ class ExecRoutes:
         finally:
             await program.close()
             instance.program = None
-            if instance.code is None:  # its client has gone
+            if instance.code is None:  # the client disconnected
                 instance.code = _KILLED
 
     async def resize(self, request: web.Request) -> web.Response:
-        """Set the size of a command's terminal."""
+        """Resize the terminal of an exec process.
+
+        Raises:
+            ConflictError: If the process is not running.
+        """
         program = self._find(request).program
         if program is None:
-            raise ConflictError(f"exec {request.match_info['id']} does not run")
+            raise ConflictError(f"exec {request.match_info['id']} is not running")
         program.resize(*read_terminal_size(request))
         return web.Response(status=200)
 
     async def inspect(self, request: web.Request) -> web.Response:
-        """Answer with how a command is, or how it ended."""
+        """Respond with the state of an exec instance, including its exit code once it has exited."""
         return json_response(_view(self._find(request)))
 
     def _find(self, request: web.Request) -> _ExecInstance:
@@ -140,25 +156,31 @@ class ExecRoutes:
         if len(self._instances) >= EXECS_MAX:
             idle = next((e for e in self._instances.values() if e.program is None), None)
             if idle is None:
-                raise UnavailableError(f"{EXECS_MAX} commands run in containers already: end some")
+                raise UnavailableError(
+                    f"too many exec processes on this node (limit: {EXECS_MAX}): stop some and "
+                    "try again"
+                )
             del self._instances[idle.id]
 
 
 def exec_id_prefix(node: str) -> str:
-    """Return the first 16 of the 64 hex digits of a node's exec ids: any manager can route them."""
+    """Return the 16 hex digits with which all exec IDs of a node start.
+
+    The prefix lets any manager route a request for an exec ID to its node.
+    """
     return sha256(node.encode()).hexdigest()[:16]
 
 
 def read_terminal_size(request: web.Request) -> tuple[int, int]:
-    """Return the rows and columns of a client's terminal."""
+    """Return (rows, columns) from the query parameters `h` and `w`, clamped to the valid range."""
     rows, columns = query_integer(request, "h"), query_integer(request, "w")
     return max(0, min(rows, TERMINAL_SIZE_MAX)), max(0, min(columns, TERMINAL_SIZE_MAX))
 
 
 async def _run_detached(request: web.Request, program: Exec) -> web.StreamResponse:
-    """Answer, and read what nobody wants to see until the command ends."""
+    """Respond immediately, then discard the process's output until it ends."""
     response = web.Response(status=200)
-    response.force_close()  # this connection would answer nothing else for long
+    response.force_close()  # the connection cannot be reused while this handler runs
     await response.prepare(request)
     await response.write_eof()
     await program.close_input()

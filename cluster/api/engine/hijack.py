@@ -1,10 +1,10 @@
-"""Connections that stop being HTTP: a client's keyboard and screen for a program in a container.
+"""Hijacked HTTP connections, which carry the standard streams of a container or exec process.
 
-Docker's clients ask for `Upgrade: tcp`; after the answer 101 all that they send is the program's
-input, and they shut their half down at its end. What the program writes comes in frames (stream,
-three zeros, length, data), or as it is where the program has a terminal.
+Docker clients send `Upgrade: tcp`. After the 101 response, everything that the client sends is the
+process's input, and a half-close signals EOF. Output is multiplexed in frames (stream type, three
+zero bytes, 32-bit length, data), or is sent raw if the process has a TTY.
 
-Without that header a client gets the output alone, as the body of an ordinary answer.
+Without the `Upgrade` header, the client receives only the output, as a normal response body.
 """
 
 from __future__ import annotations
@@ -31,55 +31,61 @@ if TYPE_CHECKING:
     from aiohttp.http_websocket import WebSocketReader
 
 READ_BYTES_MAX = 64 * 1024
-"""Input that is taken from a client before the program has read it."""
+"""The buffer limit for client input that the process has not read yet."""
 DISCONNECT_CHECK_PERIOD_S = 1.0
-"""How soon a client that went away is noticed while its program is silent."""
+"""The interval between checks for a disconnected client while the process produces no output."""
 LAST_OUTPUT_S = 1.0
-"""For output that is still on its way when a program has ended."""
+"""The grace period for output that is still in transit when a process exits."""
 LAST_OUTPUT_BYTES_MAX = 4 * 1024 * 1024
-"""More than its pipes hold: the rest comes from what it has left behind."""
+"""The amount of output after which the grace period is no longer extended.
+
+It exceeds the capacity of the pipes, so further output must come from leftover child processes.
+"""
 HEAD_PAUSE_S = 0.02
-"""Between the answer's head and what follows: docker-py loses what it reads together with the head.
-Docker starts the program in that time."""
+"""The pause between the response headers and the first output.
+
+docker-py discards output that it reads together with the headers. Docker itself starts the process
+during this interval.
+"""
 HEAD_PAUSES_MAX = 100
-"""How often that pause is repeated for a client that has not read the headers yet."""
+"""The maximum number of such pauses while the client has not read the headers."""
 _STREAM_TYPES = {LogStream.STDOUT: 1, LogStream.STDERR: 2}
 
 
 class _SessionClosedError(Exception):
-    """Ends the conversation."""
+    """Stops the relay when the client disconnects or the output grace period expires."""
 
 
 class _UpgradedProtocol(asyncio.StreamReaderProtocol):
-    """A connection after its upgrade; who served it before still hears of its end."""
+    """The protocol of an upgraded connection, which also notifies the HTTP protocol on close."""
 
     def __init__(self, reader: asyncio.StreamReader, before: asyncio.BaseProtocol) -> None:
         super().__init__(reader)
         self._before = before
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """See `asyncio.Protocol`."""
+        """Notify both the stream reader and the previous protocol that the connection is closed."""
         super().connection_lost(exc)
         self._before.connection_lost(exc)
 
 
 class _BufferedInputParser:
-    """Takes what the HTTP server has read of a connection already."""
+    """A stand-in parser that receives the input which aiohttp buffered before the upgrade."""
 
     def __init__(self, reader: asyncio.StreamReader) -> None:
         self._reader = reader
 
     def feed_data(self, data: bytes) -> tuple[bool, bytes]:
-        """Keep it."""
+        """Pass the buffered bytes to the stream reader."""
         self._reader.feed_data(data)
         return False, b""
 
     def feed_eof(self) -> None:
-        """Do nothing: who took the connection over has heard of its end."""
+        """Do nothing, because `_UpgradedProtocol` has already handled the EOF."""
 
 
 class _OutputGracePeriod:
-    """Gives the output of an ended program `LAST_OUTPUT_S`, and more while its client is slow."""
+    """Allows `LAST_OUTPUT_S` for the output of an exited process, and more for a slow client."""
 
     def __init__(self) -> None:
         self._written_bytes = 0
@@ -104,7 +110,7 @@ class _OutputGracePeriod:
 
 
 def output_frame(source: LogStream, data: bytes) -> bytes:
-    """Return a piece of output as clients tell streams apart."""
+    """Return output data as a frame of Docker's multiplexed stream format."""
     return bytes((_STREAM_TYPES[source], 0, 0, 0)) + len(data).to_bytes(4) + data
 
 
@@ -115,10 +121,17 @@ async def attach_streams(
     is_raw: bool,
     wait_for_exit: Callable[[], Awaitable[None]],
 ) -> web.StreamResponse:
-    """Connect a client with a program until the program has ended, or the client goes.
+    """Attach a client to a process until the process exits or the client disconnects.
 
-    ended: returns once the program has ended and clients may ask how. What the program has left
-    behind may hold its output for ever: the client does not wait for that.
+    Leftover child processes may keep the output open indefinitely, so a hijacked connection is
+    closed after a grace period once the process has exited.
+
+    Args:
+        request: The attach or exec start request.
+        program: The standard streams of the process.
+        is_raw: Whether to send the output without multiplexing, as for a TTY.
+        wait_for_exit: Returns once the process has exited and its exit code is available to
+            clients.
     """
 
     async def output() -> AsyncIterator[bytes]:
@@ -141,13 +154,19 @@ async def attach_streams(
 async def pass_through(
     request: web.Request, kind: str, output: AsyncIterator[bytes], peer: asyncio.StreamWriter
 ) -> web.StreamResponse:
-    """Connect a client with another connection, until the `output` of that ends or the client goes.
+    """Hijack a client's connection and relay it to another connection.
 
-    kind: the answer's content type.
+    The relay ends when the peer's output ends or the client disconnects.
+
+    Args:
+        request: The client's upgrade request.
+        kind: The content type of the response.
+        output: The data received from the peer.
+        peer: The destination of the client's input.
     """
 
     async def pass_input(reader: asyncio.StreamReader) -> None:
-        with suppress(OSError):  # the peer reads no more; its output still counts
+        with suppress(OSError):  # the peer stopped reading, but may still send output
             async for data in read_chunks(reader):
                 peer.write(data)
                 await peer.drain()
@@ -157,7 +176,13 @@ async def pass_through(
 
 
 async def send_error_output(request: web.Request, text: str, *, is_raw: bool) -> web.StreamResponse:
-    """Answer a client that wants to converse with one message, on stderr."""
+    """Respond to an attach or exec request with a single message on the stderr stream.
+
+    Args:
+        request: The client's request, with or without an upgrade.
+        text: The message.
+        is_raw: Whether to send the message without multiplexing, as for a TTY.
+    """
     kind = content_type(request, is_raw=is_raw)
     data = text.encode() if is_raw else output_frame(LogStream.STDERR, text.encode())
     if not is_upgrade(request):
@@ -168,7 +193,7 @@ async def send_error_output(request: web.Request, text: str, *, is_raw: bool) ->
 
 
 def is_upgrade(request: web.Request) -> bool:
-    """Return whether the client wants to go on without HTTP."""
+    """Return whether the client sent `Upgrade: tcp` and is still connected."""
     return request.headers.get("Upgrade", "").lower() == "tcp" and request.transport is not None
 
 
@@ -217,7 +242,7 @@ async def _relay(
 async def _upgraded(
     request: web.Request, kind: str
 ) -> AsyncGenerator[tuple[web.StreamResponse, asyncio.StreamReader, asyncio.StreamWriter]]:
-    """Lend what the client sends and takes after the HTTP server's last word; then hang up."""
+    """Send the 101 response, yield it with the raw connection's streams, and close on exit."""
     headers = {"Content-Type": kind, "Connection": "Upgrade", "Upgrade": "tcp"}
     response = web.StreamResponse(status=101, reason="UPGRADED", headers=headers)
     response.force_close()
@@ -254,16 +279,16 @@ def _has_unread_output(writer: asyncio.StreamWriter) -> bool:
 
 
 async def _pass_input(program: Streams, reader: asyncio.StreamReader) -> None:
-    """Give a program what its client types."""
+    """Copy the client's input to the process, and close its stdin at EOF."""
     async for data in read_chunks(reader):
         await program.write(data)
     await program.close_input()
 
 
 async def _raise_on_disconnect(writer: asyncio.StreamWriter) -> None:
-    """Notice a client that has gone, also one that had shut its half down before."""
+    """Raise when the client disconnects, even if it has already half-closed the connection."""
     poll = select.poll()
-    while not writer.is_closing():  # then its socket has no descriptor any more
+    while not writer.is_closing():  # a closed socket has no descriptor to poll
         poll.register(writer.get_extra_info("socket").fileno(), 0)
         if any(event & select.POLLHUP for _, event in poll.poll(0)):
             break

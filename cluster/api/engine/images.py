@@ -1,7 +1,8 @@
-"""`/images`: what tasks of this node were made of; each node has its own, or one store with others.
+"""The `/images` routes, which manage this node's image store.
 
-Nobody needs to pull or remove any: nodes pull what their tasks ask for, and remove what none has
-used for long (`cluster.images.gc`).
+Each node has its own store, unless several nodes on a host share one. Manual management is
+optional: nodes pull the images that their tasks need, and remove images that have been unused for a
+long time (see `cluster.images.gc`).
 """
 
 from __future__ import annotations
@@ -30,13 +31,13 @@ _PRUNE_FILTERS = frozenset({"dangling", "label", "label!", "until"})
 
 
 class ImageRoutes:
-    """Lists, names and removes images."""
+    """Handlers that list, inspect, tag and remove this node's images."""
 
     def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the `/images` routes, except for pulls, which `PullRoutes` handles."""
         return [
             Route("GET", "/images/json", self.list),
             Route("POST", "/images/prune", self.prune),
@@ -47,7 +48,7 @@ class ImageRoutes:
         ]
 
     async def list(self, request: web.Request) -> web.Response:
-        """Answer with all images that the filters let through, the newest first."""
+        """Respond with the images that match the filters, newest first."""
         filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
         dangling = filters.flag("dangling")
         images = await self._stored()
@@ -66,15 +67,19 @@ class ImageRoutes:
         return json_response([it for it in summaries if is_listed[str(it["Id"])]])
 
     async def inspect(self, request: web.Request) -> web.Response:
-        """Answer with one image."""
+        """Respond with the details of an image, for `docker image inspect`."""
         return json_response(image_view(await self._find(request)))
 
     async def history(self, request: web.Request) -> web.Response:
-        """Answer how an image was made."""
+        """Respond with the build history of an image, for `docker history`."""
         return json_response(history_view(await self._find(request)))
 
     async def tag(self, request: web.Request) -> web.Response:
-        """Give an image one more name."""
+        """Add a tag to an image.
+
+        Raises:
+            InvalidArgumentError: If the new name is invalid or contains a digest.
+        """
         image = await self._find(request)
         name = image_reference(request.query.get("repo", ""), request.query.get("tag", ""))
         if name.digest:
@@ -83,7 +88,7 @@ class ImageRoutes:
         return web.Response(status=201)
 
     async def delete(self, request: web.Request) -> web.Response:
-        """Remove a name, and the image with its last one."""
+        """Remove a tag, and delete the image if that was its last one."""
         collector, name = GarbageCollector(self._backend.images), request.match_info["name"]
         is_forced = query_flag(request, "force")
         return json_response(
@@ -91,7 +96,7 @@ class ImageRoutes:
         )
 
     async def prune(self, request: web.Request) -> web.Response:
-        """Remove the images that no task uses: those without a tag, or all."""
+        """Delete unused images: only untagged ones, or all with the filter `dangling=false`."""
         filters = read_filters_untrusted(request.query.get("filters", ""), _PRUNE_FILTERS)
         is_all = filters.flag("dangling") is False
         now = self._backend.now()
@@ -117,16 +122,16 @@ class ImageRoutes:
 
 
 async def summarize(store: ImageStore, images: Sequence[StoredImage]) -> Sequence[Json]:
-    """Return what lists show of images."""
+    """Return the `GET /images/json` entries for the images, with their container counts."""
     uses = await asyncio.to_thread(store.leases.current)
     return list(image_summaries(images, Counter(use.image.id for use in uses)).values())
 
 
 def image_reference(repository: str, tag: str) -> Reference:
-    """Return the name that a repository and a tag or digest make, as clients send them.
+    """Combine the repository and the tag or digest of a request into an image reference.
 
     Raises:
-        Invalid: they make none.
+        InvalidArgumentError: If the result is not a valid reference.
     """
     named = parse_reference(repository)
     if named.digest or not tag:
@@ -140,7 +145,7 @@ def _removed_view(removed: RemovalResult) -> list[Json]:
 
 
 def _matches(image: StoredImage, filters: Filters, now: float) -> bool:
-    """Return whether the filters that mean the same to lists and `prune` let an image through."""
+    """Return whether an image matches the `label`, `reference` and `until` filters."""
     patterns = filters.values("reference")
     return (
         filters.labels("label", dict(image.description.config.labels))
@@ -152,7 +157,7 @@ def _matches(image: StoredImage, filters: Filters, now: float) -> bool:
 
 
 def _is_named(name: Reference, pattern: str) -> bool:
-    """Whether a name is like `nginx`, `nginx:1.*` or `shop/*`; no star stands for a slash."""
+    """Return whether a name matches a glob such as `shop/*`, in which `*` excludes slashes."""
     return any(
         text.count("/") == pattern.count("/")
         and all(map(fnmatchcase, text.split("/"), pattern.split("/")))

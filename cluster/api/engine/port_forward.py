@@ -1,7 +1,8 @@
-"""Connects a client to a TCP port of a container of this node, published or not.
+"""Forwards a client's connection to any TCP port of a local container.
 
-`POST /containers/{id}/port-forward?port=80` with `Upgrade: tcp`; Docker has no such call. The
-connection comes from inside the task, so it also reaches a server on the task's loopback.
+The request is `POST /containers/{id}/port-forward?port=80` with `Upgrade: tcp`. Docker has no
+equivalent. The connection is opened inside the task's network namespace, so it also reaches
+unpublished ports and servers that listen only on the task's loopback interface.
 """
 
 from __future__ import annotations
@@ -29,30 +30,36 @@ _PORTS = range(1, 2**16)
 
 
 class PortForwardRoutes:
-    """Carries one TCP connection for each request."""
+    """The handler that forwards one TCP connection per request to a container's port."""
 
     def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the `/containers/{id}/port-forward` route."""
         return [Route("POST", "/containers/{id}/port-forward", self.forward)]
 
     async def forward(self, request: web.Request) -> web.StreamResponse:
-        """Carry bytes until the container's side ends, or the client goes."""
+        """Relay data until the container closes the connection or the client disconnects.
+
+        Raises:
+            InvalidArgumentError: If the port is invalid or the `Upgrade` header is missing.
+            ConflictError: If the container is not running or does not accept the connection.
+        """
         local, task = find_container(self._backend, request.match_info["id"])
-        if query_flag(request, DRY_RUN):  # a trial connection would use up a debugger's port
+        if query_flag(request, DRY_RUN):  # do not connect: a debugger accepts only once
             return web.Response(status=204)
         port = query_integer(request, "port")
         if port not in _PORTS or not is_upgrade(request):
             raise InvalidArgumentError(
-                "a port from 1 to 65535 and the header `Upgrade: tcp` are needed"
+                "invalid port forwarding request: expected a port from 1 to 65535 and the "
+                "header `Upgrade: tcp`"
             )
         namespace = Path(f"/proc/{await first_pid(local, task)}/ns/net")
         hosts = ("127.0.0.1", "::1", *(it.address for it in task.attachments))
         connection = await _connect(namespace, hosts, port)
         if connection is None:
-            raise ConflictError(f"nothing listens on port {port} of {task_name(task)}")
+            raise ConflictError(f"no process is listening on port {port} of {task_name(task)}")
         reader, writer = await asyncio.open_connection(sock=connection)
         try:
             return await pass_through(
@@ -63,11 +70,13 @@ class PortForwardRoutes:
 
 
 async def _connect(namespace: Path, hosts: tuple[str, ...], port: int) -> socket.socket | None:
-    # A node without root may not enter the machine's namespace, not even from within.
+    # A rootless node may not call setns(2) on the host's namespace, even if it is already in it.
     try:
         is_own = await asyncio.to_thread(namespace.samefile, "/proc/self/ns/net")
     except OSError as error:
-        raise ConflictError(f"cannot enter the container's network: {error.strerror}") from error
+        raise ConflictError(
+            f"failed to enter the container's network namespace: {error.strerror}"
+        ) from error
     for host in hosts:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         make = partial(socket.socket, family, socket.SOCK_STREAM, socket.IPPROTO_TCP)

@@ -1,4 +1,4 @@
-"""`/images/create`: `docker pull`, for images that are wanted here before a task is."""
+"""The `/images/create` route, which implements `docker pull`."""
 
 from __future__ import annotations
 
@@ -21,31 +21,38 @@ from cluster.model.errors import NotFoundError, UnimplementedError
 from cluster.model.node import go_architecture
 
 _LAYER_CHARS = 12
-"""Of a layer's digest, for people."""
+"""The number of digits of a layer's digest that progress messages show."""
 
 _Lines = asyncio.Queue[Json | ImageError | None]
-"""What a pull says; a failure or None is the last."""
+"""A pull's progress messages, terminated by an error or by None on success."""
 
 
 class PullRoutes:
-    """Pulls images for clients, who see how far it is."""
+    """The handler that pulls an image and streams the progress to the client."""
 
     def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the `/images/create` route."""
         return [Route("POST", "/images/create", self.create)]
 
     async def create(self, request: web.Request) -> web.StreamResponse:
-        """Pull an image; a client that goes away ends it."""
+        """Pull an image and stream the progress. The pull is canceled if the client disconnects.
+
+        Raises:
+            NotFoundError: If the image does not exist or access to it is denied.
+            UnimplementedError: If the request is an import, or is for all tags or another platform.
+        """
         query = request.query
         if "fromSrc" in query:
-            raise UnimplementedError("'docker import' is not offered: push the image to a registry")
+            raise UnimplementedError(
+                "`docker import` is not supported: push the image to a registry"
+            )
         source = query.get("fromImage", "")
         name = image_reference(source, query.get("tag", ""))
         if not query.get("tag") and ":" not in source.rpartition("/")[2]:
-            raise UnimplementedError("'docker pull --all-tags' is not offered: name a tag")
+            raise UnimplementedError("`docker pull --all-tags` is not supported: specify a tag")
         self._check_platform(query.get("platform", ""))
         auth, lines = registry_auth(request), _Lines()
         async with TaskGroup() as group:
@@ -55,8 +62,8 @@ class PullRoutes:
                 response = await stream(request, "application/json", _encoded(first, lines))
                 pulling.cancel()
                 return response
-        # Nothing was sent yet, so the status can say it. Who may not see an image is answered that
-        # there is none, as by Docker.
+        # No response has been sent yet, so the status code can report the error. As in Docker, an
+        # image that the client may not access is reported as not found.
         raise (
             NotFoundError(str(first))
             if isinstance(first, ImageNotFoundError)
@@ -66,7 +73,9 @@ class PullRoutes:
     def _check_platform(self, platform: str) -> None:
         own = f"linux/{go_architecture(self._backend.engine_info().architecture)}"
         if platform and platform != own and not platform.startswith(f"{own}/"):
-            raise UnimplementedError(f"this node runs images of {own}, not of {platform}")
+            raise UnimplementedError(
+                f"platform {platform} is not supported: this node runs {own} images"
+            )
 
     async def _pull(self, name: Reference, auth: str, lines: _Lines) -> None:
         images = self._backend.images
@@ -88,7 +97,7 @@ class PullRoutes:
 
 
 def _progress_line(progress: Progress, name: Reference) -> Json:
-    """Return a line as Docker's clients show it."""
+    """Return a progress message in the JSON format that Docker clients display."""
     version = name.digest or name.tag
     if progress.layer:
         layer = progress.layer.partition(":")[2][:_LAYER_CHARS]

@@ -1,4 +1,4 @@
-"""`/containers/{id}/top` and `/stats`: what runs in a container, and what it uses."""
+"""The `docker top` and `docker stats` routes: a container's processes and resource usage."""
 
 from __future__ import annotations
 
@@ -28,23 +28,28 @@ _PS_ARGUMENTS = ("", "-ef", "ef")
 
 
 class StatsRoutes:
-    """Tells what runs in the containers of this node."""
+    """Handlers that report the processes and resource usage of this node's containers."""
 
     def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the top and stats routes of containers."""
         return [
             Route("GET", "/containers/{id}/top", self.top),
             Route("GET", "/containers/{id}/stats", self.stats),
         ]
 
     async def top(self, request: web.Request) -> web.Response:
-        """Answer with a container's processes, as `ps -ef` shows them."""
+        """Respond with a container's processes, in the columns of `ps -ef`.
+
+        Raises:
+            InvalidArgumentError: If `ps_args` is anything other than `-ef`.
+            ConflictError: If the container is not running.
+        """
         local, task = find_container(self._backend, request.match_info["id"])
         if request.query.get("ps_args", "") not in _PS_ARGUMENTS:
-            raise InvalidArgumentError("of the options of ps, only -ef is offered")
+            raise InvalidArgumentError("unsupported ps options: only -ef is supported")
         if container_state(task) is not ContainerState.RUNNING:
             raise ConflictError(f"container {container_id(task.id)} is not running")
         found = await asyncio.to_thread(processes_of, local.runtime.pid(task.id))
@@ -54,20 +59,20 @@ class StatsRoutes:
         )
 
     async def stats(self, request: web.Request) -> web.StreamResponse:
-        """Answer with what a container uses, again and again unless `stream` is off."""
+        """Stream a container's resource usage every second, or send it once if `stream` is off."""
         local, task = find_container(self._backend, request.match_info["id"])
         is_stream = query_flag(request, "stream") or "stream" not in request.query
         samples = self._samples(local, task, is_stream=is_stream)
         if query_flag(request, "one-shot") or container_state(task) is not ContainerState.RUNNING:
             return json_response(await anext(samples))
-        await anext(samples)  # whoever wants a rate needs two
+        await anext(samples)  # skip the first sample, because CPU percentages need two
         views = (msgspec.json.encode(sample) + b"\n" async for sample in samples)
         return await stream(request, "application/json", views)
 
     async def _samples(
         self, local: LocalTasks, task: Task, *, is_stream: bool
     ) -> AsyncIterator[Json]:
-        """Yield a sample, and a second one; with `is_stream` go on until the container ends."""
+        """Yield two samples, or with `is_stream`, samples until the container exits."""
         memory_max = task.spec.limits.memory_bytes or self._backend.engine_info().memory_bytes
         earlier: Json = {}
         count = 0
@@ -94,7 +99,11 @@ class StatsRoutes:
 
 
 async def first_pid(local: LocalTasks, task: Task) -> int:
-    """Return the pid, on this node, of the oldest process of a container. Raises Conflict."""
+    """Return the host PID of a container's oldest process.
+
+    Raises:
+        ConflictError: If the container is not running.
+    """
     found = await asyncio.to_thread(processes_of, local.runtime.pid(task.id))
     if not found or container_state(task) is not ContainerState.RUNNING:
         raise ConflictError(f"container {task_name(task)} is not running")

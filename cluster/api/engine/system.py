@@ -1,4 +1,4 @@
-"""`_ping`, `version` and `info`."""
+"""The `/_ping`, `/version` and `/info` routes."""
 
 from __future__ import annotations
 
@@ -20,30 +20,30 @@ from cluster.model.node import Feature, Role, go_architecture
 
 OS_TYPE = "linux"
 TWO_MANAGERS = (
-    "WARNING: Running Swarm in a two-manager configuration. This configuration provides no fault "
-    "tolerance, and poses a high risk to lose control over the cluster. `docker node promote` "
-    "makes a third manager."
+    "WARNING: Running Swarm in a two-manager configuration. This configuration provides no "
+    "fault tolerance, and poses a high risk to lose control over the cluster. Use `docker "
+    "node promote` to add a third manager."
 )
-"""Swarm's words, and the mend."""
+"""Docker's warning about a cluster with two managers, followed by the remedy."""
 _BUILD: Json = {
     "GoVersion": f"none (Python {platform.python_version()})",
     "GitCommit": "unknown",
     "BuildTime": "unknown",
 }
-"""What clients expect of a program that was compiled."""
+"""Placeholders for the build information that Docker clients expect from a Go binary."""
 
 _SECCOMP, _ROOTLESS = "name=seccomp,profile=builtin", "name=rootless"
-"""How Docker says that tasks may make the usual system calls only, and that there is no root."""
+"""Docker's `SecurityOptions` entries for the default seccomp profile and for rootless mode."""
 
 
 class SystemRoutes:
-    """What a client asks first."""
+    """Handlers that report the daemon's availability, version and general information."""
 
     def __init__(self, backend: StoreAndLocal) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the `/_ping`, `/version` and `/info` routes."""
         return [
             Route("GET", "/_ping", self.ping),
             Route("HEAD", "/_ping", self.ping),
@@ -52,7 +52,7 @@ class SystemRoutes:
         ]
 
     async def ping(self, request: web.Request) -> web.Response:
-        """Answer OK, with this node's standing in a header."""
+        """Respond with `OK`, and with the node's membership state and role in the `Swarm` header."""
         return web.Response(
             text="" if request.method == "HEAD" else "OK",
             headers={
@@ -70,7 +70,7 @@ class SystemRoutes:
         return membership.state.value
 
     async def version(self, _request: web.Request) -> web.Response:
-        """Tell the versions, in Docker's form."""
+        """Respond with the daemon, API and kernel versions, for `docker version`."""
         facts = self._backend.engine_info()
         architecture = go_architecture(facts.architecture)
         details: Json = {
@@ -97,7 +97,7 @@ class SystemRoutes:
         )
 
     async def info(self, _request: web.Request) -> web.Response:
-        """Tell what this node is; never waits for a quorum."""
+        """Respond with the node's details for `docker info`, without waiting for a quorum."""
         facts = self._backend.engine_info()
         labels = [f"{name}={value}" for name, value in facts.labels.items()]
         warnings = list(await self._backend.warnings())
@@ -166,7 +166,7 @@ class SystemRoutes:
 
 
 def _constant_info() -> Json:
-    """Return what clients read of an engine, and what is the same of every node."""
+    """Return the `/info` fields that clients expect and that are the same on every node."""
     return {
         "Driver": "process",
         "DriverStatus": [],

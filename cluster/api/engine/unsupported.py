@@ -1,7 +1,7 @@
-"""Answers for parts of a Docker engine that hivewire lacks: empty lists and clean refusals.
+"""Empty lists and explicit errors for Docker Engine features that hivewire does not have.
 
-`docker inspect X` asks containers, images, networks, volumes and plugins before services, and goes
-on only after a 404 of the right form.
+`docker inspect NAME` tries containers, images, networks, volumes and plugins before services, and
+continues only after a 404 response in Docker's format.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from cluster.model.errors import NotFoundError, UnimplementedError
 _MISSING = (("/plugins/{id:.+}/json", 'plugin "{}" not found'),)
 _EMPTY = ("/plugins",)
 _BUILD = "build images with `podman build` or `buildah`, which also push them to a registry"
-_ARCHIVE = "`skopeo copy` moves images between archives and registries"
+_ARCHIVE = "use `skopeo copy` to transfer images between archives and registries"
 _UNSUPPORTED = (
     ("POST", "/build", "build", _BUILD),
     ("POST", "/commit", "commit", _BUILD),
@@ -23,29 +23,31 @@ _UNSUPPORTED = (
     ("GET", "/images/get", "save", _ARCHIVE),
     ("GET", "/images/{name:.+}/get", "save", _ARCHIVE),
 )
-"""Method, path, what docker's client calls it, and what to do instead."""
+"""The method, path, Docker CLI command and suggested alternative of each unsupported route."""
 
 
 class UnsupportedRoutes:
-    """Answers for kinds of objects that do not exist here."""
+    """Handlers for plugins, builds, and image pushes and archives, which are not supported."""
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the routes of the unsupported features."""
         routes = [Route("GET", path, self.empty_list) for path in _EMPTY]
         routes += [Route("GET", path, _not_found_handler(text)) for path, text in _MISSING]
         routes += [
-            Route(method, path, _unsupported_handler(f"`docker {verb}` is not offered: {instead}"))
+            Route(
+                method, path, _unsupported_handler(f"`docker {verb}` is not supported: {instead}")
+            )
             for method, path, verb, instead in _UNSUPPORTED
         ]
         routes.append(Route("POST", "/build/prune", self.nothing_pruned))
         return routes
 
     async def empty_list(self, _request: web.Request) -> web.Response:
-        """Answer that there is none."""
+        """Respond with an empty JSON list."""
         return json_response([])
 
     async def nothing_pruned(self, _request: web.Request) -> web.Response:
-        """Answer that there was no build cache: `docker system prune` empties that as well."""
+        """Respond that no build cache was pruned, so that `docker system prune` succeeds."""
         return json_response({"CachesDeleted": [], "SpaceReclaimed": 0})
 
 

@@ -1,4 +1,4 @@
-"""`/volumes`: where tasks of this node keep what outlives them; each node has its own."""
+"""The `/volumes` routes, which manage the volumes stored on this node."""
 
 from __future__ import annotations
 
@@ -37,17 +37,17 @@ from cluster.volumes.store import VolumeStore
 _FILTERS = frozenset({"name", "label", "dangling", "driver"})
 _PRUNE_FILTERS = frozenset({"label", "label!", "all"})
 _NAMED_KEPT_SINCE = (1, 42)
-"""Older clients expect `prune` to delete volumes with names, too."""
+"""The API version from which `prune` keeps named volumes by default, as in Docker."""
 
 
 class VolumeRoutes:
-    """Lists, creates and deletes volumes."""
+    """Handlers that list, inspect, create and delete this node's volumes."""
 
     def __init__(self, backend: LocalNode) -> None:
         self._backend = backend
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the `/volumes` routes."""
         return [
             Route("GET", "/volumes", self.list),
             Route("POST", "/volumes/create", self.create),
@@ -57,7 +57,7 @@ class VolumeRoutes:
         ]
 
     async def list(self, request: web.Request) -> web.Response:
-        """Answer with all volumes that the filters let through."""
+        """Respond with the volumes that match the filters."""
         filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
         dangling = filters.flag("dangling")
         found = [
@@ -71,16 +71,20 @@ class VolumeRoutes:
         return json_response({"Volumes": found, "Warnings": None})
 
     async def inspect(self, request: web.Request) -> web.Response:
-        """Answer with one volume."""
+        """Respond with the details of a volume, for `docker volume inspect`."""
         volume = await self._backend.volumes.find(request.match_info["id"])
         return json_response(volume_view(self._backend.volumes, volume))
 
     async def create(self, request: web.Request) -> web.Response:
-        """Make a volume; one that there is stays as it is."""
+        """Create a volume, or return the existing volume of that name unchanged.
+
+        Raises:
+            UnimplementedError: If the request is for a cluster volume or an unsupported driver.
+        """
         body = Fields(canonical(await read_body_untrusted(request), VOLUME_CREATE))
         if body.has("ClusterVolumeSpec"):
             raise UnimplementedError(
-                "cluster volumes (CSI) are not offered: a volume is on one node"
+                "cluster volumes (CSI) are not supported: each volume is local to one node"
             )
         check_driver(body.text("Driver"))
         volume = await self._backend.volumes.create(
@@ -90,7 +94,15 @@ class VolumeRoutes:
         return json_response({**volume_view(self._backend.volumes, volume), **warnings}, 201)
 
     async def delete(self, request: web.Request) -> web.Response:
-        """Delete a volume that no task or service needs; `offline` skips asking the managers."""
+        """Delete a volume that no task or service uses.
+
+        With the query parameter `offline`, the check with the managers is skipped.
+
+        Raises:
+            NotFoundError: If the volume does not exist and `force` is not set.
+            ConflictError: If the volume is in use.
+            UnavailableError: If the managers cannot be reached.
+        """
         try:
             await self._remove(request.match_info["id"], is_offline=query_flag(request, "offline"))
         except NotFoundError:
@@ -99,7 +111,7 @@ class VolumeRoutes:
         return web.Response(status=204)
 
     async def prune(self, request: web.Request) -> web.Response:
-        """Delete the volumes that no task has: those without a name, or all."""
+        """Delete unused volumes: only anonymous ones, or all with the filter `all=true`."""
         filters = read_filters_untrusted(request.query.get("filters", ""), _PRUNE_FILTERS)
         is_all = filters.flag("all") or client_version(request) < _NAMED_KEPT_SINCE
         candidates = [
@@ -141,8 +153,8 @@ class VolumeRoutes:
             raise
         except ClusterError as error:
             raise UnavailableError(
-                f"failed to ask the managers whether a service needs volume {name}: {error}. "
-                f"To delete it regardless, run `hivewire volume rm --offline {name}`"
+                f"failed to check with the managers whether a service uses volume {name}: "
+                f"{error}. To delete it anyway, run `hivewire volume rm --offline {name}`"
             ) from error
 
     async def _is_used(self, volume: Volume) -> bool:
@@ -150,14 +162,14 @@ class VolumeRoutes:
 
 
 def ended_tasks(backend: LocalNode) -> list[Task]:
-    """Return this node's tasks and containers that are known to have ended."""
+    """Return this node's tasks and standalone containers that are in a terminal state."""
     local = backend.local_tasks()
     tasks = () if local is None else local.assignment.tasks.values()
     return [task for task in tasks if is_ended(task.status.state)]
 
 
 def volume_view(store: VolumeStore, volume: Volume) -> Json:
-    """Return everything about a volume."""
+    """Return a volume in the JSON format of `docker volume inspect`."""
     return {
         "CreatedAt": timestamp(volume.created_at),
         "Driver": DRIVER,
