@@ -1,12 +1,13 @@
-"""The live page and its read model, which `hivewire top` shows too (`docs/guides/dashboard.md`).
+"""The web dashboard and its read model, which `hivewire top` also displays.
 
     snapshot (on a worker: worker_snapshot) ──► state ──┐
     each node: sampling ──► reports ──► collector ──► merge ──► overview, detail ──► routes (SSE)
     events and failed tasks ──► timeline ───────────────┘
 
-Invariant: all work belongs to an open request. Nothing runs or is read while nobody watches.
+Invariant: all work runs within an open request, so nothing is computed or measured while there are
+no viewers.
 
-`page/` has the page's TypeScript, `static/` what `make ui` builds from it.
+`page/` contains the TypeScript source, and `static/` the files that `make ui` builds from it.
 
 Modules:
     actions: The few changes that the page can make, if the daemon runs with `--ui-actions`.

@@ -1,7 +1,7 @@
-"""The few changes that the page can make, if the daemon runs with `--ui-actions`.
+"""The changes that the dashboard can make if the daemon runs with `--ui-actions`.
 
-Services are changed by the same code as `service update`, and only if they still have the version
-that the user saw when confirming: a second click on "Roll back" must not roll forward again.
+A service is changed by the same code as in `service update`, and only if it still has the version
+that the user confirmed. Otherwise, a second click on "Roll back" would undo the rollback.
 """
 
 from __future__ import annotations
@@ -31,19 +31,23 @@ class DashboardAction(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     action: Literal["scale", "restart", "rollback", "drain", "activate"]
     id: str
     version: int = 0
-    """Of a service."""
+    """The service version that the user saw. It is ignored for node actions."""
     replicas: int | None = None
 
 
 async def perform_untrusted(backend: ClusterStore, body: Json) -> None:
-    """Commit an action.
+    """Validate a dashboard action and commit it.
 
     Raises:
-        Forbidden: this daemon allows none. Conflict: the service has changed.
-        ClusterError: as for the same change through Docker's API.
+        ForbiddenError: If the daemon runs without `--ui-actions`.
+        InvalidArgumentError: If the body is not a valid `DashboardAction`.
+        ConflictError: If the service has changed since the user saw it.
+        ClusterError: If the same change would be rejected through the Engine API.
     """
     if not backend.engine_info().allows_ui_actions:
-        raise ForbiddenError("the page is read-only: `hivewire daemon --ui-actions` allows actions")
+        raise ForbiddenError(
+            "the dashboard is read-only: start the daemon with `--ui-actions` to allow changes"
+        )
     try:
         action = msgspec.convert(body, DashboardAction)
     except msgspec.ValidationError as error:
@@ -68,7 +72,9 @@ def _change(action: DashboardAction, snapshot: Snapshot, now: float) -> Change:
         return PutNode(changed, expect=node.meta.version)
     service = find_service(snapshot, action.id)
     if service.meta.version != action.version:
-        raise ConflictError(f"service {service.spec.name} has changed meanwhile; look at it again")
+        raise ConflictError(
+            f"service {service.spec.name} has changed in the meantime: review it and try again"
+        )
     body = None if action.action == "rollback" else _edited(service, action)
     return update_change(service, body, snapshot, now)
 
@@ -79,5 +85,5 @@ def _edited(service: Service, action: DashboardAction) -> Json:
         task = as_object(body.get("TaskTemplate")) or {}
         return body | {"TaskTemplate": {**task, "ForceUpdate": service.spec.task.force_update + 1}}
     if service.spec.mode is not ServiceMode.REPLICATED or action.replicas is None:
-        raise InvalidArgumentError("scale needs a replicated service and a number of replicas")
+        raise InvalidArgumentError("scaling requires a replicated service and a replica count")
     return body | {"Mode": {"Replicated": {"Replicas": action.replicas}}}

@@ -1,6 +1,7 @@
-"""Follows the reports of all nodes that this one can ask: on a worker, only its own.
+"""Collects the report streams of all nodes on a manager, or the local one on a worker.
 
-Invariant: `reports` holds nothing older than `SILENCE_S_MAX`; a node that fails has no entry.
+Invariant: `reports` contains nothing older than `SILENCE_S_MAX`. A node whose stream has failed has
+no entry.
 """
 
 from __future__ import annotations
@@ -24,20 +25,23 @@ from cluster.model.node import NodeState
 logger = logging.getLogger(__name__)
 
 CONNECTIONS_MAX = 192
-"""To other nodes, for all views together: below `DIAL_BACKS_MAX`, so that `exec` still works."""
+"""The limit on connections to other nodes, for all views together.
+
+It is lower than `DIAL_BACKS_MAX`, so that connections remain available for `exec`.
+"""
 NODES_MAX = CONNECTIONS_MAX // 2
-"""That one view asks; in a larger cluster the rest is shown without measurements."""
+"""The maximum number of nodes that one view queries. Others are shown without measurements."""
 SILENCE_S_MAX = 2 * PERIOD_S_MAX
 RETRY_S = 3.0
 MEMBERS_PERIOD_S = 1.0
 PAUSE_S = 0.25
-"""After each report, so that a node that floods is slowed down."""
+"""The minimum pause after each report, which throttles a node that sends too many."""
 BYTES_PER_S_MAX = 256 * 1024
-"""Of one node's reports: decoding a hostile megabyte takes a tenth of a second."""
+"""The rate limit for one node's reports, which bounds the CPU time spent on hostile input."""
 
 
 class ReportCollector(Generic[Report]):
-    """The latest report of each node. `run` it."""
+    """Keeps the latest report of each node in `reports` while `run` is active."""
 
     def __init__(
         self,
@@ -49,7 +53,16 @@ class ReportCollector(Generic[Report]):
         report_own: Callable[[Callable[[Report], Awaitable[None]]], Awaitable[None]],
         on_report: Callable[[NodeId, Report], None] = lambda _node, _report: None,
     ) -> None:
-        """places: shared by all collectors. path: where others stream what `report_own` sends."""
+        """Create a collector for one type of report.
+
+        Args:
+            backend: The source of the node list, and of connections to the nodes.
+            connection_slots: Limits the connections to other nodes. All collectors share it.
+            kind: The type of the reports.
+            path: The API path at which other nodes stream their reports.
+            report_own: Produces the local node's reports, passing each to the given callback.
+            on_report: Called with the node's ID for every report received.
+        """
         self._backend = backend
         self._kind: type[Report] = kind
         self._connection_slots = connection_slots
@@ -60,7 +73,7 @@ class ReportCollector(Generic[Report]):
         self.reports: dict[NodeId, Report] = {}
 
     async def run(self) -> None:
-        """Follow nodes as they come and go, until cancelled."""
+        """Follow the report stream of each node, as nodes join and leave, until canceled."""
         following: dict[NodeId, asyncio.Task[None]] = {}
         async with TaskGroup() as group:
             while True:
@@ -87,7 +100,9 @@ class ReportCollector(Generic[Report]):
                 async with asyncio.timeout(SILENCE_S_MAX) as deadline:
                     await (self._report_own(take) if is_own else self._read(node, take))
             except* (ClusterError, OSError) as errors:
-                logger.debug("no report: node=%s error=%r", node, causes(errors)[0])
+                logger.debug(
+                    "failed to read node reports: node=%s error=%r", node, causes(errors)[0]
+                )
             finally:
                 self.reports.pop(node, None)
             await asyncio.sleep(RETRY_S)
@@ -97,7 +112,7 @@ class ReportCollector(Generic[Report]):
             await call.send("GET", self._path)
             status, _ = await call.read_head_untrusted()
             if status != HTTPStatus.OK:
-                raise UnavailableError(f"status {status}")
+                raise UnavailableError(f"unexpected HTTP status {status}")
             async for line in lines(call.body_untrusted()):
                 await take(decode_untrusted(line, self._kind))
                 await asyncio.sleep(max(PAUSE_S, len(line) / BYTES_PER_S_MAX))

@@ -1,4 +1,4 @@
-"""The live tables of one service: each node's balancer, the replicas' health, and their logs."""
+"""The live tables of one service: load balancer backends, replica health and logs."""
 
 from __future__ import annotations
 
@@ -29,7 +29,14 @@ async def watch_service(
     service: ServiceId,
     send: Callable[[Tables], Awaitable[None]],
 ) -> None:
-    """Send the tables of `service_tables` and `logs` again and again, until cancelled."""
+    """Send a service's detail tables every `POLL_S` until canceled.
+
+    Args:
+        backend: The node that serves the dashboard.
+        connection_slots: Limits the connections to other nodes. See `ReportCollector`.
+        service: The service to watch.
+        send: Receives the tables of `service_tables`, and the table `logs`.
+    """
     known = ClusterView(backend)
     logs: dict[str, Line] = {}
 
@@ -39,9 +46,9 @@ async def watch_service(
         new: dict[str, Line] = {}
         for line in report.lines:
             if (task := tasks.get(TaskId(line.task))) and task.node == node:
-                # A node that is asked again repeats lines: they get the keys that they had.
+                # A node repeats lines after a reconnect. Stable keys deduplicate them.
                 key = f"{line.task} {line.at}"
-                # Lines dated in the future would push out those of all other nodes for good.
+                # Clamp future timestamps, which would permanently displace other nodes' lines.
                 dated = Line(line.task, min(line.at, backend.now()), line.text)
                 new[f"{key} {len(new)}" if key in new else key] = dated
         if new:

@@ -1,4 +1,4 @@
-"""Merges the nodes' reports into rows (pure)."""
+"""Merges the reports of several nodes into table rows (pure)."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from dataplane.addressing import gateway_subnet
 from dataplane.driver import port_target, vip_target
 
 VARIANTS_MAX = 8
-"""Differing sets of backends that are compared, for one node and target."""
+"""The maximum number of distinct backend sets that are compared per node and target."""
 SURPLUS_MAX = 64
-"""Backends that are compared beyond the number of tasks: a hostile node may send 100,000."""
+"""The number of backends compared beyond the task count, which bounds work on hostile input."""
 
 
 def targets_of(endpoint: Endpoint | None) -> list[str]:
-    """Return what nodes balance for a service: its virtual IPs and its ingress ports."""
+    """Return the keys of a service's load-balanced addresses: its VIPs and ingress ports."""
     if endpoint is None:
         return []
     ports = (port for port in endpoint.ports if port.mode is PublishMode.INGRESS)
@@ -35,7 +35,10 @@ def targets_of(endpoint: Endpoint | None) -> list[str]:
 
 
 def measured_tables(reports: Mapping[NodeId, NodeReport], snapshot: Snapshot) -> Tables:
-    """Return the tables `loads`, `links` and `traffic`."""
+    """Merge the nodes' reports into the tables `loads`, `links` and `traffic`.
+
+    Entries for peers and services that are not in the snapshot are dropped.
+    """
     parts = defaultdict[str, list[Traffic]](list)
     for report in reports.values():
         for service, traffic in report.traffic.items():
@@ -73,9 +76,14 @@ def service_tables(
     snapshot: Snapshot,
     pool: IPv4Network,
 ) -> Tables:
-    """Return the tables `balancers`, `replicas` and `expiries`.
+    """Merge the nodes' service reports into the tables `balancers`, `replicas` and `expiries`.
 
-    tasks: the rows of this service's tasks in the snapshot. pool: the cluster's gateway pool.
+    Args:
+        service: The ID of the service.
+        tasks: The rows of the service's tasks in `snapshot`, by task ID.
+        reports: The latest report of each node. A node can report only on its own replicas.
+        snapshot: The current cluster state.
+        pool: The cluster's gateway address pool.
     """
     found = snapshot.services.get(service)
     balancers: dict[str, BalancerRow] = {}
@@ -84,7 +92,7 @@ def service_tables(
         compared, row = None, None
         for node, report in reports.items():
             if backends := report.backends.get(target):
-                if row is None or backends != compared:  # nearly all nodes hold the same
+                if row is None or backends != compared:  # most nodes have identical backends
                     compared, row = backends, _compare(node, target, backends, by_address)
                 balancers[f"{node} {target}"] = replace(row, node=node)
     return {
@@ -102,10 +110,10 @@ def service_tables(
 def _tasks_by_address(
     target: str, tasks: Mapping[str, TaskRow], snapshot: Snapshot, pool: IPv4Network
 ) -> dict[str, TaskRow]:
-    """Return the tasks by the address that a balancer of `target` reaches them at."""
+    """Return the task rows by the backend address that a load balancer uses for `target`."""
     scope = target.partition("/")[0]
     found: dict[str, TaskRow] = {}
-    # Addresses are used again: the task that serves comes last, and wins.
+    # Addresses are reused, so sort serving tasks last to give them precedence.
     for key, row in sorted(tasks.items(), key=lambda item: item[1].is_serving):
         task, node = snapshot.tasks[TaskId(key)], snapshot.nodes.get(NodeId(row.node))
         is_global = not task.slot

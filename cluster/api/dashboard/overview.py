@@ -1,7 +1,8 @@
 """The live tables of the cluster, computed once for all viewers.
 
-Every viewer's request calls `watch`. One of them at a time does the computing, and the next takes
-over when it leaves: so there is no background task. A slow viewer skips states; nothing queues up.
+Each viewer's request calls `Overview.watch`. One request at a time computes the tables, and another
+takes over when it ends, so no background task is needed. A slow viewer skips intermediate states
+instead of queuing them.
 """
 
 from __future__ import annotations
@@ -28,23 +29,23 @@ from cluster.state.snapshot import Snapshot
 
 REPORT_PATH = "/hivewire/report"
 POLL_S = 0.5
-"""How late a change may show that is not in Raft: gossip's beliefs, and all on a worker."""
+"""The polling interval for changes outside Raft: gossip states, and all state on a worker."""
 PAUSE_S_MIN = 0.03
 PAUSE_FACTOR = 40
-"""A pause is this many times the processor time of the round before it, up to `POLL_S`."""
+"""The pause after a round, as a multiple of the round's CPU time. It is capped at `POLL_S`."""
 _STATE_NOTICES = {
-    LocalState.INACTIVE: "This node is in no cluster: `hivewire swarm init` makes one.",
-    LocalState.PENDING: "This node is joining its cluster.",
-    LocalState.LOCKED: "This manager is locked: `hivewire swarm unlock` unlocks it.",
+    LocalState.INACTIVE: "This node is not in a cluster. Run `hivewire swarm init` to create one.",
+    LocalState.PENDING: "This node is joining a cluster.",
+    LocalState.LOCKED: "This manager is locked. Run `hivewire swarm unlock` to unlock it.",
 }
 _WORKER_NOTICE = (
-    "This node is a worker: it sees its own tasks and traffic, and the replicas in its networks "
-    "and behind published ports. A manager shows everything."
+    "This node is a worker. It shows only its own tasks and traffic, and the replicas in its "
+    "networks or behind published ports. Connect to a manager to see the whole cluster."
 )
 
 
 class ClusterView:
-    """What this node knows of the cluster, manager or not; `refresh` it."""
+    """This node's view of the cluster, on a manager or a worker. Call `refresh` to update it."""
 
     def __init__(self, backend: StoreLocalAndRemote) -> None:
         self._backend = backend
@@ -53,10 +54,10 @@ class ClusterView:
         self.snapshot = Snapshot()
         self.nodes: dict[str, NodeRow] = {}
         self.lost = frozenset[str]()
-        """Nodes that are down or unreachable."""
+        """The IDs of the nodes that are down or unreachable."""
 
     def refresh(self) -> None:
-        """Bring the attributes up to date."""
+        """Update `snapshot`, `nodes` and `lost` from the node's current state."""
         backend = self._backend
         replica, agent = backend.snapshot(), backend.agent_view()
         if replica.index or agent is None or (local := backend.local_tasks()) is None:
@@ -77,12 +78,18 @@ class ClusterView:
 
 
 class Overview:
-    """Shares one computation among the viewers."""
+    """Computes the cluster's tables once, and distributes them to all viewers."""
 
     def __init__(
         self, backend: StoreLocalAndRemote, events: EventRoutes, connection_slots: asyncio.Semaphore
     ) -> None:
-        """places: see `ReportCollector`."""
+        """Create an overview, which stays idle until `watch` is called.
+
+        Args:
+            backend: The node that serves the dashboard.
+            events: The event history, which feeds the timeline.
+            connection_slots: Limits the connections to other nodes. See `ReportCollector`.
+        """
         self._connection_slots = connection_slots
         self._backend = backend
         self._events = events
@@ -91,7 +98,7 @@ class Overview:
         self._published = asyncio.Event()
 
     async def watch(self, send: Callable[[Tables], Awaitable[None]]) -> None:
-        """Send the tables after each change, and at least every second, until cancelled."""
+        """Send the tables after each change, and at least every second, until canceled."""
         async with TaskGroup() as group:
             group.create_task(self._compute())
             while True:
@@ -125,7 +132,7 @@ class Overview:
 
 
 class _Model:
-    """What is kept from round to round."""
+    """The state that is kept between rounds, so that only changed rows are recomputed."""
 
     def __init__(
         self, backend: StoreLocalAndRemote, events: EventRoutes, connection_slots: asyncio.Semaphore
@@ -172,7 +179,11 @@ class _Model:
         }
 
     def measured(self, now: float) -> Tables:
-        """Return the tables of `measured_tables`, merged once a period; now: monotonic."""
+        """Return the result of `measured_tables`, recomputed once per period.
+
+        Args:
+            now: The current time, in monotonic seconds.
+        """
         reports, loads = self.collector.reports, self._measured.get("loads")
         if loads is None or reports.keys() != loads.keys() or now >= self._measured_at + PERIOD_S:
             self._measured, self._measured_at = measured_tables(reports, self._known.snapshot), now
@@ -185,9 +196,9 @@ class _Model:
         if membership.state is not LocalState.ACTIVE:
             notice, since = _STATE_NOTICES.get(membership.state, membership.error), None
         elif not membership.is_manager:
-            notice = "This worker reaches no manager." if since else _WORKER_NOTICE
+            notice = "This worker cannot reach a manager." if since else _WORKER_NOTICE
         elif backend.raft_view().leader is None:
-            notice, since = "No manager leads the cluster.", self._stale_since or since or now
+            notice, since = "The cluster has no leader.", self._stale_since or since or now
         else:
             notice, since = "", None
         self._stale_since = since

@@ -1,7 +1,7 @@
-"""What a node reports of itself while somebody watches: one line of JSON at a time (pure).
+"""The reports that a node streams, as JSON lines, while the dashboard has a viewer (pure).
 
-Workers are not trusted: types and ranges are checked here, and `merge` ignores what a node says of
-tasks that are not its own. Rates are per second.
+Workers are untrusted. Types and ranges are validated here, and `merge` ignores a node's statements
+about tasks on other nodes. All rates are per second.
 """
 
 from __future__ import annotations
@@ -14,64 +14,65 @@ from msgspec import Meta, Struct
 from cluster.model.errors import InvalidArgumentError
 
 TEXT_LENGTH_MAX = 1000
-"""Characters of a log line or a health check's output."""
+"""The maximum number of characters in a log line or in health check output."""
 LINES_MAX = 100
-"""Log lines in one report; of more, the newest."""
+"""The maximum number of log lines in one report. Older lines are dropped."""
 Number = Annotated[float, Meta(ge=0, le=1e18)]
 Text = Annotated[str, Meta(max_length=TEXT_LENGTH_MAX)]
 
 
 class Traffic(Struct, omit_defaults=True):
-    """Rates of one service; summed over all nodes, a row of `traffic`."""
+    """The traffic rates of one service. Their sum over all nodes is a row of `traffic`."""
 
     connections: Number = 0
-    """New ones to its virtual IPs, published ports and names on the web."""
+    """New connections per second to the service's VIPs, published ports and HTTPS hostnames."""
     requests: Number = 0
-    """HTTP/1.1 requests to its names on the web."""
+    """HTTP/1.1 requests per second to the service's HTTPS hostnames."""
     errors: Number = 0
-    """Connections refused for lack of a replica, and failures at the edge."""
+    """Connections rejected for lack of a replica, plus HTTPS proxy failures, per second."""
     received_bytes: Number = 0
     sent_bytes: Number = 0
     networks: dict[str, Number] = {}
-    """Bytes in both directions by network id; empty id: ingress, and the way out."""
+    """Bytes per second in both directions, by network ID. The empty ID is ingress and egress."""
     calls: dict[str, Number] = {}
-    """Connections that it opens, by the id of the service that it calls."""
+    """Outgoing connections per second, by the ID of the destination service."""
 
 
 class Load(Struct, frozen=True):
-    """How busy a node is; a row of `loads`."""
+    """The resource usage of a node, which is a row of the `loads` table."""
 
     cpu: Number = 0
-    """0..1, of the whole machine, as is `memory`."""
+    """The host's CPU utilization, from 0 to 1. `memory` uses the same scale."""
     memory: Number = 0
     received_bytes: Number = 0
-    """By its tasks, as is `sent_bytes`."""
+    """Bytes per second received by the node's tasks. `sent_bytes` is the opposite direction."""
     sent_bytes: Number = 0
     tunnels: dict[str, Number] = {}
-    """Bytes sent to other nodes through VXLAN, by network id."""
+    """Bytes per second sent to other nodes through VXLAN, by network ID."""
 
 
 class Link(Struct, frozen=True, array_like=True):
-    """What one node knows of another; a row of `links`, with the key `OBSERVER PEER`."""
+    """One node's view of a peer, which is a row of `links` with the key `OBSERVER PEER`."""
 
     state: Annotated[str, Meta(max_length=16)]
-    """alive, relayed (alive, but reached only through others), suspect, dead or left."""
+    """The peer's gossip state: alive, relayed (reachable only indirectly), suspect, dead or left.
+    """
     round_trip_ms: Number | None
     encrypted_bytes: Number | None
-    """Sent to it through WireGuard; None: there is no such tunnel."""
+    """Bytes per second sent to the peer through WireGuard, or None if there is no tunnel."""
 
 
 class NodeReport(Struct, frozen=True):
-    """A node's measurements since its last report."""
+    """A node's measurements over the interval since its previous report."""
 
     load: Load
     traffic: dict[str, Traffic]
-    """By service id; idle ones are left out."""
+    """The rates by service ID. Idle services are omitted."""
     links: dict[str, Link]
 
 
 class Replica(Struct, frozen=True):
-    """What only its node knows of a task; a row of a service's `replicas`."""
+    """A task's health and last log line, which is a row of a service's `replicas` table."""
 
     health: Text
     check_output: Text
@@ -79,7 +80,7 @@ class Replica(Struct, frozen=True):
 
 
 class Line(Struct, frozen=True):
-    """A row of a service's `logs`."""
+    """A task's log line with its Unix timestamp, which is a row of a service's `logs` table."""
 
     task: str
     at: Number
@@ -87,13 +88,13 @@ class Line(Struct, frozen=True):
 
 
 class ServiceReport(Struct, frozen=True):
-    """One service as one node has it."""
+    """The state of one service on one node."""
 
     backends: dict[str, list[list[Text]]]
-    """See `Meter.backends`."""
+    """The distinct sets of backend addresses, by VIP or published port. See `Meter.backends`."""
     replicas: dict[str, Replica]
     lines: Annotated[list[Line], Meta(max_length=LINES_MAX)]
-    """Written since the last report."""
+    """The log lines written since the previous report."""
     certificate_expires_at: Number | None
 
 
@@ -101,10 +102,10 @@ Report = TypeVar("Report", NodeReport, ServiceReport)
 
 
 def decode_untrusted(line: bytes, kind: type[Report]) -> Report:
-    """Return the report in a line.
+    """Decode and validate one JSON line of a node's report stream.
 
     Raises:
-        Invalid: it is none.
+        InvalidArgumentError: If the line is not a valid report of the given type.
     """
     try:
         return msgspec.json.decode(line, type=kind)

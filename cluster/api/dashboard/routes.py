@@ -1,8 +1,9 @@
-"""`/hivewire/ui/`: the page's files, streams and actions; `/hivewire/report`: this node's reports.
+"""The dashboard's routes under `/hivewire/ui/`, and the node reports at `/hivewire/report`.
 
-A stream is server-sent events. Each event is `{"now": UNIX_TIME, "changes": {TABLE: {KEY: ROW}}}`:
-all rows at first, then those that changed, and null for those that are gone. The page names only
-relative addresses, so it works under any path.
+The dashboard's streams use server-sent events. Each event has the form `{"now": UNIX_TIME,
+"changes": {TABLE: {KEY: ROW}}}`. The first event contains all rows. Later events contain the
+changed rows, with null for deleted ones. The page uses only relative URLs, so it works under any
+path prefix.
 """
 
 from __future__ import annotations
@@ -32,11 +33,11 @@ from cluster.model.ids import ServiceId
 
 PREFIX = "/hivewire/ui"
 HEARTBEAT_S = 2.0
-"""An event without changes comes after this long, so that both ends notice a dead connection."""
+"""The idle time after which an empty event is sent, so that both ends detect dead connections."""
 STREAMS_MAX = {"cluster": 32, "service": 8, "report": 32}
-"""Open at one time, by kind. Each stream of a service has its own connection to every node."""
+"""The limit on concurrent streams by kind. Each service stream connects to every node."""
 ADMIN_STREAMS = 2
-"""The last of each kind, which read-only users cannot take."""
+"""The number of streams of each kind that are reserved for administrators."""
 _STATIC = Path(__file__).with_name("static")
 _FILES = {
     "": "text/html",
@@ -51,12 +52,12 @@ _HEADERS = {
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
     "Cache-Control": "no-store",
-    "X-Accel-Buffering": "no",  # nginx would hold events back
+    "X-Accel-Buffering": "no",  # disables response buffering in nginx
 }
 
 
 class DashboardRoutes:
-    """Serves the page and the read model."""
+    """Handlers for the dashboard's static files, event streams, actions and node reports."""
 
     def __init__(self, backend: StoreLocalAndRemote, events: EventRoutes) -> None:
         self._backend = backend
@@ -65,7 +66,7 @@ class DashboardRoutes:
         self._streams = Counter[str]()
 
     def routes(self) -> list[Route]:
-        """Return the calls that this object answers."""
+        """Return the `/hivewire/ui/` and `/hivewire/report` routes."""
         return [
             *(Route("GET", f"{PREFIX}/{name}", partial(_file, name)) for name in _FILES),
             Route("GET", f"{PREFIX}/live", self.cluster),
@@ -76,7 +77,7 @@ class DashboardRoutes:
         ]
 
     async def cluster(self, request: web.Request) -> web.StreamResponse:
-        """Stream the tables of the cluster."""
+        """Stream the cluster's tables as server-sent events."""
         may_act = self._backend.engine_info().allows_ui_actions and not is_read_only(request)
         viewer = {"viewer": {"self": Viewer(may_act)}}
 
@@ -87,20 +88,27 @@ class DashboardRoutes:
         return await self._stream(request, "cluster", run)
 
     async def service(self, request: web.Request) -> web.StreamResponse:
-        """Stream the tables of the service with this full id."""
+        """Stream the detail tables of a service, given its full ID, as server-sent events.
+
+        Raises:
+            NotFoundError: If the ID is not alphanumeric.
+        """
         service = ServiceId(request.match_info["id"])
-        if not (service.isascii() and service.isalnum()):  # it becomes a path on other nodes
+        if not (service.isascii() and service.isalnum()):  # it is used in URLs on other nodes
             raise NotFoundError(f"service {service} not found")
         watch = partial(watch_service, self._backend, self._connection_slots, service)
         return await self._stream(request, "service", lambda write: watch(self._sender(write)))
 
     async def act(self, request: web.Request) -> web.Response:
-        """Perform an action. Its body is JSON, which no other site can make a browser send."""
+        """Perform the dashboard action in the request body.
+
+        Requiring a JSON content type prevents cross-site request forgery.
+        """
         await perform_untrusted(self._backend, await read_body_untrusted(request))
         return json_response({})
 
     async def report(self, request: web.Request) -> web.StreamResponse:
-        """Stream this node's reports of itself, or of one service."""
+        """Stream this node's reports as JSON lines, either on the node or on one service."""
 
         async def run(write: Write) -> None:
             async def send(report: object) -> None:
@@ -123,7 +131,8 @@ class DashboardRoutes:
         limit = STREAMS_MAX[kind] - (ADMIN_STREAMS if is_read_only(request) else 0)
         if self._streams[kind] >= limit:
             raise UnavailableError(
-                f"{self._streams[kind]} such views are open on this node; close one"
+                f"too many dashboard views are open on this node ({self._streams[kind]}): "
+                "close one and try again"
             )
         self._streams[kind] += 1
         try:
@@ -132,7 +141,7 @@ class DashboardRoutes:
             self._streams[kind] -= 1
 
     def _sender(self, write: Write) -> Callable[[Tables], Awaitable[None]]:
-        """Return a function that writes what has changed since its last call."""
+        """Return a function that writes the rows changed since its previous call as one event."""
         clock = asyncio.get_running_loop().time
         sent: Tables = {}
         due_at = 0.0

@@ -1,9 +1,9 @@
-"""The tables that the page and `hivewire top` get, and their differences (pure).
+"""The row types of the tables that the dashboard and `hivewire top` receive (pure).
 
-`page/src/model.ts` declares the same shapes. Times are Unix seconds, rates are per second. Rows are
-Structs rather than dataclasses because thousands are compared every second.
+`page/src/model.ts` declares the same types. Times are Unix time in seconds, and rates are per
+second. Rows are msgspec structs instead of dataclasses because thousands are compared every second.
 
-Invariant: no row holds a variable, command, secret or config of a service.
+Invariant: no row contains a service's environment variables, command, secrets or configs.
 """
 
 from __future__ import annotations
@@ -17,31 +17,31 @@ from cluster.state.snapshot import differing
 
 Level = Literal["ok", "warning", "critical", "ended"]
 Tables = Mapping[str, Mapping[Any, object]]
-"""Table name -> key (a text) -> row. A table is replaced, never changed."""
+"""Rows by table name and string key. A table is replaced on change, never mutated."""
 
 
 class Source(Struct, frozen=True):
-    """The node that serves the tables; the only row of `source`, with the key `self`."""
+    """The node that serves the tables. It is the only row of `source`, with the key `self`."""
 
     name: str
     is_manager: bool
     notice: str
-    """Why the tables are partial or stale; empty: they are neither."""
+    """The reason why the tables are partial or stale, or an empty string if they are neither."""
     stale_since: float | None
 
 
 class Viewer(Struct, frozen=True):
-    """The only row of `viewer`, likewise."""
+    """The client's permissions. It is the only row of `viewer`, with the key `self`."""
 
     may_act: bool
 
 
 class NodeRow(Struct, frozen=True):
-    """A row of `nodes`, by id."""
+    """A node's status in the `nodes` table, keyed by node ID."""
 
     name: str
     role: str
-    """leader, manager or worker."""
+    """One of leader, manager or worker."""
     state: str
     availability: str
     level: Level
@@ -53,7 +53,7 @@ class NodeRow(Struct, frozen=True):
 
 
 class TaskRow(Struct, frozen=True):
-    """A row of `tasks`, by id."""
+    """A task's status in the `tasks` table, keyed by task ID."""
 
     name: str
     service: str
@@ -63,35 +63,35 @@ class TaskRow(Struct, frozen=True):
     problem: str
     since: float
     is_serving: bool
-    """Balancers should send new connections to it."""
+    """Whether load balancers should send new connections to the task."""
     addresses: dict[str, str]
-    """By network id."""
+    """The task's IP address in each network, by network ID."""
 
 
 class Update(Struct, frozen=True):
-    """The latest update of a service."""
+    """The progress of a service's latest update."""
 
     state: str
     message: str
     started_at: float
     done: int
-    """Replicas that serve with the current spec."""
+    """The number of serving replicas that run the current spec."""
 
 
 class ServiceRow(Struct, frozen=True):
-    """A row of `services`, by id."""
+    """A service's status in the `services` table, keyed by service ID."""
 
     name: str
     image: str
     mode: str
     version: int
-    """Of the object; actions name it."""
+    """The service's object version, which actions send back to detect concurrent changes."""
     ready: int
     desired: int
     level: Level
     problem: str
     networks: dict[str, str]
-    """Network id -> virtual IP, or empty."""
+    """The service's VIP by network ID, or an empty string where it has none."""
     aliases: list[str]
     ports: list[str]
     web_names: tuple[str, ...]
@@ -101,18 +101,18 @@ class ServiceRow(Struct, frozen=True):
 
 
 class NetworkRow(Struct, frozen=True):
-    """A row of `networks`, by id; the ingress network has none."""
+    """A network in the `networks` table, keyed by network ID. The ingress network is omitted."""
 
     name: str
     subnet: str
     capacity: int
-    """Addresses for tasks and virtual IPs."""
+    """The total number of addresses that can be assigned to tasks and VIPs."""
     vni: int
     is_encrypted: bool
 
 
 class EventRow(Struct, frozen=True):
-    """A row of `events`."""
+    """An entry of the timeline, in the `events` table."""
 
     at: float
     lane: Literal["update", "fault", "change"]
@@ -121,19 +121,26 @@ class EventRow(Struct, frozen=True):
 
 
 class BalancerRow(Struct, frozen=True):
-    """A row of a service's `balancers`: one virtual IP or published port on one node."""
+    """The backends of one VIP or published port on one node, in a service's `balancers` table."""
 
     node: str
     target: str
     desired: int
     actual: list[str]
-    """Names of tasks, here and below; addresses where no task is known."""
+    """The configured backends, by task name, or by address if no task is known.
+
+    `missing` and `unexpected` use the same format.
+    """
     missing: list[str]
     unexpected: list[str]
 
 
 def changes(before: Tables, after: Tables) -> dict[str, dict[str, object]]:
-    """Return the rows that differ, by table and key; None for a row that is gone."""
+    """Return the rows that differ between two sets of tables.
+
+    Returns:
+        The new rows by table name and key, with None for deleted rows.
+    """
     found: dict[str, dict[str, object]] = {}
     for name, new in after.items():
         old = before.get(name, {})

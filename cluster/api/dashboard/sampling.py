@@ -1,7 +1,7 @@
-"""Measures this node for as long as a report is being read.
+"""Measures this node while a client is reading its reports.
 
-`report_node` and `report_service` run until they are cancelled. A report that is slow to make comes
-less often, so that watching never takes more than a small share of a node's time.
+`report_node` and `report_service` run until canceled. The interval grows with the time that a
+report takes to produce, so that the dashboard uses only a small share of the node's CPU.
 """
 
 from __future__ import annotations
@@ -36,32 +36,33 @@ from cluster.runtime.base import TaskRuntimeError
 from dataplane.driver import NamespaceCounters, port_target, vip_target
 
 PERIOD_S = 3.0
-"""Between two reports of a node."""
+"""The minimum interval between node reports, after the first."""
 FIRST_PERIOD_S = 0.5
 SERVICE_PERIOD_S = 1.0
 PERIOD_S_MAX = 5.0
 PAUSE_FACTOR = 30
-"""A pause is at least this many times as long as the measuring before it, up to `PERIOD_S_MAX`."""
+"""The minimum pause after a measurement, as a multiple of its duration, up to `PERIOD_S_MAX`."""
 TAIL_LINES = 20
 
 Totals = dict[tuple[str, str, str], float]
-"""(what is counted, by whom, for what) -> a count that only grows, until it is reset."""
+"""Counter values by (kind, owner, subject). Each value only increases, until it is reset."""
 
 
 @dataclass(frozen=True, slots=True)
 class CounterOwners:
-    """The services that counters belong to."""
+    """The mappings that attribute counters to services."""
 
     of_task: Mapping[str, str]
     of_target: Mapping[str, str]
-    """By virtual IP, published port and name on the web."""
+    """The service ID for each VIP, published port and HTTPS hostname."""
 
 
 async def report_node(backend: LocalNode, send: Callable[[NodeReport], Awaitable[None]]) -> None:
-    """Send this node's rates and beliefs again and again.
+    """Periodically send this node's load, traffic rates and gossip states, until canceled.
 
     Raises:
-        Unavailable: it is in no cluster. OSError: its counters cannot be read.
+        UnavailableError: If the node is not in a cluster or is still starting.
+        OSError: If the counters cannot be read.
     """
     clock = asyncio.get_running_loop().time
     before, before_at = await _totals(backend), clock()
@@ -78,10 +79,17 @@ async def report_node(backend: LocalNode, send: Callable[[NodeReport], Awaitable
 
 
 def rates(before: Totals, after: Totals, seconds: float) -> Totals:
-    """Return each counter's growth per second; one that was reset began at 0.
+    """Return the increase per second of each counter between two readings.
 
-    So did a new counter of connections, if its owner was read before: the kernel makes it at the
-    first one. Any other new counter may only have been missed by the last reading: it has no rate.
+    A counter that has decreased was reset, and is assumed to have restarted at 0. A new connection
+    or error counter also starts at 0 if its owner was in the earlier reading, because the kernel
+    creates it on the first connection. Any other new counter gets a rate of 0, because the earlier
+    reading may just have missed it.
+
+    Args:
+        before: The earlier reading.
+        after: The later reading.
+        seconds: The time between the two readings.
     """
     owners = {owner for _, owner, _ in before}
     found: Totals = {}
@@ -94,7 +102,7 @@ def rates(before: Totals, after: Totals, seconds: float) -> Totals:
 
 
 def traffic_by_service(found: Totals, owners: CounterOwners) -> dict[str, Traffic]:
-    """Return the rates of the services that are not idle."""
+    """Sum counter rates by service ID, omitting idle services."""
     traffic = defaultdict[str, Traffic](Traffic)
     for (kind, task, subject), rate in found.items():
         own, called = owners.of_task.get(task), owners.of_target.get(subject)
@@ -119,9 +127,15 @@ def traffic_by_service(found: Totals, owners: CounterOwners) -> dict[str, Traffi
 async def report_service(
     backend: LocalNode, service: str, send: Callable[[ServiceReport], Awaitable[None]]
 ) -> None:
-    """Send what this node has of a service: when it changes, and every `PERIOD_S_MAX`.
+    """Send a service's state on this node when it changes, and at least every `PERIOD_S_MAX`.
 
-    Raises as `report_node` does, in an exception group.
+    Args:
+        backend: The local node.
+        service: The ID of the service.
+        send: Receives each report.
+
+    Raises:
+        ExceptionGroup: With the same errors as `report_node`.
     """
     clock = asyncio.get_running_loop().time
     async with TaskGroup() as group:
@@ -152,7 +166,7 @@ async def report_service(
 
 
 class _LogTail:
-    """Follows the logs of some tasks of this node."""
+    """Follows the logs of selected local tasks, and buffers the most recent lines."""
 
     def __init__(self, group: TaskGroup) -> None:
         self._group = group
@@ -170,7 +184,7 @@ class _LogTail:
         return lines
 
     async def _read(self, local: LocalTasks, task: TaskId) -> None:
-        with contextlib.suppress(TaskRuntimeError):  # it was removed meanwhile, or never started
+        with contextlib.suppress(TaskRuntimeError):  # the task was removed, or never started
             lines = local.runtime.logs(task, follow=True, tail=TAIL_LINES, since_ns=0)
             async with contextlib.aclosing(lines):
                 async for line in lines:
@@ -192,7 +206,7 @@ def _pause_s(period_s: float, took_s: float) -> float:
 def _local(backend: LocalNode) -> tuple[AgentView, LocalTasks]:
     agent, local = backend.agent_view(), backend.local_tasks()
     if agent is None or local is None:
-        raise UnavailableError("this node is in no cluster, or has just started")
+        raise UnavailableError("this node is not in a cluster, or is still starting")
     return agent, local
 
 
@@ -219,10 +233,11 @@ async def _totals(backend: LocalNode) -> Totals:
     for task, sandbox in counters.sandboxes.items():
         totals |= _flattened(task, sandbox)
     for route in await agent.routes():
-        # Without root the edge also answers at published ports, as routes named `:8080/tcp`.
+        # On a rootless node, the HTTPS proxy also serves published ports, as routes with names such
+        # as `:8080/tcp`.
         is_port = route.name.startswith(":")
         target = port_target(route.name.partition("/")[2], route.port) if is_port else route.name
-        proxy = f"edge:{route.port}"
+        proxy = f"proxy:{route.port}"
         totals["connections", proxy, target] = route.connections
         totals["requests", proxy, target] = route.requests
         totals["errors", proxy, target] = sum(route.failures.values())

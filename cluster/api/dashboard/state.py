@@ -1,8 +1,9 @@
-"""Turns a snapshot into rows, and decides what is wrong with each (pure).
+"""Converts a snapshot to table rows, and diagnoses the problems of each object (pure).
 
-Page and terminal only show `level` and `problem`, so they always agree.
+The dashboard and `hivewire top` only display `level` and `problem`, so they always agree.
 
-Invariant: `ServiceRows` returns the same as a new one would; it only saves time.
+Invariant: the cache in `ServiceRows` does not affect results. A new instance would produce the same
+rows.
 """
 
 from __future__ import annotations
@@ -35,9 +36,9 @@ from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 
 RECENT_S = 120.0
-"""How long a restart or a rollback stays a warning: a crash loop looks fine between two crashes."""
+"""How long a restart or rollback remains a warning, so that a crash loop never looks healthy."""
 _RESERVED_ADDRESSES = 3
-"""Network, gateway and broadcast."""
+"""The network, gateway and broadcast addresses of a subnet."""
 _FAILED = ("failed", "rejected")
 _UPDATES: Mapping[UpdateState, Level] = {
     UpdateState.UPDATING: "warning",
@@ -48,7 +49,14 @@ _UPDATES: Mapping[UpdateState, Level] = {
 
 
 def node_row(node: Node, leader: NodeId | None, gossip_state: str) -> NodeRow:
-    """Return a node's row; belief: its state in this node's gossip, which knows first."""
+    """Return a node's row, with its severity level and problem.
+
+    Args:
+        node: The node to describe.
+        leader: The current Raft leader, if any.
+        gossip_state: The node's lowercase state in the local gossip membership, or an empty string.
+            Gossip detects failures earlier than the managers do.
+    """
     state, problem = node.state.value, ""
     level: Level = "ok"
     if node.state is NodeState.DOWN:
@@ -56,7 +64,7 @@ def node_row(node: Node, leader: NodeId | None, gossip_state: str) -> NodeRow:
     elif node.state is NodeState.DISCONNECTED:
         level, problem = "warning", "is restarting its daemon"
     elif gossip_state in ("dead", "left"):
-        state, level, problem = "unreachable", "critical", "does not answer gossip"
+        state, level, problem = "unreachable", "critical", "is not responding to gossip probes"
     elif gossip_state == "suspect":
         state, level, problem = gossip_state, "warning", "has missed a gossip probe"
     elif node.state is not NodeState.READY:
@@ -78,7 +86,7 @@ def node_row(node: Node, leader: NodeId | None, gossip_state: str) -> NodeRow:
 
 
 def network_row(network: Network) -> NetworkRow:
-    """Return a network's row."""
+    """Return a network's row, including its address capacity."""
     spec = network.spec
     ranges = [subnet.ip_range for subnet in spec.subnets if subnet.ip_range]
     size = IPv4Network(network.subnet).num_addresses - _RESERVED_ADDRESSES if network.subnet else 0
@@ -87,7 +95,13 @@ def network_row(network: Network) -> NetworkRow:
 
 
 def task_rows(tasks: Collection[Task], lost: Collection[str], now: float) -> dict[str, TaskRow]:
-    """Return the rows of one service's tasks; lost: ids of nodes that are down or unreachable."""
+    """Return the rows of one service's tasks by task ID, oldest first.
+
+    Args:
+        tasks: All tasks of the service, including its task history.
+        lost: The IDs of the nodes that are down or unreachable.
+        now: The current Unix time in seconds.
+    """
     rows: dict[str, TaskRow] = {}
     latest: dict[SlotKey, Task] = {}
     for task in sorted(tasks, key=lambda task: task.meta.created_at):
@@ -112,7 +126,7 @@ def task_rows(tasks: Collection[Task], lost: Collection[str], now: float) -> dic
 def _diagnose(
     task: Task, previous: Task | None, lost: Collection[str], now: float
 ) -> tuple[str, Level, str]:
-    """Return a task's state, level and problem; previous: the task before it in its slot."""
+    """Return a task's state, level and problem, given the previous task in its slot."""
     status = task.status
     state = "starting" if status.is_opening else status.state.name.lower()
     if is_ended(status.state):
@@ -122,7 +136,7 @@ def _diagnose(
     level: Level = "warning"
     crash = previous.status if previous is not None and has_failed(previous) else None
     if task.node in lost:
-        state, level, problem = "lost", "critical", "its node does not answer"
+        state, level, problem = "lost", "critical", "its node is not responding"
     elif status.error and status.state is TaskState.RUNNING:
         state, level, problem = "unhealthy", "critical", status.error
     elif crash is not None and state != "running":
@@ -138,18 +152,18 @@ def _diagnose(
 
 @dataclass(frozen=True, slots=True)
 class _Entry:
-    """The rows of one service, and what they were made of."""
+    """The cached rows of one service, and the inputs from which they were computed."""
 
     inputs: tuple[object, ...]
     valid_until: float
     service: ServiceRow | None
-    """None: its tasks are standalone containers, or it was removed."""
+    """None if the service was removed, or if the tasks are standalone containers."""
     tasks: dict[str, TaskRow]
     failures: dict[str, EventRow]
 
 
 class ServiceRows:
-    """The rows of services, tasks and failures; only those of changed services are made again."""
+    """The tables of services, tasks and failures, recomputed only for changed services."""
 
     def __init__(self) -> None:
         self._entries: dict[ServiceId, _Entry] = {}
@@ -158,7 +172,13 @@ class ServiceRows:
         self.failures: dict[str, EventRow] = {}
 
     def update(self, snapshot: Snapshot, lost: frozenset[str], now: float) -> None:
-        """Replace the tables if anything has changed; see `task_rows`."""
+        """Bring the tables up to date. If nothing has changed, the same objects are kept.
+
+        Args:
+            snapshot: The current cluster state.
+            lost: The IDs of the nodes that are down or unreachable.
+            now: The current Unix time in seconds.
+        """
         entries: dict[ServiceId, _Entry] = {}
         for key in snapshot.services.keys() | snapshot.tasks.by_service.keys():
             service = snapshot.services.get(key)
@@ -182,7 +202,7 @@ class ServiceRows:
 
 
 def _valid_until(service: Service | None, failed: Mapping[str, EventRow], now: float) -> float:
-    """Return when the next warning expires."""
+    """Return the Unix time at which the next warning expires, or infinity."""
     times = [event.at for event in failed.values()]
     if service is not None and service.update_status is not None:
         times.append(service.update_status.completed_at)
@@ -199,7 +219,7 @@ def _service_row(
     live = [row for row in tasks.values() if row.level != "ended"]
     ready = len(completed) if spec.mode.is_job else sum(row.state == "running" for row in live)
     relevant, desired = list(tasks.values()), spec.replicas
-    if spec.mode.is_global:  # on a node that is drained or excluded, nothing replaces a failed task
+    if spec.mode.is_global:  # a failed task is not replaced on a drained or excluded node
         usable = EligibleNodes(snapshot).usable(spec.task.placement)
         relevant = [row for row in relevant if row.level != "ended" or row.node in usable]
         selected = {row.node for row in relevant if row.level != "ended" or row.state in _FAILED}
@@ -251,7 +271,7 @@ def _update_problems(service: Service, now: float) -> list[_Problem]:
 def _task_problems(
     service: Service, tasks: Collection[TaskRow], snapshot: Snapshot
 ) -> list[_Problem]:
-    """Return the problems of a service's tasks, which are oldest first."""
+    """Return the problems of a service's tasks, which must be ordered oldest first."""
 
     def describe(row: TaskRow) -> str:
         node = snapshot.nodes.get(NodeId(row.node))
@@ -262,7 +282,7 @@ def _task_problems(
     found: list[_Problem] = [
         (row.level, describe(row)) for row in tasks if row.level in ("warning", "critical")
     ]
-    # A slot has no live task during the restart delay, and once the restart policy has given up.
+    # A slot has no live task during the restart delay, or after the last restart attempt.
     spec = service.spec
     ordered = sorted(tasks, key=lambda row: row.level != "ended")
     last = {row.node if spec.mode.is_global else row.name: row for row in ordered}.values()
@@ -276,7 +296,7 @@ def _task_problems(
 
 
 def _certificate(service: Service, snapshot: Snapshot) -> tuple[str, str]:
-    """Return where a service's certificate comes from, and why the last order failed."""
+    """Return the status of a service's certificate, and the error of its last ACME order."""
     https = service.spec.https
     if https is None:
         return "", ""

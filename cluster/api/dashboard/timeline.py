@@ -1,6 +1,7 @@
-"""Turns the daemon's events and the failed tasks into the rows of one timeline (pure).
+"""Converts daemon events and failed tasks to the rows of the timeline (pure).
 
-Both are kept anyway, so the timeline also shows what happened before anybody looked.
+The daemon retains both regardless of viewers, so the timeline also covers the time before the
+dashboard was opened.
 """
 
 from __future__ import annotations
@@ -24,17 +25,17 @@ _UPDATES = {
 
 
 def replica_name(task: Task) -> str:
-    """Return `web.3`; without a slot, the service's name."""
+    """Return a task's display name, such as `web.3`, or the service name if it has no slot."""
     return f"{task.service_name}.{task.slot}" if task.slot else task.service_name
 
 
 def has_failed(task: Task) -> bool:
-    """Return whether a task ended with an error, or could not start."""
+    """Return whether a task exited with an error or could not be started."""
     return task.status.state in (TaskState.FAILED, TaskState.REJECTED)
 
 
 def failures(tasks: Iterable[Task]) -> dict[str, EventRow]:
-    """Return a row for each task that has failed, or runs and fails its health check."""
+    """Return a timeline row for each task that has failed or is failing its health check."""
     return {
         f"{task.id} {task.status.state}": EventRow(
             task.status.timestamp,
@@ -48,7 +49,7 @@ def failures(tasks: Iterable[Task]) -> dict[str, EventRow]:
 
 
 def event_row(event: Event) -> EventRow | None:
-    """Return an event in words; None: it is of no interest."""
+    """Return an event's timeline row, or None for container events and insignificant updates."""
     details = event.attributes
     at, subject = event.time_ns / 1e9, details.get("name", "")
     if event.kind == CONTAINER:
@@ -75,7 +76,7 @@ def event_row(event: Event) -> EventRow | None:
 
 
 def extended(rows: dict[str, EventRow], more: Mapping[str, EventRow]) -> dict[str, EventRow]:
-    """Return the newest `EVENTS_MAX` rows of both."""
+    """Merge two sets of timeline rows, and keep the newest `EVENTS_MAX`."""
     if more.keys() <= rows.keys():
         return rows
     return dict(heapq.nlargest(EVENTS_MAX, {**rows, **more}.items(), key=lambda item: item[1].at))

@@ -1,7 +1,8 @@
-"""Puts what a worker knows into the shape of a snapshot, so one read model serves both (pure).
+"""Builds a snapshot from a worker's local state, so that workers can use the read model (pure).
 
-A worker knows all nodes, its own tasks, and from gossip the endpoints in its networks and behind
-published ports. It does not know how many replicas a service should have: it counts those it sees.
+A worker has the list of all nodes and its own tasks. Through gossip, it also has the endpoints in
+its networks and behind published ports. It does not have the desired replica counts, so it uses the
+number of visible replicas instead.
 """
 
 from __future__ import annotations
@@ -36,7 +37,13 @@ def worker_snapshot(
     assignment: Assignment,
     records: Iterable[tuple[str, NodeId, EndpointRecord]],
 ) -> Snapshot:
-    """Return the part of the cluster that a worker sees; records: see `AgentView.endpoints`."""
+    """Return a snapshot of the part of the cluster that is visible to a worker.
+
+    Args:
+        info: The cluster information received from the managers.
+        assignment: The worker's own tasks, networks and services.
+        records: The endpoint records of other nodes, as (scope, owner, record) tuples.
+    """
     remote: dict[TaskId, Task] = {}
     endpoints: dict[ServiceId, Endpoint] = {}
     for scope, owner, record in records:
@@ -63,7 +70,7 @@ def worker_snapshot(
         services={
             key: Service(key, _spec(group.values(), names.get(key)), endpoint=endpoints.get(key))
             for key, group in tasks.by_service.items()
-            if TaskId(key) not in group  # else it is a standalone container
+            if TaskId(key) not in group  # skip standalone containers
         },
         tasks=tasks,
     )

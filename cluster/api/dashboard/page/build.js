@@ -1,9 +1,9 @@
-// Bundles src/ into ../static/. With --check it writes nothing, and fails if the files there differ.
+// Bundles src/ into ../static/. With --check, only verifies that those files are up to date.
 import { readFileSync } from "node:fs";
 import { build } from "esbuild";
 
 const isCheck = process.argv.includes("--check");
-const licences = ["preact", "@preact/signals"].map(
+const licenses = ["preact", "@preact/signals"].map(
   (name) => `${name}\n${readFileSync(`node_modules/${name}/LICENSE`, "utf8")}`,
 );
 const { outputFiles = [] } = await build({
@@ -14,7 +14,7 @@ const { outputFiles = [] } = await build({
   minify: true,
   format: "esm",
   target: ["chrome123", "firefox120", "safari17.5"],
-  footer: { js: `/* Built by "make ui". Contains:\n\n${licences.join("\n")}*/` },
+  footer: { js: `/* Built by "make ui". Contains:\n\n${licenses.join("\n")}*/` },
   write: !isCheck,
 });
 for (const { path, text } of outputFiles) {

@@ -1,4 +1,4 @@
-// Buttons that change the cluster, and the dialog that asks once before each change.
+// Buttons that change the cluster, and the dialog that confirms each change.
 import { signal, useSignal } from "@preact/signals";
 import { useLayoutEffect, useRef } from "preact/hooks";
 import { request } from "./client";

@@ -1,4 +1,4 @@
-// The page's frame: sign-in, navigation, theme, and how far the data can be trusted.
+// The application shell: sign-in, navigation, theme, and notices about stale or partial data.
 import { effect, signal } from "@preact/signals";
 import { render } from "preact";
 import { Confirmation } from "./actions";
@@ -51,7 +51,7 @@ const App = () => (
 const SignedOut = () => (
   <>
     <h1>Sign in</h1>
-    <p>Each link works once. Open the last one that “hivewire ui” has printed.</p>
+    <p>Each link works once. Open the most recent link printed by “hivewire ui”.</p>
   </>
 );
 
@@ -96,7 +96,7 @@ function Notices() {
     return (
       <p class="notice critical">
         <strong>No connection; retrying.</strong>{" "}
-        {now.value > 0 && `This is the state of ${clock(now.value)}.`} ({connectionError.value})
+        {now.value > 0 && `Showing the state as of ${clock(now.value)}.`} ({connectionError.value})
       </p>
     );
   }
@@ -104,8 +104,8 @@ function Notices() {
   if (!since) return notice ? <p class="notice ended">{notice}</p> : null;
   return (
     <p class="notice critical">
-      <strong>{notice}</strong> What managers decide is at least {duration(now.value - since)} old;
-      gossip and this node's own measurements are live.
+      <strong>{notice}</strong> The cluster state is at least {duration(now.value - since)} old.
+      Gossip and this node's own measurements are live.
     </p>
   );
 }

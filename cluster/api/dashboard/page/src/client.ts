@@ -1,4 +1,5 @@
-// Talks to the daemon, directly or through `hivewire ui` (cluster/cli/commands/ui.py explains the session).
+// The API client. It connects to the daemon directly or through `hivewire ui`.
+// See cluster/cli/commands/ui.py for how sessions work.
 import { batch, signal, type Signal } from "@preact/signals";
 
 const TOKEN_HEADER = "X-Hivewire-Token";
@@ -13,10 +14,10 @@ type Changes = Record<string, Record<string, unknown>>;
 
 export const table = <Row>(): Table<Row> => signal(new Map());
 export const isSignedOut = signal(false);
-/** The daemon's time at its last event, in Unix seconds: the browser's clock may differ. */
+/** The daemon's Unix time in seconds at its last event. The browser's clock may differ. */
 export const now = signal(0);
 
-/** Exchanges the token of a one-time link, if the address has one, for a session. */
+/** Exchanges the token of a one-time link, if the URL has one, for a session. */
 export async function signIn(): Promise<void> {
   const token = /^#token=([\w-]+)/.exec(location.hash)?.[1];
   if (!token) return;
@@ -25,15 +26,15 @@ export async function signIn(): Promise<void> {
   if (response.ok) localStorage.setItem(SESSION_KEY, (await response.json()).session);
 }
 
-/** Returns a successful response; throws the daemon's message otherwise. */
+/** Sends a request and returns the response. Throws the daemon's error message on failure. */
 export async function request(path: string, options: RequestInit): Promise<Response> {
   const session = localStorage.getItem(SESSION_KEY) ?? "";
   const headers = { [TOKEN_HEADER]: session, "Content-Type": "application/json" };
   const response = await fetch(path, { ...options, headers, cache: "no-store" });
   isSignedOut.value = response.status === 401;
   if (response.ok) return response;
-  const refusal = await response.json().catch(() => ({}));
-  throw new Error(refusal.message ?? `HTTP status ${response.status}`);
+  const body = await response.json().catch(() => ({}));
+  throw new Error(body.message ?? `HTTP status ${response.status}`);
 }
 
 /** Keeps the tables up to date, and reconnects, until the returned function is called. */
@@ -60,14 +61,14 @@ export function follow(path: string, tables: Tables, error: Signal<string>): () 
   return () => stop.abort();
 }
 
-/** Reads server-sent events. EventSource cannot send a header, nor say why it failed. */
+/** Reads server-sent events. EventSource can neither send headers nor report a failure's cause. */
 async function* events(
   path: string,
   stop: AbortSignal,
 ): AsyncGenerator<{ now: number; changes: Changes }> {
   const abort = new AbortController();
   stop.addEventListener("abort", () => abort.abort(), { signal: abort.signal });
-  const expire = () => abort.abort(new Error("the daemon does not answer"));
+  const expire = () => abort.abort(new Error("the daemon is not responding"));
   let timer = setTimeout(expire, SILENCE_MS_MAX);
   try {
     const response = await request(path, { signal: abort.signal });
@@ -88,13 +89,13 @@ async function* events(
 }
 
 function apply(tables: Tables, changes: Changes, isFirst: boolean): void {
-  for (const [name, held] of Object.entries(tables)) {
+  for (const [name, current] of Object.entries(tables)) {
     if (!isFirst && !changes[name]) continue;
-    const rows = new Map(isFirst ? [] : held.peek());
+    const rows = new Map(isFirst ? [] : current.peek());
     for (const [id, row] of Object.entries(changes[name] ?? {})) {
       if (row === null) rows.delete(id);
       else rows.set(id, typeof row === "object" ? Object.assign(row, { id }) : row);
     }
-    held.value = rows;
+    current.value = rows;
   }
 }

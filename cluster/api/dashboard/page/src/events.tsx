@@ -7,7 +7,7 @@ import { events, samples } from "./store";
 
 const LEVELS = { update: "warning", fault: "critical", change: "ended" } as const;
 const SPANS_S = [120, 900, 3600, 86400];
-/** A longer pause between two samples is a gap: nobody was watching. */
+/** A longer interval between samples is drawn as a gap, because the page was not visible. */
 const GAP_S = 6;
 const span = signal(SPANS_S[0]!);
 const percent = (at: number) => Math.min(100, 100 - ((now.value - at) / span.value) * 100);
@@ -26,7 +26,7 @@ export const EventsView = () => (
     </div>
     <Panel
       title="Timeline"
-      hint="Rates are measured only while this page is in view. Errors are connections that found no replica, or failed at a name on the web."
+      hint="Rates are measured only while this page is visible. Errors are connections that had no available replica or failed in the HTTPS proxy."
     >
       <div class="timeline">
         <Marks label="Updates" lane="update" />
@@ -38,7 +38,7 @@ export const EventsView = () => (
       </div>
     </Panel>
     <Panel title="All events">
-      <Table label="Events" head={["Time", "Kind", "Subject", "What happened"]}>
+      <Table label="Events" head={["Time", "Kind", "Subject", "Description"]}>
         {events.value.map((event) => (
           <tr key={event.id}>
             <td>

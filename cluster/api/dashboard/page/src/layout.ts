@@ -1,8 +1,8 @@
-// Places the map: networks in a middle column, services on both sides (on a phone, on one).
-// Positions follow from names and attachments alone, so nothing moves when health or traffic change.
+// Lays out the map: networks (hubs) in the middle, and services on both sides, or one on a phone.
+// Positions depend only on names and attachments, so health and traffic changes move nothing.
 import type { Service } from "./model";
 
-/** The key of the hub for published ports and names on the web, as in `Traffic.networks`. */
+/** The key of the hub for published ports and HTTPS hostnames, as in `Traffic.networks`. */
 export const INGRESS = "";
 const [CARD_HEIGHT, HUB_HEIGHT, GAP, NARROW_WIDTH] = [54, 48, 8, 620];
 
@@ -18,7 +18,7 @@ export const hubsOf = (service: Service) => [
   ...Object.keys(service.networks),
 ];
 
-/** Returns boxes by the ids of services and hubs; all lengths are pixels. */
+/** Returns the box of each service and hub by ID. All lengths are in pixels. */
 export function layout(services: Service[], hubs: string[], width: number) {
   const columns = width < NARROW_WIDTH ? 1 : 2;
   const cardWidth = columns === 1 ? width * 0.6 : Math.min(300, width * 0.3);
@@ -39,10 +39,10 @@ export function layout(services: Service[], hubs: string[], width: number) {
     for (const hub of hubsOf(service)) heights.get(hub)?.push(y + (CARD_HEIGHT - HUB_HEIGHT) / 2);
   });
 
-  // Each hub is level with its services, or below the hub before it; unused ones come last.
-  const wanted = hubs.map((hub) => ({ hub, y: mean(heights.get(hub)!) }));
+  // Align each hub with its services, or put it below the previous hub. Unused hubs come last.
+  const preferred = hubs.map((hub) => ({ hub, y: mean(heights.get(hub)!) }));
   let free = 0;
-  for (const { hub, y } of wanted.sort((a, b) => (a.y ?? 1e9) - (b.y ?? 1e9))) {
+  for (const { hub, y } of preferred.sort((a, b) => (a.y ?? 1e9) - (b.y ?? 1e9))) {
     const x = columns === 1 ? 0 : (width - hubWidth) / 2;
     const top = Math.max(free, y ?? 0);
     boxes.set(hub, { x, y: top, width: hubWidth, height: HUB_HEIGHT });

@@ -1,15 +1,15 @@
-// The first view: what needs attention, and services and networks as a graph.
+// The default view: current problems, and a graph of services and networks.
 import { signal, useSignal } from "@preact/signals";
 import { useLayoutEffect, useMemo, useRef } from "preact/hooks";
 import { byteRate, count } from "./format";
 import { hubsOf, INGRESS, layout, wire, type Box } from "./layout";
 import type { Service, Task, Traffic } from "./model";
-import { Ago, Dots, Figures, Panel, troubledFirst } from "./parts";
+import { Ago, Dots, Figures, Panel, mostSevereFirst } from "./parts";
 import * as store from "./store";
 
 const { cluster } = store;
 const [PROBLEMS_MAX, EVENTS_MAX] = [8, 5];
-/** Only the busiest wires move: a browser repaints each of them all the time. */
+/** Only the busiest wires are animated, because the browser repaints each one continuously. */
 const MOVING_MAX = 40;
 const filter = signal("");
 /** The service or hub under the pointer, or with the focus. */
@@ -91,7 +91,7 @@ function Attention() {
 
 const Recent = () => (
   <Panel title="Latest events">
-    {!store.events.value.length && <p class="hint">None on this node yet.</p>}
+    {!store.events.value.length && <p class="hint">No events on this node yet.</p>}
     <ul class="recent">
       {store.events.value.slice(0, EVENTS_MAX).map((event) => (
         <li key={event.id}>
@@ -115,20 +115,20 @@ function Graph() {
     width.value = frame.current!.clientWidth;
     return () => observer.disconnect();
   }, []);
-  const wanted = filter.value.trim().toLowerCase();
-  const services = store.services.value.filter(({ name }) => name.toLowerCase().includes(wanted));
+  const query = filter.value.trim().toLowerCase();
+  const services = store.services.value.filter(({ name }) => name.toLowerCase().includes(query));
   const used = new Set(services.flatMap(hubsOf));
   const hubs = [INGRESS, ...store.networks.value.map(({ id }) => id)].filter(
-    (hub) => used.has(hub) || (hub !== INGRESS && !wanted),
+    (hub) => used.has(hub) || (hub !== INGRESS && !query),
   );
   const { boxes, height, ordered } = layout(services, hubs, width.value);
   return (
     <>
       {!services.length && (
         <p class="hint">
-          {wanted
-            ? "No service has such a name."
-            : "No services yet: “hivewire service create” or “hivewire stack deploy” adds them."}
+          {query
+            ? "No service matches the filter."
+            : "No services yet. Add one with “hivewire service create” or “hivewire stack deploy”."}
         </p>
       )}
       <div class="graph" ref={frame} style={{ height: `${height}px` }}>
@@ -184,7 +184,7 @@ function Wires({ services, boxes }: { services: Service[]; boxes: Map<string, Bo
   );
 }
 
-/** A name that loses its beginning if it is too long: those of a stack begin alike. */
+/** A name that is truncated at the start, because the names in a stack share a prefix. */
 const Name = ({ text }: { text: string }) => (
   <strong dir="rtl">
     <bdi dir="ltr">{text}</bdi>
@@ -241,7 +241,7 @@ function Card(props: { service: Service; box: Box; tasks?: Task[]; traffic?: Tra
 
 function caption(service: Service, tasks?: Task[], traffic?: Traffic): string {
   if (service.level !== "ok") {
-    const [worst] = troubledFirst(tasks);
+    const [worst] = mostSevereFirst(tasks);
     if (!worst || worst.state === "running") return service.problem;
     return `replica ${worst.name.slice(service.name.length + 1)} ${worst.state}`;
   }

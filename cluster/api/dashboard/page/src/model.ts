@@ -2,13 +2,13 @@
 export type Level = "ok" | "warning" | "critical" | "ended";
 export type Rates = Record<string, number>;
 /** The client adds each row's key as `id`. */
-export interface Judged {
+export interface StatusRow {
   id: string;
   name: string;
   level: Level;
   problem: string;
 }
-export interface Node extends Judged {
+export interface Node extends StatusRow {
   role: string;
   state: string;
   availability: string;
@@ -17,7 +17,7 @@ export interface Node extends Judged {
   cpus: number;
   memory_bytes: number;
 }
-export interface Task extends Judged {
+export interface Task extends StatusRow {
   service: string;
   node: string;
   state: string;
@@ -25,7 +25,7 @@ export interface Task extends Judged {
   is_serving: boolean;
   addresses: Record<string, string>;
 }
-export interface Service extends Judged {
+export interface Service extends StatusRow {
   image: string;
   mode: string;
   version: number;

@@ -1,4 +1,4 @@
-// Address use of all networks, and the endpoints of one.
+// The address usage of all networks, and the endpoints of a single network.
 import { useMemo } from "preact/hooks";
 import { byteRate, plural } from "./format";
 import type { Network, Task } from "./model";
@@ -11,7 +11,7 @@ const vipsIn = (id: string) => services.value.filter((service) => service.networ
 export const NetworksView = () => (
   <>
     <h1>Networks</h1>
-    {!networks.value.length && <p class="hint">This node knows of no overlay network.</p>}
+    {!networks.value.length && <p class="hint">No overlay networks are visible from this node.</p>}
     <div class="grid">
       {networks.value.map((network) => (
         <section key={network.id} class="panel">
@@ -27,14 +27,14 @@ export const NetworksView = () => (
 
 export function NetworkView({ id }: { id: string }) {
   const network = cluster.networks.value.get(id);
-  if (!network) return <h1>This node knows no such network</h1>;
+  if (!network) return <h1>Network not found on this node</h1>;
   const tasks = tasksIn(id).sort(
     (a, b) => byLevel(a, b) || compare(a.addresses[id]!, b.addresses[id]!),
   );
   return (
     <>
       <h1>{network.name}</h1>
-      <Panel title="Address use">
+      <Panel title="Address usage">
         <Usage network={network} />
       </Panel>
       <div class="split">

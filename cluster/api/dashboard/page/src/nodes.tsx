@@ -1,10 +1,10 @@
-// Tasks in their nodes, and who sees whom.
+// Each node with its tasks, and the connectivity between nodes.
 import { useComputed } from "@preact/signals";
 import { useMemo } from "preact/hooks";
 import { ActionButton } from "./actions";
 import { byteRate, count, plural } from "./format";
 import type { Level, Link, Node, Task } from "./model";
-import { Badge, Bar, Panel, Table, troubledFirst } from "./parts";
+import { Badge, Bar, Panel, Table, mostSevereFirst } from "./parts";
 import { byLevel, cluster, nodes, tasksOfNode } from "./store";
 
 const LEVELS: Record<string, Level> = { alive: "ok", relayed: "warning", suspect: "warning" };
@@ -19,13 +19,13 @@ export const NodesView = () => (
       ))}
     </div>
     <Panel
-      title="Who sees whom"
-      hint="Each row is one node's belief from gossip: the round trip in milliseconds, and what it sends through encrypted tunnels."
+      title="Connectivity"
+      hint="Each row shows one node's gossip view of its peers: the round-trip time in milliseconds, and the traffic sent through encrypted tunnels."
     >
       <div class="matrix">
-        <Table label="Beliefs" head={["From", ...nodes.value.map(({ name }) => name)]}>
+        <Table label="Connectivity" head={["From", ...nodes.value.map(({ name }) => name)]}>
           {nodes.value.map((node) => (
-            <Beliefs key={node.id} node={node} />
+            <LinkRow key={node.id} node={node} />
           ))}
         </Table>
       </div>
@@ -58,7 +58,9 @@ function NodeCard({ node }: { node: Node }) {
           label={isActive ? "Drain" : "Activate"}
           subject={node.name}
           effect={
-            isActive ? "Its tasks stop, and start on other nodes." : "It takes new tasks again."
+            isActive
+              ? "The node's tasks are stopped and rescheduled on other nodes."
+              : "The node accepts new tasks again."
           }
           body={{ action: isActive ? "drain" : "activate", id: node.id }}
         />
@@ -100,7 +102,7 @@ function Chips({ tasks }: { tasks?: Task[] }) {
   return useMemo(
     () => (
       <div class="chips">
-        {troubledFirst(tasks).map((task) => (
+        {mostSevereFirst(tasks).map((task) => (
           <a
             key={task.id}
             class={`chip ${task.level}`}
@@ -117,13 +119,13 @@ function Chips({ tasks }: { tasks?: Task[] }) {
   );
 }
 
-function Beliefs({ node }: { node: Node }) {
+function LinkRow({ node }: { node: Node }) {
   const links = cluster.links.value;
   return (
     <tr>
       <th scope="row">{node.name}</th>
       {cluster.loads.value.has(node.id) ? (
-        nodes.value.map((peer) => belief(links.get(`${node.id} ${peer.id}`)))
+        nodes.value.map((peer) => linkCell(links.get(`${node.id} ${peer.id}`)))
       ) : (
         <td colSpan={nodes.value.length}>no report</td>
       )}
@@ -131,7 +133,7 @@ function Beliefs({ node }: { node: Node }) {
   );
 }
 
-function belief(link?: Link) {
+function linkCell(link?: Link) {
   if (!link) return <td>–</td>;
   const [state, roundTripMs, encrypted] = link;
   return (

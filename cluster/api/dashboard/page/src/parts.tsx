@@ -1,4 +1,4 @@
-// Small components that several views use. A level is never shown by colour alone.
+// Small components that several views use. A level is never shown by color alone.
 import type { ComponentChildren } from "preact";
 import { useMemo } from "preact/hooks";
 import { now } from "./client";
@@ -46,7 +46,7 @@ export const Bar = ({ label, share, text }: { label: string; share: number; text
   </div>
 );
 
-/** A table that scrolls by itself, also by keyboard. */
+/** A table in its own scroll container, which is accessible by keyboard. */
 export const Table = ({ label, head, children }: { label: string; head: string[] } & Children) => (
   <div class="scroll" role="group" aria-label={label} tabIndex={0}>
     <table>
@@ -62,12 +62,12 @@ export const Table = ({ label, head, children }: { label: string; head: string[]
   </div>
 );
 
-/** One mark for each task, the troubled ones first. */
+/** One dot per task, most severe first. */
 export function Dots({ tasks, max }: { tasks: Task[] | undefined; max: number }) {
   return useMemo(
     () => (
       <span class="dots" aria-hidden="true">
-        {troubledFirst(tasks)
+        {mostSevereFirst(tasks)
           .slice(0, max)
           .map((task) => (
             <i class={`dot ${task.level}`} title={`${task.name}: ${task.state}`} />
@@ -79,5 +79,5 @@ export function Dots({ tasks, max }: { tasks: Task[] | undefined; max: number })
   );
 }
 
-export const troubledFirst = (tasks: Task[] = []) =>
+export const mostSevereFirst = (tasks: Task[] = []) =>
   [...tasks].sort((a, b) => byLevel(a, b) || byName(a, b));

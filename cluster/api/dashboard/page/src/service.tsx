@@ -1,11 +1,11 @@
-// One service: replicas, each node's balancer, names, the update in progress, and logs.
+// The view of one service: replicas, load balancers, names, update progress and logs.
 import { signal, useSignal, useSignalEffect } from "@preact/signals";
 import { useLayoutEffect, useMemo, useRef } from "preact/hooks";
 import { ActionButton } from "./actions";
 import { follow, table } from "./client";
 import { byteRate, clock, count, date } from "./format";
 import type { Balancer, Line, Replica, Service } from "./model";
-import { Ago, Badge, Bar, Figures, Panel, Table, troubledFirst } from "./parts";
+import { Ago, Badge, Bar, Figures, Panel, Table, mostSevereFirst } from "./parts";
 import { cluster, compare, isVisible, nodeName, services, tasksOfService } from "./store";
 
 const [REPLICAS_MAX, ENDED_MAX, NAMES_MAX] = [50, 5, 6];
@@ -22,12 +22,12 @@ export function ServiceView({ id }: { id: string }) {
   useSignalEffect(() => (isVisible.value ? follow(`live/${id}`, detail, error) : undefined));
   const service = cluster.services.value.get(id);
   const container = cluster.tasks.value.get(id);
-  if (!service && !container) return <h1>This node knows no such service</h1>;
+  if (!service && !container) return <h1>Service not found on this node</h1>;
   return (
     <>
       {service ? <Summary service={service} /> : <h1>Container {container!.name}</h1>}
       {error.value && (
-        <p class="notice warning">Health, balancers and logs are not live: {error.value}</p>
+        <p class="notice warning">Health, load balancers and logs are not live: {error.value}</p>
       )}
       <Replicas id={id} detail={detail} />
       {service && (
@@ -69,7 +69,7 @@ function Summary({ service }: { service: Service }) {
             <ActionButton
               label="Scale"
               subject={name}
-              effect="Replicas start or stop until there are this many."
+              effect="Replicas are started or stopped to reach this number."
               body={{ action: "scale", id, version, replicas: desired }}
             />
           )}
@@ -78,7 +78,7 @@ function Summary({ service }: { service: Service }) {
             subject={name}
             effect={
               service.mode.endsWith("job")
-                ? "The whole job runs again, also if it has completed."
+                ? "The whole job runs again, even if it has completed."
                 : "All replicas are replaced, as in a rolling update."
             }
             body={{ action: "restart", id, version }}
@@ -87,7 +87,7 @@ function Summary({ service }: { service: Service }) {
             <ActionButton
               label="Roll back"
               subject={name}
-              effect="Its last change is undone, also if that was a scaling or a rollback."
+              effect="The service's last change is reverted, even if it was a scale operation or a rollback."
               body={{ action: "rollback", id, version }}
             />
           )}
@@ -112,7 +112,7 @@ function Summary({ service }: { service: Service }) {
 
 function Replicas({ id, detail }: { id: string; detail: Detail }) {
   const max = useSignal(REPLICAS_MAX);
-  const live = troubledFirst(tasksOfService.value.get(id));
+  const live = mostSevereFirst(tasksOfService.value.get(id));
   const ended = [...cluster.tasks.value.values()]
     .filter((task) => task.service === id && task.level === "ended")
     .sort((a, b) => b.since - a.since);
@@ -167,16 +167,16 @@ function Balancers({ detail }: { detail: Detail }) {
     `${place} (${cluster.networks.value.get(scope!)?.name ?? scope})`;
   if (!rows.length)
     return (
-      <Panel title="Balancers">
+      <Panel title="Load balancers">
         <p class="hint">No node reports a virtual IP or published port of this service.</p>
       </Panel>
     );
   return (
     <Panel
-      title="Balancers"
-      hint="The endpoints in each node's kernel, against the replicas that should serve."
+      title="Load balancers"
+      hint="The endpoints in each node's kernel, compared with the replicas that should receive traffic."
     >
-      <Table label="Balancers" head={["Node", "Target", "Actual/desired", "Endpoints"]}>
+      <Table label="Load balancers" head={["Node", "Target", "Actual/desired", "Endpoints"]}>
         {rows.map((row) => (
           <tr key={row.id} class={differs(row) ? "warning" : ""}>
             <th scope="row">{nodeName(row.node)}</th>
@@ -216,7 +216,7 @@ function Addresses({ service, detail }: { service: Service; detail: Detail }) {
     )),
     "DNS names": networks.length ? [service.name, `tasks.${service.name}`, ...service.aliases] : [],
     "Published ports": service.ports,
-    "Names on the web": service.web_names,
+    "HTTPS hostnames": service.web_names,
     Certificate: [service.certificate, isFinite(expiresAt) && `expires ${date(expiresAt)}`].filter(
       Boolean,
     ),
@@ -227,7 +227,7 @@ function Addresses({ service, detail }: { service: Service; detail: Detail }) {
   return (
     <Panel
       title="Names and connections"
-      hint={known.length ? "" : "It has no network and no port."}
+      hint={known.length ? "" : "This service has no networks or published ports."}
     >
       <dl class="facts">
         {known.map(([name, values]) => (
@@ -246,26 +246,26 @@ function Addresses({ service, detail }: { service: Service; detail: Detail }) {
 function Logs({ detail }: { detail: Detail }) {
   const frame = useRef<HTMLDivElement>(null);
   const height = useRef(0);
-  // Scrolling up holds the lines still, so that they can be read.
-  const held = useSignal<Line[] | null>(null);
-  const lines = held.value ?? [...detail.logs.value.values()].sort((a, b) => a.at - b.at);
+  // Scrolling up pauses the log, so that it can be read.
+  const paused = useSignal<Line[] | null>(null);
+  const lines = paused.value ?? [...detail.logs.value.values()].sort((a, b) => a.at - b.at);
   useLayoutEffect(() => {
     height.current = frame.current!.scrollHeight;
-    if (!held.value) frame.current!.scrollTop = height.current;
+    if (!paused.value) frame.current!.scrollTop = height.current;
   });
   const onScroll = (event: Event) => {
     const { scrollTop, clientHeight, scrollHeight } = event.currentTarget as Element;
     const wasResized = height.current !== scrollHeight;
     height.current = scrollHeight;
-    if (!wasResized) held.value = scrollTop + clientHeight < scrollHeight - 8 ? lines : null;
+    if (!wasResized) paused.value = scrollTop + clientHeight < scrollHeight - 8 ? lines : null;
   };
   return (
     <Panel
       title="Logs"
       hint={
-        held.value
+        paused.value
           ? "Paused: scroll to the end to follow."
-          : "Following the newest lines; “hivewire service logs” has all."
+          : "Following the newest lines. Use “hivewire service logs” for the full log."
       }
     >
       <div
@@ -298,5 +298,5 @@ const LogLine = ({ line }: { line: Line }) =>
     [line],
   );
 
-/** Returns output without a terminal's colour codes. */
+/** Strips ANSI escape sequences, such as color codes, from a task's output. */
 const plain = (text = "") => text.replace(/\x1b\[[\d;]*[A-Za-z]/g, "");

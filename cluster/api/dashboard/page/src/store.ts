@@ -1,4 +1,4 @@
-// The cluster's tables, and what several views derive from them.
+// The cluster's tables, and the derived values that several views share.
 import { computed, effect, signal } from "@preact/signals";
 import { now, table } from "./client";
 import type * as m from "./model";
@@ -19,14 +19,14 @@ export const cluster = {
   links: table<m.Link>(),
 };
 export const connectionError = signal("");
-/** A hidden tab closes its streams, so that it costs the cluster nothing. */
+/** A hidden tab closes its streams, so that it causes no load on the cluster. */
 export const isVisible = signal(!document.hidden);
 document.addEventListener("visibilitychange", () => (isVisible.value = !document.hidden));
 
 const RANKS = { critical: 0, warning: 1, ok: 2, ended: 3 };
 export const { compare } = new Intl.Collator("en", { numeric: true });
 export const byName = (a: { name: string }, b: { name: string }) => compare(a.name, b.name);
-export const byLevel = (a: m.Judged, b: m.Judged) => RANKS[a.level] - RANKS[b.level];
+export const byLevel = (a: m.StatusRow, b: m.StatusRow) => RANKS[a.level] - RANKS[b.level];
 export const sum = <T>(items: Iterable<T>, of: (item: T) => number | undefined) =>
   [...items].reduce((total, item) => total + (of(item) ?? 0), 0);
 
@@ -55,7 +55,7 @@ export const totals = computed(() => {
 });
 export const nodeName = (id: string) => cluster.nodes.value.get(id)?.name ?? "–";
 
-/** The totals while this page was watching; the daemon keeps no history of rates. */
+/** The totals sampled while this page was visible. The daemon keeps no history of rates. */
 export const samples = signal<{ at: number; connections: number; errors: number }[]>([]);
 effect(() => {
   const [at, kept] = [now.value, samples.peek()];

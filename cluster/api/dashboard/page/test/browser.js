@@ -1,4 +1,4 @@
-// Starts the machine's own Chromium, and `hivewire ui`.
+// Starts the host's Chromium and `hivewire ui`.
 import { execSync, spawn } from "node:child_process";
 import { createInterface } from "node:readline";
 import { chromium } from "playwright-core";
@@ -9,11 +9,11 @@ export function launch() {
   const executablePath =
     process.env.CHROMIUM ?? execSync("command -v chromium || true", { encoding: "utf8" }).trim();
   if (!executablePath)
-    throw new Error("needs Chromium: apt install chromium, or set CHROMIUM=PATH");
+    throw new Error("Chromium not found: run apt install chromium, or set CHROMIUM=PATH");
   return chromium.launch({ executablePath, args: ["--disable-gpu", "--disable-quic"] });
 }
 
-/** Returns the process and its first link. */
+/** Returns the process and its first sign-in link. */
 export async function serve(socket) {
   const child = spawn("hivewire", ["-H", `unix://${socket}`, "ui"], {
     stdio: ["ignore", "pipe", "inherit"],

@@ -1,5 +1,6 @@
-// The page in Chromium, on a real local cluster: `make browser`. The tests are steps of one story.
-// SCREENSHOTS=DIR keeps a picture of each view in both themes and on a phone.
+// Tests the dashboard in Chromium against a local cluster (`make browser`). Each test depends on
+// the state that the previous ones leave behind.
+// SCREENSHOTS=DIR saves a screenshot of each view in both themes and on a phone.
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
 import { once } from "node:events";
@@ -20,7 +21,7 @@ const socket = (node) => `${directory}/${node}/api.sock`;
 const env = { ...process.env, HIVEWIRE_HOST: `unix://${socket("m1")}`, HIVEWIRE_UI_ACTIONS: "1" };
 const hivewire = async (line) =>
   (await promisify(execFile)("hivewire", line.split(" "), { env, cwd: shared })).stdout;
-const [complaints, servers] = [[], []];
+const [browserErrors, servers] = [[], []];
 let browser, page, proxy, link;
 
 const find = (selector, hasText) => page.locator(selector, { hasText }).first();
@@ -47,8 +48,8 @@ before(async () => {
   link = `http://127.0.0.1:${proxy.address().port}${PREFIX}/${servers[0].link.hash}`;
   page = await browser.newPage({ viewport: DESKTOP, reducedMotion: "reduce" });
   page.setDefaultTimeout(60_000);
-  page.on("pageerror", (error) => complaints.push(error.stack));
-  page.on("console", (message) => message.type() === "error" && complaints.push(message.text()));
+  page.on("pageerror", (error) => browserErrors.push(error.stack));
+  page.on("console", (message) => message.type() === "error" && browserErrors.push(message.text()));
 });
 
 after(async () => {
@@ -58,7 +59,7 @@ after(async () => {
   rmSync(shared, { recursive: true });
 });
 
-/** A hidden tab closes its streams: so the page holds still while axe walks it. */
+/** A hidden tab closes its streams, which keeps the page stable while axe checks it. */
 const setHidden = (value) =>
   page.evaluate((value) => {
     Object.defineProperty(document, "hidden", { value, configurable: true });
@@ -91,7 +92,7 @@ async function inspect(name) {
   await setHidden(false);
 }
 
-/** Waits for what `cause` makes the page show; prints how long after the daemon's event it came. */
+/** Runs `cause`, waits for the page to show the text, and prints the delay since the event. */
 async function shows(t, cause, attribute, selector, text) {
   const since = Date.now() / 1000;
   const isShown = ([selector, text]) =>
@@ -111,14 +112,14 @@ async function shows(t, cause, attribute, selector, text) {
   );
 }
 
-test("a link signs one browser in, also behind a proxy under a path", async () => {
+test("a link signs in only one browser, even behind a proxy with a path prefix", async () => {
   await page.goto(link);
   await see("main", "No services yet");
   assert.doesNotMatch(page.url(), /token/);
-  const stranger = await browser.newPage();
-  await stranger.goto(link);
-  await stranger.getByText("Each link works once").waitFor();
-  await stranger.close();
+  const otherPage = await browser.newPage();
+  await otherPage.goto(link);
+  await otherPage.getByText("Each link works once").waitFor();
+  await otherPage.close();
 });
 
 test("services appear with their traffic", async () => {
@@ -129,14 +130,14 @@ test("services appear with their traffic", async () => {
   assert.ok(await page.locator(".flow").count());
 });
 
-test("the one unhealthy replica of twenty services is named first", async () => {
+test("the only unhealthy replica among twenty services is listed first", async () => {
   writeFileSync(`${shared}/outage`, "");
   await see("main a >> nth=0", /shop_payments\.2 on \w+ is unhealthy.*database timeout/);
   assert.equal(await page.locator(".card.critical").count(), 1);
   await inspect("map");
 });
 
-test("its service shows health, logs, callers and the kernels' endpoints", async () => {
+test("the service view shows health, logs, callers and load balancer endpoints", async () => {
   await follow(".problems a");
   await see("tr.critical", "database timeout");
   await see("tr.ok", "healthy: fine");
@@ -152,7 +153,7 @@ test("a network lists the endpoints of all nodes", async () => {
   await inspect("network");
 });
 
-test("a service is scaled by keyboard, after one question", async (t) => {
+test("a service is scaled by keyboard, after confirmation", async (t) => {
   await follow("nav a", "Map");
   await follow(".card", "shop_web");
   await follow("button", "Scale");
@@ -173,7 +174,7 @@ test("an update fails, and is rolled back", async (t) => {
   await see("h2", "Update: rollback");
 });
 
-test("a node is killed", async (t) => {
+test("a killed node is shown as down", async (t) => {
   await follow("nav a", "Nodes");
   const kill = () => hivewire(`local kill w2 --tasks --dir ${directory}`);
   await shows(t, kill, '"down"', ".node.critical", "w2 is down");
@@ -181,22 +182,22 @@ test("a node is killed", async (t) => {
   await inspect("nodes");
 });
 
-test("the timeline and hivewire top tell the same story", async () => {
+test("the timeline and hivewire top show the same changes", async () => {
   await follow("nav a", "Events");
   for (const text of ["replicas 3 → 4", "update failed", "→ down"]) await see("td", text);
   const [top] = await Promise.all([hivewire("top"), inspect("events")]);
   assert.match(top, /PROBLEM\nw2 +worker +down/);
 });
 
-test("nothing so far has thrown, or violated the content security policy", () => {
-  assert.deepEqual(complaints, []);
+test("no exceptions or content security policy violations have occurred", () => {
+  assert.deepEqual(browserErrors, []);
 });
 
-test("without a manager, a worker shows what it knows and how old that is", async () => {
+test("a worker shows its local state and its age when no manager is reachable", async () => {
   await hivewire(`local kill m1 --dir ${directory}`);
   await see(".notice", "No connection");
   await page.goto(servers[1].link.href);
-  await see(".notice", /reaches no manager.*at least \d+ \w+ old/);
+  await see(".notice", /cannot reach a manager.*at least \d+ \w+ old/);
   await follow(".card", "shop_web");
   await see("tr", /^w1.*18420 \(tcp\).*in sync/);
   assert.equal(await page.locator("main .buttons button").count(), 0);

@@ -1,6 +1,6 @@
 // The browser of bench/ui.py: `node watch.js SOCKET ROUTE` opens a view and prints "ready", then for
 // each "changed at UNIX_MS" that the view shows, the milliseconds until it was painted. When its
-// input ends it prints the processor time of the page's main thread in milliseconds.
+// input ends it prints the CPU time of the page's main thread in milliseconds.
 import { DESKTOP, launch, serve } from "./browser.js";
 
 const [socket, route] = process.argv.slice(2);
