@@ -7,13 +7,13 @@ changes. All validation happens in this package, once. Code behind it trusts the
 Modules:
     admin: Administrative routes under `/hivewire`, and `/metrics`.
     backend: The interfaces through which the API reaches its node.
-    dashboard: The live page and its read model, which `hivewire top` shows too
-        (`docs/guides/dashboard.md`).
+    dashboard: The web dashboard and its read model, which `hivewire top` also displays.
     docker_json: Docker's JSON <-> the model's values (pure).
     engine: Engine API routes that concern one node: containers, images, volumes and events.
     http: HTTP support for all routes: requests, errors, filters, streaming and forwarding.
-    node_proxy: Managers pass requests on to the node that can answer them.
-    server: The API server: routes, versions, headers and errors.
+    node_proxy: Proxies API requests from a manager to the node that can handle them.
+    server: The API server: listeners, route registration, version checks and error responses.
     swarm: Engine API routes that concern the cluster: services, tasks, nodes and networks.
-    tcp_port: Serves the API on a manager's TCP port, to users with a client certificate.
+    tcp_port: Serves the API on a manager's TCP port to users who authenticate with a client
+        certificate.
 """

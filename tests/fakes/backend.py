@@ -1,7 +1,7 @@
-"""A node for the API's tests: a real replicated state in memory, and an instant world.
+"""A fake node for API tests, with a real in-memory store and instant reconciliation.
 
-The world stands for the control loops and the agents: after each change every service has its
-endpoint, and every wanted task runs on one of the nodes.
+The fake replaces the control loops and the agents. After each proposal, every service has an
+endpoint and every desired task is running on one of the nodes.
 """
 
 from __future__ import annotations
@@ -87,14 +87,14 @@ class _RuntimeWithSampleLogs(MemoryRuntime):
 
 
 class MemoryBackend:
-    """One node: inactive until `swarm_init`."""
+    """An in-memory implementation of `Backend`, which is inactive until `swarm_init`."""
 
     def __init__(self, hostname: str = "n1") -> None:
         self.replica = Replica()
         self.images = ImageStore(Path("/nowhere"))
         self.has_leader = True
-        self.meanwhile: Sequence[Change] = ()
-        """What somebody else changes before the next proposal, once."""
+        self.concurrent_changes: Sequence[Change] = ()
+        """Changes committed once, just before the next proposal, to simulate another client."""
         self.joined: list[JoinRequest] = []
         self.local_gossip: LocalGossip | None = None
         self.local_tunnels: LocalTunnels | None = None
@@ -102,19 +102,19 @@ class MemoryBackend:
         self.features = frozenset(Feature)
         self.published_port_min = 1
         self.managers: TestClient[Any, Any] | None = None
-        """Who answers for a worker; None: they refuse."""
-        self.trouble: Sequence[str] = ()
+        """A client for the managers' API, or None if they reject this worker's requests."""
+        self.warning_messages: Sequence[str] = ()
         self.other_managers: dict[NodeId, Reachability] = {}
         self.move_timeout_s: float | None = None
         self.findings: list[Finding] = []
         self.rejection = ""
-        """Why no task can run; empty: they all do."""
+        """If set, every new service task is rejected with this error."""
         self.start_failure = ""
-        """Why no container can be started; empty: they all can."""
+        """If set, every standalone container fails to start with this error."""
         self.volumes = VolumeStore(Path("/dev/null"), self.now)
         self.runtime = _RuntimeWithSampleLogs(clock_ns=lambda: int(self.now() * 1e9))
         self.health: dict[TaskId, HealthReport] = {}
-        """Of tasks with a health check."""
+        """The health reports of the tasks that have a health check."""
         self._proposer = Proposer(LocalConsensus(self.replica))
         self._membership = Membership()
         self._hostname = hostname
@@ -122,14 +122,14 @@ class MemoryBackend:
         self._now = START
 
     def set_membership(self, membership: Membership) -> None:
-        """Pretend another standing."""
+        """Override the node's membership state."""
         self._membership = membership
 
     def membership(self) -> Membership:
         return self._membership
 
     async def warnings(self) -> Sequence[str]:
-        return self.trouble
+        return self.warning_messages
 
     async def wait_until_ready(self) -> None:
         return
@@ -161,16 +161,16 @@ class MemoryBackend:
         return self.replica.watch()
 
     async def propose(self, changes: Sequence[Change]) -> int:
-        if self.meanwhile:
-            others, self.meanwhile = self.meanwhile, ()
+        if self.concurrent_changes:
+            others, self.concurrent_changes = self.concurrent_changes, ()
             await self._proposer.propose(others)
         index = await self._proposer.propose(changes)
-        while reaction := list(self._react()):
+        while reaction := list(self._reconcile()):
             await self._proposer.propose(reaction)
         return index
 
     async def commit(self, changes: Sequence[Change]) -> None:
-        """Change the state without the world's reaction."""
+        """Commit changes without running the simulated control loops."""
         await self._proposer.propose(changes)
 
     @asynccontextmanager
@@ -202,7 +202,7 @@ class MemoryBackend:
         )
 
     async def start(self, task: Task) -> None:
-        """Let a task of this node run in `runtime`."""
+        """Prepare and start a task in the fake runtime."""
         await self.runtime.prepare(execution(task, NodeFacts()))
         await self.runtime.start(execution(task, NodeFacts()), None)
 
@@ -303,7 +303,7 @@ class MemoryBackend:
         return f"SWMTKN-1-{new_id(self._rng)}"
 
     def set_time(self, now: float) -> None:
-        """Let the clock go on from another time (Unix)."""
+        """Set the clock, in Unix seconds. Each call of `now` advances it by one second."""
         self._now = now
 
     def now(self) -> float:
@@ -314,7 +314,7 @@ class MemoryBackend:
     def rng(self) -> Random:
         return self._rng
 
-    def _react(self) -> Sequence[Change]:
+    def _reconcile(self) -> Sequence[Change]:
         state = self.snapshot()
         changes: list[Change] = []
         for number, network in enumerate(state.networks.values()):
@@ -324,7 +324,7 @@ class MemoryBackend:
                     AllocateNetwork(network.id, 4096 + number, f"{subnet}0/24", f"{subnet}1")
                 )
         for service in state.services.values():
-            changes += self._serve(service, state)
+            changes += self._reconcile_service(service, state)
         changes += [
             DeleteTask(task.id)
             for task in state.tasks.values()
@@ -332,18 +332,18 @@ class MemoryBackend:
             and (task.desired_state >= TaskState.REMOVE or not is_standalone(task))
         ]
         changes += [
-            ReportStatus(task.id, task.node, self._obeyed(task.desired_state))
+            ReportStatus(task.id, task.node, self._status_for(task.desired_state))
             for task in state.tasks.values()
             if is_standalone(task) and task.status.state < task.desired_state <= TaskState.RUNNING
         ]
         return changes
 
-    def _obeyed(self, state: TaskState) -> TaskStatus:
+    def _status_for(self, state: TaskState) -> TaskStatus:
         if state is TaskState.RUNNING and self.start_failure:
             return TaskStatus(TaskState.FAILED, self.now(), "starting", self.start_failure, 127)
         return TaskStatus(state, self.now())
 
-    def _serve(self, service: Service, state: Snapshot) -> list[Change]:
+    def _reconcile_service(self, service: Service, state: Snapshot) -> list[Change]:
         if service.endpoint is None:
             endpoint = Endpoint(
                 tuple(
@@ -359,12 +359,12 @@ class MemoryBackend:
             return [AllocateService(service.id, endpoint, service.meta.version)]
         nodes = sorted(state.nodes)
         is_global = service.spec.mode is ServiceMode.GLOBAL
-        wanted = len(nodes) if is_global else service.spec.replicas
+        desired = len(nodes) if is_global else service.spec.replicas
         tasks = [t for t in state.tasks.values() if t.service == service.id]
         current = [t for t in tasks if t.spec == service.spec.task]
         changes: list[Change] = [DeleteTask(t.id) for t in tasks if t not in current]
-        changes += [DeleteTask(t.id) for t in current[wanted:]]
-        for number in range(len(current), wanted):
+        changes += [DeleteTask(t.id) for t in current[desired:]]
+        for number in range(len(current), desired):
             changes += self._run(
                 service, 0 if is_global else number + 1, nodes[number % len(nodes)]
             )
@@ -389,17 +389,17 @@ class MemoryBackend:
             PutTask(task),
             AllocateTask(task_id, attachments, now),
             AssignTask(task_id, node, 2, now),
-            ReportStatus(task_id, node, self._outcome(now)),
+            ReportStatus(task_id, node, self._start_status(now)),
         ]
 
-    def _outcome(self, now: float) -> TaskStatus:
+    def _start_status(self, now: float) -> TaskStatus:
         if self.rejection:
             return TaskStatus(TaskState.REJECTED, now, "preparing", self.rejection)
         return TaskStatus(TaskState.RUNNING, now, "started", pid=42)
 
 
 def make_node(node_id: NodeId, hostname: str, role: Role, index: int = 1) -> Node:
-    """Return a node that is ready."""
+    """Return a node in the READY state."""
     return Node(
         node_id,
         NodeSpec(role),

@@ -1,4 +1,4 @@
-"""A node that gossips about four others, frozen at one moment."""
+"""A fixed gossip state: the local node and four peers in different states."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ STORED = (
 
 @dataclass(frozen=True, slots=True)
 class FixedGossip:
-    """What `gossip.peer.Peer` would show."""
+    """A `GossipReader` that returns constant data."""
 
     node_id: str = "a"
 

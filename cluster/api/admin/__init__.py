@@ -1,19 +1,18 @@
 """Administrative routes under `/hivewire`, and `/metrics`.
 
 Modules:
-    backups: `/hivewire/backup`: all of a cluster in one sealed file, and back; hivewire's own
-        calls.
-    challenges: `/hivewire/challenges`: lets `hivewire machine` verify which node a machine is.
-    doctor: `/hivewire/doctor`: what is right and wrong with this node; hivewire's own call.
-    gossip: `/hivewire/gossip/...`: what this node believes, since when and from whom; hivewire's
-        own calls.
-    metrics: `/metrics`: everything that this node counts, for Prometheus.
-    shutdown: `/hivewire/shutdown`: prepares this node for the shutdown of its machine, or cancels
+    backups: The `/hivewire/backup` and `/hivewire/restore` routes for encrypted cluster backups.
+    challenges: The `/hivewire/challenges` routes, with which `hivewire machine` verifies a host's
+        node ID.
+    doctor: The `/hivewire/doctor` route, which runs this node's diagnostic checks.
+    gossip: The `/hivewire/gossip` routes, which show this node's local gossip state.
+    metrics: The `/metrics` route, which exposes this node's metrics to Prometheus.
+    shutdown: The `/hivewire/shutdown` routes, which prepare this node for a host shutdown or cancel
         that.
-    users: `/hivewire/users`: who may use the API over TCP (`tcp_port`).
+    users: The `/hivewire/users` routes, which manage the users of the API's TCP port.
     volume_client: A manager's client for the `volume_transfers` routes of one untrusted node.
-    volume_moves: `/hivewire/volume-moves`: the manager that receives the request relays volumes
-        between nodes.
-    volume_transfers: The source's and the target's side of a volume move. Managers call these
-        routes.
+    volume_moves: The `/hivewire/volume-moves` route, with which a manager copies volumes between
+        nodes.
+    volume_transfers: The routes that a manager calls on the source and target nodes of a volume
+        move.
 """

@@ -73,7 +73,7 @@ class MetricsRoutes:
         return [Route("GET", PATH, self.metrics)]
 
     async def metrics(self, request: web.Request) -> web.Response:
-        """Respond with all metrics, in OpenMetrics format if accepted and in text format otherwise."""
+        """Respond with all metrics, as OpenMetrics if the client accepts it, or else as text."""
         is_openmetrics = "application/openmetrics-text" in request.headers.get("Accept", "")
         families = [*await self._backend.metrics(), *collect(API, self._requests)]
         return web.Response(

@@ -84,7 +84,7 @@ class VolumeTransferRoutes:
         return await self._query(request, "measure", directory)
 
     async def digest(self, request: web.Request) -> web.Response:
-        """Respond with the SHA-256 of the data and metadata of an unused volume or a staged copy."""
+        """Respond with the SHA-256 of an unused volume or a staged copy, including metadata."""
         locate = self._staged if "move" in request.match_info else self._unused
         return await self._query(request, "digest", await locate(request))
 

@@ -10,7 +10,7 @@ Modules:
     agent_view: The agent's local view of the cluster and the data plane, available without a
         manager.
     cluster_store: The API's interface to the replicated cluster state.
-    exposition: Numbers as Prometheus reads them: text format 0.0.4, and OpenMetrics 1.0 (pure).
+    exposition: Metric definitions and their encoding for Prometheus (pure).
     interfaces: Combinations of the node's interfaces, for routes that need more than one of them.
     local_node: The API's interface to the tasks, images, volumes and diagnostics of the local node.
     membership: The API's interface for creating, joining, leaving, backing up and restoring a

@@ -10,20 +10,19 @@ no viewers.
 `page/` contains the TypeScript source, and `static/` the files that `make ui` builds from it.
 
 Modules:
-    actions: The few changes that the page can make, if the daemon runs with `--ui-actions`.
-    collector: Follows the reports of all nodes that this one can ask: on a worker, only its own.
-    detail: The live tables of one service: each node's balancer, the replicas' health, and their
-        logs.
-    merge: Merges the nodes' reports into rows (pure).
+    actions: The changes that the dashboard can make if the daemon runs with `--ui-actions`.
+    collector: Collects the report streams of all nodes on a manager, or the local one on a worker.
+    detail: The live tables of one service: load balancer backends, replica health and logs.
+    merge: Merges the reports of several nodes into table rows (pure).
     overview: The live tables of the cluster, computed once for all viewers.
-    reports: What a node reports of itself while somebody watches: one line of JSON at a time
+    reports: The reports that a node streams, as JSON lines, while the dashboard has a viewer
         (pure).
-    routes: `/hivewire/ui/`: the page's files, streams and actions; `/hivewire/report`: this node's
-        reports.
-    rows: The tables that the page and `hivewire top` get, and their differences (pure).
-    sampling: Measures this node for as long as a report is being read.
-    state: Turns a snapshot into rows, and decides what is wrong with each (pure).
-    timeline: Turns the daemon's events and the failed tasks into the rows of one timeline (pure).
-    worker_snapshot: Puts what a worker knows into the shape of a snapshot, so one read model serves
-        both (pure).
+    routes: The dashboard's routes under `/hivewire/ui/`, and the node reports at
+        `/hivewire/report`.
+    rows: The row types of the tables that the dashboard and `hivewire top` receive (pure).
+    sampling: Measures this node while a client is reading its reports.
+    state: Converts a snapshot to table rows, and diagnoses the problems of each object (pure).
+    timeline: Converts daemon events and failed tasks to the rows of the timeline (pure).
+    worker_snapshot: Builds a snapshot from a worker's local state, so that workers can use the read
+        model (pure).
 """

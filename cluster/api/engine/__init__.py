@@ -1,26 +1,25 @@
 """Engine API routes that concern one node: containers, images, volumes and events.
 
 Modules:
-    archives: `docker cp`: files into and out of the running containers of this node, as tar
+    archives: The `docker cp` routes, which copy files to and from running containers as tar
         streams.
-    attach: `docker attach`: what a container writes, and types for its terminal or open input.
-    container_create: `docker run`: containers of this node that no service asked for.
-    container_events: Compares what a node runs with what it ran, and returns Docker's events of
-        containers (pure).
-    containers: `/containers`: the tasks of this node as Docker's clients see containers.
-    disk_usage: `/system/df`: what images and volumes take of this node's disk.
-    event_diff: Compares two snapshots and returns Docker's swarm events (pure).
-    events: `/events`: what happens in the cluster, as a stream of JSON objects.
-    execs: `docker exec`: further commands in the containers of this node.
-    hijack: Connections that stop being HTTP: a client's keyboard and screen for a program in a
-        container.
-    images: `/images`: what tasks of this node were made of; each node has its own, or one store
-        with others.
-    port_forward: Connects a client to a TCP port of a container of this node, published or not.
-    pulls: `/images/create`: `docker pull`, for images that are wanted here before a task is.
-    stats: `/containers/{id}/top` and `/stats`: what runs in a container, and what it uses.
-    system: `_ping`, `version` and `info`.
-    unsupported: Answers for parts of a Docker engine that hivewire lacks: empty lists and clean
-        refusals.
-    volumes: `/volumes`: where tasks of this node keep what outlives them; each node has its own.
+    attach: The `docker attach` routes, which connect a client to a container's standard streams.
+    container_create: The `docker run` routes, which create, start and prune standalone containers.
+    container_events: Derives Docker's container events from two states of a node's tasks (pure).
+    containers: The `/containers` routes, which present this node's tasks as Docker containers.
+    disk_usage: The `/system/df` route, which reports the disk usage of this node's images and
+        volumes.
+    event_diff: Derives Docker's swarm events from two snapshots (pure).
+    events: The `/events` route, which streams cluster and container events as JSON objects.
+    execs: The `docker exec` routes, which run additional processes in this node's containers.
+    hijack: Hijacked HTTP connections, which carry the standard streams of a container or exec
+        process.
+    images: The `/images` routes, which manage this node's image store.
+    port_forward: Forwards a client's connection to any TCP port of a local container.
+    pulls: The `/images/create` route, which implements `docker pull`.
+    stats: The `docker top` and `docker stats` routes: a container's processes and resource usage.
+    system: The `/_ping`, `/version` and `/info` routes.
+    unsupported: Empty lists and explicit errors for Docker Engine features that hivewire does not
+        have.
+    volumes: The `/volumes` routes, which manage the volumes stored on this node.
 """

@@ -142,7 +142,7 @@ class ExecRoutes:
         return web.Response(status=200)
 
     async def inspect(self, request: web.Request) -> web.Response:
-        """Respond with the state of an exec instance, including its exit code once it has exited."""
+        """Respond with the state of an exec instance, including any exit code."""
         return json_response(_view(self._find(request)))
 
     def _find(self, request: web.Request) -> _ExecInstance:

@@ -52,7 +52,7 @@ class SystemRoutes:
         ]
 
     async def ping(self, request: web.Request) -> web.Response:
-        """Respond with `OK`, and with the node's membership state and role in the `Swarm` header."""
+        """Respond with `OK`, and report the membership state and role in the `Swarm` header."""
         return web.Response(
             text="" if request.method == "HEAD" else "OK",
             headers={

@@ -1,14 +1,13 @@
 """HTTP support for all routes: requests, errors, filters, streaming and forwarding.
 
 Modules:
-    access: Decides what a caller may do: everything, or only read.
-    errors: Errors -> HTTP status and Docker's words (pure).
-    filters: The `filters` query parameter (pure).
-    forwarding: Workers ask a manager for what only managers know: services, tasks, nodes and so on.
-    lookup: Finding an object by id, name or id prefix, as Docker's clients name them (pure).
-    node_client: One HTTP exchange with the API of another node, over a connection that the managers
-        made.
-    patterns: Regular expressions of clients, as far as people use them in filters (pure).
-    request: One request and its answer: bodies, queries, and who may ask.
-    streaming: Streams an answer piece by piece until it ends or the client has gone.
+    access: Role-based authorization of API requests: admin or read-only.
+    errors: Maps errors to HTTP status codes and Docker-compatible messages (pure).
+    filters: Parses and evaluates the `filters` query parameter (pure).
+    forwarding: Forwards a worker's read requests for cluster objects to a manager.
+    lookup: Resolves an ID, name or ID prefix to an object, as Docker does (pure).
+    node_client: An HTTP client for a single request from a manager to another node's API.
+    patterns: Regular expressions in API filters, matched with RE2 (pure).
+    request: Helpers for route handlers: bodies, query parameters, responses and preconditions.
+    streaming: Helpers for streaming responses and for detecting client disconnects.
 """

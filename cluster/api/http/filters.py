@@ -71,7 +71,7 @@ class Filters:
         return True
 
     def prunes(self, labels: Mapping[str, str]) -> bool:
-        """Return whether an object with these labels passes the prune filters `label` and `label!`."""
+        """Return whether these labels pass the prune filters `label` and `label!`."""
         is_kept = self.values("label!") and self.labels("label!", labels)
         return self.labels("label", labels) and not is_kept
 

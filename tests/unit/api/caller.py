@@ -1,4 +1,4 @@
-"""Short ways to call an API under test."""
+"""Helpers for calling the API in tests."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ HOST_IMAGE = "host"
 
 
 class Caller:
-    """Calls, and checks the status of what comes back."""
+    """An API client that asserts the status of each response and decodes its JSON body."""
 
     def __init__(self, client: TestClient[Any, Any], events: EventRoutes) -> None:
         self.client = client
@@ -40,7 +40,7 @@ class Caller:
     async def refused(
         self, method: str, path: str, status: int, body: object = None, **query: str
     ) -> str:
-        """Return the text of a refusal."""
+        """Send a request that must fail with `status`, and return the error message."""
         answer = await self.call(method, path, status, body, query)
         assert list(answer) == ["message"]
         assert isinstance(answer["message"], str)
@@ -75,13 +75,13 @@ async def serving(backend: MemoryBackend) -> AsyncGenerator[Caller]:
         yield Caller(client, events)
 
 
-def filters(**wanted: list[str]) -> str:
-    """Return filters as clients send them."""
-    return msgspec.json.encode({k: dict.fromkeys(v, True) for k, v in wanted.items()}).decode()
+def filters(**given: list[str]) -> str:
+    """Encode a `filters` query parameter as Docker clients do."""
+    return msgspec.json.encode({k: dict.fromkeys(v, True) for k, v in given.items()}).decode()
 
 
 def service_spec(name: str = "web", **changes: object) -> dict[str, object]:
-    """Return the least that a service needs."""
+    """Return a minimal service spec, with `changes` applied to its top-level keys."""
     return {
         "Name": name,
         "TaskTemplate": {"ContainerSpec": {"Image": HOST_IMAGE, "Args": ["sleep", "1000"]}},
@@ -97,7 +97,7 @@ def container(**changes: object) -> dict[str, object]:
 
 
 def auth(**credentials: str) -> dict[str, str]:
-    """Return the header of Docker's clients."""
+    """Return an `X-Registry-Auth` header with the given credentials."""
     encoded = base64.urlsafe_b64encode(json.dumps(credentials).encode()).decode()
     return {"X-Registry-Auth": encoded}
 
@@ -108,6 +108,6 @@ ALICE = auth(username=USER, password=PASSWORD)
 async def call_with(
     api: Caller, method: str, path: str, headers: dict[str, str], body: object = None
 ) -> tuple[int, Any]:
-    """Return status and JSON of a call with these headers."""
+    """Send a request with custom headers, and return its status and decoded JSON body."""
     async with api.client.request(method, path, headers=headers, json=body) as response:
         return response.status, await response.json()

@@ -1,4 +1,4 @@
-"""An API over an in-memory node, and short ways to call it."""
+"""Fixtures that serve the API of an in-memory node."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ def backend() -> MemoryBackend:
 
 @pytest.fixture
 async def outside(backend: MemoryBackend) -> AsyncGenerator[Caller]:
-    """Return a node in no cluster."""
+    """Yield a client for a node that is not in a cluster."""
     async with serving(backend) as caller:
         yield caller
 
 
 @pytest.fixture
 async def api(outside: Caller) -> Caller:
-    """Return the manager of a cluster of one."""
+    """Return a client for the manager of a single-node cluster."""
     await outside.post("/swarm/init", {})
     return outside

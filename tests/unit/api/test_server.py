@@ -1,4 +1,4 @@
-"""The API on its unix socket."""
+"""Tests of the API server's Unix socket and connection limit."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def ping(path: Path) -> int:
         return response.status
 
 
-async def test_socket_is_for_owner_and_group_and_goes_away(tmp_path: Path) -> None:
+async def test_socket_has_mode_660_and_is_removed_on_exit(tmp_path: Path) -> None:
     path = tmp_path / "api.sock"
     async with serve(MemoryBackend(), path):
         assert stat.S_IMODE(path.stat().st_mode) == 0o660
@@ -35,13 +35,13 @@ async def test_socket_is_for_owner_and_group_and_goes_away(tmp_path: Path) -> No
     assert not path.exists()
 
 
-def test_a_kind_of_error_has_its_status() -> None:
+def test_error_status_is_inherited_from_base_class() -> None:
     assert status_of(PeerIdentityError("10.0.0.1 is not who was called")) == 503
     assert status_of(NodeRoleError("")) == 503
     assert status_of(ClusterError("")) == 500
 
 
-async def test_what_a_dead_daemon_left_is_replaced(tmp_path: Path) -> None:
+async def test_stale_socket_is_replaced(tmp_path: Path) -> None:
     path = tmp_path / "api.sock"
     async with serve(MemoryBackend(), path):
         (tmp_path / "left.sock").hardlink_to(path)
@@ -49,7 +49,7 @@ async def test_what_a_dead_daemon_left_is_replaced(tmp_path: Path) -> None:
         assert await ping(tmp_path / "left.sock") == 200
 
 
-async def test_a_living_daemon_keeps_its_socket(tmp_path: Path) -> None:
+async def test_socket_is_kept_when_another_daemon_listens(tmp_path: Path) -> None:
     path = tmp_path / "api.sock"
     async with serve(MemoryBackend(), path):
         with pytest.raises(FileExistsError):
@@ -69,7 +69,7 @@ with socket.socket(socket.AF_UNIX) as api:
 """
 
 
-async def test_a_client_that_leaks_event_streams_loses_its_own(tmp_path: Path) -> None:
+async def test_connection_limit_closes_only_connections_of_leaking_client(tmp_path: Path) -> None:
     path = tmp_path / "api.sock"
     async with serve(MemoryBackend(), path, connections_max=8):
         command = [sys.executable, "-I", "-S", "-c", _ANOTHER_CLIENT, str(path)]

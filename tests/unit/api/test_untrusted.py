@@ -1,4 +1,4 @@
-"""Bodies and filters that no client should send: one clean answer, and nothing has changed."""
+"""Tests that malformed bodies and filters cause a clean error and change nothing."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ _objects = st.dictionaries(_keys, _json, max_size=8)
 
 @given(_objects)
 @settings(max_examples=60, deadline=None)
-def test_readers_refuse_or_understand(body: dict[str, Any]) -> None:
+def test_spec_parsers_raise_only_cluster_errors(body: dict[str, Any]) -> None:
     readers: tuple[Callable[[dict[str, Any]], object], ...] = (
         read_service_spec, read_network_spec, read_init, read_join,
         lambda b: read_node_spec(b, NodeSpec(Role.WORKER)),
@@ -87,7 +87,7 @@ _services: st.SearchStrategy[dict[str, Any]] = st.fixed_dictionaries(
 
 @given(_services)
 @settings(max_examples=40, deadline=None)
-def test_what_was_shown_can_be_sent_back(body: dict[str, Any]) -> None:
+def test_service_spec_round_trips_through_json(body: dict[str, Any]) -> None:
     spec = read_service_spec(body)
     again = read_service_spec(spec_view(spec))
     assert again == spec
@@ -95,11 +95,11 @@ def test_what_was_shown_can_be_sent_back(body: dict[str, Any]) -> None:
     assert full.task == spec.task
 
 
-def test_what_is_read_is_known() -> None:
-    """Else a client is told that it has no effect."""
+def test_every_parsed_field_is_a_known_field() -> None:
+    """Otherwise, clients would be warned that a supported field has no effect."""
     reading = re.compile(r"\.(?:text\w*|flag|integer|fields|items|seconds|has)\(\s*\"([A-Z]\w+)\"")
-    rooms = Path(request_keys.__file__).parents[1].rglob("*.py")
-    read = {key for path in rooms for key in reading.findall(path.read_text())}
+    modules = Path(request_keys.__file__).parents[1].rglob("*.py")
+    read = {key for path in modules for key in reading.findall(path.read_text())}
     assert len(read) > 100
     trees = [tree for tree in vars(request_keys).values() if isinstance(tree, KeyTree)]
     known = {"CSR", "Expiry", "UnlockKey"}  # in request bodies that have no key tree
@@ -112,25 +112,25 @@ def test_what_is_read_is_known() -> None:
 
 @given(_objects)
 @settings(deadline=None)
-def test_canonical_is_a_fixed_point(body: dict[str, Any]) -> None:
+def test_canonical_is_idempotent(body: dict[str, Any]) -> None:
     once = canonical(body, SERVICE_SPEC)
     assert canonical(once, SERVICE_SPEC) == once
     assert None not in once.values()
 
 
 @given(st.binary(max_size=60))
-def test_any_body_is_decoded_or_refused(body: bytes) -> None:
+def test_arbitrary_body_is_decoded_or_rejected(body: bytes) -> None:
     with contextlib.suppress(InvalidArgumentError):
         assert isinstance(decode_object_untrusted(body), dict)
 
 
 @given(st.text(max_size=40))
-def test_any_filter_is_read_or_refused(text: str) -> None:
+def test_arbitrary_filter_is_parsed_or_rejected(text: str) -> None:
     with contextlib.suppress(InvalidArgumentError):
         read_filters_untrusted(text, frozenset({"name"}))
 
 
-def test_numbers_without_end_are_refused() -> None:
+def test_oversized_numbers_are_rejected() -> None:
     sent = decode_object_untrusted(b'{"Ratio": 1' + b"0" * 400 + b"}")
     with pytest.raises(InvalidArgumentError, match="Ratio is too large"):
         Fields(sent).number("Ratio")
@@ -139,7 +139,7 @@ def test_numbers_without_end_are_refused() -> None:
         assert whole_number(text, 9) is None
 
 
-def test_a_long_name_is_refused_at_once() -> None:
+def test_long_invalid_name_is_rejected_without_backtracking() -> None:
     with pytest.raises(InvalidArgumentError):
         check_service_name("a" * 62 + "!")
 
@@ -153,7 +153,7 @@ BODIES = [
 
 @pytest.mark.parametrize("path", POSTS)
 @pytest.mark.parametrize("body", BODIES, ids=range(len(BODIES)))
-async def test_malformed_bodies(
+async def test_malformed_body_is_rejected_without_changes(
     api: Caller, backend: MemoryBackend, path: str, body: bytes
 ) -> None:
     before = backend.snapshot()
@@ -166,7 +166,7 @@ async def test_malformed_bodies(
 
 
 @pytest.mark.parametrize("is_chunked", [False, True])
-async def test_huge_bodies(api: Caller, *, is_chunked: bool) -> None:
+async def test_oversized_body_is_rejected(api: Caller, *, is_chunked: bool) -> None:
     size = BODY_BYTES_MAX + 1
 
     async def pieces() -> Any:  # noqa: ANN401
@@ -180,7 +180,7 @@ async def test_huge_bodies(api: Caller, *, is_chunked: bool) -> None:
         assert "larger than" in (await response.json())["message"]
 
 
-async def test_a_huge_body_is_refused_before_it_comes(tmp_path: Path) -> None:
+async def test_oversized_body_is_rejected_before_it_is_sent(tmp_path: Path) -> None:
     backend = MemoryBackend()
     await backend.swarm_init(InitRequest())
     async with serve(backend, tmp_path / "d.sock"):
@@ -195,14 +195,14 @@ async def test_a_huge_body_is_refused_before_it_comes(tmp_path: Path) -> None:
     assert answer.endswith(b'{"message":"the request body is larger than 4194304 bytes"}')
 
 
-async def test_other_content_types_are_refused(api: Caller) -> None:
+async def test_non_json_content_type_is_rejected(api: Caller) -> None:
     async with api.client.post("/services/create", data={"Name": "x"}) as response:
         assert response.status == 400
         assert "Content-Type" in (await response.json())["message"]
 
 
-async def test_compressed_bodies_are_refused(api: Caller) -> None:
-    """A thousand times smaller than what they would take up here."""
+async def test_compressed_body_is_rejected(api: Caller) -> None:
+    """A compressed body can expand to a thousand times its size."""
     headers = {"Content-Type": "application/json", "Content-Encoding": "gzip"}
     async with api.client.post("/services/create", data=b"{}", headers=headers) as response:
         assert response.status == 415

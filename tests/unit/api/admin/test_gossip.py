@@ -1,4 +1,4 @@
-"""`/hivewire/gossip`: on any node, and a clear word where there is none."""
+"""Tests of the `/hivewire/gossip` routes."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ WORKER = Membership(LocalState.ACTIVE, NodeId("a"), is_manager=False)
 
 @pytest.fixture
 def worker(backend: MemoryBackend, outside: Caller) -> Caller:
-    """Return a worker: no manager, no replicated state."""
+    """Return a client for a worker, which has no replicated state."""
     backend.set_membership(WORKER)
     backend.local_gossip = LOCAL
     return outside
 
 
-async def test_members(worker: Caller) -> None:
+async def test_members_are_listed_with_their_state(worker: Caller) -> None:
     members = await worker.get("/hivewire/gossip/members")
     assert [m["ID"] for m in members] == ["a", "b", "c", "d", "e"]
     assert members[0] == {
@@ -38,7 +38,7 @@ async def test_members(worker: Caller) -> None:
     assert (members[1]["RoundTripSeconds"], members[3]["RelayOnly"]) == (0.00123, True)
 
 
-async def test_tables(worker: Caller) -> None:
+async def test_tables_list_one_log_per_owner_and_scope(worker: Caller) -> None:
     logs = await worker.get("/hivewire/gossip/tables")
     assert logs[1] == {
         "Scope": "net1", "ScopeName": "shop", "Owner": "b", "OwnerName": "w1",
@@ -51,7 +51,7 @@ async def test_tables(worker: Caller) -> None:
 
 
 @pytest.mark.parametrize("table", ["net1", "shop"])
-async def test_records_of_a_table(worker: Caller, table: str) -> None:
+async def test_records_are_listed_by_network_id_or_name(worker: Caller, table: str) -> None:
     records = await worker.get(f"/hivewire/gossip/tables/{table}")
     assert [(r["Key"], r["Visible"], r["Deleted"]) for r in records] == [
         ("t1", True, False), ("t2", False, True), ("t3", False, False),
@@ -62,13 +62,15 @@ async def test_records_of_a_table(worker: Caller, table: str) -> None:
     }  # fmt: skip
 
 
-async def test_unknown_table(worker: Caller) -> None:
+async def test_unknown_table_is_not_found(worker: Caller) -> None:
     text = await worker.refused("GET", "/hivewire/gossip/tables/none", 404)
-    assert text == "this node holds no table 'none'"
+    assert text == "gossip table 'none' not found on this node"
 
 
 @pytest.mark.parametrize("what", ["members", "tables", "tables/x"])
-async def test_in_no_cluster(outside: Caller, backend: MemoryBackend, what: str) -> None:
+async def test_gossip_is_unavailable_outside_a_cluster(
+    outside: Caller, backend: MemoryBackend, what: str
+) -> None:
     text = await outside.refused("GET", f"/hivewire/gossip/{what}", 503)
     assert text.startswith("This node is not part of a swarm: use ")
     backend.set_membership(Membership(LocalState.PENDING))

@@ -1,4 +1,4 @@
-"""`/metrics`: on the API's socket and alone on a TCP address."""
+"""Tests of `/metrics` on the API socket and on a dedicated TCP address."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from tests.unit.api.caller import Caller
 from tests.unit.free_port import free_port
 
 
-async def test_formats_and_counts(outside: Caller) -> None:
+async def test_metrics_count_requests_in_both_formats(outside: Caller) -> None:
     await outside.get("/nope", expect=404)
     async with outside.client.get("/v1.51/metrics") as response:
         assert response.headers["Content-Type"] == "text/plain; version=0.0.4; charset=utf-8"
         found = {f.name: f for f in parse_text(await response.text())}
     assert found["memory_hostname_length"].samples[0].value == 2
-    (answered,) = found["hivewire_api_requests"].samples
-    assert (answered.labels, answered.value) == ({"method": "GET", "code": "404"}, 1)
+    (completed,) = found["hivewire_api_requests"].samples
+    assert (completed.labels, completed.value) == ({"method": "GET", "code": "404"}, 1)
     assert found["hivewire_api_requests_in_progress"].samples[0].value == 1
 
     accept = "application/openmetrics-text;version=1.0.0,text/plain;q=0.5"
@@ -33,7 +33,7 @@ async def test_formats_and_counts(outside: Caller) -> None:
     assert "hivewire_api_requests" in names
 
 
-async def test_strange_methods_make_no_series(outside: Caller) -> None:
+async def test_unknown_methods_share_one_series(outside: Caller) -> None:
     for method in ("PROPFIND", "PATCH", "OPTIONS"):
         async with outside.client.request(method, "/_ping") as response:
             assert response.status == 404
@@ -41,7 +41,7 @@ async def test_strange_methods_make_no_series(outside: Caller) -> None:
         assert 'hivewire_api_requests_total{code="404",method="other"} 3.0' in await response.text()
 
 
-async def test_tcp_address_has_metrics_and_nothing_else(tmp_path: Path) -> None:
+async def test_tcp_address_serves_only_metrics(tmp_path: Path) -> None:
     port = free_port()
     serving = serve(MemoryBackend(), tmp_path / "d.sock", metrics_listen=("127.0.0.1", port))
     async with serving, aiohttp.ClientSession(f"http://127.0.0.1:{port}") as session:
@@ -53,7 +53,7 @@ async def test_tcp_address_has_metrics_and_nothing_else(tmp_path: Path) -> None:
                 assert await response.json() == {"message": "page not found"}
 
 
-async def test_strangers_at_the_tcp_address_shut_out_no_scraper(tmp_path: Path) -> None:
+async def test_scrape_succeeds_when_idle_clients_exceed_connection_limit(tmp_path: Path) -> None:
     port = free_port()
     async with AsyncExitStack() as stack:
         serving = serve(MemoryBackend(), tmp_path / "d.sock", metrics_listen=("127.0.0.1", port))

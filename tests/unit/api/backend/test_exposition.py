@@ -1,4 +1,4 @@
-"""Metrics as text: Prometheus' own parsers read back what was rendered."""
+"""Tests that the Prometheus parsers read back the rendered metrics."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ def samples(families: Iterable[Parsed]) -> Samples:
 
 
 def both(*metrics: Metric[None]) -> Samples:
-    """Return what both parsers make of the metrics: the same."""
+    """Render the metrics in both formats, assert that they parse equally, and return the samples."""
     families = collect(metrics, None)
     text = samples(parse_text(render(families)))
     assert samples(parse_open(render(families, is_openmetrics=True))) == text
     return text
 
 
-def test_text_format() -> None:
+def test_text_format_renders_every_metric_kind() -> None:
     lags = Histogram((0.1, 1.0), (2, 0, 1), 7.5)
     families = collect(
         [
@@ -71,7 +71,7 @@ x_build_info{version="1.0"} 1.0
     )
 
 
-def test_open_metrics_differ_in_names_quotes_and_end() -> None:
+def test_openmetrics_format_differs_in_names_quoting_and_eof() -> None:
     families = collect(
         [
             metric(MetricKind.COUNTER, "x_bytes_total", 12, about='A "b".'),
@@ -96,7 +96,7 @@ _texts = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\r
 
 
 @given(_texts, st.dictionaries(_texts, st.floats(min_value=0) | st.integers(0, 2**53), max_size=4))
-def test_whatever_is_said_comes_back(about: str, values: dict[str, float]) -> None:
+def test_arbitrary_labels_and_values_round_trip(about: str, values: dict[str, float]) -> None:
     assert both(metric(MetricKind.GAUGE, "x", values, "a", about=about)) == {
         ("x", (("a", key),)): float(value) for key, value in values.items()
     }
@@ -112,15 +112,15 @@ def test_histograms_are_cumulative(counts: list[int], total: float) -> None:
 
 
 @pytest.mark.parametrize("value", [math.inf, -math.inf, 0.1, 1e300])
-def test_special_numbers(value: float) -> None:
+def test_special_numbers_round_trip(value: float) -> None:
     assert both(metric(MetricKind.GAUGE, "x", value)) == {("x", ()): value}
 
 
-def test_not_a_number() -> None:
+def test_nan_is_rendered() -> None:
     assert "\nx NaN\n" in render(collect([metric(MetricKind.GAUGE, "x", math.nan)], None))
 
 
-def test_several_labels() -> None:
+def test_metric_with_two_labels_round_trips() -> None:
     values = {("GET", "200"): 5, ("POST", "404"): 1}
     assert both(metric(MetricKind.COUNTER, "x_total", values, "method", "code")) == {
         ("x_total", (("code", "200"), ("method", "GET"))): 5,
@@ -135,6 +135,6 @@ def test_several_labels() -> None:
         (MetricKind.GAUGE, "1x"), (MetricKind.GAUGE, "X"), (MetricKind.GAUGE, "x-y"), (MetricKind.GAUGE, ""),
     ],
 )  # fmt: skip
-def test_names_follow_the_conventions(kind: MetricKind, name: str) -> None:
-    with pytest.raises(ValueError, match="is no name"):
+def test_unconventional_metric_name_is_rejected(kind: MetricKind, name: str) -> None:
+    with pytest.raises(ValueError, match="invalid .* name"):
         metric(kind, name, 0)

@@ -1,4 +1,4 @@
-"""The read model's pure parts: what counts as wrong, and how reports become rows."""
+"""Tests of the read model's pure parts: problem diagnosis and the merging of reports."""
 
 from __future__ import annotations
 
@@ -83,10 +83,10 @@ def row_of(snapshot: Snapshot, *lost: str) -> ServiceRow:
         ([FAILED, TaskStatus(TaskState.READY)], "critical: web.1 on w1 is restarting: exit 1"),
         ([FAILED, RUNNING], "warning: web.1 on w1 is running: restarted after exit 1"),
         ([FAILED], "critical: web.1 on w1 has failed: exit 1"),
-        ([RUNNING, FAILED], "ok: "),  # start-first: the old task goes on
+        ([RUNNING, FAILED], "ok: "),  # start-first: the old task keeps running
     ],
 )
-def test_a_slot_is_judged_with_its_history(history: list[TaskStatus], expected: str) -> None:
+def test_service_problem_reflects_slot_history(history: list[TaskStatus], expected: str) -> None:
     row = row_of(cluster(*(task(number, status) for number, status in enumerate(history))))
     assert f"{row.level}: {row.problem}" == expected
 
@@ -97,7 +97,7 @@ def test_tasks_of_a_lost_node_are_not_ready() -> None:
 
 
 @pytest.mark.parametrize("mode", [ServiceMode.REPLICATED_JOB, ServiceMode.GLOBAL_JOB])
-def test_a_completed_job_is_fine(mode: ServiceMode) -> None:
+def test_completed_job_is_healthy(mode: ServiceMode) -> None:
     job = replace(SERVICE, spec=replace(SERVICE.spec, mode=mode))
     row = row_of(cluster(task(1, FAILED), task(2, TaskStatus(TaskState.COMPLETE)), service=job))
     assert (row.level, row.ready, row.desired) == ("ok", 1, 1)
@@ -123,7 +123,7 @@ def test_changes_are_complete_and_minimal(old: dict[str, object], new: dict[str,
     assert all(old.get(key) != row for key, row in found.items())
 
 
-def test_balancers_are_compared_and_a_node_speaks_only_for_its_tasks() -> None:
+def test_balancers_are_compared_and_foreign_replica_reports_ignored() -> None:
     snapshot, target = cluster(task(1), task(2, slot=2), task(3, FAILED, 3)), "net/10.0.0.99"
     held = [["10.0.0.1", "10.0.0.2"], ["10.0.0.1", "10.0.0.3"]]
     report = ServiceReport({target: held}, {"t1": Replica("healthy", "", "forged")}, [], None)
@@ -152,7 +152,7 @@ def test_rates_survive_resets_and_missed_readings() -> None:
     }
 
 
-def test_a_worker_sees_replicas_elsewhere_through_gossip() -> None:
+def test_worker_snapshot_includes_remote_replicas_from_gossip() -> None:
     bare, other = EndpointRecord(TaskId("t2"), "web.1.t2", WEB, "web", Phase.SERVING), NodeId("n2")
     inside = replace(bare, address=IPv4Address("10.0.0.2"), vip=IPv4Address("10.0.0.99"))
     published = replace(
@@ -167,12 +167,12 @@ def test_a_worker_sees_replicas_elsewhere_through_gossip() -> None:
     assert (row.networks, row.ports) == ({"net": "10.0.0.99"}, ["8080:80/tcp"])
 
 
-def test_the_timeline_drops_its_oldest() -> None:
+def test_timeline_drops_oldest_rows_at_limit() -> None:
     many = {str(at): EventRow(at, "fault", "", "") for at in range(timeline.EVENTS_MAX + 1)}
     assert many.keys() - timeline.extended({}, many).keys() == {"0"}
 
 
-def test_a_global_task_that_failed_counts_only_while_its_node_should_run_one() -> None:
+def test_failed_global_task_counts_only_while_node_is_eligible() -> None:
     service = replace(SERVICE, spec=replace(SERVICE.spec, mode=ServiceMode.GLOBAL))
     rows, snapshot = ServiceRows(), cluster(task(1, FAILED, slot=0), service=service)
     rows.update(snapshot, frozenset(), 1)
@@ -183,7 +183,7 @@ def test_a_global_task_that_failed_counts_only_while_its_node_should_run_one() -
     assert (rows.services[WEB].level, rows.services[WEB].desired) == ("ok", 0)
 
 
-def test_a_balancer_row_is_bounded_and_names_global_tasks_by_node() -> None:
+def test_balancer_row_is_bounded_and_names_global_tasks_by_node() -> None:
     snapshot = cluster(task(1, slot=0))
     held = [[f"{i}.{j}" for j in range(200)] for i in range(50)]
     reports = {NODE: ServiceReport({"net/10.0.0.99": held}, {}, [], None)}

@@ -1,4 +1,4 @@
-"""The page's streams and actions."""
+"""Tests of the dashboard's streams and actions."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ READER = {ROLE_HEADER: "read-only"}
 
 
 async def next_with(response: ClientResponse, table: str) -> Any:  # noqa: ANN401
-    """Return the next changes that concern a table."""
+    """Return the changes of the next event that affects the given table."""
     async for line in response.content:
         if line.strip() and table in (found := json.loads(line[len("data:") :])["changes"]):
             return found
-    raise AssertionError("the stream has ended")
+    raise AssertionError("the stream closed before the expected event")
 
 
-async def test_a_stream_has_everything_but_secrets_and_then_only_changes(api: Caller) -> None:
+async def test_stream_sends_all_rows_without_secrets_then_only_changes(api: Caller) -> None:
     await api.post("/services/create", container(Env=["KEY=hunter2"], Args=["hunter2"]), 201)
     async with api.client.get(LIVE) as response:
         assert "hunter2" not in str(await next_with(response, "services"))
@@ -43,18 +43,16 @@ async def test_a_stream_has_everything_but_secrets_and_then_only_changes(api: Ca
         assert (await next_with(response, "services"))["services"] == {created["ID"]: None}
 
 
-async def test_without_a_leader_it_shows_the_last_state(
-    api: Caller, backend: MemoryBackend
-) -> None:
+async def test_stream_shows_last_state_without_leader(api: Caller, backend: MemoryBackend) -> None:
     backend.has_leader = False
     async with api.client.get(LIVE) as response:
         source = (await next_with(response, "nodes"))["source"]["self"]
-    assert source["notice"] == "No manager leads the cluster."
+    assert source["notice"] == "The cluster has no leader."
     assert source["stale_since"]
 
 
 class Connecting(MemoryBackend):
-    """A manager whose connections to other nodes end at the test."""
+    """A manager that hands the remote end of each node connection to the test."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -67,7 +65,7 @@ class Connecting(MemoryBackend):
         return ours
 
 
-async def test_viewers_share_one_connection_to_a_node_which_ends_with_the_last() -> None:
+async def test_viewers_share_one_node_connection_until_last_disconnects() -> None:
     backend = Connecting()
     async with serving(backend) as api:
         await api.post("/swarm/init", {})
@@ -85,11 +83,11 @@ async def test_viewers_share_one_connection_to_a_node_which_ends_with_the_last()
             writer.close()
 
 
-def test_views_leave_connections_for_commands() -> None:
+def test_dashboard_leaves_connections_for_exec() -> None:
     assert CONNECTIONS_MAX < DIAL_BACKS_MAX
 
 
-async def test_actions_need_the_flag_and_the_role(api: Caller, backend: MemoryBackend) -> None:
+async def test_actions_require_flag_and_admin_role(api: Caller, backend: MemoryBackend) -> None:
     drain = {"action": "drain", "id": "n1"}
     assert "--ui-actions" in await api.refused("POST", ACTIONS, 403, drain)
     backend.allows_ui_actions = True
@@ -103,7 +101,9 @@ async def test_actions_need_the_flag_and_the_role(api: Caller, backend: MemoryBa
         assert (await api.get("/nodes/n1"))["Spec"]["Availability"] == availability
 
 
-async def test_an_action_changes_one_thing_once(api: Caller, backend: MemoryBackend) -> None:
+async def test_action_changes_only_its_field_and_cannot_be_repeated(
+    api: Caller, backend: MemoryBackend
+) -> None:
     backend.allows_ui_actions = True
     await call_with(api, "POST", "/services/create", ALICE, container(Env=["A=b"]))
     (first,) = backend.snapshot().services.values()
@@ -119,7 +119,7 @@ async def test_an_action_changes_one_thing_once(api: Caller, backend: MemoryBack
     assert service.spec.task == first.spec.task
 
 
-async def test_a_reader_gets_the_page_with_a_strict_policy(outside: Caller) -> None:
+async def test_static_files_are_served_to_readers_with_strict_csp(outside: Caller) -> None:
     for name in ("", "app.js", "app.css", "icon.svg"):
         async with outside.client.get(f"/hivewire/ui/{name}", headers=READER) as response:
             assert response.headers["Content-Security-Policy"].startswith("default-src 'none'")
@@ -127,7 +127,7 @@ async def test_a_reader_gets_the_page_with_a_strict_policy(outside: Caller) -> N
     await outside.refused("GET", f"{LIVE}/..%2F..%2Fswarm", 404)
 
 
-async def test_readers_leave_views_for_administrators(api: Caller) -> None:
+async def test_streams_are_reserved_for_administrators(api: Caller) -> None:
     callers: list[dict[str, str]] = [*[READER] * STREAMS_MAX["service"], {}]
     views = [await api.client.get(f"{LIVE}/x", headers=headers) for headers in callers]
     for view in views:
@@ -135,7 +135,7 @@ async def test_readers_leave_views_for_administrators(api: Caller) -> None:
     assert [view.status for view in views[-2:]] == [503, 200]
 
 
-async def test_log_lines_from_the_future_do_not_stay_the_newest() -> None:
+async def test_future_log_timestamps_are_clamped() -> None:
     backend, node = Connecting(), NodeId("w1")
     async with serving(backend) as api:
         await api.post("/swarm/init", {})

@@ -1,4 +1,4 @@
-"""`docker run`: what it asks for, and a container's way from create to remove."""
+"""Tests of `docker run`: its options, and the lifecycle of a standalone container."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from cluster.model.task import Attachment, Task, TaskState, TaskStatus, containe
 from cluster.state.changes import DeleteTask, PutTask, ReportStatus
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller, filters
-from tests.unit.api.engine.test_execs import JSON, taken_over
+from tests.unit.api.engine.test_execs import JSON, hijacked
 
 
 def body(host: dict[str, object] | None = None, **more: object) -> dict[str, object]:
@@ -35,7 +35,9 @@ async def created(api: Caller, backend: MemoryBackend, name: str = "box", **host
     return next(t for t in backend.snapshot().tasks.values() if container_id(t.id) == made["Id"])
 
 
-async def test_from_create_to_remove(api: Caller, backend: MemoryBackend) -> None:
+async def test_container_is_created_started_and_removed(
+    api: Caller, backend: MemoryBackend
+) -> None:
     task = await created(api, backend)
     (found,) = await api.get("/containers/json", all="1")
     assert (found["Names"], found["State"], found["Labels"]) == (["/box"], "created", {})
@@ -45,13 +47,15 @@ async def test_from_create_to_remove(api: Caller, backend: MemoryBackend) -> Non
     (found,) = await api.get("/containers/json", filters=filters(**{"is-task": ["false"]}))
     assert found["State"] == "running"
     assert await api.get("/tasks") == []
-    assert "runs once" in await api.refused("POST", "/containers/box/restart", 501)
+    assert "restarting a standalone container is not supported" in await api.refused(
+        "POST", "/containers/box/restart", 501
+    )
     assert "is running" in await api.refused("DELETE", "/containers/box", 409)
     await api.delete("/containers/box", 204, force="1")
     assert not backend.snapshot().tasks
 
 
-async def test_a_container_that_was_never_ready_was_not_created(
+async def test_create_fails_when_container_is_removed_before_ready(
     api: Caller, backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def prepare_and_give_up(request: ContainerRequest) -> None:
@@ -72,7 +76,7 @@ async def test_a_container_that_was_never_ready_was_not_created(
     assert refused == "the container was removed before it was ready"
 
 
-async def test_a_container_that_went_by_itself_was_removed(
+async def test_remove_succeeds_when_container_was_auto_removed(
     api: Caller, backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     task = await created(api, backend, AutoRemove=True)
@@ -88,7 +92,7 @@ async def test_a_container_that_went_by_itself_was_removed(
     await api.delete("/containers/box", 204, force="1")
 
 
-async def test_prune_takes_what_the_filters_say(api: Caller, backend: MemoryBackend) -> None:
+async def test_prune_removes_only_matching_containers(api: Caller, backend: MemoryBackend) -> None:
     for name, labels in (("kept", {"keep": "1"}), ("old", {})):
         made = body(Labels=labels)
         await api.post("/containers/create", made, 201, name=name)
@@ -109,19 +113,19 @@ async def test_prune_takes_what_the_filters_say(api: Caller, backend: MemoryBack
 KEEP = filters(**{"label!": ["keep"], "until": ["0s"]})
 
 
-async def test_why_a_container_does_not_start(api: Caller, backend: MemoryBackend) -> None:
+async def test_start_failure_is_reported_to_client(api: Caller, backend: MemoryBackend) -> None:
     backend.start_failure = 'exec: "nope": executable file not found in $PATH'
     await created(api, backend)
     refused = await api.refused("POST", "/containers/box/start", 400)
-    assert refused == backend.start_failure  # the client ends with 127 for these words
+    assert refused == backend.start_failure  # the Docker CLI exits with 127 on this message
     assert await api.post("/containers/box/wait") == {"StatusCode": 127}
 
 
-async def test_events(api: Caller, backend: MemoryBackend) -> None:
+async def test_container_creation_emits_local_event(api: Caller, backend: MemoryBackend) -> None:
     query = {"filters": filters(type=["container"])}
     async with TaskGroup() as group, api.client.get("/events", params=query) as response:
         watching = group.create_task(api.events.run())
-        await asyncio.sleep(0.05)  # the first look
+        await asyncio.sleep(0.05)  # wait for the first poll
         task = await created(api, backend)
         event = msgspec.json.decode(await response.content.readline())
         watching.cancel()
@@ -129,30 +133,28 @@ async def test_events(api: Caller, backend: MemoryBackend) -> None:
     assert event["Actor"]["ID"] == container_id(task.id)
 
 
-async def test_what_happens_to_a_container(api: Caller, backend: MemoryBackend) -> None:
+async def test_container_events_follow_lifecycle(api: Caller, backend: MemoryBackend) -> None:
     task = await created(api, backend)
 
-    def look(state: TaskState) -> Assignment:
+    def assignment_in(state: TaskState) -> Assignment:
         status = TaskStatus(state, 1.0, exit_code=3)
         return Assignment(tasks={task.id: replace(task, status=status)})
 
     states = (TaskState.PREPARING, TaskState.READY, TaskState.RUNNING, TaskState.FAILED)
-    looks = [Assignment(), *map(look, states), Assignment()]
-    steps = [container_events(old, new, 1.0) for old, new in pairwise(looks)]
+    assignments = [Assignment(), *map(assignment_in, states), Assignment()]
+    steps = [container_events(old, new, 1.0) for old, new in pairwise(assignments)]
     actions = [[event.action for event in events] for events in steps]
     assert actions == [[], ["create"], ["start"], ["die"], ["destroy"]]
     assert steps[3][0].attributes == {"image": "host", "name": "box", "exitCode": "3"}
-    at_once = container_events(looks[0], look(TaskState.FAILED), 1.0)
+    at_once = container_events(assignments[0], assignment_in(TaskState.FAILED), 1.0)
     assert [event.action for event in at_once] == ["create", "start", "die"]
 
 
-async def test_who_attaches_before_the_start_misses_nothing(
-    api: Caller, backend: MemoryBackend
-) -> None:
+async def test_attach_before_start_receives_all_output(api: Caller, backend: MemoryBackend) -> None:
     request = body(Cmd=["echo", "hello"])
     made = await api.post("/containers/create", request, 201, name="box")
     path = "/containers/box/attach?stdout=1&stderr=1&stream=1"
-    async with taken_over(api, path, {}) as (reader, _):
+    async with hijacked(api, path, {}) as (reader, _):
         (task,) = backend.snapshot().tasks.values()
         await backend.start(task)
         await api.post("/containers/box/start", expect=204)
@@ -160,29 +162,31 @@ async def test_who_attaches_before_the_start_misses_nothing(
     assert made["Id"] == container_id(task.id)
 
 
-async def test_an_image_that_is_not_here_is_pulled_by_the_client(api: Caller) -> None:
+async def test_create_returns_404_when_image_is_missing(api: Caller) -> None:
     refused = await api.refused("POST", "/containers/create", 404, body(Image="alpine"))
     assert refused == "No such image: alpine"
 
 
-async def test_networks_have_to_be_attachable(api: Caller) -> None:
+async def test_create_requires_attachable_network(api: Caller) -> None:
     await api.post("/networks/create", {"Name": "inner"}, 201)
     for name, status, text in (("inner", 403, "not manually attachable"), ("x", 400, "not found")):
         request = body({"NetworkMode": name})
         assert text in await api.refused("POST", "/containers/create", status, request)
 
 
-async def test_a_running_container_keeps_its_network(api: Caller, backend: MemoryBackend) -> None:
+async def test_network_cannot_be_removed_while_container_uses_it(
+    api: Caller, backend: MemoryBackend
+) -> None:
     await api.post("/networks/create", {"Name": "shop", "Attachable": True}, 201)
     task = await created(api, backend, NetworkMode="shop")
     (network,) = (n for n in backend.snapshot().networks.values() if n.spec.name == "shop")
     attachment = Attachment(network.id, "10.0.1.3")
     await backend.commit([DeleteTask(task.id), PutTask(replace(task, attachments=(attachment,)))])
-    async with asyncio.timeout(1):  # nobody waits for its end
+    async with asyncio.timeout(1):  # the request must not wait for the container
         assert "in use" in await api.refused("DELETE", "/networks/shop", 400)
 
 
-def test_what_options_mean() -> None:
+def test_run_options_are_converted_to_task_spec() -> None:
     spec = read_run(
         body(
             {
@@ -216,7 +220,7 @@ def test_what_options_mean() -> None:
         ({"NetworkMode": "container:x"}, "container:"),
     ],
 )
-def test_what_is_not_offered_is_refused_by_name(host: dict[str, object], text: str) -> None:
+def test_unsupported_run_option_is_rejected_by_name(host: dict[str, object], text: str) -> None:
     with pytest.raises(ClusterError, match=text):
         read_run(body(host))
 
@@ -225,6 +229,8 @@ KEYS = ("Binds", "Mounts", "NetworkMode", "Tmpfs", "PortBindings", "Dns", "Extra
 
 
 @given(st.dictionaries(st.sampled_from(KEYS), JSON), JSON)
-def test_whatever_a_client_asks_for(host: dict[str, object], networks: object) -> None:
+def test_arbitrary_run_request_is_parsed_or_rejected(
+    host: dict[str, object], networks: object
+) -> None:
     with suppress(ClusterError):
         assert read_run(body(host, NetworkingConfig={"EndpointsConfig": networks})).image == "host"

@@ -1,4 +1,4 @@
-"""The tasks of a node, as Docker's clients see containers."""
+"""Tests of the `/containers` routes, which present a node's tasks as containers."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def web(api: Caller, backend: MemoryBackend) -> Task:
     return task
 
 
-async def test_a_task_is_listed_as_a_container(api: Caller, web: Task) -> None:
+async def test_task_is_listed_as_container(api: Caller, web: Task) -> None:
     (found,) = await api.get("/containers/json")
     assert found["Id"] == container_id(web.id)
     assert found["Names"] == [f"/{task_name(web)}"]
@@ -39,13 +39,13 @@ async def test_a_task_is_listed_as_a_container(api: Caller, web: Task) -> None:
     assert hostname(web) == found["Id"][:12]
 
 
-async def test_info_counts_them(api: Caller, web: Task) -> None:
+async def test_info_counts_containers(api: Caller, web: Task) -> None:
     info = await api.get("/info")
     assert (info["Containers"], info["ContainersRunning"]) == (1, 1), web
     assert (info["ContainersPaused"], info["ContainersStopped"]) == (0, 0)
 
 
-async def test_filters(api: Caller, web: Task) -> None:
+async def test_container_list_applies_filters(api: Caller, web: Task) -> None:
     name = task_name(web)
     for wanted, count in (
         ({"name": ["web"]}, 1), ({"name": [f"^/{name}$"]}, 1), ({"name": ["^eb"]}, 0),
@@ -62,17 +62,17 @@ async def test_filters(api: Caller, web: Task) -> None:
     )
 
 
-async def test_names_that_find_a_container(api: Caller, web: Task) -> None:
+async def test_container_is_found_by_id_prefix_or_name(api: Caller, web: Task) -> None:
     wanted = container_id(web.id)
     for name in (wanted, wanted[:7], task_name(web), f"%2F{task_name(web)}", "web.1"):
         assert (await api.get(f"/containers/{name}/json"))["Id"] == wanted
-    for other in ("web", web.id, "x"):  # those are a service and a task to `docker inspect`
+    for other in ("web", web.id, "x"):  # `docker inspect` resolves these to a service or task
         refused = await api.refused("GET", f"/containers/{other}/json", 404)
         assert refused == f"No such container: {other}"
 
 
 @pytest.mark.usefixtures("web")
-async def test_inspect(api: Caller) -> None:
+async def test_inspect_shows_command_state_and_ports(api: Caller) -> None:
     found = await api.get("/containers/web.1/json")
     assert (found["Path"], found["Args"]) == (SCRIPT[0], SCRIPT[1:])
     assert found["State"]["Status"] == "running"
@@ -80,7 +80,9 @@ async def test_inspect(api: Caller) -> None:
     assert found["NetworkSettings"]["Ports"] == {"80/tcp": None}
 
 
-async def test_health(api: Caller, backend: MemoryBackend, web: Task) -> None:
+async def test_health_is_shown_in_list_and_inspect(
+    api: Caller, backend: MemoryBackend, web: Task
+) -> None:
     backend.health[web.id] = HealthReport(Health.UNHEALTHY, 3)
     (found,) = await api.get("/containers/json", filters=filters(health=["unhealthy"]))
     assert found["Status"].endswith(" (unhealthy)")
@@ -89,7 +91,7 @@ async def test_health(api: Caller, backend: MemoryBackend, web: Task) -> None:
 
 
 @pytest.mark.usefixtures("web")
-async def test_logs(api: Caller) -> None:
+async def test_logs_honor_stream_tail_and_until_options(api: Caller) -> None:
     async def read(**query: str) -> bytes:
         async with api.client.get("/containers/web.1/logs", params=query) as response:
             assert response.content_type == "application/vnd.docker.multiplexed-stream"
@@ -102,10 +104,10 @@ async def test_logs(api: Caller) -> None:
     assert await read(stdout="1", until="5") == b""
 
 
-async def test_attach_without_taking_the_connection_over(
+async def test_attach_streams_output_without_upgrade(
     api: Caller, backend: MemoryBackend, web: Task
 ) -> None:
-    """As curl and docker-java ask: only the output comes, in an ordinary answer."""
+    """curl and docker-java do not upgrade, and receive only the output as a normal body."""
     query = {"stream": "1", "stdout": "1", "logs": "1", "stdin": "1"}
     async with (
         asyncio.timeout(5),
@@ -116,7 +118,7 @@ async def test_attach_without_taking_the_connection_over(
         assert await response.read() == b"\2\0\0\0\0\0\0\3oh\n"
 
 
-async def test_a_terminal_size_that_is_none_leaves_nothing_open(
+async def test_resize_does_not_attach_when_size_is_invalid(
     api: Caller, backend: MemoryBackend, web: Task, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     attached: list[str] = []
@@ -133,15 +135,17 @@ async def test_a_terminal_size_that_is_none_leaves_nothing_open(
     assert attached == [web.id]
 
 
-async def test_stop_and_wait(api: Caller, backend: MemoryBackend, web: Task) -> None:
-    async with api.client.post("/containers/web.1/wait") as waiting:  # answers before the end
+async def test_wait_returns_exit_code_after_stop(
+    api: Caller, backend: MemoryBackend, web: Task
+) -> None:
+    async with api.client.post("/containers/web.1/wait") as waiting:  # headers arrive before exit
         await api.post("/containers/web.1/stop", expect=204, t="1")
         assert await waiting.json(content_type=None) == {"StatusCode": 143}
     assert backend.runtime.pid(web.id) == 0
 
 
-async def test_kill_sends_the_signal_and_nothing_more(api: Caller, backend: MemoryBackend) -> None:
-    """`docker kill -s HUP` has servers read their configuration again."""
+async def test_kill_only_sends_the_given_signal(api: Caller, backend: MemoryBackend) -> None:
+    """`docker kill -s HUP` is commonly used to make a server reload its configuration."""
     spec = container(Args=["sh", "-c", "trap '' HUP; sleep infinity"])
     await api.post("/services/create", spec, 201)
     (task,) = backend.snapshot().tasks.values()
@@ -154,20 +158,22 @@ async def test_kill_sends_the_signal_and_nothing_more(api: Caller, backend: Memo
     assert (await backend.runtime.wait(task.id)).code == 137
 
 
-async def test_remove_needs_force(api: Caller, backend: MemoryBackend, web: Task) -> None:
+async def test_remove_requires_force_when_running(
+    api: Caller, backend: MemoryBackend, web: Task
+) -> None:
     assert "container is running" in await api.refused("DELETE", "/containers/web.1", 409)
     await api.delete("/containers/web.1", 204, force="1")
     assert (await backend.runtime.wait(web.id)).code == 137
 
 
 @pytest.mark.usefixtures("web")
-async def test_what_is_not_offered_is_refused_by_name(api: Caller) -> None:
+async def test_unsupported_container_operations_are_rejected(api: Caller) -> None:
     for method, path in (("POST", "pause"), ("GET", "changes"), ("POST", "rename")):
-        assert "not offered" in await api.refused(method, f"/containers/web.1/{path}", 501)
+        assert "not supported" in await api.refused(method, f"/containers/web.1/{path}", 501)
     assert "-ef" in await api.refused("GET", "/containers/web.1/top", 400, ps_args="-o pid")
 
 
-async def test_a_node_in_no_cluster_has_none(outside: Caller) -> None:
+async def test_node_has_no_containers_outside_a_cluster(outside: Caller) -> None:
     assert await outside.get("/containers/json") == []
     await outside.refused("GET", "/containers/x/json", 404)
     async with asyncio.timeout(5):

@@ -1,4 +1,4 @@
-"""What happened between two snapshots, and the stream of it."""
+"""Tests of the events derived from snapshots, and of the `/events` stream."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.fakes.backend import START, MemoryBackend
 from tests.unit.api.caller import Caller, service_spec
 
 
-async def test_events_of_a_service(api: Caller, backend: MemoryBackend) -> None:
+async def test_service_changes_emit_events(api: Caller, backend: MemoryBackend) -> None:
     empty = backend.snapshot()
     await api.post("/services/create", service_spec(), 201)
     one = backend.snapshot()
@@ -35,7 +35,7 @@ async def test_events_of_a_service(api: Caller, backend: MemoryBackend) -> None:
     assert events_between(many, many, 5.0) == []
 
 
-async def test_events_of_nodes_and_networks(api: Caller, backend: MemoryBackend) -> None:
+async def test_node_and_network_changes_emit_events(api: Caller, backend: MemoryBackend) -> None:
     before = backend.snapshot()
     (node,) = before.nodes
     await backend.propose([SetNodeState(node, NodeState.DOWN, "gone")])
@@ -47,7 +47,7 @@ async def test_events_of_nodes_and_networks(api: Caller, backend: MemoryBackend)
     assert kinds == [("network", "create")]
 
 
-async def test_filters(api: Caller, backend: MemoryBackend) -> None:
+async def test_events_are_filtered(api: Caller, backend: MemoryBackend) -> None:
     before = backend.snapshot()
     await api.post("/services/create", service_spec(Labels={"a": "b"}), 201)
     (event,) = events_between(before, backend.snapshot(), 1.0)
@@ -61,7 +61,7 @@ async def test_filters(api: Caller, backend: MemoryBackend) -> None:
         assert matches_filters(event, read_filters_untrusted(text, FILTERS)) is wanted, text
 
 
-async def test_stream(api: Caller, backend: MemoryBackend) -> None:
+async def test_stream_sends_live_and_past_events(api: Caller, backend: MemoryBackend) -> None:
     async with asyncio.TaskGroup() as tasks:
         watching = tasks.create_task(api.events.run())
         async with api.client.get("/events", params={"filters": '{"type":["service"]}'}) as stream:
@@ -78,8 +78,10 @@ async def test_stream(api: Caller, backend: MemoryBackend) -> None:
         watching.cancel()
 
 
-async def test_since_a_time_after_the_last_event(api: Caller, backend: MemoryBackend) -> None:
-    """Clients that connect again ask so; the stream waits, and lets the daemon do so too."""
+async def test_stream_waits_when_since_is_after_last_event(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    """Reconnecting clients send such a request. The stream must wait without busy-looping."""
     async with asyncio.TaskGroup() as tasks:
         watching = tasks.create_task(api.events.run())
         async with api.client.get("/events") as stream:

@@ -1,4 +1,4 @@
-"""Commands in containers, and the connections that their clients take over."""
+"""Tests of exec processes and hijacked connections."""
 
 from __future__ import annotations
 
@@ -35,16 +35,16 @@ async def web(api: Caller, backend: MemoryBackend) -> Task:
 
 
 async def created(api: Caller, *command: str, **more: object) -> str:
-    """Return the id of a new exec."""
+    """Create an exec instance and return its ID."""
     body = {"Cmd": command, "AttachStdout": True, "AttachStderr": True, **more}
     return str((await api.post("/containers/web.1/exec", body, 201))["Id"])
 
 
 @asynccontextmanager
-async def taken_over(
+async def hijacked(
     api: Caller, path: str, body: object, socket: Path | None = None
 ) -> AsyncGenerator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
-    """Lend a connection after its answer 101, as Docker's clients use it."""
+    """Send an upgrade request as Docker clients do, and yield the connection after the 101."""
     if socket is None:
         reader, writer = await asyncio.open_connection(api.client.host, api.client.port)
     else:
@@ -56,30 +56,30 @@ async def taken_over(
     answer = await reader.readuntil(b"\r\n\r\n")
     assert answer.startswith(b"HTTP/1.1 101 UPGRADED\r\n")
     if socket is None:
-        writer.write_eof()  # at once, as docker's command does without -i
+        writer.write_eof()  # immediately, as the Docker CLI does without -i
     yield reader, writer
     writer.close()
 
 
-async def test_output_and_exit_code(api: Caller) -> None:
+async def test_exec_returns_output_and_exit_code(api: Caller) -> None:
     failures: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: failures.append(context))
     exec_id = await created(api, "sh", "-c", "echo hello; exit 3")
-    async with taken_over(api, f"/exec/{exec_id}/start", {}) as (reader, _):
+    async with hijacked(api, f"/exec/{exec_id}/start", {}) as (reader, _):
         assert await reader.read() == HELLO
     found = await api.get(f"/exec/{exec_id}/json")
     assert (found["ExitCode"], found["Running"]) == (3, False)
     assert not failures
-    assert "started already" in await api.refused("POST", f"/exec/{exec_id}/start", 409, {})
+    assert "already been started" in await api.refused("POST", f"/exec/{exec_id}/start", 409, {})
 
 
-async def test_a_client_that_does_not_take_the_connection_over(api: Caller) -> None:
+async def test_exec_streams_output_without_upgrade(api: Caller) -> None:
     exec_id = await created(api, "echo", "hello")
     async with api.client.post(f"/exec/{exec_id}/start", json={}) as response:
         assert await response.read() == HELLO
 
 
-async def test_a_client_that_goes_ends_its_command(
+async def test_exec_is_killed_when_client_disconnects(
     api: Caller, backend: MemoryBackend, tmp_path: Path
 ) -> None:
     socket = tmp_path / "socket"
@@ -92,7 +92,7 @@ async def test_a_client_that_goes_ends_its_command(
             async with http.get(f"http://x/exec/{exec_id}/json") as response:
                 return bool((await response.json())["Running"])
 
-        async with taken_over(api, f"/exec/{exec_id}/start", {}, socket) as (_, writer):
+        async with hijacked(api, f"/exec/{exec_id}/start", {}, socket) as (_, writer):
             writer.write_eof()  # as with `docker exec < FILE`
             assert await is_running()
         async with asyncio.timeout(10):
@@ -100,7 +100,7 @@ async def test_a_client_that_goes_ends_its_command(
                 await asyncio.sleep(0.01)
 
 
-async def test_a_client_that_goes_at_once_is_no_error(
+async def test_immediate_disconnect_logs_no_error(
     backend: MemoryBackend,
     tmp_path: Path,
     caplog: pytest.LogCaptureFixture,
@@ -116,7 +116,7 @@ async def test_a_client_that_goes_at_once_is_no_error(
                 b"Connection: Upgrade\r\nUpgrade: tcp\r\n\r\n"
             )
             await asyncio.sleep(0.05)
-        await asyncio.sleep(0.1)  # the answer was not read: the connection is reset
+        await asyncio.sleep(0.1)  # the unread response causes a connection reset
     assert not [record for record in caplog.records if record.levelname == "ERROR"]
 
 
@@ -140,23 +140,23 @@ async def test_output_waits_until_a_slow_client_has_read_the_headers(
             assert await asyncio.to_thread(client.recv, 4096) == HELLO
 
 
-async def test_a_detached_command(api: Caller) -> None:
+async def test_detached_exec_records_exit_code(api: Caller) -> None:
     exec_id = await created(api, "exit", "4")
     await api.post(f"/exec/{exec_id}/start", {"Detach": True})
     assert (await api.get(f"/exec/{exec_id}/json"))["ExitCode"] == 4
 
 
-async def test_what_cannot_be_started_has_a_shells_exit_code(
+async def test_exec_exits_with_126_when_it_cannot_start(
     api: Caller, backend: MemoryBackend, web: Task
 ) -> None:
     exec_id = await created(api, "echo", "hello")
     await backend.runtime.remove(web.id)
-    async with taken_over(api, f"/exec/{exec_id}/start", {}) as (reader, _):
+    async with hijacked(api, f"/exec/{exec_id}/start", {}) as (reader, _):
         assert b"is not running" in await reader.read()
     assert (await api.get(f"/exec/{exec_id}/json"))["ExitCode"] == 126
 
 
-async def test_refusals(api: Caller) -> None:
+async def test_invalid_exec_requests_are_rejected(api: Caller) -> None:
     assert "No exec command" in await api.refused("POST", "/containers/web.1/exec", 400, {})
     privileged = {"Cmd": ["true"], "Privileged": True}
     assert "not offered" in await api.refused("POST", "/containers/web.1/exec", 501, privileged)
@@ -173,12 +173,12 @@ KEYS = ("Cmd", "Env", "User", "WorkingDir", "Tty", "ConsoleSize", "AttachStdin",
 
 
 @given(st.dictionaries(st.sampled_from(KEYS), JSON))
-def test_whatever_a_client_asks_for(body: dict[str, object]) -> None:
+def test_arbitrary_exec_request_is_parsed_or_rejected(body: dict[str, object]) -> None:
     with suppress(ClusterError):
         assert read_exec(body).spec.command
 
 
-async def test_a_slow_client_gets_the_end_of_the_output(
+async def test_slow_client_receives_all_output(
     api: Caller, backend: MemoryBackend, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hijack, "LAST_OUTPUT_S", 0.01)
@@ -187,6 +187,6 @@ async def test_a_slow_client_gets_the_end_of_the_output(
         body = {"Cmd": ["sh", "-c", script], "AttachStdout": True}
         async with http.post("http://x/containers/web.1/exec", json=body) as response:
             exec_id = (await response.json())["Id"]
-        async with taken_over(api, f"/exec/{exec_id}/start", {}, path) as (reader, _):
+        async with hijacked(api, f"/exec/{exec_id}/start", {}, path) as (reader, _):
             await asyncio.sleep(0.3)
             assert (await reader.read())[-len(HELLO) :] == HELLO

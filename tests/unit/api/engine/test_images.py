@@ -1,4 +1,4 @@
-"""`/images` and `/system/df`, over a registry on loopback."""
+"""Tests of `/images` and `/system/df`, against a registry on the loopback interface."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def _use_registry(backend: MemoryBackend, image_store: ImageStore) -> None:
 
 
 async def pull(api: Caller, headers: dict[str, str] | None = None, **query: str) -> list[Any]:
-    """Return the lines that clients see."""
+    """Pull an image and return the decoded progress messages."""
     async with api.client.post("/images/create", params=query, headers=headers) as response:
         text = await response.text()
         assert response.status == 200, text
@@ -34,12 +34,12 @@ async def pull(api: Caller, headers: dict[str, str] | None = None, **query: str)
         return [json.loads(line) for line in text.splitlines()]
 
 
-async def tags(api: Caller, **wanted: list[str]) -> list[str]:
-    images = await api.get("/images/json", filters=filters(**wanted))
+async def tags(api: Caller, **given: list[str]) -> list[str]:
+    images = await api.get("/images/json", filters=filters(**given))
     return sorted(tag for image in images for tag in image["RepoTags"])
 
 
-async def test_an_image_from_pull_to_remove(outside: Caller) -> None:
+async def test_image_is_pulled_tagged_and_removed(outside: Caller) -> None:
     lines = await pull(outside, fromImage="nginx", tag="1.27")
     assert lines[0] == {"status": "Pulling from library/nginx", "id": "1.27"}
     assert len([it for it in lines if it["status"] == "Pull complete"]) == 2
@@ -69,21 +69,25 @@ async def test_an_image_from_pull_to_remove(outside: Caller) -> None:
     await outside.refused("DELETE", "/images/nginx", 404)
 
 
-async def test_what_cannot_be_pulled(outside: Caller, registry: Registry) -> None:
+async def test_pull_is_rejected_for_missing_denied_or_unsupported_images(
+    outside: Caller, registry: Registry
+) -> None:
     async def refusal(status: int, **query: str) -> str:
         return await outside.refused("POST", "/images/create", status, **query)
 
     assert "manifest unknown" in await refusal(404, fromImage="missing/x", tag="latest")
     private = f"{registry.address}/private/x"
     assert "pull access denied" in await refusal(404, fromImage=private, tag="latest")
-    assert "name a tag" in await refusal(501, fromImage="nginx")
+    assert "specify a tag" in await refusal(501, fromImage="nginx")
     assert "linux/amd64" in await refusal(501, fromImage="nginx:1", platform="linux/s390x")
-    assert "not offered" in await refusal(501, fromSrc="-")
+    assert "not supported" in await refusal(501, fromSrc="-")
     await refusal(400, fromImage="Nginx", tag="1")
     assert (await pull(outside, ALICE, fromImage=private, tag="latest"))[-1]["status"]
 
 
-async def test_a_pull_that_fails_half_way_says_so(outside: Caller, registry: Registry) -> None:
+async def test_pull_reports_error_in_stream_when_layer_is_missing(
+    outside: Caller, registry: Registry
+) -> None:
     image = image_of("broken", "half")
     assert image is not None
     registry.images["library/broken:half"] = replace(image, blobs=image.blobs[:-1])
@@ -92,7 +96,7 @@ async def test_a_pull_that_fails_half_way_says_so(outside: Caller, registry: Reg
     assert lines[-1]["errorDetail"]["message"] == lines[-1]["error"]
 
 
-async def test_prune_and_disk_usage(
+async def test_prune_and_disk_usage_respect_images_in_use(
     outside: Caller, backend: MemoryBackend, tmp_path: Path
 ) -> None:
     for name in ("nginx", "redis"):
@@ -115,14 +119,14 @@ async def test_prune_and_disk_usage(
     assert (await outside.post("/images/prune"))["ImagesDeleted"] is None, "both have a tag"
     recent = filters(dangling=["false"], until=["1h30m"])
     assert (await outside.post("/images/prune", filters=recent))["SpaceReclaimed"] == 0
-    wanted = filters(dangling=["false"], until=["2024-02-01T00:00:00Z"])
-    pruned = await outside.post("/images/prune", filters=wanted)
+    given = filters(dangling=["false"], until=["2024-02-01T00:00:00Z"])
+    pruned = await outside.post("/images/prune", filters=given)
     assert {"Untagged": "redis:1"} in pruned["ImagesDeleted"]
     assert pruned["SpaceReclaimed"] > 0
     assert await tags(outside) == ["nginx:1"]
 
 
-async def test_history(outside: Caller) -> None:
+async def test_history_lists_layers_newest_first(outside: Caller) -> None:
     await pull(outside, fromImage="nginx", tag="1")
     last, first = await outside.get("/images/nginx:1/history")
     assert (first["Id"], last["Tags"]) == ("<missing>", ["nginx:1"])

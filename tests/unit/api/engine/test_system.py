@@ -1,4 +1,4 @@
-"""What a client asks first, versions, and everything that is not there."""
+"""Tests of ping, info, API versions, and the responses for unsupported or missing objects."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.unit.api.caller import Caller
 WORKER = Membership(LocalState.ACTIVE, NodeId("n2"), False, "10.9.0.2")
 
 
-async def test_ping_tells_version_and_standing(outside: Caller) -> None:
+async def test_ping_reports_api_version_and_membership(outside: Caller) -> None:
     for method, body in (("GET", b"OK"), ("HEAD", b"")):
         async with outside.client.request(method, "/_ping") as response:
             assert response.status == 200
@@ -30,7 +30,7 @@ async def test_ping_tells_version_and_standing(outside: Caller) -> None:
         assert response.headers["Swarm"] == "active/manager"
 
 
-async def test_info_outside_and_inside_a_cluster(outside: Caller) -> None:
+async def test_info_reflects_cluster_membership(outside: Caller) -> None:
     swarm = (await outside.get("/info"))["Swarm"]
     assert (swarm["LocalNodeState"], swarm["ControlAvailable"]) == ("inactive", False)
     assert swarm["RemoteManagers"] is None
@@ -44,23 +44,23 @@ async def test_info_outside_and_inside_a_cluster(outside: Caller) -> None:
     assert (info["NCPU"], info["ServerVersion"]) == (2, "1.0.0")
 
 
-async def test_info_says_whether_limits_are_kept(outside: Caller, backend: MemoryBackend) -> None:
+async def test_info_reports_resource_limit_support(outside: Caller, backend: MemoryBackend) -> None:
     for has_limits in (True, False):
         backend.features = frozenset({Feature.LIMITS} if has_limits else ())
         info = await outside.get("/info")
         assert {info["MemoryLimit"], info["CpuCfsPeriod"], info["CpuCfsQuota"]} == {has_limits}
 
 
-async def test_info_says_whether_the_node_has_root(outside: Caller, backend: MemoryBackend) -> None:
+async def test_info_reports_rootless_mode(outside: Caller, backend: MemoryBackend) -> None:
     seccomp = "name=seccomp,profile=builtin"
     assert (await outside.get("/info"))["SecurityOptions"] == [seccomp]
     backend.features = frozenset()
     assert (await outside.get("/info"))["SecurityOptions"] == [seccomp, "name=rootless"]
 
 
-async def test_info_warns_of_what_hinders_the_node(outside: Caller, backend: MemoryBackend) -> None:
+async def test_info_includes_node_warnings(outside: Caller, backend: MemoryBackend) -> None:
     assert (await outside.get("/info"))["Warnings"] is None
-    backend.trouble = ("a firewall drops",)
+    backend.warning_messages = ("a firewall drops",)
     assert (await outside.get("/info"))["Warnings"] == ["a firewall drops"]
 
 
@@ -70,10 +70,10 @@ async def test_info_needs_no_quorum(api: Caller, backend: MemoryBackend) -> None
     assert "The swarm does not have a leader." in await api.refused("GET", "/nodes", 503)
 
 
-async def test_a_question_goes_on_when_the_manager_begins_anew(
+async def test_request_is_retried_when_manager_restarts(
     api: Caller, backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With another root certificate, role or address: that is no reason to refuse."""
+    """A restart for a new root CA, role or address must not fail the request."""
     ready, fresh_snapshot = backend.membership(), backend.fresh_snapshot
 
     async def cut_off() -> Snapshot:
@@ -89,7 +89,7 @@ async def test_a_question_goes_on_when_the_manager_begins_anew(
     assert len(await api.get("/nodes")) == 1
 
 
-async def test_versions(outside: Caller) -> None:
+async def test_api_version_is_reported_and_enforced(outside: Caller) -> None:
     version = await outside.get("/version")
     assert (version["ApiVersion"], version["MinAPIVersion"]) == ("1.51", "1.24")
     (engine,) = version["Components"]
@@ -100,10 +100,10 @@ async def test_versions(outside: Caller) -> None:
     assert "too new" in await outside.refused("GET", "/v99999999999.1/version", 400)
 
 
-async def test_what_docker_can_and_this_not_says_what_does(outside: Caller) -> None:
+async def test_unsupported_features_suggest_alternatives(outside: Caller) -> None:
     assert "`podman build`" in await outside.refused("POST", "/v1.51/build", 501)
     assert "`skopeo copy`" in await outside.refused("GET", "/images/a/b:1/get", 501)
-    assert (await outside.post("/build/prune"))["SpaceReclaimed"] == 0  # of `docker system prune`
+    assert (await outside.post("/build/prune"))["SpaceReclaimed"] == 0  # for `docker system prune`
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ async def test_what_docker_can_and_this_not_says_what_does(outside: Caller) -> N
     [("GET", "/nothing"), ("GET", "/"), ("PUT", "/services"), ("GET", "/vx/info"),
      ("POST", "/v1.51/session")],
 )  # fmt: skip
-async def test_unknown_calls(outside: Caller, method: str, path: str) -> None:
+async def test_unknown_route_is_not_found(outside: Caller, method: str, path: str) -> None:
     assert await outside.refused(method, path, 404) == "page not found"
 
 
@@ -121,11 +121,11 @@ async def test_unknown_calls(outside: Caller, method: str, path: str) -> None:
      "/plugins/web/json", "/networks/web", "/secrets/x", "/configs/x",
      "/distribution/host:latest/json", "/distribution//srv/rootfs/json"],
 )  # fmt: skip
-async def test_what_is_not_there_is_not_found(api: Caller, path: str) -> None:
+async def test_missing_object_is_not_found(api: Caller, path: str) -> None:
     await api.refused("GET", path, 404)
 
 
-async def test_empty_lists(api: Caller) -> None:
+async def test_lists_are_empty_in_new_cluster(api: Caller) -> None:
     for path in ("/containers/json", "/images/json", "/secrets", "/configs", "/plugins"):
         assert await api.get(path) == []
     assert (await api.get("/volumes"))["Volumes"] == []
@@ -142,7 +142,7 @@ MANAGER_CALLS = [
 
 
 @pytest.mark.parametrize(("method", "path"), MANAGER_CALLS)
-async def test_only_managers_know_the_cluster(
+async def test_cluster_routes_require_active_manager(
     outside: Caller, backend: MemoryBackend, method: str, path: str
 ) -> None:
     text = await outside.refused(method, path, 503)

@@ -1,4 +1,4 @@
-"""`/volumes`, and the mounts of services."""
+"""Tests of the `/volumes` routes and of service mount parsing."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ from tests.unit.api.caller import Caller, filters, serving
 
 @pytest.fixture
 async def engine(backend: MemoryBackend, tmp_path: Path) -> AsyncGenerator[Caller]:
-    """Return a node in no cluster, with a disk."""
+    """Yield a client for a node that has a volume store and is not in a cluster."""
     backend.volumes = VolumeStore(tmp_path, backend.now)
     async with serving(backend) as caller:
         yield caller
     backend.volumes.close()
 
 
-async def names(api: Caller, **wanted: list[str]) -> list[str]:
-    answer = await api.get("/volumes", filters=filters(**wanted))
-    return [volume["Name"] for volume in answer["Volumes"]]
+async def names(api: Caller, **given: list[str]) -> list[str]:
+    response = await api.get("/volumes", filters=filters(**given))
+    return [volume["Name"] for volume in response["Volumes"]]
 
 
-async def test_a_volume_from_create_to_remove(engine: Caller, tmp_path: Path) -> None:
+async def test_volume_is_created_inspected_and_removed(engine: Caller, tmp_path: Path) -> None:
     assert await engine.get("/volumes") == {"Volumes": [], "Warnings": None}
     body = {"Name": "db", "Driver": "local", "DriverOpts": {}, "Labels": {"a": "b"}}
     made = await engine.post("/volumes/create", body, 201)
@@ -54,7 +54,9 @@ async def test_a_volume_from_create_to_remove(engine: Caller, tmp_path: Path) ->
     await engine.delete("/volumes/db", 204, force="1")
 
 
-async def test_volumes_in_use(engine: Caller, backend: MemoryBackend) -> None:
+async def test_volume_in_use_is_not_removed_or_pruned(
+    engine: Caller, backend: MemoryBackend
+) -> None:
     await engine.post("/volumes/create", {"Name": "web-data", "Labels": {"x": "y"}}, 201)
     await engine.post("/volumes/create", {"Name": "old-data"}, 201)
     await engine.post("/volumes/create", {}, 201)
@@ -71,7 +73,7 @@ async def test_volumes_in_use(engine: Caller, backend: MemoryBackend) -> None:
     assert pruned == {"VolumesDeleted": ["old-data"], "SpaceReclaimed": 0}
 
 
-async def test_old_clients_prune_volumes_with_names(engine: Caller) -> None:
+async def test_prune_removes_named_volumes_for_old_clients(engine: Caller) -> None:
     await engine.post("/volumes/create", {"Name": "old-data"}, 201)
     assert (await engine.post("/v1.41/volumes/prune"))["VolumesDeleted"] == ["old-data"]
 
@@ -85,10 +87,10 @@ async def test_old_clients_prune_volumes_with_names(engine: Caller) -> None:
         ({"Name": "x1", "ClusterVolumeSpec": {"Group": "g"}}, 501, "cluster volumes"),
     ],
 )
-async def test_refused_volumes(
-    engine: Caller, body: dict[str, object], status: int, words: str
+async def test_invalid_volume_is_rejected(
+    engine: Caller, body: dict[str, object], status: int, message: str
 ) -> None:
-    assert words in await engine.refused("POST", "/volumes/create", status, body)
+    assert message in await engine.refused("POST", "/volumes/create", status, body)
     assert await names(engine) == []
 
 
@@ -115,7 +117,7 @@ MOUNTS: list[dict[str, Any]] = [
 ]
 
 
-def test_mounts_are_shown_as_written() -> None:
+def test_mounts_round_trip_through_json() -> None:
     mounts = read_mounts(Fields(canonical({"mounts": MOUNTS}, CONTAINER_SPEC)))
     assert list(map(mount_view, mounts)) == MOUNTS
 
@@ -146,9 +148,9 @@ def test_mounts_are_shown_as_written() -> None:
         ),
     ],
 )
-def test_refused_mounts(mount: dict[str, Any], words: str) -> None:
+def test_invalid_mount_is_rejected(mount: dict[str, Any], message: str) -> None:
     taken = {"Type": "tmpfs", "Target": "/taken"}
-    wanted = {"Type": "bind", "Source": "/srv", "Target": "/x", **mount}
+    given = {"Type": "bind", "Source": "/srv", "Target": "/x", **mount}
     with pytest.raises(ClusterError) as refusal:
-        read_mounts(Fields({"Mounts": [taken, wanted]}))
-    assert words in str(refusal.value)
+        read_mounts(Fields({"Mounts": [taken, given]}))
+    assert message in str(refusal.value)

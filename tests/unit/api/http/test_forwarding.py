@@ -1,4 +1,4 @@
-"""What a worker's API answers by asking a manager."""
+"""Tests of the requests that a worker forwards to a manager."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from tests.unit.api.caller import Caller, container, filters, service_spec, serv
 
 
 @pytest.fixture
-def below() -> MemoryBackend:
-    """Return a worker."""
+def worker_backend() -> MemoryBackend:
+    """Return the backend of a worker."""
     backend = MemoryBackend("n2")
     managers = (ManagerPeer(NodeId("m"), "10.9.0.1:2377"),)
     backend.set_membership(Membership(LocalState.ACTIVE, NodeId("w"), managers=managers))
@@ -31,14 +31,14 @@ def below() -> MemoryBackend:
 
 @pytest.fixture
 async def worker(
-    api: Caller, backend: MemoryBackend, below: MemoryBackend
+    api: Caller, backend: MemoryBackend, worker_backend: MemoryBackend
 ) -> AsyncGenerator[Caller]:
-    """Return the worker's API, below the manager `api`."""
+    """Yield a client for a worker whose manager is the node behind `api`."""
     del api
     events = EventRoutes(backend)
     async with (
-        TestClient(TestServer(make_worker_app(backend, events))) as below.managers,
-        serving(below) as caller,
+        TestClient(TestServer(make_worker_app(backend, events))) as worker_backend.managers,
+        serving(worker_backend) as caller,
         TaskGroup() as group,
     ):
         running = [group.create_task(it.run()) for it in (events, caller.events)]
@@ -47,7 +47,7 @@ async def worker(
             task.cancel()
 
 
-async def test_reads_are_a_managers_answers(api: Caller, worker: Caller) -> None:
+async def test_worker_returns_manager_responses_for_reads(api: Caller, worker: Caller) -> None:
     await api.post("/services/create", service_spec("web"), 201)
     await api.post("/services/create", service_spec("db"), 201)
     for path in ("/services", "/tasks", "/nodes", "/networks", "/v1.51/services/web"):
@@ -57,7 +57,7 @@ async def test_reads_are_a_managers_answers(api: Caller, worker: Caller) -> None
     assert await worker.refused("GET", "/services/no", 404) == "service no not found"
 
 
-async def test_environments_stay_with_the_managers(api: Caller, worker: Caller) -> None:
+async def test_environment_variables_are_redacted_for_workers(api: Caller, worker: Caller) -> None:
     spec = container(Env=["PASSWORD=x"], Dir="/srv") | {"Labels": {"Env": "test"}}
     await api.post("/services/create", spec, 201)
     for path in ("/services", "/services/web", "/tasks"):
@@ -68,7 +68,7 @@ async def test_environments_stay_with_the_managers(api: Caller, worker: Caller) 
     assert (await worker.get("/services/web"))["Spec"]["Labels"] == {"Env": "test"}
 
 
-async def test_data_of_configs_stays_with_the_managers(api: Caller, worker: Caller) -> None:
+async def test_config_data_is_redacted_for_workers(api: Caller, worker: Caller) -> None:
     await api.post("/configs/create", {"Name": "page", "Data": "aHVzaA=="}, 201)
     for path in ("/configs", "/configs/page"):
         assert "aHVzaA==" in str(await api.get(path))
@@ -77,7 +77,7 @@ async def test_data_of_configs_stays_with_the_managers(api: Caller, worker: Call
         assert "aHVzaA==" not in shown
 
 
-async def test_a_worker_changes_nothing_and_has_no_tokens(worker: Caller) -> None:
+async def test_worker_cannot_write_or_read_tokens(worker: Caller) -> None:
     refused = await worker.refused("POST", "/services/create", 503, service_spec())
     assert refused.startswith("This node is not a swarm manager. Worker nodes can't")
     assert refused.endswith("Managers: 10.9.0.1.")
@@ -85,17 +85,15 @@ async def test_a_worker_changes_nothing_and_has_no_tokens(worker: Caller) -> Non
         await worker.refused("GET", path, 503)
 
 
-async def test_without_the_socket_a_worker_answers_as_dockers(
-    worker: Caller, below: MemoryBackend
+async def test_worker_responds_like_docker_without_socket_mount(
+    worker: Caller, worker_backend: MemoryBackend
 ) -> None:
-    below.managers = None
+    worker_backend.managers = None
     assert "not a swarm manager" in await worker.refused("GET", "/services", 503)
     assert [n["Scope"] for n in await worker.get("/networks")] == ["local"] * 3
 
 
-async def test_events_of_the_cluster_reach_those_who_listen_at_a_worker(
-    api: Caller, worker: Caller
-) -> None:
+async def test_worker_streams_cluster_events(api: Caller, worker: Caller) -> None:
     wanted = filters(type=["service"], label=["a=b"])
     listening = worker.client.get("/events", params={"filters": wanted})
     async with asyncio.timeout(5), listening as response:
@@ -105,5 +103,5 @@ async def test_events_of_the_cluster_reach_those_who_listen_at_a_worker(
     assert (event["Action"], event["Actor"]["Attributes"]) == ("create", {"name": "web"})
 
 
-def test_a_worker_never_pushes_out_its_own_session() -> None:
+def test_forwarded_requests_stay_below_connection_limit() -> None:
     assert FORWARDED_REQUESTS_MAX + 1 <= API_CONNECTIONS_MAX

@@ -1,4 +1,4 @@
-"""Regular expressions in filters: as Python's where both can, and always in linear time."""
+"""Tests of regular expressions in filters: RE2 syntax, size limits and linear matching time."""
 
 from __future__ import annotations
 
@@ -43,11 +43,13 @@ from cluster.model.errors import InvalidArgumentError
         ("b$", "\ud800b", True),
     ],
 )
-def test_finds_what_a_pattern_says(pattern: str, name: str, *, is_found: bool) -> None:
+def test_pattern_matches_substrings_in_re2_syntax(
+    pattern: str, name: str, *, is_found: bool
+) -> None:
     assert Pattern(pattern).matches(name) is is_found
 
 
-def test_agrees_with_python() -> None:
+def test_random_patterns_agree_with_python_re() -> None:
     rng = Random(7)
 
     def some(depth: int) -> str:
@@ -81,7 +83,7 @@ def test_agrees_with_python() -> None:
         "(.?){200}b",
     ],
 )
-def test_no_pattern_keeps_a_daemon_busy(pattern: str) -> None:
+def test_pathological_pattern_matches_quickly(pattern: str) -> None:
     started_at = time.process_time()
     Pattern(pattern).matches("a" * 200 + "!")
     assert time.process_time() - started_at < 1
