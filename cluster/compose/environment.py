@@ -34,10 +34,10 @@ def read_env(text: str, file: str, variables: Mapping[str, str]) -> dict[str, st
         if not line.strip() or line.lstrip().startswith("#"):
             position += len(line) + 1
             continue
-        place = Location(file, text.count("\n", 0, position) + 1)
+        location = Location(file, text.count("\n", 0, position) + 1)
         match = _LINE.match(text, position)
         if match is None:
-            raise ComposeError([Problem(place, "", f"{line[:40]!r} is no NAME=VALUE")])
+            raise ComposeError([Problem(location, "", f"{line[:40]!r} is no NAME=VALUE")])
         position = match.end()
         name, value = match["name"], match["value"]
         if value is None:
@@ -47,7 +47,7 @@ def read_env(text: str, file: str, variables: Mapping[str, str]) -> dict[str, st
         try:
             found[name] = _value(value, {**found, **variables})
         except ValueError as error:
-            raise ComposeError([Problem(place, name, str(error))]) from None
+            raise ComposeError([Problem(location, name, str(error))]) from None
     return found
 
 

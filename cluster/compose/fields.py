@@ -19,7 +19,7 @@ def scoped(stack: str, name: str) -> str:
     return f"{stack}_{name}"
 
 
-def given(**fields: object) -> Json:
+def non_empty(**fields: object) -> Json:
     """Return the fields that say something: no null, false, 0, and nothing empty."""
     return {key: value for key, value in fields.items() if value}
 
@@ -38,7 +38,7 @@ def words(node: YamlNode) -> list[str]:
     try:
         return shlex.split(node.text())
     except ValueError as error:
-        raise node.wrong(f"no command line: {error}") from None
+        raise node.error(f"no command line: {error}") from None
 
 
 def labels(node: YamlNode) -> dict[str, str]:

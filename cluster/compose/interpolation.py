@@ -79,10 +79,10 @@ def _braced(text: str, variables: Mapping[str, str], depth: int) -> str:
         raise ValueError(f"'${{{text[:20]}}}' is no variable: write $$ for a plain $")
     name, colon, operator, word = parts.groups()
     value = variables.get(name)
-    is_there = bool(value) if colon else value is not None
+    is_present = bool(value) if colon else value is not None
     if operator == "+":
-        return substitute(word, variables, depth + 1) if is_there else ""
-    if is_there or operator is None:
+        return substitute(word, variables, depth + 1) if is_present else ""
+    if is_present or operator is None:
         return value or ""
     filled = substitute(word, variables, depth + 1)
     if operator == "?":

@@ -42,7 +42,9 @@ def merge(earlier: YamlNode, later: YamlNode, path: str = "") -> YamlNode:
             below[name] = merge(below[name], node, inner) if name in below else node
         return later.with_value(below)
     if isinstance(earlier.value, list) and isinstance(later.value, list):
-        return later.with_value(_joined(earlier.value, later.value, _IDENTITIES.get(key, _itself)))
+        return later.with_value(
+            _joined(earlier.value, later.value, _IDENTITIES.get(key, _identity))
+        )
     return later
 
 
@@ -67,8 +69,10 @@ def _joined(
     return list(joined.values())
 
 
-def _itself(item: YamlNode) -> str:
-    return item.text() if not isinstance(item.value, list | dict) else f"{item.place} {item.path}"
+def _identity(item: YamlNode) -> str:
+    return (
+        item.text() if not isinstance(item.value, list | dict) else f"{item.location} {item.path}"
+    )
 
 
 def _volume(item: YamlNode) -> str:

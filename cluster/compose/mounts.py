@@ -6,7 +6,7 @@ import posixpath
 from collections.abc import Mapping
 from typing import cast
 
-from cluster.compose.fields import STACK_LABEL, Json, given, labels, scoped, texts
+from cluster.compose.fields import STACK_LABEL, Json, labels, non_empty, scoped, texts
 from cluster.compose.tree import YamlNode
 from cluster.model.units import parse_size_bytes
 
@@ -36,7 +36,7 @@ def _mount(node: YamlNode, volumes: Mapping[str, YamlNode], stack: str, home: st
         case "volume" if mount.get("Source"):
             mount |= _named(node, mount, volumes, stack)
         case "npipe" | "cluster" | "image":
-            raise node.wrong(f"mounts of type {mount['Type']} are not offered")
+            raise node.error(f"mounts of type {mount['Type']} are not offered")
         case _:
             pass
     return mount
@@ -46,7 +46,7 @@ def _short(node: YamlNode) -> Json:
     """Read `source:target:options`, `source:target` or `target`."""
     parts = node.text().split(":")
     if len(parts) > 3 or not all(parts):  # noqa: PLR2004  (source, target, options)
-        raise node.wrong(f"{node.text()!r} is no mount: use source:target, or source:target:ro")
+        raise node.error(f"{node.text()!r} is no mount: use source:target, or source:target:ro")
     source, target = (parts[0], parts[1]) if len(parts) > 1 else ("", parts[0])
     is_bind = source.startswith(("/", ".", "~"))
     mount: Json = {"Type": "bind" if is_bind else "volume", "Target": target}
@@ -60,7 +60,7 @@ def _short(node: YamlNode) -> Json:
         elif option in _PROPAGATIONS:
             mount["BindOptions"] = {"Propagation": option}
         elif option not in _IGNORED_OPTIONS:
-            raise node.wrong(f"unknown option {option!r}: there are ro, rw, nocopy and rslave, …")
+            raise node.error(f"unknown option {option!r}: there are ro, rw, nocopy and rslave, …")
     return mount
 
 
@@ -69,27 +69,27 @@ def _long(node: YamlNode) -> Json:
     bind, volume, tmpfs = node.at("bind"), node.at("volume"), node.at("tmpfs")
     recursive = bind.at("recursive").text()
     if not node.has("target"):
-        raise node.wrong("needs a target, the path inside the container")
+        raise node.error("needs a target, the path inside the container")
     return {
         "Type": kind,
         "Target": node.at("target").text(),
-        **given(
+        **non_empty(
             Source=node.at("source").text(),
             ReadOnly=node.at("read_only").flag(),
             Consistency=node.at("consistency").text(),
-            BindOptions=given(
+            BindOptions=non_empty(
                 Propagation=bind.at("propagation").text(),
                 CreateMountpoint=bind.at("create_host_path").flag(),
                 NonRecursive=recursive == "disabled",
                 ReadOnlyNonRecursive=recursive == "writable",
                 ReadOnlyForceRecursive=recursive == "readonly",
             ),
-            VolumeOptions=given(
+            VolumeOptions=non_empty(
                 NoCopy=volume.at("nocopy").flag(),
                 Subpath=volume.at("subpath").text(),
                 Labels=labels(volume.at("labels")),
             ),
-            TmpfsOptions=given(
+            TmpfsOptions=non_empty(
                 SizeBytes=tmpfs.at("size").read(parse_size_bytes) if tmpfs.has("size") else 0,
                 Mode=tmpfs.at("mode").number(),
             ),
@@ -99,26 +99,26 @@ def _long(node: YamlNode) -> Json:
 
 def _path(node: YamlNode, source: str, home: str) -> str:
     if not source:
-        raise node.wrong("a bind mount needs a source, a path of the node")
+        raise node.error("a bind mount needs a source, a path of the node")
     if source.startswith("~"):
         source = home + source[1:]
     if source.startswith("/"):
         return source
-    return posixpath.normpath(posixpath.join(node.place.directory, source))
+    return posixpath.normpath(posixpath.join(node.location.directory, source))
 
 
 def _named(node: YamlNode, mount: Json, volumes: Mapping[str, YamlNode], stack: str) -> Json:
     name = str(mount["Source"])
     if name not in volumes:
-        raise node.wrong(
+        raise node.error(
             f"there is no volume {name!r}: add it below the top-level volumes (`{name}:`), or "
             f"write ./{name} for a directory beside this file"
         )
     volume = volumes[name]
     known = dict(cast("Json", mount.get("VolumeOptions") or {}))
     if is_external(volume):
-        return {"Source": outer_name(volume, name), **given(VolumeOptions=known)}
-    driver = given(
+        return {"Source": external_name(volume, name), **non_empty(VolumeOptions=known)}
+    driver = non_empty(
         Name=volume.at("driver").text(),
         Options={key: item.text() for key, item in volume.at("driver_opts").entries().items()},
     )
@@ -126,7 +126,7 @@ def _named(node: YamlNode, mount: Json, volumes: Mapping[str, YamlNode], stack: 
     known["Labels"] = {**labels(volume.at("labels")), **mount_labels, STACK_LABEL: stack}
     return {
         "Source": volume.at("name").text() or scoped(stack, name),
-        "VolumeOptions": {**known, **given(DriverConfig=driver)},
+        "VolumeOptions": {**known, **non_empty(DriverConfig=driver)},
     }
 
 
@@ -136,7 +136,7 @@ def is_external(node: YamlNode) -> bool:
     return isinstance(external.value, dict) or external.flag()
 
 
-def outer_name(node: YamlNode, key: str) -> str:
+def external_name(node: YamlNode, key: str) -> str:
     """Return the name of something external: the old form has it below `external`."""
     return node.at("external").at("name").text() or node.at("name").text() or key
 
@@ -151,4 +151,4 @@ def _tmpfs(node: YamlNode) -> Json:
             options["SizeBytes"] = node.with_value(value).read(parse_size_bytes)
         elif key == "mode":
             options["Mode"] = node.with_value(value).read(lambda text: int(text, 8))
-    return {"Type": "tmpfs", "Target": target, **given(TmpfsOptions=options)}
+    return {"Type": "tmpfs", "Target": target, **non_empty(TmpfsOptions=options)}

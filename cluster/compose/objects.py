@@ -6,8 +6,8 @@ import base64
 import posixpath
 from collections.abc import Mapping
 
-from cluster.compose.fields import STACK_LABEL, Json, given, labels, scoped
-from cluster.compose.project import Read
+from cluster.compose.fields import STACK_LABEL, Json, labels, non_empty, scoped
+from cluster.compose.project import ReadFile
 from cluster.compose.tree import YamlNode
 
 
@@ -15,7 +15,7 @@ def read_network(name: str, node: YamlNode, stack: str) -> Json:
     """Return the request that creates a network. name: the cluster's."""
     ipam = node.at("ipam")
     config = [
-        given(
+        non_empty(
             Subnet=item.at("subnet").text(),
             Gateway=item.at("gateway").text(),
             IPRange=item.at("ip_range").text(),
@@ -26,18 +26,18 @@ def read_network(name: str, node: YamlNode, stack: str) -> Json:
         "Name": name,
         "Driver": node.at("driver").text("overlay"),
         "Labels": {**labels(node.at("labels")), STACK_LABEL: stack},
-        **given(
+        **non_empty(
             Internal=node.at("internal").flag(),
             Attachable=node.at("attachable").flag(),
             EnableIPv6=node.at("enable_ipv6").flag(),
             Options={key: v.text() for key, v in node.at("driver_opts").entries().items()},
-            IPAM=given(Driver=ipam.at("driver").text(), Config=config),
+            IPAM=non_empty(Driver=ipam.at("driver").text(), Config=config),
         ),
     }
 
 
 def read_file_object(
-    key: str, node: YamlNode, stack: str, variables: Mapping[str, str], read: Read
+    key: str, node: YamlNode, stack: str, variables: Mapping[str, str], read: ReadFile
 ) -> Json:
     """Return the request that creates a secret or config, with its content."""
     driver = node.at("driver").text()
@@ -47,26 +47,26 @@ def read_file_object(
         "Name": node.at("name").text() or scoped(stack, key),
         "Labels": {**labels(node.at("labels")), STACK_LABEL: stack},
         "Data": base64.b64encode(data).decode(),
-        **given(
-            Driver=given(Name=driver, Options=options),
-            Templating=given(Name=node.at("template_driver").text()),
+        **non_empty(
+            Driver=non_empty(Name=driver, Options=options),
+            Templating=non_empty(Name=node.at("template_driver").text()),
         ),
     }
 
 
-def _content(node: YamlNode, variables: Mapping[str, str], read: Read) -> bytes:
+def _content(node: YamlNode, variables: Mapping[str, str], read: ReadFile) -> bytes:
     sources = [key for key in ("file", "content", "environment") if node.has(key)]
     if len(sources) != 1:
-        raise node.wrong("needs one of: file, content, environment, external: true")
+        raise node.error("needs one of: file, content, environment, external: true")
     source = node.at(sources[0])
     if sources == ["content"]:
         return source.text().encode()
     if sources == ["environment"]:
         if source.text() not in variables:
-            raise source.wrong(f"variable {source.text()} is not set")
+            raise source.error(f"variable {source.text()} is not set")
         return variables[source.text()].encode()
-    path = posixpath.normpath(posixpath.join(source.place.directory, source.text()))
+    path = posixpath.normpath(posixpath.join(source.location.directory, source.text()))
     try:
         return read(path)
     except OSError as error:
-        raise source.wrong(f"cannot read {path}: {error.strerror}") from None
+        raise source.error(f"cannot read {path}: {error.strerror}") from None

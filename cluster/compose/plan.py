@@ -22,7 +22,7 @@ _HIDDEN = frozenset({f"Labels.{IMAGE_LABEL}", "TaskTemplate.ForceUpdate", "TaskT
 TEXT_CHARS_MAX = 60
 
 
-class Action(StrEnum):
+class StackAction(StrEnum):
     """What happens to an object."""
 
     CREATE = "create"
@@ -32,10 +32,10 @@ class Action(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class StackChange:
     """One object of a stack, and what becomes of it."""
 
-    action: Action
+    action: StackAction
     kind: str
     """`network`, `secret`, `config` or `service`."""
     name: str
@@ -45,19 +45,19 @@ class Change:
 
 def differences(old: object, new: object) -> tuple[str, ...]:
     """Return what differs between two specs in Docker's JSON; what is empty counts as absent."""
-    return tuple(_differences(essence(old), essence(new), ""))
+    return tuple(_differences(without_empty_values(old), without_empty_values(new), ""))
 
 
-def essence(value: object, key: str = "") -> object:
+def without_empty_values(value: object, key: str = "") -> object:
     """Return JSON without what says nothing, so that two clients' ways to write it are equal."""
     if isinstance(value, dict):
         fields = cast("Json", value)
         if key in _USER_KEYS:
             return fields
-        below = {name: essence(item, name) for name, item in fields.items()}
+        below = {name: without_empty_values(item, name) for name, item in fields.items()}
         return {k: v for k, v in below.items() if v or (v is not None and k in _MEANINGFUL)}
     if isinstance(value, list):
-        return [essence(item) for item in cast("list[object]", value)]
+        return [without_empty_values(item) for item in cast("list[object]", value)]
     return value
 
 
@@ -97,9 +97,14 @@ def _text(value: object) -> str:
     return text if len(text) <= TEXT_CHARS_MAX else f"{text[: TEXT_CHARS_MAX - 1]}…"
 
 
-def render(changes: list[Change]) -> list[str]:
+def render(changes: list[StackChange]) -> list[str]:
     """Return the lines that tell people what will happen."""
-    signs = {Action.CREATE: "+", Action.UPDATE: "~", Action.UNCHANGED: " ", Action.REMOVE: "-"}
+    signs = {
+        StackAction.CREATE: "+",
+        StackAction.UPDATE: "~",
+        StackAction.UNCHANGED: " ",
+        StackAction.REMOVE: "-",
+    }
     lines: list[str] = []
     for change in changes:
         lines.append(f"{signs[change.action]} {change.action:9} {change.kind:7} {change.name}")

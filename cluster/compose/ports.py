@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cluster.compose.fields import Json, given
+from cluster.compose.fields import Json, non_empty
 from cluster.compose.tree import YamlNode
 
 PORT_MAX = 65535
@@ -29,7 +29,7 @@ def _long(node: YamlNode) -> list[Json]:
     _check_address(node, node.at("host_ip").text())
     mode, protocol = node.at("mode").text(), node.at("protocol").text()
     if not node.has("target"):
-        raise node.wrong("needs a target, the port inside the container")
+        raise node.error("needs a target, the port inside the container")
     ports = _pairs(node, node.at("published").text(), node.at("target").text(), protocol, mode)
     return (
         [{**port, "Name": node.at("name").text()} for port in ports] if node.has("name") else ports
@@ -44,20 +44,20 @@ def _pairs(node: YamlNode, published: str, target: str, protocol: str, mode: str
     if len(targets) == 1:
         targets *= len(publisheds)
     if len(targets) != len(publisheds):
-        raise node.wrong("the two ranges of ports differ in length")
+        raise node.error("the two ranges of ports differ in length")
     return [_port(t, p, protocol, mode) for t, p in zip(targets, publisheds, strict=True)]
 
 
 def _port(target: int, published: int, protocol: str, mode: str) -> Json:
     return {
         "TargetPort": target,
-        **given(Protocol=protocol.lower(), PublishMode=mode, PublishedPort=published),
+        **non_empty(Protocol=protocol.lower(), PublishMode=mode, PublishedPort=published),
     }
 
 
 def _check_address(node: YamlNode, address: str) -> None:
     if address.strip("[]") not in _EVERY_ADDRESS:
-        raise node.wrong(
+        raise node.error(
             f"a service is published on every address of every node, not on {address} only: delete "
             "the address, or publish no port and let a proxy in the same network reach the service"
         )
@@ -67,8 +67,8 @@ def _range(node: YamlNode, text: str) -> list[int]:
     first, dash, last = text.partition("-")
     ends = [first, last] if dash else [first, first]
     if not all(end.isascii() and end.isdecimal() and 0 < int(end[:6]) <= PORT_MAX for end in ends):
-        raise node.wrong(f"{text!r} is no port from 1 to {PORT_MAX}: use 8080:80, 53:53/udp, …")
+        raise node.error(f"{text!r} is no port from 1 to {PORT_MAX}: use 8080:80, 53:53/udp, …")
     start, end = map(int, ends)
     if end < start:
-        raise node.wrong(f"the range {text} runs backwards")
+        raise node.error(f"the range {text} runs backwards")
     return list(range(start, end + 1))

@@ -1,6 +1,6 @@
 """Compose files -> one project: read, filled in, checked, extended and merged.
 
-Does no I/O itself: files come through the `Read` that it is given.
+Does no I/O itself: files come through the `ReadFile` that it is given.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from cluster.compose.reader import read_yaml
 from cluster.compose.schema import schema_problems
 from cluster.compose.tree import ComposeError, Location, Problem, Problems, YamlNode
 
-Read = Callable[[str], bytes]
+ReadFile = Callable[[str], bytes]
 """Returns a file's content. Raises OSError."""
 
 SECTIONS = ("services", "networks", "volumes", "secrets", "configs")
@@ -42,7 +42,7 @@ class Project:
 def load(
     paths: Sequence[str],
     variables: Mapping[str, str],
-    read: Read,
+    read: ReadFile,
     profiles: Sequence[str] = (),
 ) -> Project:
     """Return the project that files describe together; later files count more.
@@ -63,18 +63,18 @@ def load(
     found["services"] = {
         name: service
         for name, service in found["services"].items()
-        if _is_wanted(service, profiles)
+        if _is_enabled(service, profiles)
     }
     return Project(root.at("name").text(), variables=variables, **found)
 
 
-def _is_wanted(service: YamlNode, profiles: Sequence[str]) -> bool:
+def _is_enabled(service: YamlNode, profiles: Sequence[str]) -> bool:
     own = [item.text() for item in service.at("profiles").items()]
     return not own or "*" in profiles or any(name in profiles for name in own)
 
 
 class _Loader:
-    def __init__(self, read: Read, problems: Problems) -> None:
+    def __init__(self, read: ReadFile, problems: Problems) -> None:
         self._read = read
         self._problems = problems
 
@@ -93,26 +93,26 @@ class _Loader:
         directory: str,
         variables: Mapping[str, str],
         depth: int = 0,
-        asked_at: Location | None = None,
+        referenced_at: Location | None = None,
     ) -> YamlNode:
         """Return what files say together, with what they include and extend."""
         whole = YamlNode({}, Location(paths[0], 0, directory))
         for path in paths:
             with self._problems.collect():
-                tree = self._file(path, directory, variables, asked_at or Location(path, 0))
+                tree = self._file(path, directory, variables, referenced_at or Location(path, 0))
                 tree = self._with_includes(tree, directory, variables, depth)
                 whole = merge(whole, self._extended(tree, variables, depth))
         return whole
 
     def _file(
-        self, path: str, directory: str, variables: Mapping[str, str], asked_at: Location
+        self, path: str, directory: str, variables: Mapping[str, str], referenced_at: Location
     ) -> YamlNode:
         """Return one file, filled in and checked."""
         try:
             text = self._read(path).decode()
         except OSError as error:
             message = f"cannot read {path}: {error.strerror}"
-            raise ComposeError([Problem(asked_at, "", message)]) from None
+            raise ComposeError([Problem(referenced_at, "", message)]) from None
         except UnicodeDecodeError:
             raise ComposeError([Problem(Location(path, 0), "", "this is no UTF-8 text")]) from None
         tree = read_yaml(text, path, directory)
@@ -127,7 +127,7 @@ class _Loader:
     def _with_includes(
         self, tree: YamlNode, directory: str, variables: Mapping[str, str], depth: int
     ) -> YamlNode:
-        included = YamlNode({}, tree.place)
+        included = YamlNode({}, tree.location)
         for item in tree.at("include").items():
             _check_depth(item, depth)
             is_short = isinstance(item.value, str)
@@ -143,7 +143,7 @@ class _Loader:
                 found = {**read_env(self._text(path, file), path, variables), **found}
             if not item.has("env_file"):
                 found = {**self.variables(base, variables), **found}
-            part = self.project(paths, base, found, depth + 1, item.place)
+            part = self.project(paths, base, found, depth + 1, item.location)
             self._check_clashes(included, part)
             included = merge(included, part)
         return merge(included, tree.with_value(
@@ -155,13 +155,15 @@ class _Loader:
             for name, node in later.at(section).entries().items():
                 other = earlier.at(section).entries().get(name)
                 if other is not None and other != node:
-                    self._problems.add(node.problem(f"is another one in {other.place}; rename one"))
+                    self._problems.add(
+                        node.problem(f"is another one in {other.location}; rename one")
+                    )
 
-    def _text(self, path: str, asked: YamlNode) -> str:
+    def _text(self, path: str, reference: YamlNode) -> str:
         try:
             return self._read(path).decode("utf-8", "replace")
         except OSError as error:
-            raise asked.wrong(f"cannot read {path}: {error.strerror}") from None
+            raise reference.error(f"cannot read {path}: {error.strerror}") from None
 
     def _extended(self, tree: YamlNode, variables: Mapping[str, str], depth: int) -> YamlNode:
         """Return a file whose services have what they extend."""
@@ -182,20 +184,20 @@ class _Loader:
         if extends.is_null:
             return service
         _check_depth(extends, depth)
-        wanted = extends if isinstance(extends.value, str) else extends.at("service")
+        requested = extends if isinstance(extends.value, str) else extends.at("service")
         if extends.has("file"):
-            path = _joined(service.place.directory, extends.at("file"))
-            tree = self._file(path, posixpath.dirname(path), variables, extends.place)
-        if wanted.text() not in tree.at("services").entries():
-            raise wanted.wrong(f"{tree.place.file} has no service {wanted.text()!r}")
-        base = self._service(tree, wanted.text(), variables, depth + 1)
+            path = _joined(service.location.directory, extends.at("file"))
+            tree = self._file(path, posixpath.dirname(path), variables, extends.location)
+        if requested.text() not in tree.at("services").entries():
+            raise requested.error(f"{tree.location.file} has no service {requested.text()!r}")
+        base = self._service(tree, requested.text(), variables, depth + 1)
         own = {key: node for key, node in service.entries().items() if key != "extends"}
         return replace(merge(base, service.with_value(own), f"services.{name}"), path=service.path)
 
 
 def _check_depth(node: YamlNode, depth: int) -> None:
     if depth >= INCLUDE_DEPTH_MAX:
-        raise node.wrong("goes round in circles")
+        raise node.error("goes round in circles")
 
 
 def _texts(node: YamlNode) -> list[YamlNode]:

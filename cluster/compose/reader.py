@@ -74,17 +74,19 @@ class _Reader:
         self._count = 0
 
     def node(self, node: yaml.Node, path: str, depth: int) -> YamlNode:
-        place = Location(self._file, node.start_mark.line + 1, self._directory)
+        location = Location(self._file, node.start_mark.line + 1, self._directory)
         self._count += 1
         if depth > DEPTH_MAX or self._count > NODES_MAX:
-            raise ComposeError([Problem(place, path, "too much, or nested too deep, for a stack")])
+            raise ComposeError(
+                [Problem(location, path, "too much, or nested too deep, for a stack")]
+            )
         tag = node.tag if node.tag in MERGE_TAGS else ""
         if isinstance(node, yaml.ScalarNode):
-            return YamlNode(_scalar(node), place, path, tag)
+            return YamlNode(_scalar(node), location, path, tag)
         if isinstance(node, yaml.SequenceNode):
             items = [self.node(n, f"{path}[{i}]", depth + 1) for i, n in enumerate(node.value)]
-            return YamlNode(items, place, path, tag)
-        return YamlNode(self._mapping(node, path, depth), place, path, tag)
+            return YamlNode(items, location, path, tag)
+        return YamlNode(self._mapping(node, path, depth), location, path, tag)
 
     def _mapping(self, node: yaml.Node, path: str, depth: int) -> dict[str, YamlNode]:
         entries: dict[str, YamlNode] = {}
@@ -99,7 +101,7 @@ class _Reader:
                 merged = {**self._merged(self.node(value, path, depth + 1)), **merged}
                 continue
             if name in entries:
-                first = entries[name].place.line
+                first = entries[name].location.line
                 message = f"is given twice (first in line {first}): join the two, or delete one"
                 raise ComposeError([Problem(line, where, message)])
             below = self.node(value, where, depth + 1)

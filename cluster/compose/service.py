@@ -12,14 +12,14 @@ from cluster.compose.fields import (
     IMAGE_LABEL,
     STACK_LABEL,
     Json,
-    given,
     labels,
+    non_empty,
     scoped,
     texts,
     words,
 )
 from cluster.compose.merge import as_mapping
-from cluster.compose.mounts import is_external, outer_name, read_mounts
+from cluster.compose.mounts import external_name, is_external, read_mounts
 from cluster.compose.ports import read_ports
 from cluster.compose.project import Project
 from cluster.compose.tree import Problem, Problems, YamlNode
@@ -58,21 +58,21 @@ def read_service(
     own = {**labels(deploy.at("labels")), STACK_LABEL: stack, IMAGE_LABEL: image}
     for part, read in (
         (container, lambda: _container(node, environment)),
-        (container, lambda: given(Healthcheck=_health(node.at("healthcheck")))),
+        (container, lambda: non_empty(Healthcheck=_health(node.at("healthcheck")))),
         (container, lambda: _privileges(node)),
-        (container, lambda: given(Mounts=read_mounts(
+        (container, lambda: non_empty(Mounts=read_mounts(
             node, project.volumes, stack, project.variables.get("HOME", "~")))),
-        (container, lambda: given(Secrets=_files(node, "secret", project.secrets, stack))),
-        (container, lambda: given(Configs=_files(node, "config", project.configs, stack))),
-        (task, lambda: given(LogDriver=_log_driver(node.at("logging")))),
-        (task, lambda: given(Resources=_resources(node, deploy.at("resources")))),
-        (task, lambda: given(RestartPolicy=_restart(node, deploy.at("restart_policy")))),
-        (task, lambda: given(Placement=_placement(deploy.at("placement")))),
+        (container, lambda: non_empty(Secrets=_files(node, "secret", project.secrets, stack))),
+        (container, lambda: non_empty(Configs=_files(node, "config", project.configs, stack))),
+        (task, lambda: non_empty(LogDriver=_log_driver(node.at("logging")))),
+        (task, lambda: non_empty(Resources=_resources(node, deploy.at("resources")))),
+        (task, lambda: non_empty(RestartPolicy=_restart(node, deploy.at("restart_policy")))),
+        (task, lambda: non_empty(Placement=_placement(deploy.at("placement")))),
         (task, lambda: {"Networks": _networks(name, node, project.networks, stack)}),
         (spec, lambda: {"Mode": _mode(node, deploy)}),
-        (spec, lambda: given(UpdateConfig=_update(deploy.at("update_config")))),
-        (spec, lambda: given(RollbackConfig=_update(deploy.at("rollback_config")))),
-        (spec, lambda: {"EndpointSpec": given(
+        (spec, lambda: non_empty(UpdateConfig=_update(deploy.at("update_config")))),
+        (spec, lambda: non_empty(RollbackConfig=_update(deploy.at("rollback_config")))),
+        (spec, lambda: {"EndpointSpec": non_empty(
             Mode=deploy.at("endpoint_mode").text().lower(), Ports=read_ports(node.at("ports")))}),
     ):  # fmt: skip
         with problems.collect():
@@ -100,12 +100,12 @@ def _no_image(node: YamlNode) -> Problem:
 
 
 def _container(node: YamlNode, environment: Sequence[str]) -> Json:
-    dns = given(
+    dns = non_empty(
         Nameservers=[item.text() for item in texts(node.at("dns"))],
         Search=[item.text() for item in texts(node.at("dns_search"))],
         Options=[item.text() for item in texts(node.at("dns_opt"))],
     )
-    return _chosen("StopGracePeriod", node.at("stop_grace_period")) | given(
+    return _explicit_duration("StopGracePeriod", node.at("stop_grace_period")) | non_empty(
         Command=words(node.at("entrypoint")),
         Args=words(node.at("command")),
         Hostname=node.at("hostname").text(),
@@ -137,7 +137,7 @@ def _hosts(node: YamlNode) -> list[str]:
         separator = "=" if "=" in line else ":"
         name, found, address = line.partition(separator)
         if not found or not address:
-            raise item.wrong(f"{line!r} is no line for /etc/hosts: use name:address")
+            raise item.error(f"{line!r} is no line for /etc/hosts: use name:address")
         hosts.append(f"{address.strip('[]')} {name}")
     return hosts
 
@@ -157,12 +157,12 @@ def _health(node: YamlNode) -> Json:
         return {"Test": ["NONE"]}
     command = ["CMD-SHELL", test.text()] if isinstance(test.value, str) else words(test)
     if command and command[0] not in ("NONE", "CMD", "CMD-SHELL"):
-        raise test.wrong("a list begins with CMD or CMD-SHELL; or write one line, for a shell")
+        raise test.error("a list begins with CMD or CMD-SHELL; or write one line, for a shell")
     times = {
         "Interval": "interval", "Timeout": "timeout", "StartPeriod": "start_period",
         "StartInterval": "start_interval",
     }  # fmt: skip
-    return given(
+    return non_empty(
         Test=command,
         Retries=node.at("retries").number(),
         **{key: _duration(node.at(name)) for key, name in times.items()},
@@ -173,7 +173,7 @@ def _duration(node: YamlNode) -> int:
     return 0 if node.is_null else node.read(parse_duration_ns)
 
 
-def _chosen(key: str, node: YamlNode) -> Json:
+def _explicit_duration(key: str, node: YamlNode) -> Json:
     """Return a duration whose default is not 0, so that `0s` must be sent."""
     return {} if node.is_null else {key: node.read(parse_duration_ns)}
 
@@ -186,10 +186,10 @@ def _privileges(node: YamlNode) -> Json:
     dropped -= added
     options = {item.text().replace("=", ":") for item in node.at("security_opt").items()}
     is_strict = bool(options & {"no-new-privileges", "no-new-privileges:true"})
-    return given(
+    return non_empty(
         CapabilityAdd=["ALL"] if "ALL" in added else sorted(added),
         CapabilityDrop=["ALL"] if "ALL" in dropped else sorted(dropped),
-        Privileges=given(NoNewPrivileges=is_strict),
+        Privileges=non_empty(NoNewPrivileges=is_strict),
     )
 
 
@@ -205,9 +205,9 @@ def _files(node: YamlNode, kind: str, known: Mapping[str, YamlNode], stack: str)
         is_long = isinstance(item.value, dict)
         key = (item.at("source") if is_long else item).text()
         if key not in known:
-            raise item.wrong(f"there is no {kind} {key!r}: add it below the top-level {kind}s")
+            raise item.error(f"there is no {kind} {key!r}: add it below the top-level {kind}s")
         outer = known[key]
-        name = outer_name(outer, key) if is_external(outer) else outer.at("name").text()
+        name = external_name(outer, key) if is_external(outer) else outer.at("name").text()
         file: Json = {
             "Name": item.at("target").text(key) if is_long else key,
             "UID": item.at("uid").text("0") if is_long else "0",
@@ -227,18 +227,18 @@ def _file_mode(node: YamlNode) -> int:
 
 def _log_driver(node: YamlNode) -> Json:
     options = {key: value.text() for key, value in node.at("options").entries().items()}
-    return given(Name=node.at("driver").text(), Options=options)
+    return non_empty(Name=node.at("driver").text(), Options=options)
 
 
 def _resources(node: YamlNode, resources: YamlNode) -> Json:
     limits, reserved = resources.at("limits"), resources.at("reservations")
-    return given(
-        Limits=given(
+    return non_empty(
+        Limits=non_empty(
             NanoCPUs=_first(parse_nano_cpus, limits.at("cpus"), node.at("cpus")),
             MemoryBytes=_first(parse_size_bytes, limits.at("memory"), node.at("mem_limit")),
             Pids=_first(int, limits.at("pids"), node.at("pids_limit")),
         ),
-        Reservations=given(
+        Reservations=non_empty(
             NanoCPUs=_first(parse_nano_cpus, reserved.at("cpus")),
             MemoryBytes=_first(parse_size_bytes, reserved.at("memory"), node.at("mem_reservation")),
             GenericResources=[
@@ -259,7 +259,7 @@ def _first(reader: Callable[[str], int], *nodes: YamlNode) -> int:
 def _restart(node: YamlNode, policy: YamlNode) -> Json:
     """Return the restart policy; `restart`, which is Compose's own, counts if there is none."""
     if not policy.is_null:
-        return _chosen("Delay", policy.at("delay")) | given(
+        return _explicit_duration("Delay", policy.at("delay")) | non_empty(
             Condition=policy.at("condition").text(),
             MaxAttempts=policy.at("max_attempts").number(),
             Window=_duration(policy.at("window")),
@@ -270,13 +270,13 @@ def _restart(node: YamlNode, policy: YamlNode) -> Json:
     # `no` without quotes is a text here, but `false` in files that other tools wrote.
     word, _, attempts = ("no" if restart.value is False else restart.text()).partition(":")
     if word not in _RESTARTS:
-        raise restart.wrong(f"must be no, always, unless-stopped or on-failure, not {word!r}")
+        raise restart.error(f"must be no, always, unless-stopped or on-failure, not {word!r}")
     count = restart.with_value(attempts).number() if attempts else 0
-    return {} if word == "no" else {"Condition": _RESTARTS[word], **given(MaxAttempts=count)}
+    return {} if word == "no" else {"Condition": _RESTARTS[word], **non_empty(MaxAttempts=count)}
 
 
 def _placement(node: YamlNode) -> Json:
-    return given(
+    return non_empty(
         Constraints=[item.text() for item in node.at("constraints").items()],
         Preferences=[
             {"Spread": {"SpreadDescriptor": item.at("spread").text()}}
@@ -289,13 +289,13 @@ def _placement(node: YamlNode) -> Json:
 def _mode(node: YamlNode, deploy: YamlNode) -> Json:
     mode = deploy.at("mode")
     if mode.text() not in _MODES:
-        raise mode.wrong(f"must be one of {', '.join(filter(None, _MODES))}, not {mode.text()!r}")
+        raise mode.error(f"must be one of {', '.join(filter(None, _MODES))}, not {mode.text()!r}")
     kind = _MODES[mode.text()]
     replicas = deploy.at("replicas") if deploy.has("replicas") else node.at("scale")
     if replicas.is_null:
         return {kind: {}}
     if kind.startswith("Global"):
-        raise replicas.wrong("a global service has one task on every node, so no number of them")
+        raise replicas.error("a global service has one task on every node, so no number of them")
     count = replicas.number()
     if kind == "ReplicatedJob":
         return {kind: {"MaxConcurrent": count, "TotalCompletions": count}}
@@ -308,7 +308,7 @@ def _update(node: YamlNode) -> Json:
     ratio = node.at("max_failure_ratio")
     return {
         "Parallelism": node.at("parallelism").number(1),
-        **given(
+        **non_empty(
             Delay=_duration(node.at("delay")),
             FailureAction=node.at("failure_action").text(),
             Monitor=_duration(node.at("monitor")),
@@ -320,17 +320,19 @@ def _update(node: YamlNode) -> Json:
 
 def _networks(name: str, node: YamlNode, known: Mapping[str, YamlNode], stack: str) -> list[Json]:
     """Return what a service attaches to; it has its short name in each network."""
-    wanted = as_mapping(node.at("networks"), "").entries() or {DEFAULT_NETWORK: node.at("networks")}
+    requested = as_mapping(node.at("networks"), "").entries() or {
+        DEFAULT_NETWORK: node.at("networks")
+    }
     attachments: list[Json] = []
-    for key, options in wanted.items():
+    for key, options in requested.items():
         if key not in known and key != DEFAULT_NETWORK:
-            raise options.wrong(f"there is no network {key!r}: add it below the top-level networks")
+            raise options.error(f"there is no network {key!r}: add it below the top-level networks")
         target = network_name(key, known.get(key), stack)
         aliases = [item.text() for item in options.at("aliases").items()]
         drivers = {k: v.text() for k, v in options.at("driver_opts").entries().items()}
         if target not in NODE_NETWORKS:
             aliases.append(name)
-        attachments.append({"Target": target, **given(Aliases=aliases, DriverOpts=drivers)})
+        attachments.append({"Target": target, **non_empty(Aliases=aliases, DriverOpts=drivers)})
     return sorted(attachments, key=lambda a: str(a["Target"]))
 
 
@@ -339,5 +341,5 @@ def network_name(key: str, node: YamlNode | None, stack: str) -> str:
     if node is None:
         return scoped(stack, key)
     if is_external(node):
-        return outer_name(node, key)
+        return external_name(node, key)
     return node.at("name").text() or scoped(stack, key)

@@ -10,21 +10,21 @@ from cluster.compose.environment import read_env, read_raw_env, service_environm
 from cluster.compose.fields import Json, texts
 from cluster.compose.ignored import ignored_key_notes
 from cluster.compose.merge import as_mapping
-from cluster.compose.mounts import is_external, outer_name
+from cluster.compose.mounts import external_name, is_external
 from cluster.compose.objects import read_file_object, read_network
-from cluster.compose.project import Project, Read
+from cluster.compose.project import Project, ReadFile
 from cluster.compose.service import DEFAULT_NETWORK, network_name, read_service
 from cluster.compose.tree import Location, Problems, YamlNode
 
 
 @dataclass(frozen=True, slots=True)
-class External:
+class ExternalObject:
     """Something that must exist before the stack."""
 
     kind: str
     """`network`, `secret` or `config`."""
     name: str
-    asked: YamlNode
+    reference: YamlNode
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,22 +37,22 @@ class Stack:
     configs: list[Json] = field(default_factory=list[Json])
     services: list[Json] = field(default_factory=list[Json])
     """In the order of `depends_on`."""
-    externals: list[External] = field(default_factory=list[External])
+    externals: list[ExternalObject] = field(default_factory=list[ExternalObject])
     notes: list[str] = field(default_factory=list[str])
     """What its author should know."""
-    places: Mapping[str, YamlNode] = field(default_factory=dict[str, YamlNode])
+    definitions: Mapping[str, YamlNode] = field(default_factory=dict[str, YamlNode])
     """Where each object is written, by its name in the cluster."""
 
 
-def translate(project: Project, name: str, read: Read) -> Stack:
+def translate(project: Project, name: str, read: ReadFile) -> Stack:
     """Return the stack that a project describes.
 
     Raises:
         ComposeError: with everything that is wrong.
     """
     problems = Problems()
-    stack = Stack(name, places={})
-    places: dict[str, YamlNode] = {}
+    stack = Stack(name, definitions={})
+    definitions: dict[str, YamlNode] = {}
     for key, node in _in_order(project.services, problems).items():
         environment: list[str] = []
         with problems.collect():
@@ -60,28 +60,28 @@ def translate(project: Project, name: str, read: Read) -> Stack:
             environment = service_environment(node, files, project.variables)
         spec = read_service(key, node, project, name, environment=environment, problems=problems)
         stack.services.append(spec)
-        places[str(spec["Name"])] = node
-    _add_networks(stack, project, problems, places)
+        definitions[str(spec["Name"])] = node
+    _add_networks(stack, project, problems, definitions)
     for kind, known, made in (
         ("secret", project.secrets, stack.secrets), ("config", project.configs, stack.configs)
     ):  # fmt: skip
         for key, node in known.items():
             if is_external(node):
-                stack.externals.append(External(kind, outer_name(node, key), node))
+                stack.externals.append(ExternalObject(kind, external_name(node, key), node))
                 continue
             with problems.collect():
                 made.append(read_file_object(key, node, name, project.variables, read))
-                places[str(made[-1]["Name"])] = node
+                definitions[str(made[-1]["Name"])] = node
     problems.check()
     notes = ignored_key_notes(project)
     return Stack(
         name, stack.networks, stack.secrets, stack.configs, stack.services, stack.externals, notes,
-        places,
+        definitions,
     )  # fmt: skip
 
 
 def _add_networks(
-    stack: Stack, project: Project, problems: Problems, places: dict[str, YamlNode]
+    stack: Stack, project: Project, problems: Problems, definitions: dict[str, YamlNode]
 ) -> None:
     """Add the networks that services use; others are not made, as with Docker."""
     used: dict[str, None] = {}
@@ -96,12 +96,12 @@ def _add_networks(
             continue  # its service says so
         name = network_name(key, node, stack.name)
         if node is not None and is_external(node):
-            stack.externals.append(External("network", name, node))
+            stack.externals.append(ExternalObject("network", name, node))
             continue
         with problems.collect():
             node = node or YamlNode(None, Location("", 0), f"networks.{key}")
             stack.networks.append(read_network(name, node, stack.name))
-            places[name] = node
+            definitions[name] = node
 
 
 def _in_order(services: Mapping[str, YamlNode], problems: Problems) -> Mapping[str, YamlNode]:
@@ -111,13 +111,13 @@ def _in_order(services: Mapping[str, YamlNode], problems: Problems) -> Mapping[s
 
     def visit(name: str) -> None:
         pending[name] = None
-        for other, asked in as_mapping(services[name].at("depends_on"), "").entries().items():
+        for other, reference in as_mapping(services[name].at("depends_on"), "").entries().items():
             if other not in services:
-                is_optional = asked.has("required") and not asked.at("required").flag()
+                is_optional = reference.has("required") and not reference.at("required").flag()
                 if not is_optional:
-                    problems.add(asked.problem(f"there is no service {other!r}"))
+                    problems.add(reference.problem(f"there is no service {other!r}"))
             elif other in pending and other not in ordered:
-                problems.add(asked.problem(f"{name} and {other} depend on one another"))
+                problems.add(reference.problem(f"{name} and {other} depend on one another"))
             elif other not in ordered:
                 visit(other)
         ordered[name] = services[name]
@@ -128,18 +128,18 @@ def _in_order(services: Mapping[str, YamlNode], problems: Problems) -> Mapping[s
     return ordered
 
 
-def _env_files(service: YamlNode, variables: Mapping[str, str], read: Read) -> dict[str, str]:
+def _env_files(service: YamlNode, variables: Mapping[str, str], read: ReadFile) -> dict[str, str]:
     found: dict[str, str] = {}
     for item in texts(service.at("env_file")):
         is_long = isinstance(item.value, dict)
-        asked = item.at("path") if is_long else item
-        path = posixpath.normpath(posixpath.join(asked.place.directory, asked.text()))
+        reference = item.at("path") if is_long else item
+        path = posixpath.normpath(posixpath.join(reference.location.directory, reference.text()))
         try:
             text = read(path).decode("utf-8", "replace")
         except OSError as error:
             if is_long and item.has("required") and not item.at("required").flag():
                 continue
-            raise asked.wrong(f"cannot read {path}: {error.strerror}") from None
+            raise reference.error(f"cannot read {path}: {error.strerror}") from None
         is_raw = is_long and item.at("format").text() == "raw"
         found |= read_raw_env(text) if is_raw else read_env(text, path, {**found, **variables})
     return found

@@ -10,7 +10,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 
 Scalar = str | int | float | bool | None
-Content = "Scalar | list[Node] | dict[str, Node]"
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,14 +29,14 @@ class Location:
 class Problem:
     """Something in a file that cannot be as it is."""
 
-    place: Location
+    location: Location
     path: str
     """`services.web.ports[0]`; empty: the whole file."""
     message: str
     """What is wrong, and what to do."""
 
     def __str__(self) -> str:
-        return ": ".join(part for part in (str(self.place), self.path, self.message) if part)
+        return ": ".join(part for part in (str(self.location), self.path, self.message) if part)
 
 
 class ComposeError(Exception):
@@ -69,7 +68,7 @@ class Problems:
     def check(self) -> None:
         """Raise ComposeError if there are any, in the order of the files' lines."""
         if self.found:
-            raise ComposeError(sorted(self.found, key=lambda p: (p.place.file, p.place.line)))
+            raise ComposeError(sorted(self.found, key=lambda p: (p.location.file, p.location.line)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,16 +76,16 @@ class YamlNode:
     """One value: a scalar, a list or a mapping. Mappings keep the file's order."""
 
     value: Scalar | list[YamlNode] | dict[str, YamlNode]
-    place: Location
+    location: Location
     path: str = ""
     tag: str = ""
     """`!reset` or `!override`: how it merges with what an earlier file says."""
 
     def problem(self, message: str) -> Problem:
         """Return a problem with this value."""
-        return Problem(self.place, self.path, message)
+        return Problem(self.location, self.path, message)
 
-    def wrong(self, message: str) -> ComposeError:
+    def error(self, message: str) -> ComposeError:
         """Return an error for this value, to be raised."""
         return ComposeError([self.problem(message)])
 
@@ -110,14 +109,14 @@ class YamlNode:
     def at(self, key: str) -> YamlNode:
         """Return the value of a key; a null where there is none."""
         found = self.value.get(key) if isinstance(self.value, dict) else None
-        return found or YamlNode(None, self.place, self.key(key))
+        return found or YamlNode(None, self.location, self.key(key))
 
     def entries(self) -> dict[str, YamlNode]:
         """Return a mapping's entries; none of a null."""
         if self.value is None:
             return {}
         if not isinstance(self.value, dict):
-            raise self.wrong("must be a mapping (`key: value`)")
+            raise self.error("must be a mapping (`key: value`)")
         return self.value
 
     def items(self) -> list[YamlNode]:
@@ -125,7 +124,7 @@ class YamlNode:
         if self.value is None:
             return []
         if not isinstance(self.value, list):
-            raise self.wrong("must be a list")
+            raise self.error("must be a list")
         return self.value
 
     def text(self, default: str = "") -> str:
@@ -133,8 +132,8 @@ class YamlNode:
         if self.value is None:
             return default
         if isinstance(self.value, list | dict):
-            raise self.wrong("must be a text")
-        return spell(self.value)
+            raise self.error("must be a text")
+        return scalar_text(self.value)
 
     def flag(self) -> bool:
         """Return a boolean; False of a null."""
@@ -144,7 +143,7 @@ class YamlNode:
             return True
         if self.text().lower() in ("false", "no", "off", "n", "0", ""):
             return False
-        raise self.wrong(f"must be true or false, not {self.text()!r}")
+        raise self.error(f"must be true or false, not {self.text()!r}")
 
     def number(self, default: int = 0) -> int:
         """Return a whole number, also where a variable made a text of it."""
@@ -160,7 +159,7 @@ class YamlNode:
             known = str(error)
             is_plain = known.startswith("invalid literal")
             message = f"must be a whole number, not {self.text()!r}" if is_plain else known
-            raise self.wrong(message) from None
+            raise self.error(message) from None
 
     def walk(self) -> Iterator[YamlNode]:
         """Return this node and all below it."""
@@ -170,7 +169,7 @@ class YamlNode:
             yield from node.walk()
 
 
-def spell(value: Scalar) -> str:
+def scalar_text(value: Scalar) -> str:
     """Return a scalar as Go prints it: 1.10 is 1.1, and 1.0 is 1, as with Docker's clients."""
     match value:
         case None:

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.secret_config import read_file_spec
 from cluster.migration.guide import write_guide
-from cluster.migration.review import Note, review
+from cluster.migration.review import ImportNote, review
 from cluster.migration.script import write_script
 from cluster.migration.source import read_source
 from cluster.migration.stack_file import StackFile
@@ -22,17 +22,17 @@ _FILE_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.@-]*")
 
 
 @dataclass(frozen=True, slots=True)
-class Bundle:
+class ImportBundle:
     """The result of an import."""
 
     files: Mapping[str, bytes] = field(repr=False)
     """By relative path: `STACK.yml`, `configs/NAME`, the script and the guide."""
-    notes: list[Note]
+    notes: list[ImportNote]
 
 
 def bundle_untrusted(
-    answers: Json, *, port_offset: int = 0, is_side_by_side: bool = False
-) -> Bundle:
+    responses: Json, *, port_offset: int = 0, is_side_by_side: bool = False
+) -> ImportBundle:
     """Return the files that create a Swarm's objects here.
 
     answers: see `read_source`. port_offset: added to every published port.
@@ -41,7 +41,7 @@ def bundle_untrusted(
     Raises:
         Invalid, Unimplemented: the answers are not those of a Swarm.
     """
-    source = read_source(answers)
+    source = read_source(responses)
     for name in (*source.secrets, *source.configs):
         if not _FILE_NAME.fullmatch(name):  # it becomes a path
             raise InvalidArgumentError(f"{name!r} is no name of a secret or config")
@@ -58,4 +58,4 @@ def bundle_untrusted(
     files = {path: text.encode(errors="replace") for path, text in texts.items()}
     for name, config in source.configs.items():
         files[f"configs/{name}"] = read_file_spec(FileKind.CONFIG, config.raw()).data
-    return Bundle(files, notes)
+    return ImportBundle(files, notes)

@@ -13,9 +13,9 @@ from collections.abc import Iterator, Sequence
 from itertools import count
 
 from cluster.api.docker_json.fields import Fields
-from cluster.migration.review import Note
+from cluster.migration.review import ImportNote
 from cluster.migration.script import repeated, used_secrets
-from cluster.migration.source import Source
+from cluster.migration.source import SourceSwarm
 from cluster.model.units import exact_duration
 
 _CONTROL_PORT = 12377
@@ -88,7 +88,7 @@ and subnets as the Swarm. Services of the two reach each other by published port
 A port that both publish stays the Swarm's; hivewire takes it five seconds after its release."""
 
 
-def write_guide(source: Source, notes: Sequence[Note], *, is_side_by_side: bool) -> str:
+def write_guide(source: SourceSwarm, notes: Sequence[ImportNote], *, is_side_by_side: bool) -> str:
     """Return the README as Markdown. Raises Invalid: a value has the wrong type."""
     init = ["--advertise-addr", "ADDRESS", *_settings(source.swarm)]
     data = source.swarm.integer("DataPathPort") or 4789
@@ -112,7 +112,7 @@ def write_guide(source: Source, notes: Sequence[Note], *, is_side_by_side: bool)
     )
 
 
-def _list(notes: Sequence[Note]) -> str:
+def _list(notes: Sequence[ImportNote]) -> str:
     return "\n".join(f"- {note.subject}: {note.text}" for note in notes) or "None."
 
 
@@ -149,7 +149,7 @@ def _node(node: Fields, daemon: Sequence[str]) -> str:
     )
 
 
-def _secrets(source: Source) -> Iterator[str]:
+def _secrets(source: SourceSwarm) -> Iterator[str]:
     used = used_secrets(source)
     for name in sorted(source.secrets):
         if name not in used:

@@ -11,14 +11,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from cluster.api.docker_json.fields import Fields, Json, as_list
-from cluster.api.docker_json.service_spec import read_service_spec, warnings_of
-from cluster.compose.plan import differences, essence
+from cluster.api.docker_json.service_spec import ignored_setting_warnings, read_service_spec
+from cluster.compose.plan import differences, without_empty_values
 from cluster.compose.project import load
 from cluster.compose.service import NODE_NETWORKS
 from cluster.compose.stack import translate
 from cluster.compose.tree import ComposeError
 from cluster.migration.service import extra_hosts, user_labels
-from cluster.migration.source import Source, attachments, is_overlay, supported
+from cluster.migration.source import SourceSwarm, attachments, is_overlay, supported
 from cluster.migration.stack_file import NO_NETWORK, StackFile
 from cluster.model.container import ENGINE_SOCKETS
 from cluster.model.errors import ClusterError
@@ -30,7 +30,7 @@ _DOCKER_ROOT = "/var/lib/docker"
 
 
 @dataclass(frozen=True, slots=True)
-class Note:
+class ImportNote:
     """One difference."""
 
     subject: str
@@ -40,14 +40,16 @@ class Note:
     """Whether a stack cannot be deployed until its file is changed."""
 
 
-def review(source: Source, port_offset: int) -> list[Note]:
+def review(source: SourceSwarm, port_offset: int) -> list[ImportNote]:
     """Return all differences. Raises Invalid: a value has the wrong type."""
-    notes = [Note("swarm", text) for text in _swarm(source.swarm.fields("Spec"))]
+    notes = [ImportNote("swarm", text) for text in _swarm(source.swarm.fields("Spec"))]
     for network in source.networks.values():
-        notes += (Note(f"network {network.text('Name')}", text) for text in _network(network))
+        notes += (ImportNote(f"network {network.text('Name')}", text) for text in _network(network))
     for name, secret in source.secrets.items():
         if driver := secret.fields("Driver").text("Name"):
-            notes.append(Note(f"secret {name}", f"comes from a file, not from driver {driver}"))
+            notes.append(
+                ImportNote(f"secret {name}", f"comes from a file, not from driver {driver}")
+            )
     for stack, services in source.stacks.items():
         for service in services:
             # A file for each service: one that cannot be read back hides nothing of the others.
@@ -73,31 +75,34 @@ def _network(network: Fields) -> Iterator[str]:
         yield f"is not created: driver {network.text('Driver')} is not offered, only overlay"
 
 
-def _service(old: Fields, text: str, stack: str, source: Source) -> Iterator[Note]:
+def _service(old: Fields, text: str, stack: str, source: SourceSwarm) -> Iterator[ImportNote]:
     subject = f"service {old.text('Name')}"
 
     def read(path: str) -> bytes:
         return text.encode() if path == _FILE else b""
 
-    yield from (Note(subject, caution) for caution in _cautions(old))
+    yield from (ImportNote(subject, caution) for caution in _cautions(old))
     for network in (source.network(a.text("Target")) for a in attachments(old)):
         if not is_overlay(network) and (name := network.text("Name")) not in NODE_NETWORKS:
             reason = f"network {name} is not imported: use an overlay network, or `host`"
-            yield Note(subject, reason, is_blocking=True)
+            yield ImportNote(subject, reason, is_blocking=True)
     try:
         new = Fields(translate(load([_FILE], {}, read), stack, read).services[0])
     except ComposeError as error:
-        yield from (Note(subject, p.message, is_blocking=True) for p in error.problems)
+        yield from (ImportNote(subject, p.message, is_blocking=True) for p in error.problems)
         return
     for difference in differences(_comparable(old, source), _comparable(new, source, old)):
-        yield Note(subject, difference)
+        yield ImportNote(subject, difference)
     if keys := _unknown_to_docker(new.fields("TaskTemplate").fields("ContainerSpec")):
-        yield Note(subject, f"needs `hivewire stack deploy`: docker's client lacks {keys}")
+        yield ImportNote(subject, f"needs `hivewire stack deploy`: docker's client lacks {keys}")
     for part in _parts(new):
         try:
-            yield from (Note(subject, warning) for warning in warnings_of(read_service_spec(part)))
+            yield from (
+                ImportNote(subject, warning)
+                for warning in ignored_setting_warnings(read_service_spec(part))
+            )
         except ClusterError as error:
-            yield Note(subject, str(error), is_blocking=True)
+            yield ImportNote(subject, str(error), is_blocking=True)
 
 
 def _cautions(spec: Fields) -> Iterator[str]:
@@ -154,7 +159,7 @@ def _parts(spec: Fields) -> Iterator[Json]:
     yield {**spec.raw(), "TaskTemplate": {"ContainerSpec": base, "Networks": networks}}
 
 
-def _comparable(spec: Fields, source: Source, original: Fields | None = None) -> Json:
+def _comparable(spec: Fields, source: SourceSwarm, original: Fields | None = None) -> Json:
     """Return a spec without what changes nothing: ids, order, defaults, the labels of stacks.
 
     original: the service in the Swarm, whose name is an alias here if it belonged to no stack.
@@ -201,7 +206,7 @@ def _comparable_container(container: Fields) -> Json:
         "Mounts": {m.text("Target"): _comparable_mount(m) for m in container.items("Mounts")},
     }
     for key in ("Env", "Secrets", "Configs", "Ulimits", "CapabilityAdd", "CapabilityDrop"):
-        items = as_list(essence(found.get(key))) or []
+        items = as_list(without_empty_values(found.get(key))) or []
         found[key] = sorted(items, key=lambda item: json.dumps(item, sort_keys=True))
     return found
 

@@ -10,7 +10,7 @@ import shlex
 from collections.abc import Iterator, Mapping
 
 from cluster.api.docker_json.fields import Fields
-from cluster.migration.source import Source, is_overlay, supported
+from cluster.migration.source import SourceSwarm, is_overlay, supported
 from cluster.model.cluster import DEFAULT_ADDRESS_POOL, DEFAULT_SUBNET_SIZE
 
 _HEAD = """\
@@ -47,7 +47,7 @@ for stack; do deploy "$stack" --detach; done
 """
 
 
-def write_script(source: Source) -> str:
+def write_script(source: SourceSwarm) -> str:
     """Return the script. Raises Invalid: a value has the wrong type."""
     networks = [supported(n) for n in source.networks.values() if is_overlay(n)]
     secrets = used_secrets(source)
@@ -68,7 +68,7 @@ def write_script(source: Source) -> str:
     return "\n".join(filter(None, paragraphs))
 
 
-def used_secrets(source: Source) -> dict[str, tuple[str, str]]:
+def used_secrets(source: SourceSwarm) -> dict[str, tuple[str, str]]:
     """Return, for each secret that is in use, one service that has it and its file name there."""
     specs = [service.fields("Spec") for services in source.stacks.values() for service in services]
     return {

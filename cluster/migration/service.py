@@ -8,7 +8,7 @@ from __future__ import annotations
 from decimal import Decimal
 
 from cluster.api.docker_json.fields import Fields, Json
-from cluster.compose.fields import IMAGE_LABEL, STACK_LABEL, given
+from cluster.compose.fields import IMAGE_LABEL, STACK_LABEL, non_empty
 from cluster.model.units import exact_duration, exact_size
 
 
@@ -18,7 +18,7 @@ def write_service(spec: Fields) -> Json:
     container = task.fields("ContainerSpec")
     is_strict = container.fields("Privileges").flag("NoNewPrivileges")
     dns = container.fields("DNSConfig")
-    return given(
+    return non_empty(
         **renamed(container, image="Image", entrypoint="Command", command="Args"),
         # A name without a value would take one from the shell that deploys the file.
         environment=dict(line.split("=", 1) for line in container.texts("Env") if "=" in line),
@@ -45,7 +45,7 @@ def write_service(spec: Fields) -> Json:
 
 def renamed(fields: Fields, **keys: str) -> Json:
     """Return the values that are not empty; keys: Compose's name -> Docker's."""
-    return given(**{name: fields.raw().get(key) for name, key in keys.items()})
+    return non_empty(**{name: fields.raw().get(key) for name, key in keys.items()})
 
 
 def user_labels(item: Fields) -> dict[str, str]:
@@ -78,16 +78,16 @@ def _health(check: Fields) -> Json:
 def _deploy(spec: Fields, task: Fields) -> Json:
     restart, placement = task.fields("RestartPolicy"), task.fields("Placement")
     endpoint_mode = spec.fields("EndpointSpec").text("Mode")
-    return _mode(spec.fields("Mode")) | given(
+    return _mode(spec.fields("Mode")) | non_empty(
         endpoint_mode="" if endpoint_mode == "vip" else endpoint_mode,
         labels=user_labels(spec),
-        resources=given(
+        resources=non_empty(
             limits=_resources(task.fields("Resources").fields("Limits")),
             reservations=_resources(task.fields("Resources").fields("Reservations")),
         ),
         restart_policy=renamed(restart, condition="Condition", max_attempts="MaxAttempts")
         | _durations(restart, delay="Delay", window="Window"),
-        placement=given(
+        placement=non_empty(
             **renamed(placement, constraints="Constraints", max_replicas_per_node="MaxReplicas"),
             preferences=[
                 renamed(preference.fields("Spread"), spread="SpreadDescriptor")
@@ -114,7 +114,7 @@ def _mode(mode: Fields) -> Json:
 def _resources(resources: Fields) -> Json:
     cpus, memory = resources.integer("NanoCPUs"), resources.integer("MemoryBytes")
     generic = (item.fields("DiscreteResourceSpec") for item in resources.items("GenericResources"))
-    return given(
+    return non_empty(
         cpus=cpus and f"{Decimal(cpus) / 10**9:f}",
         memory=memory and exact_size(memory),
         **renamed(resources, pids="Pids"),

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from cluster.api.docker_json.fields import Fields, Json
-from cluster.compose.fields import STACK_LABEL, given
+from cluster.compose.fields import STACK_LABEL, non_empty
 from cluster.model.network import ENCRYPTED_OPTION, MTU_OPTION
 
 DEFAULT_STACK = "imported"
@@ -16,7 +16,7 @@ _STACK_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_-]{0,39}")
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class SourceSwarm:
     """A manager's answers, in Docker's JSON."""
 
     swarm: Fields
@@ -35,13 +35,13 @@ class Source:
         return self.networks.get(target, Fields({"Name": target}))
 
 
-def read_source(answers: Json) -> Source:
+def read_source(responses: Json) -> SourceSwarm:
     """Return the objects in the answers to `GET /swarm`, `/nodes` …, keyed `swarm`, `nodes` ….
 
     Raises:
         Invalid: a value has the wrong type.
     """
-    fields = Fields(answers)
+    fields = Fields(responses)
     services = sorted(fields.items("services"), key=lambda s: s.fields("Spec").text("Name"))
     owners = [_stack_of(service.fields("Spec")) for service in services]
     default = DEFAULT_STACK
@@ -55,7 +55,9 @@ def read_source(answers: Json) -> Source:
         for kind in ("secrets", "configs")
     )
     networks = {n.text("Id"): n for n in sorted(fields.items("networks"), key=_name)}
-    return Source(fields.fields("swarm"), fields.items("nodes"), networks, secrets, configs, stacks)
+    return SourceSwarm(
+        fields.fields("swarm"), fields.items("nodes"), networks, secrets, configs, stacks
+    )
 
 
 def _name(item: Fields) -> str:
@@ -64,11 +66,11 @@ def _name(item: Fields) -> str:
 
 def _stack_of(spec: Fields) -> str:
     """Return a service's stack; empty if no stack file can give the service its name."""
-    stack = owner_of(spec)
+    stack = stack_label(spec)
     return stack if _STACK_NAME.fullmatch(stack) and _name(spec).startswith(f"{stack}_") else ""
 
 
-def owner_of(item: Fields) -> str:
+def stack_label(item: Fields) -> str:
     """Return the stack in an object's labels; empty: none."""
     return item.text_map("Labels").get(STACK_LABEL, "")
 
@@ -86,7 +88,7 @@ def is_overlay(network: Fields) -> bool:
 def supported(network: Fields) -> Fields:
     """Return an overlay network with only the settings that hivewire has."""
     old = network.text_map("Options")
-    options = given(**{MTU_OPTION: old.get(MTU_OPTION)})
+    options = non_empty(**{MTU_OPTION: old.get(MTU_OPTION)})
     if ENCRYPTED_OPTION in old:  # Docker encrypts whatever the value is, also with `false`
         options[ENCRYPTED_OPTION] = ""
     subnets = [

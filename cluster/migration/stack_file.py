@@ -9,10 +9,10 @@ from __future__ import annotations
 import re
 
 from cluster.api.docker_json.fields import Fields, Json, as_list, as_object
-from cluster.compose.fields import given, scoped
+from cluster.compose.fields import non_empty, scoped
 from cluster.compose.reader import write_yaml
 from cluster.migration.service import renamed, user_labels, write_service
-from cluster.migration.source import Source, attachments, is_overlay, owner_of, supported
+from cluster.migration.source import SourceSwarm, attachments, is_overlay, stack_label, supported
 
 NO_NETWORK = "bridge"
 """For a service without networks: Compose would otherwise attach it to the stack's default."""
@@ -23,7 +23,7 @@ _NEWER_KEYS = re.compile(r"^ +(start_interval|oom_score_adj):", re.MULTILINE)
 class StackFile:
     """Collects services and the objects that they refer to."""
 
-    def __init__(self, name: str, source: Source, port_offset: int) -> None:
+    def __init__(self, name: str, source: SourceSwarm, port_offset: int) -> None:
         """port_offset: added to every published port."""
         self._name = name
         self._source = source
@@ -37,11 +37,11 @@ class StackFile:
         spec = service.fields("Spec")
         container = spec.fields("TaskTemplate").fields("ContainerSpec")
         key = spec.text("Name")
-        if owner_of(spec) == self._name:
+        if stack_label(spec) == self._name:
             key = key.removeprefix(f"{self._name}_")
         # The endpoint has the numbers that Swarm chose, which clients know by now.
         ports = service.fields("Endpoint").items("Ports")
-        self._sections["services"][key] = write_service(spec) | given(
+        self._sections["services"][key] = write_service(spec) | non_empty(
             ports=list(map(self._port, ports or spec.fields("EndpointSpec").items("Ports"))),
             networks=self._attachments(spec, key),
             volumes=list(map(self._mount, container.items("Mounts"))),
@@ -51,7 +51,7 @@ class StackFile:
 
     def text(self) -> str:
         """Return the file as YAML."""
-        text = write_yaml(_escaped(given(**self._sections)))
+        text = write_yaml(_escaped(non_empty(**self._sections)))
         return write_yaml({"version": "3.13" if _NEWER_KEYS.search(text) else "3.9"}) + text
 
     def _declare(self, section: str, name: str, definition: Json | None) -> str:
@@ -59,35 +59,35 @@ class StackFile:
         key = re.sub(r"[^a-zA-Z0-9._-]+", "-", name.removeprefix(f"{self._name}_")) or "-"
         while True:
             if definition is None:
-                entry: Json = {"external": True, **given(name=name != key and name)}
+                entry: Json = {"external": True, **non_empty(name=name != key and name)}
             else:
-                entry = given(name=name != scoped(self._name, key) and name) | definition
+                entry = non_empty(name=name != scoped(self._name, key) and name) | definition
             if self._sections[section].setdefault(key, entry) == entry:
                 return key
             key += "-2"
 
     def _port(self, port: Fields) -> Json:
         published = port.integer("PublishedPort")
-        return given(published=published and published + self._port_offset) | renamed(
+        return non_empty(published=published and published + self._port_offset) | renamed(
             port, target="TargetPort", protocol="Protocol", mode="PublishMode"
         )
 
     def _attachments(self, spec: Fields, service: str) -> Json:
         return {
-            self._network(self._source.network(attachment.text("Target"))): given(
+            self._network(self._source.network(attachment.text("Target"))): non_empty(
                 aliases=[alias for alias in attachment.texts("Aliases") if alias != service]
             )
             for attachment in attachments(spec) or [Fields({"Target": NO_NETWORK})]
         }
 
     def _network(self, network: Fields) -> str:
-        if owner_of(network) != self._name or not is_overlay(network):
+        if stack_label(network) != self._name or not is_overlay(network):
             return self._declare("networks", network.text("Name"), None)
         network = supported(network)
         subnets = [renamed(c, subnet="Subnet") for c in network.fields("IPAM").items("Config")]
-        definition = given(
+        definition = non_empty(
             **renamed(network, attachable="Attachable", internal="Internal", driver_opts="Options"),
-            ipam=given(config=subnets),
+            ipam=non_empty(config=subnets),
             labels=user_labels(network),
         )
         return self._declare("networks", network.text("Name"), definition)
@@ -96,32 +96,32 @@ class StackFile:
         kind, source = mount.text("Type") or "bind", mount.text("Source")
         bind, volume = mount.fields("BindOptions"), mount.fields("VolumeOptions")
         if kind == "volume" and source:
-            definition = given(
+            definition = non_empty(
                 **renamed(volume.fields("DriverConfig"), driver="Name", driver_opts="Options"),
                 labels=user_labels(volume),
             )
-            is_defined = definition or owner_of(volume) == self._name
+            is_defined = definition or stack_label(volume) == self._name
             source = self._declare("volumes", source, definition if is_defined else None)
-        return given(
+        return non_empty(
             type=kind,
             source=source,
             **renamed(mount, target="Target", read_only="ReadOnly", consistency="Consistency"),
             bind=renamed(bind, propagation="Propagation", create_host_path="CreateMountpoint")
-            | given(recursive=bind.flag("NonRecursive") and "disabled"),
+            | non_empty(recursive=bind.flag("NonRecursive") and "disabled"),
             volume=renamed(volume, nocopy="NoCopy", subpath="Subpath")
-            | given(labels=not source and user_labels(volume)),
+            | non_empty(labels=not source and user_labels(volume)),
             tmpfs=renamed(mount.fields("TmpfsOptions"), size="SizeBytes", mode="Mode"),
         )
 
     def _config(self, reference: Fields) -> Json:
         name = reference.text("ConfigName")
         config = self._source.configs.get(name, Fields({}))
-        definition = given(
+        definition = non_empty(
             file=f"./configs/{name}",
             labels=user_labels(config),
             template_driver=config.fields("Templating").text("Name"),
         )
-        is_own = owner_of(config) == self._name
+        is_own = stack_label(config) == self._name
         return _file(self._declare("configs", name, definition if is_own else None), reference)
 
     def _secret(self, reference: Fields) -> Json:

@@ -24,7 +24,7 @@ from cluster.cli.main import main
 from cluster.compose.reader import read_yaml
 from cluster.compose.tree import plain
 from cluster.images.reference import parse_reference
-from cluster.migration.bundle import Bundle, bundle_untrusted
+from cluster.migration.bundle import ImportBundle, bundle_untrusted
 from cluster.model.service import ServiceSpec
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller, auth, call_with, serving
@@ -129,7 +129,7 @@ class Cluster:
         options = ("--detach", "--with-registry-auth", "--resolve-image=never")
         await self.shell.run("stack", "deploy", *options, "-c", str(path), "st")
 
-    async def export(self) -> Bundle:
+    async def export(self) -> ImportBundle:
         """Run the import on this cluster, whose API responds like a Swarm's."""
         kinds = ("services", "networks", "secrets", "configs")
         return bundle_untrusted({kind: await self.api.get(f"/{kind}") for kind in kinds})

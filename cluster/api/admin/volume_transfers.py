@@ -18,7 +18,7 @@ from aiohttp import web
 
 from cluster.api.backend.local_node import LocalNode
 from cluster.api.docker_json.fields import UINT64_MAX
-from cluster.api.docker_json.formats import whole_number
+from cluster.api.docker_json.formats import parse_bounded_int
 from cluster.api.engine.volumes import ended_tasks
 from cluster.api.http.request import Handler, Route, json_response, read_body_untrusted
 from cluster.api.http.streaming import (
@@ -121,7 +121,7 @@ class VolumeTransferRoutes:
 
     async def open_staging(self, request: web.Request) -> web.StreamResponse:
         """Create a staging area for `size` bytes, and keep it until the client disconnects."""
-        size_bytes = whole_number(request.query.get("size", ""), UINT64_MAX) or 0
+        size_bytes = parse_bounded_int(request.query.get("size", ""), UINT64_MAX) or 0
         async with self._backend.volumes.staging(request.match_info["move"], size_bytes):
             return await stream_written(request, {}, lambda _: asyncio.Future[None]())
 

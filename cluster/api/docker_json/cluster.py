@@ -69,7 +69,7 @@ def read_init(body: Json) -> InitRequest:
             f"clear and encrypted networks cannot share port {data_path_port}"
         )
     spec = read_cluster_spec(request.fields("Spec").raw(), ClusterSpec())
-    if read_ca_wish(request.fields("Spec").raw()) is not None:
+    if read_ca_rotation(request.fields("Spec").raw()) is not None:
         raise UnimplementedError(
             "a new cluster makes its root certificate itself: then replace it by `docker swarm ca "
             "--rotate`"
@@ -173,7 +173,7 @@ class CaRotationRequest:
     key: bytes = field(repr=False)
 
 
-def read_ca_wish(body: Json) -> CaRotationRequest | None:
+def read_ca_rotation(body: Json) -> CaRotationRequest | None:
     """Return what an update request wants of the root certificate; None: nothing.
 
     Raises:

@@ -77,8 +77,8 @@ def container_state(task: Task) -> ContainerState | None:
         return ContainerState.RUNNING
     if state in (TaskState.READY, TaskState.STARTING):
         return ContainerState.CREATED
-    is_over = is_ended(state) and state < TaskState.REJECTED
-    return ContainerState.EXITED if is_over else None
+    has_exited = is_ended(state) and state < TaskState.REJECTED
+    return ContainerState.EXITED if has_exited else None
 
 
 def labels_of(container: Container) -> dict[str, str]:

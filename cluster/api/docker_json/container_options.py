@@ -14,9 +14,9 @@ _OOM_SCORE_MAX = 1000
 _SYSCTLS = frozenset(
     f"kernel.{name}" for name in ("msgmax", "msgmnb", "msgmni", "sem", "shmall", "shmmax", "shmmni")
 ) | {"kernel.shm_rmid_forced"}
-_SYSCTL_ROOMS = ("net.", "fs.mqueue.")
+_SYSCTL_PREFIXES = ("net.", "fs.mqueue.")
 """What begins so is a container's own, as are `_SYSCTLS`; all else is the machine's."""
-_PROCESS_LACKS = ("Groups", "Sysctls", "Ulimits", "ReadOnly", "OomScoreAdj")
+_CONTAINER_ONLY_KEYS = ("Groups", "Sysctls", "Ulimits", "ReadOnly", "OomScoreAdj")
 """Asked for of a container only."""
 
 
@@ -26,7 +26,7 @@ def read_options(container: Fields, *, is_container: bool) -> ContainerOptions:
     Raises:
         Invalid, Unimplemented: with the words that the user reads.
     """
-    for key in _PROCESS_LACKS:
+    for key in _CONTAINER_ONLY_KEYS:
         if container.has(key) and container.raw()[key] and not is_container:
             raise UnimplementedError(f"{container.path(key)} is offered to container images only")
     return ContainerOptions(
@@ -92,11 +92,11 @@ def _ulimit(limit: Fields) -> Ulimit:
 
 
 def _sysctls(container: Fields) -> tuple[tuple[str, str], ...]:
-    wanted = container.text_map("Sysctls")
-    for name in wanted:
-        if name not in _SYSCTLS and not name.startswith(_SYSCTL_ROOMS):
+    requested = container.text_map("Sysctls")
+    for name in requested:
+        if name not in _SYSCTLS and not name.startswith(_SYSCTL_PREFIXES):
             raise InvalidArgumentError(f"sysctl {name!r} is not in a separate kernel namespace")
-    return tuple(wanted.items())
+    return tuple(requested.items())
 
 
 def _privileges(privileges: Fields) -> bool:

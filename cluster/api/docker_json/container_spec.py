@@ -126,9 +126,9 @@ def _hostname(container: Fields) -> str:
     return name
 
 
-def asks_for_something(value: object) -> bool:
+def has_content(value: object) -> bool:
     """Whether a value says more than nothing, a zero or an empty list."""
     inner = as_object(value)
     if inner is not None:
-        return any(asks_for_something(item) for item in inner.values())
+        return any(has_content(item) for item in inner.values())
     return bool(as_list(value) != ["NONE"] and value)  # ["NONE"]: a health check switched off

@@ -54,7 +54,7 @@ def read_exec(body: Json) -> ExecRequest:
         ),
         has_output=fields.flag("AttachStdout"),
         has_errors=fields.flag("AttachStderr"),
-        size=read_size(fields),
+        size=read_console_size(fields),
     )
 
 
@@ -65,7 +65,7 @@ def _environment(fields: Fields) -> tuple[tuple[str, str], ...]:
     return tuple((name, value) for name, _, value in variables)
 
 
-def read_size(fields: Fields) -> tuple[int, int]:
+def read_console_size(fields: Fields) -> tuple[int, int]:
     """Return the ConsoleSize of a request: rows and columns; zeros where there is none."""
     size = fields.raw().get("ConsoleSize") or [0, 0]
     match size:

@@ -91,7 +91,7 @@ class Fields:
         if value is None:
             return default
         if not isinstance(value, str):
-            raise self._wrong(key, "a string", value)
+            raise self._type_error(key, "a string", value)
         if "\0" in value:
             raise InvalidArgumentError(f"{self.path(key)} contains a NUL character")
         return value
@@ -102,7 +102,7 @@ class Fields:
         if value is None:
             return default
         if not isinstance(value, bool):
-            raise self._wrong(key, "a boolean", value)
+            raise self._type_error(key, "a boolean", value)
         return value
 
     def integer(
@@ -113,7 +113,7 @@ class Fields:
         if value is None:
             return default
         if not isinstance(value, int) or isinstance(value, bool):
-            raise self._wrong(key, "a whole number", value)
+            raise self._type_error(key, "a whole number", value)
         if not minimum <= value <= maximum:
             raise InvalidArgumentError(
                 f"{self.path(key)} must be between {minimum} and {maximum}, not {value}"
@@ -126,7 +126,7 @@ class Fields:
         if value is None:
             return 0.0
         if not isinstance(value, int | float) or isinstance(value, bool):
-            raise self._wrong(key, "a number", value)
+            raise self._type_error(key, "a number", value)
         if abs(value) > UINT64_MAX:
             raise InvalidArgumentError(f"{self.path(key)} is too large")
         return float(value)
@@ -152,7 +152,7 @@ class Fields:
         texts: list[str] = []
         for i, item in enumerate(self._list(key)):
             if not isinstance(item, str):
-                raise self._wrong(f"{key}[{i}]", "a string", item)
+                raise self._type_error(f"{key}[{i}]", "a string", item)
             if "\0" in item:
                 raise InvalidArgumentError(f"{self.path(key)}[{i}] contains a NUL character")
             texts.append(item)
@@ -169,7 +169,7 @@ class Fields:
             return []
         items = as_list(value)
         if items is None:
-            raise self._wrong(key, "a list", value)
+            raise self._type_error(key, "a list", value)
         return items
 
     def _object(self, value: object, path: str) -> Fields:
@@ -182,9 +182,9 @@ class Fields:
             )
         return Fields(inner, path)
 
-    def _wrong(self, key: str, wanted: str, value: object) -> InvalidArgumentError:
+    def _type_error(self, key: str, expected: str, value: object) -> InvalidArgumentError:
         return InvalidArgumentError(
-            f"invalid JSON: {self.path(key)} must be {wanted}, not {_kind(value)}"
+            f"invalid JSON: {self.path(key)} must be {expected}, not {_kind(value)}"
         )
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import msgspec
 
 from cluster.api.docker_json.fields import Fields, Json, as_list, as_object
-from cluster.api.docker_json.formats import whole_number
+from cluster.api.docker_json.formats import parse_bounded_int
 from cluster.model.container import FileReference
 from cluster.model.errors import InvalidArgumentError, UnimplementedError
 from cluster.model.ids import FileId
@@ -67,7 +67,7 @@ def references_view(kind: FileKind, references: tuple[FileReference, ...]) -> li
 
 
 def _owner(file: Fields, key: str) -> int:
-    number = whole_number(file.text(key) or "0", ID_MAX)
+    number = parse_bounded_int(file.text(key) or "0", ID_MAX)
     if number is None:
         raise InvalidArgumentError(
             f"{file.path(key)}: {file.text(key)!r} is no number of a user or group"

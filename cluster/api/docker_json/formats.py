@@ -67,7 +67,7 @@ def _rfc3339_ns(text: str) -> int:
     return max(0, int(moment.timestamp() * 1e9))
 
 
-def read_moment_untrusted(text: str, now: float) -> float:
+def read_until_filter_untrusted(text: str, now: float) -> float:
     """Return the Unix time, seconds, that a filter `until` says: a time, or `1h30m`: so long ago.
 
     Raises:
@@ -116,7 +116,7 @@ def check_dns_name(what: str, name: str) -> None:
         )
 
 
-def whole_number(text: str, maximum: int) -> int | None:
+def parse_bounded_int(text: str, maximum: int) -> int | None:
     """Return a number from 0 to `maximum`, written in digits; None: it is none, or larger."""
     if not (text.isascii() and text.isdecimal()):
         return None
@@ -133,14 +133,14 @@ def signal_name(text: str) -> str:
     Raises:
         Invalid: there is no such signal.
     """
-    wanted = text.strip().upper()
-    if wanted.isdecimal() and len(wanted) <= len("999"):
-        number = int(wanted)
+    requested = text.strip().upper()
+    if requested.isdecimal() and len(requested) <= len("999"):
+        number = int(requested)
         names = [s.name for s in signal.Signals if s.value == number]
         if names:
             return names[0]
     else:
-        name = wanted if wanted.startswith("SIG") else f"SIG{wanted}"
+        name = requested if requested.startswith("SIG") else f"SIG{requested}"
         if name in signal.Signals.__members__:
             return signal.Signals[name].name
     raise InvalidArgumentError(f"invalid stop signal: {text!r}")

@@ -9,12 +9,12 @@ from __future__ import annotations
 from contextlib import suppress
 
 from cluster.api.docker_json.fields import INT64_MAX, Fields
-from cluster.api.docker_json.formats import whole_number
+from cluster.api.docker_json.formats import parse_bounded_int
 from cluster.model.container import LogDriver
 from cluster.model.errors import InvalidArgumentError, UnimplementedError
 from cluster.model.units import parse_size_bytes
 
-KEPT = ("json-file", "local")
+SUPPORTED_DRIVERS = ("json-file", "local")
 _WITHOUT_EFFECT = frozenset({"compress", "env", "env-regex", "labels", "labels-regex", "mode",
                              "max-buffer-size", "tag"})  # fmt: skip
 _FILES_MAX = 1000
@@ -30,22 +30,24 @@ def read_log_driver(task: Fields) -> LogDriver:
     name, options = driver.text("Name"), driver.text_map("Options")
     if name == "none":
         return LogDriver(name)
-    if name not in ("", "default", *KEPT):
+    if name not in ("", "default", *SUPPORTED_DRIVERS):
         raise UnimplementedError(
-            f'logging driver "{name}" is not offered: use {" or ".join(KEPT)}, and read the output '
+            f'logging driver "{name}" is not offered: use {" or ".join(SUPPORTED_DRIVERS)}, and read the output '
             "by `docker service logs`"
         )
     for key in options:
         if key not in {"max-size", "max-file"} | _WITHOUT_EFFECT:
-            raise InvalidArgumentError(f"unknown log opt '{key}' for {name or KEPT[0]} log driver")
-    files = whole_number(options.get("max-file", "1"), _FILES_MAX)
+            raise InvalidArgumentError(
+                f"unknown log opt '{key}' for {name or SUPPORTED_DRIVERS[0]} log driver"
+            )
+    files = parse_bounded_int(options.get("max-file", "1"), _FILES_MAX)
     if not files:
         raise InvalidArgumentError(f"max-file must be a number from 1 to {_FILES_MAX}")
     size = _bytes(options["max-size"]) if "max-size" in options else 0
     return LogDriver(name, min(size * files, INT64_MAX))
 
 
-def log_warnings(task: Fields) -> list[str]:
+def ignored_log_options(task: Fields) -> list[str]:
     """Return which options of a TaskTemplate's log driver have no effect."""
     options = task.fields("LogDriver").text_map("Options")
     return [f"TaskTemplate.LogDriver.Options.{key}" for key in options if key in _WITHOUT_EFFECT]

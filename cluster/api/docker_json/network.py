@@ -7,7 +7,7 @@ import msgspec
 from cluster.api.backend.local_node import LocalTunnels
 from cluster.api.docker_json.canonical import canonical, unknown_key_warnings
 from cluster.api.docker_json.fields import Fields, Json, as_object
-from cluster.api.docker_json.formats import check_network_name, timestamp, whole_number
+from cluster.api.docker_json.formats import check_network_name, parse_bounded_int, timestamp
 from cluster.api.docker_json.request_keys import NETWORK_CREATE
 from cluster.api.docker_json.service_view import meta_view, with_prefix
 from cluster.model.errors import ForbiddenError, InvalidArgumentError, UnimplementedError
@@ -93,7 +93,7 @@ def _options(request: Fields) -> dict[str, str]:
             continue
         if option != MTU_OPTION:
             raise UnimplementedError(f"network option {option!r} is not offered")
-        if (whole_number(value, MTUS.stop) or 0) not in MTUS:
+        if (parse_bounded_int(value, MTUS.stop) or 0) not in MTUS:
             raise InvalidArgumentError(
                 f"invalid MTU {value!r}: {MTUS.start} to {MTUS.stop - 1} bytes"
             )

@@ -69,8 +69,8 @@ def node_view(node: Node, raft: RaftView, tls_info: Mapping[str, str]) -> Json:
     reachability = raft.reachability.get(node.id)
     if reachability is not None:  # of a manager that has left there is nothing to say
         leader: Json = {"Leader": True} if raft.leader == node.id else {}
-        standing = {"Reachability": reachability.value, "Addr": node.manager_address}
-        view["ManagerStatus"] = {**leader, **standing}
+        status_fields = {"Reachability": reachability.value, "Addr": node.manager_address}
+        view["ManagerStatus"] = {**leader, **status_fields}
     return view
 
 

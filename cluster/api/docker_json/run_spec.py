@@ -46,7 +46,7 @@ _HOST_CONFIG_READ = frozenset({
     "LogConfig", "Memory", "Mounts", "NanoCPUs", "NetworkMode", "PidsLimit", "PortBindings",
     "RestartPolicy", "SecurityOpt", "Tmpfs",
 })  # fmt: skip
-_NOTHING = (None, False, 0, -1, "", "private", "default")
+_UNSET_VALUES = (None, False, 0, -1, "", "private", "default")
 """What clients send for options that nobody gave."""
 _BIND_PARTS = (2, 3)
 _PROPAGATIONS = ("private", "rprivate", "shared", "rshared", "slave", "rslave")
@@ -60,8 +60,8 @@ def read_run(body: Json) -> TaskSpec:
     """
     config = Fields(canonical(body, CONTAINER_CREATE))
     host = config.fields("HostConfig")
-    _refuse_the_rest(config, {*_CONFIG, *_CONFIG_READ})
-    _refuse_the_rest(host, {*_HOST_CONFIG, *_HOST_CONFIG_READ})
+    _reject_unsupported(config, {*_CONFIG, *_CONFIG_READ})
+    _reject_unsupported(host, {*_HOST_CONFIG, *_HOST_CONFIG_READ})
     restart = host.fields("RestartPolicy").text("Name")
     if restart not in ("", "no"):
         raise UnimplementedError(
@@ -78,8 +78,8 @@ def read_run(body: Json) -> TaskSpec:
 def run_warnings(body: Json) -> list[str]:
     """Return warnings about the settings that `read_run` accepts but that have no effect."""
     config = canonical(body, CONTAINER_CREATE)
-    warnings = unknown_key_warnings(config, CONTAINER_CREATE, is_unset=_says_nothing)
-    if not _says_nothing(Fields(config).fields("HostConfig").raw().get("LogConfig")):
+    warnings = unknown_key_warnings(config, CONTAINER_CREATE, is_unset=_is_unset)
+    if not _is_unset(Fields(config).fields("HostConfig").raw().get("LogConfig")):
         warnings.append("HostConfig.LogConfig has no effect: only services support log options")
     return warnings
 
@@ -128,18 +128,18 @@ def _task_spec(container: Fields, config: Fields, host: Fields) -> TaskSpec:
     )
 
 
-def _refuse_the_rest(fields: Fields, known: set[str]) -> None:
+def _reject_unsupported(fields: Fields, known: set[str]) -> None:
     for key, value in fields.raw().items():
-        if key not in known and not _says_nothing(value):
+        if key not in known and not _is_unset(value):
             raise UnimplementedError(f"{fields.path(key)} is not offered for containers")
 
 
-def _says_nothing(value: object) -> bool:
+def _is_unset(value: object) -> bool:
     items = as_list(value)
     inner = as_object(value)
     if items is not None or inner is not None:
-        return all(map(_says_nothing, items or (inner or {}).values()))
-    return value in _NOTHING
+        return all(map(_is_unset, items or (inner or {}).values()))
+    return value in _UNSET_VALUES
 
 
 def _container(config: Fields, host: Fields) -> Json:
@@ -194,13 +194,13 @@ def _bind(text: str) -> Json:
 
 
 def _tmpfs(host: Fields) -> Mapping[str, str]:
-    wanted = host.text_map("Tmpfs")
-    for path, options in wanted.items():
+    requested = host.text_map("Tmpfs")
+    for path, options in requested.items():
         if options:
             raise UnimplementedError(
                 f"--tmpfs {path}:{options}: options are not supported; use --mount type=tmpfs,…"
             )
-    return wanted
+    return requested
 
 
 def _networks(config: Fields, host: Fields) -> tuple[NetworkAttachmentSpec, ...]:
@@ -213,7 +213,7 @@ def _networks(config: Fields, host: Fields) -> tuple[NetworkAttachmentSpec, ...]
         if name.startswith("container:"):
             raise UnimplementedError("--network container:… is not offered")
         endpoint = endpoints.fields(name)
-        _refuse_the_rest(endpoint, {"Aliases", "DNSNames"})
+        _reject_unsupported(endpoint, {"Aliases", "DNSNames"})
         aliases = tuple(dict.fromkeys(endpoint.texts("Aliases")))
         for alias in aliases:
             check_dns_name("--network-alias", alias)

@@ -24,7 +24,7 @@ _INVALID = "rpc error: code = InvalidArgument desc = "
 
 
 @dataclass(frozen=True, slots=True)
-class FileSpec:
+class SecretConfigSpec:
     """What a client writes of a secret or config."""
 
     name: str
@@ -33,7 +33,7 @@ class FileSpec:
     is_template: bool = False
 
 
-def read_file_spec(kind: FileKind, body: Json) -> FileSpec:
+def read_file_spec(kind: FileKind, body: Json) -> SecretConfigSpec:
     """Return the spec in a create or update request; an update may lack the data.
 
     Raises:
@@ -49,7 +49,7 @@ def read_file_spec(kind: FileKind, body: Json) -> FileSpec:
         raise InvalidArgumentError(
             f"template driver {templating!r} is not offered: use {TEMPLATE_DRIVER!r}"
         )
-    return FileSpec(
+    return SecretConfigSpec(
         spec.text("Name"), spec.text_map("Labels"), _data(spec.text("Data")), bool(templating)
     )
 

@@ -68,7 +68,7 @@ def service_view(
     if service.spec.mode.is_job:
         view["JobStatus"] = {
             "JobIteration": {"Index": service.spec_version},
-            "LastExecution": timestamp(_run_begun_at(service, snapshot)),
+            "LastExecution": timestamp(_last_execution_at(service, snapshot)),
         }
     if service.update_status is not None:
         view["UpdateStatus"] = update_status_view(service.update_status)
@@ -91,7 +91,7 @@ def _certificate(https: Https, snapshot: Snapshot) -> Json:
     return view
 
 
-def _run_begun_at(service: Service, snapshot: Snapshot) -> float:
+def _last_execution_at(service: Service, snapshot: Snapshot) -> float:
     """Return when the latest run of a job began: its first task was made."""
     made = (
         task.meta.created_at
@@ -265,7 +265,7 @@ def service_statuses(snapshot: Snapshot) -> dict[ServiceId, Json]:
         and t.spec_version == snapshot.services[t.service].spec_version
     )
 
-    def wanted(service: Service) -> int:
+    def desired_tasks(service: Service) -> int:
         match service.spec.mode:
             case ServiceMode.REPLICATED:
                 return service.spec.replicas
@@ -278,7 +278,7 @@ def service_statuses(snapshot: Snapshot) -> dict[ServiceId, Json]:
     return {
         service.id: {
             "RunningTasks": running[service.id],
-            "DesiredTasks": wanted(service),
+            "DesiredTasks": desired_tasks(service),
             "CompletedTasks": completed[service.id],
         }
         for service in snapshot.services.values()

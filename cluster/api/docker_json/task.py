@@ -82,8 +82,8 @@ def desired_state(task: Task) -> TaskState:
 
     The control loops themselves tell by the wish that a task has kept whether it ended by itself.
     """
-    is_over = is_ended(task.status.state)
-    return max(task.desired_state, TaskState.SHUTDOWN) if is_over else task.desired_state
+    has_exited = is_ended(task.status.state)
+    return max(task.desired_state, TaskState.SHUTDOWN) if has_exited else task.desired_state
 
 
 def state_name(state: TaskState) -> str:

@@ -14,7 +14,7 @@ from aiohttp import web
 from cluster.api.backend.local_node import LocalNode
 from cluster.api.docker_json.container import ContainerState, container_state
 from cluster.api.docker_json.fields import Fields
-from cluster.api.docker_json.formats import check_dns_name, read_moment_untrusted
+from cluster.api.docker_json.formats import check_dns_name, read_until_filter_untrusted
 from cluster.api.docker_json.run_spec import read_run, run_warnings
 from cluster.api.engine.containers import (
     POLL_S,
@@ -112,7 +112,7 @@ class ContainerCreateRoutes:
         """
         filters = read_filters_untrusted(request.query.get("filters", ""), _PRUNE_FILTERS)
         now = self._backend.now()
-        before = [read_moment_untrusted(text, now) for text in filters.values("until")]
+        before = [read_until_filter_untrusted(text, now) for text in filters.values("until")]
         local = self._backend.local_tasks()
         tasks = [] if local is None else list(local.assignment.tasks.values())
         ended = [

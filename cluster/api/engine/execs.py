@@ -17,7 +17,12 @@ from aiohttp import web
 
 from cluster.api.backend.local_node import LocalNode, LocalTasks
 from cluster.api.docker_json.container import ContainerState, container_state
-from cluster.api.docker_json.exec_spec import TERMINAL_SIZE_MAX, ExecRequest, read_exec, read_size
+from cluster.api.docker_json.exec_spec import (
+    TERMINAL_SIZE_MAX,
+    ExecRequest,
+    read_console_size,
+    read_exec,
+)
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.engine.containers import find_container
 from cluster.api.engine.hijack import attach_streams, send_error_output
@@ -109,7 +114,7 @@ class ExecRoutes:
             return await send_error_output(request, f"{message}\r\n", is_raw=options.spec.has_tty)
         instance.program, instance.pid = program, program.pid
         try:
-            rows, columns = max(options.size, read_size(body))
+            rows, columns = max(options.size, read_console_size(body))
             if rows and columns:
                 program.resize(rows, columns)
 

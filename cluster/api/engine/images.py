@@ -16,7 +16,7 @@ from aiohttp import web
 
 from cluster.api.backend.local_node import LocalNode
 from cluster.api.docker_json.fields import Json
-from cluster.api.docker_json.formats import read_moment_untrusted
+from cluster.api.docker_json.formats import read_until_filter_untrusted
 from cluster.api.docker_json.image import created_at, history_view, image_summaries, image_view
 from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.request import Route, json_response, query_flag
@@ -151,7 +151,8 @@ def _matches(image: StoredImage, filters: Filters, now: float) -> bool:
         filters.labels("label", dict(image.description.config.labels))
         and (not patterns or any(_is_named(it, p) for it in image.tags for p in patterns))
         and all(
-            created_at(image) < read_moment_untrusted(it, now) for it in filters.values("until")
+            created_at(image) < read_until_filter_untrusted(it, now)
+            for it in filters.values("until")
         )
     )
 

@@ -14,7 +14,7 @@ from cluster.api.docker_json.fields import Json
 from cluster.api.engine.images import image_reference
 from cluster.api.http.request import Route
 from cluster.api.http.streaming import stream
-from cluster.api.swarm.registries import refusal_of, registry_auth
+from cluster.api.swarm.registries import api_error_for, registry_auth
 from cluster.images.image import ImageError, ImageNotFoundError, Progress
 from cluster.images.reference import Reference
 from cluster.model.errors import NotFoundError, UnimplementedError
@@ -67,7 +67,7 @@ class PullRoutes:
         raise (
             NotFoundError(str(first))
             if isinstance(first, ImageNotFoundError)
-            else refusal_of(first)
+            else api_error_for(first)
         )
 
     def _check_platform(self, platform: str) -> None:

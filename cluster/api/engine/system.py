@@ -15,7 +15,7 @@ from cluster.api.docker_json.container import ContainerState, container_state
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.formats import timestamp
 from cluster.api.http.request import API_VERSION, API_VERSION_MIN, Route, json_response
-from cluster.api.swarm.tls_info import wanted_tls_info
+from cluster.api.swarm.tls_info import desired_tls_info
 from cluster.model.node import Feature, Role, go_architecture
 
 OS_TYPE = "linux"
@@ -160,7 +160,7 @@ class SystemRoutes:
         roles = [node.spec.role for node in snapshot.nodes.values()]
         view |= {"Nodes": len(roles), "Managers": sum(r is Role.MANAGER for r in roles)}
         if snapshot.cluster is not None:
-            tls = wanted_tls_info(snapshot.cluster)
+            tls = desired_tls_info(snapshot.cluster)
             view["Cluster"] = cluster_view(snapshot.cluster, tls)
         return view
 

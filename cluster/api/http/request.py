@@ -15,7 +15,7 @@ from aiohttp import http_exceptions, web
 from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.backend.node_context import LocalState, Membership
 from cluster.api.docker_json.fields import UINT64_MAX, Json, decode_object_untrusted
-from cluster.api.docker_json.formats import whole_number
+from cluster.api.docker_json.formats import parse_bounded_int
 from cluster.api.http.errors import (
     LOCKED,
     NO_LEADER,
@@ -143,7 +143,7 @@ def query_version(request: web.Request, kind: str) -> int:
         InvalidArgumentError: If the parameter is missing or not an unsigned 64-bit integer.
     """
     text = request.query.get("version", "")
-    version = whole_number(text, UINT64_MAX)
+    version = parse_bounded_int(text, UINT64_MAX)
     if version is None:
         raise InvalidArgumentError(
             f"invalid {kind} version '{text}': strconv.ParseUint: parsing \"{text}\": "

@@ -40,7 +40,7 @@ def _limits(spec: ServiceSpec, nodes: Sequence[Node]) -> list[str]:
     without = [node_name(node) for node in nodes if Feature.LIMITS not in node.description.features]
     if not without:
         return []
-    shown = _some_of(without)
+    shown = _abbreviated(without)
     text = f"limits of memory, CPU and processes have no effect on {shown}: no control groups there"
     return [f"{text}. Limitation discarded."]
 
@@ -56,47 +56,49 @@ def _user(spec: ServiceSpec, nodes: Sequence[Node]) -> list[str]:
 def _images(spec: ServiceSpec, nodes: Sequence[Node]) -> list[str]:
     if _can_run(Feature.IMAGES, spec, nodes):
         return []
-    where = _some_of([node_name(node) for node in nodes])
+    where = _abbreviated([node_name(node) for node in nodes])
     text = "no node can run container images: install the packages crun and skopeo on"
     return [f"{text} {where} and restart the daemon there. The tasks wait until then"]
 
 
 def _can_run(feature: Feature, spec: ServiceSpec, nodes: Sequence[Node]) -> bool:
     """Whether a node has the feature, or the tasks do without."""
-    is_there = any(feature in node.description.features for node in nodes)
-    return is_there or not nodes or feature not in required_features(spec.task)
+    is_present = any(feature in node.description.features for node in nodes)
+    return is_present or not nodes or feature not in required_features(spec.task)
 
 
 def _taken_ports(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
     """Name the nodes where a program of the machine listens on a port of the routing mesh."""
     found: list[str] = []
-    has_edges = any(service.spec.https is not None for service in snapshot.services.values())
+    has_https_proxy = any(service.spec.https is not None for service in snapshot.services.values())
     for port in spec.ports:
-        is_edges = has_edges and port.published_port == REDIRECT_PORT
-        if port.mode is not PublishMode.INGRESS or is_edges:  # it gives way
+        is_proxy_port = has_https_proxy and port.published_port == REDIRECT_PORT
+        if port.mode is not PublishMode.INGRESS or is_proxy_port:  # it gives way
             continue
-        takers = [
+        conflicts = [
             f"{node_name(node)}{taken.program and f' ({taken.program})'}"
             for node in snapshot.nodes.values()
             for taken in node.description.listening
             if (taken.protocol, taken.port) == (port.protocol, port.published_port)
         ]
-        if takers:
-            text = f"port {port.published_port}/{port.protocol} is in use on {_some_of(takers)}"
+        if conflicts:
+            text = (
+                f"port {port.published_port}/{port.protocol} is in use on {_abbreviated(conflicts)}"
+            )
             found.append(f"{text}: those nodes do not answer there until it is free")
     return found
 
 
 def _gossip_ports(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
     return [
-        f"port {port} is the gossip port of {_some_of(names)}, and publishing it can disrupt "
+        f"port {port} is the gossip port of {_abbreviated(names)}, and publishing it can disrupt "
         "gossip there: publish another port, or change `hivewire daemon --gossip-port`"
         for port in sorted({port.published_port for port in spec.ports})
         if (names := [node_name(it) for it in snapshot.nodes.values() if it.gossip_port == port])
     ]
 
 
-def _some_of(nodes: list[str]) -> str:
+def _abbreviated(nodes: list[str]) -> str:
     more = len(nodes) - NODES_SHOWN_MAX
     return ", ".join(sorted(nodes)[:NODES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
 

@@ -12,7 +12,7 @@ from cluster.api.backend.node_context import LocalState
 from cluster.api.docker_json.canonical import warnings_field
 from cluster.api.docker_json.cluster import (
     cluster_view,
-    read_ca_wish,
+    read_ca_rotation,
     read_cluster_spec,
     read_init,
     read_join,
@@ -33,7 +33,7 @@ from cluster.api.http.request import (
     require_manager,
 )
 from cluster.api.swarm.hostnames import check_acme
-from cluster.api.swarm.tls_info import wanted_tls_info
+from cluster.api.swarm.tls_info import desired_tls_info
 from cluster.api.swarm.tls_keys import check_tls_node_remains
 from cluster.ca.rotation import next_root
 from cluster.ca.unlock_keys import KEY_BYTES, format_unlock_key
@@ -68,7 +68,7 @@ class SwarmRoutes:
     async def inspect(self, _request: web.Request) -> web.Response:
         """Answer with the cluster and its join tokens."""
         cluster = require_cluster(await fresh_snapshot(self._backend))
-        view = cluster_view(cluster, wanted_tls_info(cluster))
+        view = cluster_view(cluster, desired_tls_info(cluster))
         # `info` leaves the default pool out; this call, as Swarm answers it, does not.
         pools = list(cluster.address_pool)
         tokens = tokens_view(cluster.join_tokens)
@@ -76,20 +76,20 @@ class SwarmRoutes:
 
     async def init(self, request: web.Request) -> web.Response:
         """Make a new cluster."""
-        wish = read_init(await read_body_untrusted(request))
-        if not wish.is_forced:
-            self._require_outside()
+        parsed = read_init(await read_body_untrusted(request))
+        if not parsed.is_forced:
+            self._require_inactive()
         try:
-            return json_response(await self._backend.swarm_init(wish))
+            return json_response(await self._backend.swarm_init(parsed))
         except FailedPreconditionError as error:
             raise NodeRoleError(str(error)) from None
 
     async def join(self, request: web.Request) -> web.Response:
         """Join a cluster."""
-        wish = read_join(await read_body_untrusted(request))
-        self._require_outside()
+        parsed = read_join(await read_body_untrusted(request))
+        self._require_inactive()
         try:
-            await self._backend.swarm_join(wish)
+            await self._backend.swarm_join(parsed)
         except FailedPreconditionError as error:
             raise NodeRoleError(str(error)) from None
         return web.Response()
@@ -123,13 +123,13 @@ class SwarmRoutes:
         if query_flag(request, "rotateManagerToken"):
             tokens = JoinTokens(tokens.worker, self._backend.new_join_token(cluster))
         next_ca = cluster.next_ca
-        if (wish := read_ca_wish(body)) is not None:
+        if (parsed := read_ca_rotation(body)) is not None:
             if next_ca is not None:
                 raise FailedPreconditionError(
                     "the root certificate is being replaced already; a node that is down holds it "
                     "up: wait for it, or remove it by `docker node rm --force`"
                 )
-            next_ca = next_root(wish.certificate, wish.key, self._backend.now())
+            next_ca = next_root(parsed.certificate, parsed.key, self._backend.now())
         unlock_key = cluster.unlock_key
         if not unlock_key or query_flag(request, "rotateManagerUnlockKey"):
             unlock_key = self._backend.rng.randbytes(KEY_BYTES)
@@ -162,7 +162,7 @@ class SwarmRoutes:
             case _:
                 raise ConflictError("swarm is not locked")
 
-    def _require_outside(self) -> None:
+    def _require_inactive(self) -> None:
         if self._backend.membership().state is not LocalState.INACTIVE:
             raise NodeRoleError(ALREADY_IN_SWARM)
 

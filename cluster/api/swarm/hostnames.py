@@ -16,13 +16,13 @@ from cluster.state.https import https_problem, name_conflict
 from cluster.state.snapshot import Snapshot
 
 
-def check_web_names(
+def check_hostnames(
     spec: ServiceSpec,
     service_id: ServiceId,
     snapshot: Snapshot,
     now: float,
     *,
-    is_rehearsal: bool,
+    is_dry_run: bool,
 ) -> None:
     """Check what the service `service_id` is to be called on the web; now: Unix time.
 
@@ -66,7 +66,7 @@ def check_web_names(
     known = snapshot.services.get(service_id)
     if known is None or known.spec.https != https:
         _check_name_conflict(spec, snapshot)
-        _check_secrets(https, snapshot, now, is_rehearsal=is_rehearsal)
+        _check_secrets(https, snapshot, now, is_dry_run=is_dry_run)
 
 
 def certificate_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
@@ -97,7 +97,7 @@ def check_new_secret(new: SecretOrConfig, snapshot: Snapshot, now: float) -> Non
         https = service.spec.https
         if https is not None and new.name in (https.secret, https.client_ca):
             # If both of its secrets are missing, they are created one at a time.
-            _check_secrets(https, after, now, is_rehearsal=True)
+            _check_secrets(https, after, now, is_dry_run=True)
             if new.name == https.secret and https.speech == "h2":
                 _check_name_conflict(service.spec, after)
 
@@ -108,10 +108,10 @@ def _check_name_conflict(spec: ServiceSpec, snapshot: Snapshot) -> None:
 
 
 def _check_secrets(
-    https: Https, snapshot: Snapshot, now: float, *, is_rehearsal: bool = False
+    https: Https, snapshot: Snapshot, now: float, *, is_dry_run: bool = False
 ) -> None:
     there = {file.name for file in snapshot.files.values() if file.kind is FileKind.SECRET}
-    if not is_rehearsal or {https.secret, https.client_ca} - {""} <= there:
+    if not is_dry_run or {https.secret, https.client_ca} - {""} <= there:
         check_key_pair(https, snapshot, now)
 
 

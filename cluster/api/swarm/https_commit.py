@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 
 from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.http.request import fresh_snapshot, require_cluster
-from cluster.api.swarm.hostnames import check_new_secret, check_web_names
+from cluster.api.swarm.hostnames import check_hostnames, check_new_secret
 from cluster.model.errors import OutOfSequenceError, UnavailableError
 from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.state.changes import Change, PutCluster, PutService
@@ -33,7 +33,7 @@ async def commit_service(backend: ClusterStore, snapshot: Snapshot, change: PutS
         return
 
     def check(latest: Snapshot) -> None:
-        check_web_names(service.spec, service.id, latest, backend.now(), is_rehearsal=False)
+        check_hostnames(service.spec, service.id, latest, backend.now(), is_dry_run=False)
 
     await _serialize(backend, snapshot, [change], check)
 

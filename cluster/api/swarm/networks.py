@@ -43,7 +43,7 @@ from cluster.model.task import Task, TaskState, is_standalone
 from cluster.state.changes import ABSENT, DeleteNetwork, PutNetwork
 from cluster.state.snapshot import Snapshot
 
-ENDING_TASKS_TIMEOUT_S = 20.0
+STOPPING_TASKS_TIMEOUT_S = 20.0
 """Twice the default grace period of a task that is told to stop."""
 _FILTERS = frozenset({"driver", "id", "label", "name", "scope", "type", "dangling"})
 _PRUNE_FILTERS = frozenset({"label", "label!", "until"})
@@ -75,7 +75,7 @@ class NetworkRoutes:
         views = [
             node_network_view(network)
             for network in NodeNetwork
-            if _is_wanted_of_node(network, filters)
+            if _node_network_matches(network, filters)
         ]
         if self._backend.membership().is_manager:
             snapshot = await fresh_snapshot(self._backend)
@@ -114,7 +114,7 @@ class NetworkRoutes:
         except NodeRoleError as error:
             raise ForbiddenError(str(error)) from None  # Docker answers 403 here
         snapshot = await fresh_snapshot(self._backend)
-        spec = _as_encrypted_as_all(read_network_spec(body), snapshot)
+        spec = _with_required_encryption(read_network_spec(body), snapshot)
         _check_network(spec, snapshot)
         if query_flag(request, DRY_RUN):
             return json_response({"Warning": network_warning(spec)})
@@ -134,15 +134,17 @@ class NetworkRoutes:
         """
         snapshot = await fresh_snapshot(self._backend)
         network = find_network(snapshot, request.match_info["id"])
-        await self._wait_for_ending_tasks([network.id])
+        await self._wait_for_stopping_tasks([network.id])
         await self._backend.propose([_deletion(self._backend.snapshot(), network.id)])
         return web.Response(status=204)
 
-    async def _wait_for_ending_tasks(self, networks: Sequence[NetworkId]) -> None:
+    async def _wait_for_stopping_tasks(self, networks: Sequence[NetworkId]) -> None:
         """Return once no network is kept by ending tasks alone, or after the timeout."""
         with contextlib.suppress(TimeoutError), self._backend.watch() as changed:
-            async with asyncio.timeout(ENDING_TASKS_TIMEOUT_S):
-                while any(_is_kept_by_ending_tasks(self._backend.snapshot(), n) for n in networks):
+            async with asyncio.timeout(STOPPING_TASKS_TIMEOUT_S):
+                while any(
+                    _is_used_only_by_stopping_tasks(self._backend.snapshot(), n) for n in networks
+                ):
                     await changed.wait()
                     changed.clear()
 
@@ -154,13 +156,13 @@ class NetworkRoutes:
         if not self._backend.membership().is_manager:
             return json_response({"NetworksDeleted": None})
         snapshot = await fresh_snapshot(self._backend)
-        wanted = [
+        selected = [
             network
             for network in snapshot.networks.values()
             if not network.spec.ingress and filters.labels("label", network.spec.labels)
         ]
-        await self._wait_for_ending_tasks([network.id for network in wanted])
-        deleted = [n.spec.name for n in wanted if await self._delete_if_unused(n.id)]
+        await self._wait_for_stopping_tasks([network.id for network in selected])
+        deleted = [n.spec.name for n in selected if await self._delete_if_unused(n.id)]
         return json_response({"NetworksDeleted": deleted or None})
 
     async def _delete_if_unused(self, network_id: NetworkId) -> bool:
@@ -179,7 +181,7 @@ class NetworkRoutes:
         )
 
 
-def _as_encrypted_as_all(spec: NetworkSpec, snapshot: Snapshot) -> NetworkSpec:
+def _with_required_encryption(spec: NetworkSpec, snapshot: Snapshot) -> NetworkSpec:
     """Return the spec of an encrypted network if the cluster encrypts every one."""
     if snapshot.cluster is None or not snapshot.cluster.encrypts_networks or spec.is_encrypted:
         return spec
@@ -214,16 +216,16 @@ def _check_network(spec: NetworkSpec, snapshot: Snapshot) -> None:
 def _deletion(snapshot: Snapshot, network_id: NetworkId) -> DeleteNetwork:
     """Return the change that deletes a network in spite of stopping tasks on absent nodes."""
     tasks = (it for it in _attached_tasks(snapshot, network_id) if _is_unreachable(snapshot, it))
-    return DeleteNetwork(network_id, tuple(it.id for it in tasks if _is_ending(snapshot, it)))
+    return DeleteNetwork(network_id, tuple(it.id for it in tasks if _is_stopping(snapshot, it)))
 
 
-def _is_kept_by_ending_tasks(snapshot: Snapshot, network_id: NetworkId) -> bool:
+def _is_used_only_by_stopping_tasks(snapshot: Snapshot, network_id: NetworkId) -> bool:
     """Return whether only stopping tasks use a network, and a node can confirm one's stop."""
     tasks = _attached_tasks(snapshot, network_id)
     return (
         not all(_is_unreachable(snapshot, task) for task in tasks)
         and not _is_used(network_id, snapshot)
-        and all(_is_ending(snapshot, task) for task in tasks)
+        and all(_is_stopping(snapshot, task) for task in tasks)
     )
 
 
@@ -236,7 +238,7 @@ def _attached_tasks(snapshot: Snapshot, network_id: NetworkId) -> list[Task]:
     ]
 
 
-def _is_ending(snapshot: Snapshot, task: Task) -> bool:
+def _is_stopping(snapshot: Snapshot, task: Task) -> bool:
     is_orphan = task.service not in snapshot.services and not is_standalone(task)
     return is_orphan or task.desired_state > TaskState.RUNNING
 
@@ -254,7 +256,7 @@ def _is_used(network_id: NetworkId, snapshot: Snapshot) -> bool:
     )
 
 
-def _is_wanted_of_node(network: NodeNetwork, filters: Filters) -> bool:
+def _node_network_matches(network: NodeNetwork, filters: Filters) -> bool:
     return (
         filters.flag("dangling") is None
         and filters.prefix("id", network)

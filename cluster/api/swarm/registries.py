@@ -57,7 +57,7 @@ class RegistryRoutes:
         try:
             offer = await self._backend.images.registry.describe(reference, registry_auth(request))
         except ImageError as failure:
-            raise refusal_of(failure) from failure
+            raise api_error_for(failure) from failure
         return json_response(
             {
                 "Descriptor": {
@@ -107,7 +107,7 @@ def registry_auth(request: web.Request) -> str:
     return header if credentials.username or credentials.identitytoken else ""
 
 
-def refusal_of(failure: ImageError) -> ClusterError:
+def api_error_for(failure: ImageError) -> ClusterError:
     """Return the error that says why a registry gives no answer about an image."""
     match failure:
         case LoginRequiredError():

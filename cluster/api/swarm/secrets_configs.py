@@ -14,7 +14,7 @@ from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.docker_json.canonical import warnings_field
 from cluster.api.docker_json.request_keys import SECRET_CONFIG_SPEC
 from cluster.api.docker_json.secret_config import (
-    FileSpec,
+    SecretConfigSpec,
     check_file_name,
     check_file_size,
     file_view,
@@ -73,9 +73,9 @@ class SecretConfigRoutes:
         """Answer with all that the filters let through."""
         filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
         files = (await fresh_snapshot(self._backend)).files.values()
-        wanted = [file for file in files if file.kind is self._kind and _matches(file, filters)]
+        selected = [file for file in files if file.kind is self._kind and _matches(file, filters)]
         return json_response(
-            [file_view(file) for file in sorted(wanted, key=lambda file: file.name)]
+            [file_view(file) for file in sorted(selected, key=lambda file: file.name)]
         )
 
     async def inspect(self, request: web.Request) -> web.Response:
@@ -124,7 +124,7 @@ class SecretConfigRoutes:
         old = find_file(snapshot, self._kind, request.match_info["id"])
         _check_current(old)
         is_template = sent.is_template or old.is_template
-        new = self._new(FileSpec(old.name, old.labels, sent.data, is_template), snapshot)
+        new = self._new(SecretConfigSpec(old.name, old.labels, sent.data, is_template), snapshot)
         check_new_secret(new, snapshot, self._backend.now())
         changes = rotation.update(snapshot, old, new, self._backend.now())
         await commit_file(self._backend, snapshot, new, changes)
@@ -146,7 +146,7 @@ class SecretConfigRoutes:
         await self._backend.propose([DeleteFile((await self._find(request)).id)])
         return web.Response(status=204)
 
-    def _new(self, spec: FileSpec, snapshot: Snapshot) -> SecretOrConfig:
+    def _new(self, spec: SecretConfigSpec, snapshot: Snapshot) -> SecretOrConfig:
         """Return a new object. Raises Invalid, Unimplemented: nobody can have such data."""
         check_file_size(self._kind, spec.data)
         if spec.is_template:

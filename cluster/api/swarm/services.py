@@ -12,8 +12,8 @@ from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.backend.node_context import EngineInfo
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.service_spec import (
+    ignored_setting_warnings,
     read_service_spec,
-    warnings_of,
     with_network_ids,
 )
 from cluster.api.docker_json.service_view import service_statuses, service_view, spec_view
@@ -31,7 +31,7 @@ from cluster.api.http.request import (
     require_manager,
 )
 from cluster.api.swarm.capability_warnings import capability_warnings
-from cluster.api.swarm.hostnames import certificate_warnings, check_web_names
+from cluster.api.swarm.hostnames import certificate_warnings, check_hostnames
 from cluster.api.swarm.https_commit import commit_service
 from cluster.api.swarm.rebalance import start_rebalance
 from cluster.api.swarm.registries import registry_auth
@@ -114,10 +114,10 @@ class ServiceRoutes:
         spec = read_service_spec(body)
         snapshot = await fresh_snapshot(self._backend)
         spec = _with_auth(_resolve(spec, snapshot), registry_auth(request))
-        is_rehearsal = query_flag(request, DRY_RUN)
-        _check(spec, service_id, snapshot, self._backend.now(), is_rehearsal=is_rehearsal)
-        if is_rehearsal:
-            return self._rehearsed(spec, snapshot)
+        is_dry_run = query_flag(request, DRY_RUN)
+        _check(spec, service_id, snapshot, self._backend.now(), is_dry_run=is_dry_run)
+        if is_dry_run:
+            return self._dry_run_response(spec, snapshot)
         now = self._backend.now()
         service = Service(id=service_id, spec=spec, meta=Meta(created_at=now, updated_at=now))
         await commit_service(self._backend, snapshot, PutService(service, expect=ABSENT))
@@ -138,7 +138,7 @@ class ServiceRoutes:
         snapshot = await fresh_snapshot(self._backend)
         service = find_service(snapshot, request.match_info["id"])
         check_version(service.meta, version)
-        is_rehearsal = query_flag(request, DRY_RUN)
+        is_dry_run = query_flag(request, DRY_RUN)
         change = update_change(
             service,
             None if rollback == "previous" else body,
@@ -146,15 +146,15 @@ class ServiceRoutes:
             self._backend.now(),
             auth=auth,
             auth_from=auth_from,
-            is_rehearsal=is_rehearsal,
+            is_dry_run=is_dry_run,
         )
         spec = change.service.spec
-        if is_rehearsal:
-            return self._rehearsed(spec, snapshot)
+        if is_dry_run:
+            return self._dry_run_response(spec, snapshot)
         await commit_service(self._backend, snapshot, change)
         return json_response({"Warnings": _warnings(spec, snapshot, self._backend.engine_info())})
 
-    def _rehearsed(self, spec: ServiceSpec, snapshot: Snapshot) -> web.Response:
+    def _dry_run_response(self, spec: ServiceSpec, snapshot: Snapshot) -> web.Response:
         """Answer with the spec as it would be stored, and its warnings; nothing was changed."""
         warnings = _warnings(spec, snapshot, self._backend.engine_info())
         return json_response({"Spec": spec_view(spec), "Warnings": warnings})
@@ -175,7 +175,7 @@ def update_change(
     *,
     auth: str = "",
     auth_from: str = "",
-    is_rehearsal: bool = False,
+    is_dry_run: bool = False,
 ) -> PutService:
     """Return the change that gives a service the spec in `body`; None: its previous one.
 
@@ -190,7 +190,7 @@ def update_change(
         spec = _resolve(read_service_spec(body), snapshot)
         spec = _with_auth(spec, auth or _kept_auth(service, auth_from, spec.task.image))
     _check_unchangeable(service.spec, spec)
-    _check(spec, service.id, snapshot, now, is_rehearsal=is_rehearsal)
+    _check(spec, service.id, snapshot, now, is_dry_run=is_dry_run)
     changed = replace(
         service,
         spec=spec,
@@ -204,7 +204,7 @@ def update_change(
 
 def _warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> list[str] | None:
     return [
-        *warnings_of(spec),
+        *ignored_setting_warnings(spec),
         *update_order_warnings(spec),
         *traefik_warnings(spec),
         *shared_volume_warnings(spec),
@@ -261,7 +261,7 @@ def _resolve(spec: ServiceSpec, snapshot: Snapshot) -> ServiceSpec:
 
 
 def _check(
-    spec: ServiceSpec, service_id: ServiceId, snapshot: Snapshot, now: float, *, is_rehearsal: bool
+    spec: ServiceSpec, service_id: ServiceId, snapshot: Snapshot, now: float, *, is_dry_run: bool
 ) -> None:
     """Raise what the state has against a spec."""
     parse_constraints(spec.task.placement.constraints)
@@ -277,7 +277,7 @@ def _check(
         check_ports(spec, snapshot, service_id)
     except FailedPreconditionError as error:
         raise InvalidArgumentError(f"rpc error: code = InvalidArgument desc = {error}") from None
-    check_web_names(spec, service_id, snapshot, now, is_rehearsal=is_rehearsal)
+    check_hostnames(spec, service_id, snapshot, now, is_dry_run=is_dry_run)
 
 
 def _check_duration_units(spec: ServiceSpec, snapshot: Snapshot) -> None:

@@ -32,7 +32,7 @@ def tls_info(certificate_pem: bytes) -> Mapping[str, str]:
     }
 
 
-def wanted_tls_info(cluster: Cluster) -> Mapping[str, str]:
+def desired_tls_info(cluster: Cluster) -> Mapping[str, str]:
     """Return the TLSInfo that all nodes have once no root is being replaced."""
     following = cluster.next_ca
     return tls_info(cluster.ca_certificate if following is None else following.root.certificate)

@@ -11,7 +11,7 @@ from cluster.client.api import Client, segment
 from cluster.client.endpoint import resolve_host
 from cluster.client.errors import ApiError, CliError, DaemonUnreachableError
 from cluster.linux.atomic_file import write_private
-from cluster.migration.bundle import GUIDE, SCRIPT, Bundle, bundle_untrusted
+from cluster.migration.bundle import GUIDE, SCRIPT, ImportBundle, bundle_untrusted
 from cluster.model.errors import ClusterError
 
 _KINDS = ("swarm", "nodes", "services", "networks", "secrets", "configs")
@@ -86,7 +86,7 @@ def _read(docker: Client) -> dict[str, object]:
     return {**found, "networks": [network.raw() for network in networks]}
 
 
-def _write(bundle: Bundle, directory: Path) -> None:
+def _write(bundle: ImportBundle, directory: Path) -> None:
     """Write the files for their owner only: environments and configs hold passwords."""
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     if any(directory.iterdir()):

@@ -12,9 +12,9 @@ from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import STACK_LABEL, Json
-from cluster.compose.plan import Action, Change, differences, render
+from cluster.compose.plan import StackAction, StackChange, differences, render
 from cluster.compose.service import NODE_NETWORKS
-from cluster.compose.stack import External, Stack
+from cluster.compose.stack import ExternalObject, Stack
 
 _NOT_FOUND = 404
 _DRY_RUN = {"dryRun": "true"}
@@ -23,7 +23,7 @@ _FILE_KINDS = ("secret", "config")
 
 @dataclass(frozen=True, slots=True)
 class _Step:
-    change: Change
+    change: StackChange
     perform: Callable[[], object]
 
 
@@ -92,8 +92,12 @@ class Deployment:
 
     def _reject(self, kind: str, name: str, reason: str) -> None:
         """Keep a problem, with the line that it comes from."""
-        node = self._stack.places.get(name)
-        place = f"{relative_location(node.place)}: " if node is not None and node.place.line else ""
+        node = self._stack.definitions.get(name)
+        place = (
+            f"{relative_location(node.location)}: "
+            if node is not None and node.location.line
+            else ""
+        )
         self._problems.append(f"{place}{kind} {name}: {reason}")
 
     def _find(self, kind: str, name: str) -> JsonObject | None:
@@ -104,11 +108,11 @@ class Deployment:
                 raise
             return None
 
-    def _add(self, action: Action, kind: str, name: str, perform: Callable[[], object],
+    def _add(self, action: StackAction, kind: str, name: str, perform: Callable[[], object],
              changed: tuple[str, ...] = ()) -> None:  # fmt: skip
-        self._steps.append(_Step(Change(action, kind, name, changed), perform))
+        self._steps.append(_Step(StackChange(action, kind, name, changed), perform))
 
-    def _check_external(self, external: External) -> None:
+    def _check_external(self, external: ExternalObject) -> None:
         kind, name = external.kind, external.name
         if kind == "network" and name in NODE_NETWORKS:
             return
@@ -117,7 +121,7 @@ class Deployment:
             self._planned.add(name)  # its services are checked without it
             example = f"hivewire {kind} create {name}" + ("" if kind == "network" else " FILE")
             self._problems.append(
-                f"{relative_location(external.asked.place)}: {kind} {name} is external, but there is none: "
+                f"{relative_location(external.reference.location)}: {kind} {name} is external, but there is none: "
                 f"create it first (`{example}`), or take `external` away"
             )
         elif kind in _FILE_KINDS:
@@ -129,7 +133,7 @@ class Deployment:
         if found is None:
             self._planned.add(name)
             self._dry_run("network", name, "/networks/create", _DRY_RUN, request)
-            self._add(Action.CREATE, "network", name,
+            self._add(StackAction.CREATE, "network", name,
                       lambda: self._daemon.post("/networks/create", body=request))  # fmt: skip
         elif found.fields("Labels").get(STACK_LABEL) != self._stack.name:
             self._reject("network", name, "exists, but not for this stack: add `external: true`")
@@ -148,14 +152,14 @@ class Deployment:
             if changed:
                 reason = f"a network cannot change ({'; '.join(changed)}): give it another name"
                 self._reject("network", name, reason)
-            self._add(Action.UNCHANGED, "network", name, lambda: None)
+            self._add(StackAction.UNCHANGED, "network", name, lambda: None)
 
     def _plan_secret_or_config(self, kind: str, request: Json) -> None:
         name = str(request["Name"])
         found = self._find(kind, name)
         if found is None:
             self._dry_run(kind, name, f"/{kind}s/create", _DRY_RUN, request)
-            self._add(Action.CREATE, kind, name, lambda: self._create_file(kind, request))
+            self._add(StackAction.CREATE, kind, name, lambda: self._create_file(kind, request))
             return
         self._ids[kind, name] = found.text("ID")
         path = f"/{kind}s/{segment(found.text('ID'))}/update"
@@ -163,10 +167,10 @@ class Deployment:
         self._dry_run(kind, name, path, {**query, **_DRY_RUN}, request)
         changed = differences({"Labels": found.get("Spec.Labels")}, {"Labels": request["Labels"]})
         if changed:
-            self._add(Action.UPDATE, kind, name,
+            self._add(StackAction.UPDATE, kind, name,
                       lambda: self._daemon.post(path, query, request), changed)  # fmt: skip
         else:
-            self._add(Action.UNCHANGED, kind, name, lambda: None)
+            self._add(StackAction.UNCHANGED, kind, name, lambda: None)
 
     def _create_file(self, kind: str, request: Json) -> None:
         response = self._daemon.post(f"/{kind}s/create", body=request)
@@ -192,13 +196,13 @@ class Deployment:
             self.warnings += (f"{name}: {warning}" for warning in response.texts("Warnings"))
 
         if stored is None:
-            self._add(Action.CREATE, "service", name, perform)
+            self._add(StackAction.CREATE, "service", name, perform)
         elif validated is not None:
             changed = self._changes(stored, validated, spec)
             if changed:
-                self._add(Action.UPDATE, "service", name, perform, changed)
+                self._add(StackAction.UPDATE, "service", name, perform, changed)
             else:
-                self._add(Action.UNCHANGED, "service", name, lambda: None)
+                self._add(StackAction.UNCHANGED, "service", name, lambda: None)
 
     def _dry_run(
         self, kind: str, name: str, path: str, query: Mapping[str, str], body: Json
@@ -273,7 +277,7 @@ class Deployment:
 
     def _removal(self, service: JsonObject) -> _Step:
         path = f"/services/{segment(service.text('ID'))}"
-        change = Change(Action.REMOVE, "service", service.text("Spec.Name"))
+        change = StackChange(StackAction.REMOVE, "service", service.text("Spec.Name"))
         return _Step(change, lambda: self._daemon.delete(path))
 
 

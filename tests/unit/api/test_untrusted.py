@@ -19,7 +19,7 @@ from cluster.api.docker_json import request_keys
 from cluster.api.docker_json.canonical import canonical
 from cluster.api.docker_json.cluster import read_init, read_join
 from cluster.api.docker_json.fields import Fields, decode_object_untrusted
-from cluster.api.docker_json.formats import check_dns_name, check_service_name, whole_number
+from cluster.api.docker_json.formats import check_dns_name, check_service_name, parse_bounded_int
 from cluster.api.docker_json.network import read_network_spec
 from cluster.api.docker_json.node import read_node_spec
 from cluster.api.docker_json.request_keys import SERVICE_SPEC, KeyTree
@@ -134,9 +134,9 @@ def test_oversized_numbers_are_rejected() -> None:
     sent = decode_object_untrusted(b'{"Ratio": 1' + b"0" * 400 + b"}")
     with pytest.raises(InvalidArgumentError, match="Ratio is too large"):
         Fields(sent).number("Ratio")
-    assert whole_number("0" * 5000 + "7", 9) == 7
+    assert parse_bounded_int("0" * 5000 + "7", 9) == 7
     for text in ("10", "9" * 5000, "", "-1", "²", "٣"):
-        assert whole_number(text, 9) is None
+        assert parse_bounded_int(text, 9) is None
 
 
 def test_long_invalid_name_is_rejected_without_backtracking() -> None:

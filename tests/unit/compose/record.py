@@ -21,7 +21,7 @@ from socketserver import ThreadingUnixStreamServer
 from threading import Thread
 from urllib.parse import parse_qs, urlsplit
 
-from cluster.compose.plan import essence
+from cluster.compose.plan import without_empty_values
 
 STACKS = Path(__file__).parents[2] / "data" / "stacks"
 RECORDED = Path(__file__).with_name("recorded.json")
@@ -102,7 +102,7 @@ def main() -> None:
             socket.unlink()
             objects: dict[str, dict[str, object]] = {}
             for kind, body in sorted(sent, key=lambda s: (s[0], str(s[1]["Name"]))):
-                objects.setdefault(kind, {})[str(body["Name"])] = essence(body)
+                objects.setdefault(kind, {})[str(body["Name"])] = without_empty_values(body)
             recorded[path.stem] = objects
     text = json.dumps(recorded, indent=1).replace(str(STACKS), "$HERE")
     RECORDED.write_text(text + "\n")

@@ -95,9 +95,9 @@ networks:
   ours: {driver_opts: {encrypted: "maybe"}}
   theirs: {external: true}
 """)
-    said = await shell.run("stack", "deploy", "x", code=1)
+    output = await shell.run("stack", "deploy", "x", code=1)
 
-    lines = said.splitlines()
+    lines = output.splitlines()
     assert [line.partition(": ")[0] for line in lines[:-1]] == [
         "stack.yml:8", "stack.yml:7", "stack.yml:4", "stack.yml:5",
     ]  # fmt: skip
@@ -131,8 +131,8 @@ async def test_other_content_is_refused_before_anything_changes(
 async def test_why_a_stack_does_not_come_up(shell: Shell, here: Path) -> None:
     (here / "stack.yml").write_text("services: {a: {image: host, command: gone}}")
     shell.backend.rejection = "no such command: gone"
-    said = await shell.run("stack", "deploy", "x", code=1)
-    assert "x_a does not come up (0 of 1 run): no such command: gone" in said
+    output = await shell.run("stack", "deploy", "x", code=1)
+    assert "x_a does not come up (0 of 1 run): no such command: gone" in output
 
 
 async def test_a_release_that_was_rolled_back_is_no_success(shell: Shell, here: Path) -> None:

@@ -125,7 +125,7 @@ services:
     assert service(found, "web") == {
         "image": "r", "environment": {"A": "1", "B": 2}, "env_file": "x.env",
     }  # fmt: skip
-    assert found.services["web"].at("env_file").place.directory == "more"
+    assert found.services["web"].at("env_file").location.directory == "more"
     assert "debug" in project(files, profiles=("dev",)).services
 
 

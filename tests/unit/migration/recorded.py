@@ -20,15 +20,17 @@ def recorded(image: str = "tiny:1") -> dict[str, Any]:
 
 
 @contextmanager
-def docker_api(answers: Mapping[str, object]) -> Generator[str]:
+def docker_api(responses: Mapping[str, object]) -> Generator[str]:
     """Serve the answers, and yield the host. Like that Docker, it refuses our API version."""
 
     class Handler(StreamRequestHandler):
         def handle(self) -> None:
             first, *_ = iter(self.rfile.readline, b"\r\n")
             path = first.decode().removeprefix("GET /").split()[0]
-            body = json.dumps(answers.get(path, {"message": "page not found"}))
-            self.wfile.write(f"HTTP/1.0 {200 if path in answers else 404} -\r\n\r\n{body}".encode())
+            body = json.dumps(responses.get(path, {"message": "page not found"}))
+            self.wfile.write(
+                f"HTTP/1.0 {200 if path in responses else 404} -\r\n\r\n{body}".encode()
+            )
 
     with tempfile.TemporaryDirectory() as place, UnixStreamServer(f"{place}/s", Handler) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))

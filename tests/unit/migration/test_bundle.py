@@ -16,21 +16,21 @@ from cluster.api.docker_json.fields import as_list, as_object
 from cluster.compose.plan import differences
 from cluster.compose.project import load
 from cluster.compose.stack import Stack, translate
-from cluster.migration.bundle import GUIDE, SCRIPT, Bundle, bundle_untrusted
+from cluster.migration.bundle import GUIDE, SCRIPT, ImportBundle, bundle_untrusted
 from cluster.model.errors import ClusterError, InvalidArgumentError
 from tests.unit.compose.record import HOME, NAME, STACKS
 from tests.unit.compose.test_stack import FILES, container, read
 from tests.unit.migration.recorded import recorded
 
 
-def read_back(bundle: Bundle, name: str) -> Stack:
+def read_back(bundle: ImportBundle, name: str) -> Stack:
     def read_file(path: str) -> bytes:
         return bundle.files.get(path.lstrip("/"), b"")
 
     return translate(load([f"/{name}.yml"], {}, read_file), name, read_file)
 
 
-def answers_of(stack: Stack) -> dict[str, Any]:
+def responses_of(stack: Stack) -> dict[str, Any]:
     """Return what a Swarm lists after `stack deploy`, which fills in the number of replicas."""
     for spec in stack.services:
         if spec["Mode"] == {"Replicated": {}}:
@@ -48,7 +48,7 @@ def service(name: str = "a", **keys: object) -> dict[str, Any]:
 @pytest.mark.parametrize("name", FILES)
 def test_round_trip(name: str) -> None:
     old = translate(load([str(STACKS / f"{name}.yml")], {"HOME": HOME}, read), NAME, read)
-    bundle = bundle_untrusted(answers_of(old))
+    bundle = bundle_untrusted(responses_of(old))
     new = read_back(bundle, NAME)
     for kind in ("services", "networks", "configs"):
         before, after = ({o["Name"]: o for o in getattr(s, kind)} for s in (old, new))
@@ -106,11 +106,11 @@ def test_the_swarm_chooses_no_path() -> None:
 def test_the_swarm_chooses_no_command(tmp_path: Path) -> None:
     evil = "'\"\n$(touch hit); `touch hit`"
     network = {"Name": evil, "Driver": "overlay", "Labels": {evil: evil}}
-    answers: dict[str, object] = {
+    responses: dict[str, object] = {
         "nodes": [{"Description": {"Hostname": evil}, "Spec": {"Labels": {evil: evil}}}],
         "networks": [{**network, "Id": "1"}, {**network, "Id": "2", "Ingress": True}],
     }
-    script = b"hivewire() { :; }\n" + bundle_untrusted(answers).files[SCRIPT]
+    script = b"hivewire() { :; }\n" + bundle_untrusted(responses).files[SCRIPT]
     subprocess.run(["sh"], input=script, cwd=tmp_path, check=True)
     assert list(tmp_path.iterdir()) == []
 
@@ -123,12 +123,12 @@ def places(value: object) -> list[tuple[Any, object]]:
 
 @given(st.data(), st.sampled_from(["null", "-1", "1e30", "true", '""', '"é ="', "[[]]", "{}"]))
 def test_damaged_answers_raise_only_our_errors(data: st.DataObject, junk: str) -> None:
-    answers = recorded()
-    answers["services"] = [data.draw(st.sampled_from(answers["services"]))]
-    holder, key = data.draw(st.sampled_from(places(answers)))
+    responses = recorded()
+    responses["services"] = [data.draw(st.sampled_from(responses["services"]))]
+    holder, key = data.draw(st.sampled_from(places(responses)))
     holder[key] = json.loads(junk)
     with suppress(ClusterError):
-        bundle_untrusted(answers)
+        bundle_untrusted(responses)
 
 
 def test_nothing_is_copied_on_a_node_that_lacks_the_volume() -> None:

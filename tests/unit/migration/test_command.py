@@ -39,10 +39,10 @@ def test_files_and_differences(tmp_path: Path) -> None:
 
 
 def test_advised_commands_exist(tmp_path: Path) -> None:
-    answers = recorded()
-    answers["swarm"] |= {"DefaultAddrPool": ["10.9.0.0/16"], "DataPathPort": 14789}
-    answers["swarm"]["Spec"]["EncryptionConfig"]["AutoLockManagers"] = True
-    with docker_api(answers) as host:
+    responses = recorded()
+    responses["swarm"] |= {"DefaultAddrPool": ["10.9.0.0/16"], "DataPathPort": 14789}
+    responses["swarm"]["Spec"]["EncryptionConfig"]["AutoLockManagers"] = True
+    with docker_api(responses) as host:
         run(host, tmp_path, "--side-by-side")
     guide, script = ((tmp_path / name).read_text() for name in ("README.md", "apply.sh"))
     assert "--autolock --listen-addr 0.0.0.0:12377 --data-path-port 14790\n" in guide

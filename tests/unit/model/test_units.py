@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.api.docker_json.formats import read_moment_untrusted
+from cluster.api.docker_json.formats import read_until_filter_untrusted
 from cluster.cli.terminal import values
 from cluster.model import units
 from cluster.model.labels import STOP_DELAY_LABEL, stop_delay_s
@@ -63,11 +63,11 @@ def test_duration_has_the_same_value_in_every_input(text: str, seconds: float) -
     assert container(stack)["StopGracePeriod"] == seconds * 1e9
     assert values.duration_ns(text) == seconds * 1e9
     assert stop_delay_s({STOP_DELAY_LABEL: text}) == seconds
-    assert read_moment_untrusted(text, now=1e6) == 1e6 - seconds
+    assert read_until_filter_untrusted(text, now=1e6) == 1e6 - seconds
 
 
 def test_until_filter_reads_zero_as_the_epoch() -> None:
-    assert read_moment_untrusted("0", now=1e6) == 0
+    assert read_until_filter_untrusted("0", now=1e6) == 0
 
 
 @pytest.mark.parametrize(("text", "size_bytes"), [("1p", 2**50), ("1.5 GiB", 3 * 2**29)])

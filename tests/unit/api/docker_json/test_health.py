@@ -25,7 +25,7 @@ def test_a_health_check_reads_back(check: HealthCheck) -> None:
 
 
 @pytest.mark.parametrize(
-    ("check", "words"),
+    ("check", "message"),
     [
         ({"Test": ["curl", "-f"]}, "CMD-SHELL"),
         ({"Test": ["CMD"]}, "CMD-SHELL"),
@@ -34,6 +34,6 @@ def test_a_health_check_reads_back(check: HealthCheck) -> None:
         ({"Retries": -1}, "Retries"),
     ],
 )
-def test_what_can_never_run_is_refused(check: object, words: str) -> None:
-    with pytest.raises(InvalidArgumentError, match=words):
+def test_what_can_never_run_is_refused(check: object, message: str) -> None:
+    with pytest.raises(InvalidArgumentError, match=message):
         read(check)

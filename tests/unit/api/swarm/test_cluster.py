@@ -54,7 +54,7 @@ async def test_init_as_the_docker_cli_sends_it(outside: Caller, backend: MemoryB
 
 
 @pytest.mark.parametrize(
-    ("body", "status", "words"),
+    ("body", "status", "message"),
     [
         ({"DataPathPort": 80}, 400, "1024..49151"),
         ({"DefaultAddrPool": ["ten"]}, 400, "invalid address pool"),
@@ -72,18 +72,18 @@ async def test_init_as_the_docker_cli_sends_it(outside: Caller, backend: MemoryB
     ],
 )
 async def test_init_refuses(
-    outside: Caller, backend: MemoryBackend, body: object, status: int, words: str
+    outside: Caller, backend: MemoryBackend, body: object, status: int, message: str
 ) -> None:
-    assert words in await outside.refused("POST", "/swarm/init", status, body)
+    assert message in await outside.refused("POST", "/swarm/init", status, body)
     assert backend.snapshot().cluster is None
 
 
 async def test_join(outside: Caller, backend: MemoryBackend) -> None:
-    for body, words in (
+    for body, message in (
         ({"JoinToken": "t"}, "at least 1 RemoteAddr"),
         ({"RemoteAddrs": ["10.9.0.1:2377"]}, "A valid join token is necessary"),
     ):
-        assert words in await outside.refused("POST", "/swarm/join", 400, body)
+        assert message in await outside.refused("POST", "/swarm/join", 400, body)
     await outside.post(
         "/swarm/join",
         {"RemoteAddrs": ["10.9.0.1:2377"], "JoinToken": "SWMTKN-1-x", "Availability": "drain"},
@@ -174,9 +174,9 @@ async def test_services_get_automatic_certificates_from_an_authority(api: Caller
         "Labels": {"hivewire.https": "a.org", "hivewire.https.port": "80"},
         "TaskTemplate": {"ContainerSpec": {"Image": "host", "Command": ["true"]}},
     }
-    words = await api.refused("POST", "/services/create", 400, web)
-    assert "service web needs an automatic certificate" in words
-    assert "hivewire swarm update --acme-directory https://" in words
+    message = await api.refused("POST", "/services/create", 400, web)
+    assert "service web needs an automatic certificate" in message
+    assert "hivewire swarm update --acme-directory https://" in message
 
     acme = {"Directory": "https://ca/dir", "Mail": "", "TermsAgreed": True, "CACertificate": ""}
     await api.post("/swarm/update", {"ACME": acme}, version=await version(api))
@@ -187,10 +187,10 @@ async def test_services_get_automatic_certificates_from_an_authority(api: Caller
 
     await api.post("/services/create", web, expect=201)
     assert (await api.get("/services/web"))["Certificate"] == {"State": "pending"}
-    words = await api.refused(
+    message = await api.refused(
         "POST", "/swarm/update", 400, {"ACME": {}}, version=await version(api)
     )
-    assert "services need certificates from an ACME authority: web" in words
+    assert "services need certificates from an ACME authority: web" in message
 
 
 async def version(api: Caller) -> str:

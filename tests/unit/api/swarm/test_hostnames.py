@@ -30,8 +30,8 @@ async def test_a_new_certificate_must_do_for_those_who_have_it(api: Caller) -> N
     await api.post("/secrets/create", secret("a.test"), 201)
     await api.post("/services/create", web(), 201)
     path = "/hivewire/secrets/site/replace"
-    words = await api.refused("POST", path, 400, secret("b.test"))
-    assert "is for b.test, not for a.test" in words
+    message = await api.refused("POST", path, 400, secret("b.test"))
+    assert "is for b.test, not for a.test" in message
     assert "has no certificate" in await api.refused("POST", path, 400, {"Data": "Mg=="})
     await api.post(path, secret("a.test", "b.test"))
 
@@ -44,11 +44,11 @@ async def test_an_expired_certificate_hinders_no_other_change(
     backend.set_time(IN_2150)
     more = web(replicas=5)
     await api.post("/services/web/update", more, version=await version(api, "/services/web"))
-    words = await api.refused(
+    message = await api.refused(
         "POST", "/services/web/update", 400, web("b.test"),
         version=await version(api, "/services/web"),
     )  # fmt: skip
-    assert "expired on 2120-01-01" in words
+    assert "expired on 2120-01-01" in message
 
 
 async def test_balancers_are_the_same_for_all(api: Caller) -> None:
@@ -56,8 +56,8 @@ async def test_balancers_are_the_same_for_all(api: Caller) -> None:
         spec = {**web(f"{name}.test", balancers=balancers, tls="passthrough"), "Name": name}
         await api.post("/services/create", spec, 201)
     spec = {**web("d.test", balancers="10.0.0.1", tls="passthrough"), "Name": "d"}
-    words = await api.refused("POST", "/services/create", 400, spec)
-    assert "service a has hivewire.https.balancers=10.0.0.0/8" in words
+    message = await api.refused("POST", "/services/create", 400, spec)
+    assert "service a has hivewire.https.balancers=10.0.0.0/8" in message
 
 
 async def test_a_rehearsal_knows_that_its_secret_is_to_come(api: Caller) -> None:

@@ -48,7 +48,7 @@ async def test_unknown_fields_are_told(api: Caller) -> None:
 
 
 @pytest.mark.parametrize(
-    ("body", "status", "words"),
+    ("body", "status", "message"),
     [
         ({"Name": ""}, 400, "name must be provided"),
         ({}, 400, "name must be provided"),
@@ -77,9 +77,9 @@ async def test_unknown_fields_are_told(api: Caller) -> None:
         ({"Name": "n", "Labels": {"a": 1}}, 400, "Labels.a must be a string"),
     ],
 )
-async def test_create_refuses(api: Caller, body: object, status: int, words: str) -> None:
+async def test_create_refuses(api: Caller, body: object, status: int, message: str) -> None:
     before = await api.get("/networks")
-    assert words in await api.refused("POST", "/networks/create", status, body)
+    assert message in await api.refused("POST", "/networks/create", status, body)
     assert await api.get("/networks") == before
 
 

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from cluster.api.http.errors import UnauthorizedError
-from cluster.api.swarm.registries import refusal_of
+from cluster.api.swarm.registries import api_error_for
 from cluster.images.error_messages import explain
 from cluster.images.reference import parse_reference
 from cluster.images.store import ImageStore
@@ -74,8 +74,8 @@ class TestDistribution:
 def test_each_refusal_has_its_status() -> None:
     reference = parse_reference("shop/x")
 
-    def kind(words: str) -> type[Exception]:
-        return type(refusal_of(explain(f'level=fatal msg="{words}"', reference)))
+    def kind(message: str) -> type[Exception]:
+        return type(api_error_for(explain(f'level=fatal msg="{message}"', reference)))
 
     assert kind("reading manifest latest in r/x: unauthorized: authentication required") is (
         UnauthorizedError

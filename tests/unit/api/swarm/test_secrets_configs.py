@@ -64,7 +64,7 @@ async def test_only_labels_change(api: Caller) -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "body", "status", "words"),
+    ("kind", "body", "status", "message"),
     [
         ("secret", spec("key", bytes(SECRET_BYTES_MAX)), 400, "secret data must be larger than 0"),
         ("config", spec("key", bytes(CONFIG_BYTES_MAX)), 400, "and less than 1024000 bytes"),
@@ -85,10 +85,10 @@ async def test_only_labels_change(api: Caller) -> None:
     ],
 )
 async def test_what_is_refused(
-    api: Caller, kind: str, body: dict[str, object], status: int, words: str
+    api: Caller, kind: str, body: dict[str, object], status: int, message: str
 ) -> None:
     await create(api, "secret", "taken")
-    assert words in await api.refused("POST", f"/{kind}s/create", status, body)
+    assert message in await api.refused("POST", f"/{kind}s/create", status, body)
 
 
 async def test_largest_are_taken(api: Caller) -> None:
@@ -174,7 +174,7 @@ async def test_a_name_that_was_removed_goes_on_counting(api: Caller) -> None:
 
 async def test_references_are_checked(api: Caller) -> None:
     key = await create(api, "secret", "key")
-    for secrets, words in (
+    for secrets, message in (
         ([reference("Secret", "x", "gone")], "desc = secret not found: gone"),
         ([reference("Secret", key, "key"), reference("Secret", key, "other", "key")],
          "secret references 'key' and 'other' have a conflicting target: 'key'"),
@@ -184,4 +184,4 @@ async def test_references_are_checked(api: Caller) -> None:
          "'bin' is no number of a user"),
     ):  # fmt: skip
         body = container(Secrets=secrets)
-        assert words in await api.refused("POST", "/services/create", 400, body)
+        assert message in await api.refused("POST", "/services/create", 400, body)

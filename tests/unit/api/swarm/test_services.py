@@ -246,15 +246,15 @@ REFUSED = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize(("spec", "status", "words"), REFUSED)
+@pytest.mark.parametrize(("spec", "status", "message"), REFUSED)
 async def test_create_refuses(
-    api: Caller, backend: MemoryBackend, spec: object, status: int, words: str
+    api: Caller, backend: MemoryBackend, spec: object, status: int, message: str
 ) -> None:
     await api.post("/networks/create", {"Name": "shop"}, 201)
     ports = [{"TargetPort": 80, "PublishedPort": 9999}]
     await create(api, service_spec("first", EndpointSpec={"Ports": ports}))
     before = backend.snapshot()
-    assert words in await api.refused("POST", "/services/create", status, spec)
+    assert message in await api.refused("POST", "/services/create", status, spec)
     assert backend.snapshot() is before
 
 
@@ -296,12 +296,12 @@ async def test_tasks_of_a_dead_node_do_not_count(api: Caller, backend: MemoryBac
 
 
 async def test_platforms_are_kept_for_the_scheduler(api: Caller, backend: MemoryBackend) -> None:
-    wish = {"Platforms": [{"Architecture": "s390x", "OS": "linux"}]}
-    service_id = await create(api, _task(Placement=wish))
+    placement_json = {"Platforms": [{"Architecture": "s390x", "OS": "linux"}]}
+    service_id = await create(api, _task(Placement=placement_json))
     placement = backend.snapshot().services[service_id].spec.task.placement
     assert placement.platforms == (Platform("linux", "s390x"),)
     (task,) = await api.get("/tasks")
-    assert task["Spec"]["Placement"] == wish
+    assert task["Spec"]["Placement"] == placement_json
 
 
 async def test_rollback(api: Caller) -> None:
@@ -464,7 +464,7 @@ async def test_ports_that_do_not_answer_on_the_host_are_warned_of(
 async def test_dry_run_checks_and_changes_nothing(api: Caller) -> None:
     spec = service_spec("web")
 
-    rehearsed = await api.post("/services/create", spec, dryRun="true")
+    dry_run = await api.post("/services/create", spec, dryRun="true")
     await api.refused("POST", "/services/create", 400, {**spec, "Name": "we b"}, dryRun="true")
     await api.post("/networks/create", {"Name": "ov0"}, dryRun="true")
     assert await api.get("/services") == []
@@ -472,7 +472,7 @@ async def test_dry_run_checks_and_changes_nothing(api: Caller) -> None:
 
     service_id = await create(api, spec)
     stored = await api.get(f"/services/{service_id}")
-    assert stored["Spec"] == rehearsed["Spec"]
+    assert stored["Spec"] == dry_run["Spec"]
     version = str(stored["Version"]["Index"])
     changed = {**spec, "Labels": {"a": "b"}}
     answer = await api.post(f"/services/{service_id}/update", changed, version=version, dryRun="1")

@@ -29,8 +29,8 @@ SPEC = ServiceSpec(
 
 
 def test_nodes_where_a_program_has_the_published_port_are_named() -> None:
-    (told,) = capability_warnings(SPEC, Snapshot(nodes=NODES), MemoryBackend().engine_info())
-    assert told.startswith("port 22/tcp is in use on m1 (sshd), w1: ")
+    (warning,) = capability_warnings(SPEC, Snapshot(nodes=NODES), MemoryBackend().engine_info())
+    assert warning.startswith("port 22/tcp is in use on m1 (sshd), w1: ")
 
 
 def test_a_task_says_that_its_node_does_not_take_the_port() -> None:
