@@ -114,7 +114,8 @@ class NodeProxy:
     def limited(self, route: Route) -> Route:
         """Wrap a route so that read-only users cannot occupy all proxied connections.
 
-        The wrapped handler raises `UnavailableError` beyond `READERS_MAX` concurrent requests.
+        Raises:
+            UnavailableError: From the returned route, beyond `READERS_MAX` concurrent requests.
         """
 
         async def handler(request: web.Request) -> web.StreamResponse:

@@ -49,8 +49,11 @@ def is_read_only(request: web.Request) -> bool:
 def authorized(route: Route) -> Route:
     """Wrap a route with a role check and an audit log.
 
-    Read-only users get redacted responses from the routes in `READ_ONLY`, and `ForbiddenError` from
-    all others. A named user's requests are logged unless they are reads of these routes.
+    Read-only users get redacted responses. A named user's requests are logged unless they are reads
+    of a path in `READ_ONLY`.
+
+    Raises:
+        ForbiddenError: From the returned route, if a read-only user makes any other request.
     """
     redacted = redact_private_fields(route.handler)
 

@@ -121,7 +121,7 @@ def test_a_port_on_the_loopback_of_a_task(laptop: Laptop) -> None:
         busybox wget -qO - http://127.0.0.1:8000/bulk | cmp - bulk
         ! busybox wget -q http://127.0.0.1:8001/
     """)
-    assert "nothing listens on port 81" in said
+    assert "no process is listening on port 81" in said
 
 
 def test_a_command_ends_with_its_client(laptop: Laptop) -> None:
@@ -152,7 +152,7 @@ def test_a_reader_stays_one_on_other_nodes(laptop: Laptop) -> None:
 def test_a_request_is_passed_on_once(laptop: Laptop) -> None:
     manager = Client(f"unix://{laptop.layout.socket(laptop.layout.node('m1'))}")
     assert manager.get("/hivewire/%6eodes/m2/info").text("Name") == "m2"
-    with pytest.raises(ApiError, match="not along several"):
+    with pytest.raises(ApiError, match="only one hop is allowed"):
         manager.get("/hivewire/nodes/m2/hivewire/nodes/m1/info")
 
 
@@ -185,7 +185,7 @@ def test_port_forward_to_a_process_that_has_left_its_namespaces(laptop: Laptop) 
             manager.upgrade("/containers/ending.1/port-forward", {"port": "1"})
         return refused.value.reason
 
-    lab.wait_until("refused", lambda: "cannot enter" in refusal())
+    lab.wait_until("refused", lambda: "failed to enter" in refusal())
 
 
 def test_challenge_is_readable_only_on_the_node_that_received_it(laptop: Laptop) -> None:

@@ -74,14 +74,14 @@ _containers = st.fixed_dictionaries(
     optional={
         "Env": st.lists(st.from_regex(r"[A-Z]=[a-z]*", fullmatch=True)),
         "Labels": st.dictionaries(st.text("xyz", min_size=1), st.text("é\n =x")),
-        "Unheard": _json,
+        "Unknown": _json,
     },
 )
 _services: st.SearchStrategy[dict[str, Any]] = st.fixed_dictionaries(
     {"Name": st.from_regex(r"[a-z][a-z0-9]{0,8}", fullmatch=True),
      "TaskTemplate": st.fixed_dictionaries({"ContainerSpec": _containers})},
     optional={"Mode": st.sampled_from([{"Replicated": {"Replicas": 3}}, {"Global": {}}]),
-              "Unheard": _json},
+              "Unknown": _json},
 )  # fmt: skip
 
 

@@ -28,7 +28,7 @@ def samples(families: Iterable[Parsed]) -> Samples:
 
 
 def both(*metrics: Metric[None]) -> Samples:
-    """Render the metrics in both formats, assert that they parse equally, and return the samples."""
+    """Return the parsed samples, after asserting that both formats yield the same ones."""
     families = collect(metrics, None)
     text = samples(parse_text(render(families)))
     assert samples(parse_open(render(families, is_openmetrics=True))) == text
@@ -131,10 +131,16 @@ def test_metric_with_two_labels_round_trips() -> None:
 @pytest.mark.parametrize(
     ("kind", "name"),
     [
-        (MetricKind.COUNTER, "x"), (MetricKind.GAUGE, "x_total"), (MetricKind.GAUGE, "x_info"), (MetricKind.INFO, "x"),
-        (MetricKind.GAUGE, "1x"), (MetricKind.GAUGE, "X"), (MetricKind.GAUGE, "x-y"), (MetricKind.GAUGE, ""),
+        (MetricKind.COUNTER, "x"),
+        (MetricKind.GAUGE, "x_total"),
+        (MetricKind.GAUGE, "x_info"),
+        (MetricKind.INFO, "x"),
+        (MetricKind.GAUGE, "1x"),
+        (MetricKind.GAUGE, "X"),
+        (MetricKind.GAUGE, "x-y"),
+        (MetricKind.GAUGE, ""),
     ],
-)  # fmt: skip
+)
 def test_unconventional_metric_name_is_rejected(kind: MetricKind, name: str) -> None:
-    with pytest.raises(ValueError, match="invalid .* name"):
+    with pytest.raises(ValueError, match=f"invalid {kind} name"):
         metric(kind, name, 0)

@@ -107,7 +107,7 @@ async def test_logs_honor_stream_tail_and_until_options(api: Caller) -> None:
 async def test_attach_streams_output_without_upgrade(
     api: Caller, backend: MemoryBackend, web: Task
 ) -> None:
-    """curl and docker-java do not upgrade, and receive only the output as a normal body."""
+    """Clients such as curl and docker-java do not upgrade, and receive only the output."""
     query = {"stream": "1", "stdout": "1", "logs": "1", "stdin": "1"}
     async with (
         asyncio.timeout(5),

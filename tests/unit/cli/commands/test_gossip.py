@@ -64,7 +64,7 @@ async def test_records_of_a_table(node: Shell) -> None:
     assert [line[:4] for line in lines[1:]] == [
         ["c", "t3", "1", "Hidden"], ["w1", "t1", "3", "Visible"], ["w1", "t2", "4", "Deleted"],
     ]  # fmt: skip
-    assert "holds no table 'nope'" in await node.run("gossip", "tables", "nope", code=1)
+    assert "gossip table 'nope' not found" in await node.run("gossip", "tables", "nope", code=1)
 
 
 async def test_templates_and_json(node: Shell) -> None:

@@ -57,7 +57,7 @@ async def test_a_taken_port_is_named(shell: Shell, links: list[str]) -> None:
 
 
 async def test_top_outside_of_a_cluster_says_so(outside: Shell) -> None:
-    assert "in no cluster" in await outside.run("top")
+    assert "not in a cluster" in await outside.run("top")
 
 
 @pytest.mark.parametrize("end", ["q", "SIGTERM"])

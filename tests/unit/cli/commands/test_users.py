@@ -113,14 +113,14 @@ async def test_removal_ends_open_connections(site: Site) -> None:
     with pytest.raises(DaemonUnreachableError, match="broke off"):
         await asyncio.to_thread(follow)
     await site.shell.run("user", "add", "rob", "-o", str(site.home / "another"))
-    with pytest.raises(ApiError, match="no user's any more"):
+    with pytest.raises(ApiError, match="revoked or has expired"):
         await site.get("rob", "/info")
 
 
 async def test_a_certificate_expires(site: Site) -> None:
     await site.get("rob", "/info")
     site.backend.ahead_s = 3601
-    with pytest.raises(ApiError, match="no user's any more"):
+    with pytest.raises(ApiError, match="revoked or has expired"):
         await site.get("rob", "/info")
 
 
@@ -152,7 +152,7 @@ async def test_readers_leave_connections_to_administrators(site: Site) -> None:
         with ExitStack() as stack:
             for _ in range(NODE_DIAL_BACKS_MAX // 2):
                 stack.enter_context(rob.stream("/events", headers=passed_on))
-            with pytest.raises(ApiError, match="read-only users hold"):
+            with pytest.raises(ApiError, match="too many connections from read-only users"):
                 rob.get("/info", headers=passed_on)
             site.client("ann").get("/info", headers=passed_on)
 
