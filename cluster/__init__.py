@@ -1,7 +1,7 @@
-"""The cluster: what should run, where, and with which addresses.
+"""Cluster orchestration: decides which tasks run, on which nodes, and with which addresses.
 
-This room owns the domain model and joins the other two: it feeds `dataplane` from the replicated
-store and from `gossip`, which do not know each other.
+This package owns the domain model and connects the other two top-level packages. It configures
+`dataplane` from the replicated store and from `gossip`, which do not depend on each other.
 
 Modules:
     acme: Orders certificates for names on the web by ACME (RFC 8555).

@@ -1,37 +1,39 @@
-"""Runs tasks. A runtime starts single attempts, in a network namespace that it is given.
+"""Runs tasks as containers or host processes, in a network namespace that the caller provides.
 
-Images of registries run as containers, programs of the node as processes in namespaces of their
-own; both below the same supervisor. The modules marked (lean) run in the small
-processes that stay beside each task, and import as little as they can.
+Tasks with a registry image run as containers. Tasks with the image `host` or a root directory run
+as processes in their own namespaces. Both are supervised by a shim, so they survive a restart of
+the daemon. The `shim` package runs in that process; the other modules run in the daemon or in
+short-lived helper processes.
 
 Modules:
-    archiver: Packs or unpacks files inside a running task, whose image need not have tar.
-    attachment: The daemon's side of a task's console: one client that sees its output and types its
-        input.
-    base: The interface of every task runtime (process, memory; later containers).
-    capabilities: What the root of a task may do: Docker's default capabilities, and a service's
-        changes (pure).
-    cgroups: The cgroups of tasks: version 2, version 1, or none.
-    container: Tasks from images, run as containers by crun.
+    archiver: Helper process for `docker cp`: packs or unpacks files in a running task without
+        needing tar.
+    attachment: The daemon's side of `docker attach`: a client of the console socket of a task's
+        shim.
+    base: The `Runtime` interface, and the values that it accepts and returns.
+    capabilities: The Linux capabilities of a task: Docker's defaults plus a service's changes
+        (pure).
+    cgroups: Creates and removes the cgroups of tasks, with cgroup v1 or v2, and detects OOM kills.
+    container: The task driver for registry images, which runs them as containers with crun.
     devices: Restricts the devices that the processes of a cgroup can open.
     eviction: Evicts the task whose writable layer fills the disk, by bytes or by inodes.
-    exec_client: The daemon's side of a further command in a task: its streams, its terminal and its
-        end.
-    features: What tasks can ask for on this machine: nodes report it, the scheduler reads it.
-    host_task: Tasks as processes of this machine, confined by namespaces: image `host` and root
-        directories.
-    id_map: Which users this process's user namespace has: all of the machine's, or few of them.
-    launcher: The daemon's side of the zygote: starts it, sends it tasks, and reads how their start
-        went.
-    logs: Reads the output that a task's supervisor keeps (layout:
-        `cluster.runtime.shim.log_format`).
+    exec_client: The daemon's side of an exec process: its streams, terminal and exit code.
+    features: Detects the task features that this node supports and reports to the scheduler.
+    host_task: The task driver for the image `host` and for root directories, which needs no OCI
+        runtime.
+    id_map: Reads which user and group IDs are mapped in the daemon's user namespace.
+    launcher: The daemon's side of the zygote: starts it, and requests shims and exec processes from
+        it.
+    logs: Reads the log files that a task's shim writes in the format of `shim.log_format`.
     oci: Builds the OCI configuration of a task: the only definition of its process settings.
-    prepare: Checks whether a task can run, and what it will see, before it starts.
-    remount: Puts the node's API socket again where a running task mounts it.
-    restart: Resets the directory of an ended task, so that the task can start again.
-    seccomp: Compiles the list of system calls that a task may make into a seccomp filter.
+    prepare: Validates a task before it starts, and derives its user, /etc files and shim
+        parameters.
+    remount: Replaces the API socket that is mounted in a running task after the daemon restarts.
+    restart: Resets the directory of an exited task, so that the task can start again.
+    seccomp: The allowlist of system calls for tasks, as a compiled seccomp filter and as an OCI
+        profile.
     shim: The shim: the process that supervises one task and outlives the daemon.
-    stats: The processes of a task, and what they use, as the kernel tells in /proc.
-    supervised: Runs tasks below supervisors, as processes or containers: the runtime of every node.
-    ulimits: Limits of a container's processes, as far as this machine lets us set them.
+    stats: Lists the processes of a task and measures their resource usage, from /proc.
+    supervised: The production `Runtime`, which runs every container and host task under a shim.
+    ulimits: Caps the ulimits of a task at the hard limits that this node can grant.
 """

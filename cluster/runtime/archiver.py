@@ -1,12 +1,14 @@
-"""Packs or unpacks files inside a running task, whose image need not have tar.
+"""Helper process for `docker cp`: packs or unpacks files in a running task without needing tar.
 
-A process of its own; `command` says how to start it. Its first line of output is Docker's JSON
-about the path; for `pack` a tar stream follows, and `unpack` reads one. It fails with an errno as
-its exit code, and a line on stderr.
+`command` returns its command line. The first line of output is Docker's JSON description of the
+path. For `pack`, a tar stream follows; `unpack` reads one from standard input. On failure, the exit
+code is an errno, and standard error has a one-line message.
 
-Invariants: it sees the task's files and no others, so no link leads out (CVE-2018-15664 of Docker);
-it loads no code from them (CVE-2019-14271); it has no capabilities but those over files, so /proc
-does not lead to the files of other processes; the task does not see it.
+Invariants:
+- The helper sees only the task's files, so symlinks cannot escape (Docker's CVE-2018-15664).
+- It loads no code from those files (CVE-2019-14271).
+- It has only file capabilities, so it cannot reach the files of other processes through /proc.
+- It is not visible to the task.
 """
 
 from __future__ import annotations
@@ -25,19 +27,25 @@ from cluster.linux.confinement import FILE_CAPABILITIES, confine, helper_command
 from cluster.linux.tar_stream import Destination, pack, top_of, unpack_untrusted
 
 Verb = Literal["stat", "pack", "unpack", "unpack-as-task"]
-"""The last one gives all files to the task's user; `unpack` keeps the stream's owners."""
+"""Operation of the helper.
+
+`unpack` keeps the archive's owners; `unpack-as-task` uses the task's user.
+"""
 _GO_MODES = {stat.S_IFREG: 0, stat.S_IFDIR: 1 << 31, stat.S_IFLNK: 1 << 27}
 _GO_IRREGULAR = 1 << 19
-"""Go's fs.FileMode, which Docker's clients read."""
+"""File type bits of Go's fs.FileMode, which Docker clients expect."""
 
 
 def command(pid: int, verb: Verb, path: str) -> tuple[str, ...]:
-    """Return the command line for a path in the file system of process `pid`."""
+    """Return the command line that applies `verb` to `path` in the root of process `pid`."""
     return helper_command(__name__, str(pid), verb, path)
 
 
 def main(pid: str, verb: Verb, path: str) -> None:
-    """Do it, and end the process."""
+    """Enter the root of process `pid` and apply `verb` to `path`.
+
+    Exit with the errno on failure.
+    """
     try:
         user = _user_of(pid)
         os.umask(0o022)

@@ -1,4 +1,4 @@
-"""The daemon's side of a task's console: one client that sees its output and types its input."""
+"""The daemon's side of `docker attach`: a client of the console socket of a task's shim."""
 
 from __future__ import annotations
 
@@ -16,10 +16,14 @@ _STREAMS = {console.STDOUT: LogStream.STDOUT, console.STDERR: LogStream.STDERR}
 
 
 async def attach(directory: Path, *, is_watching: bool = True) -> Attachment:
-    """Return a new client of the task whose directory it is; is_watching: it sees the output.
+    """Connect to the console of a running task.
+
+    Args:
+        directory: The task's directory.
+        is_watching: Whether to subscribe to the task's output.
 
     Raises:
-        RuntimeFailure: the task does not run.
+        TaskRuntimeError: If the task is not running or has no console.
     """
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     connection.setblocking(False)
@@ -32,26 +36,26 @@ async def attach(directory: Path, *, is_watching: bool = True) -> Attachment:
         reader, writer = await asyncio.open_connection(sock=connection)
     except OSError as error:
         connection.close()
-        raise TaskRuntimeError(f"nobody can attach to the task: {error}") from error
+        raise TaskRuntimeError(f"failed to attach to the task: {error}") from error
     made = Attachment(reader, writer)
-    if is_watching:  # ahead of all input: the task may end with that
+    if is_watching:  # subscribe before any input is sent, which could make the task exit
         made.watch()
     return made
 
 
 class Attachment:
-    """See `base.Streams`."""
+    """A connection to a task's console. Implements `base.Streams`."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
         self._writer = writer
 
     def watch(self) -> None:
-        """Ask for what the task writes."""
+        """Subscribe to the task's output."""
         self._writer.write(console.HEADER.pack(console.WATCH, 0))
 
     async def output(self) -> AsyncGenerator[tuple[LogStream, bytes]]:
-        """Yield what the task has written since this client came, until it has ended."""
+        """Yield chunks of the task's output, each with its stream, until the task exits."""
         while True:
             try:
                 kind, length = console.HEADER.unpack(
@@ -62,12 +66,12 @@ class Attachment:
                 return
 
     async def write(self, data: bytes) -> None:
-        """Type this."""
+        """Send data to the task's standard input."""
         for start in range(0, len(data), console.DATA_BYTES_MAX):
             await self._send(console.INPUT, data[start : start + console.DATA_BYTES_MAX])
 
     async def close_input(self) -> None:
-        """End the task's input, for everybody."""
+        """Close the task's standard input. This affects all attached clients."""
         await self._send(console.INPUT_END, b"")
 
     def resize(self, rows: int, columns: int) -> None:
@@ -76,7 +80,7 @@ class Attachment:
         self._writer.write(console.HEADER.pack(console.SIZE, len(size)) + size)
 
     async def close(self) -> None:
-        """Detach; the task goes on."""
+        """Detach from the task, which keeps running."""
         self._writer.close()
 
     async def _send(self, kind: int, data: bytes) -> None:
@@ -84,4 +88,4 @@ class Attachment:
             self._writer.write(console.HEADER.pack(kind, len(data)) + data)
             await self._writer.drain()
         except ConnectionError:
-            pass  # the task has ended: nobody reads any more
+            pass  # the task has exited

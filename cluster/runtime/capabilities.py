@@ -1,4 +1,4 @@
-"""What the root of a task may do: Docker's default capabilities, and a service's changes (pure).
+"""The Linux capabilities of a task: Docker's defaults plus a service's changes (pure).
 
 Source: include/uapi/linux/capability.h; moby, oci/caps.
 """
@@ -21,15 +21,18 @@ _DEFAULT = """
     SYS_CHROOT
 """
 NAMES = tuple(f"CAP_{name}" for name in _NAMES.split())
-"""By number, from 0."""
+"""Names of all capabilities, indexed by capability number."""
 DEFAULT = frozenset(f"CAP_{name}" for name in _DEFAULT.split())
-"""Docker's default set less MKNOD (not every node has a device cgroup to confine it) and, as
-Podman has it, less NET_RAW, which lets a task take over its neighbours' addresses (ARP)."""
+"""Docker's default capabilities, without MKNOD and NET_RAW.
+
+MKNOD needs a device cgroup to be safe, and not every node has one. NET_RAW, which Podman also
+drops, would let a task take over the addresses of other tasks by ARP spoofing.
+"""
 ALL = "ALL"
 
 
 def granted_capabilities(options: ContainerOptions) -> Sequence[str]:
-    """Return what a task's root may do, in the order of `NAMES`."""
+    """Return a task's capabilities after applying its additions and drops, ordered by number."""
     added, dropped = options.capabilities_added, options.capabilities_dropped
     held = frozenset(NAMES) if ALL in added else DEFAULT
     held = (held - frozenset(NAMES if ALL in dropped else dropped)) | frozenset(added)
@@ -37,5 +40,5 @@ def granted_capabilities(options: ContainerOptions) -> Sequence[str]:
 
 
 def mask_of(names: Collection[str]) -> int:
-    """Return the same as a number: bit n stands for capability n."""
+    """Convert capability names to a bit mask in which bit n is capability n."""
     return sum(1 << number for number, name in enumerate(NAMES) if name in names)

@@ -1,15 +1,15 @@
-"""The cgroups of tasks: version 2, version 1, or none.
+"""Creates and removes the cgroups of tasks, with cgroup v1 or v2, and detects OOM kills.
 
-A task's command joins its groups itself (`cluster.runtime.shim.isolation`); here they are made, asked
-whether memory ran out, and removed. On a hybrid machine the controllers are those of version 1,
-below the group that the daemon itself is in; with version 2 only groups without processes may
-have controllers, so there the tasks are beside the daemon, below the root.
+A task's command joins its cgroups by itself (`cluster.runtime.shim.isolation`). On a hybrid host,
+the v1 controllers are used, below the daemon's own cgroup. In v2, only cgroups without processes
+can delegate controllers, so tasks are placed below the root instead of below the daemon.
 
 Device access is restricted independently of the limits, in whichever hierarchy accepts the policy
 of `devices`. docs/security/task-isolation.md describes nodes on which none does.
 
-Invariant: without a writable hierarchy everything else works, only without limits; `detect` says
-so once in the log.
+Invariant: without a writable hierarchy, tasks still run, but without limits. `Cgroups.detect` then
+logs a warning.
+
 Source: the kernel's admin-guide/cgroup-v1 and cgroup-v2.
 """
 
@@ -32,10 +32,10 @@ logger = logging.getLogger(__name__)
 MOUNT_POINT = Path("/sys/fs/cgroup")
 OWN_GROUPS = Path("/proc/self/cgroup")
 PARENT = "hivewire"
-"""Group of all tasks of this machine."""
+"""Name of the parent cgroup of all tasks on this host."""
 CONTROLLERS = ("memory", "cpu", "pids")
 UNLIMITED_CONTROLLERS = ("cpuacct", "cpuset")
-"""Cgroup v1 only. They set no limit, but Java ignores all limits unless it finds these too."""
+"""Cgroup v1 controllers that tasks join without a limit. Without them, Java ignores all limits."""
 DEFAULT_PIDS_MIN, DEFAULT_PIDS_MAX = 2048, 32_768
 KERNEL_SETTINGS = Path("/proc/sys/kernel")
 REMOVE_ATTEMPTS = 50
@@ -46,22 +46,22 @@ _PERIOD_US = 100_000
 
 @dataclass(frozen=True, slots=True)
 class Cgroups:
-    """Where tasks' cgroups are made."""
+    """The cgroup hierarchies in which this node creates the cgroups of its tasks."""
 
     version: Literal[0, 1, 2]
-    """0: nowhere."""
+    """The cgroup version, or 0 if no hierarchy is writable."""
     parents: tuple[Path, ...] = ()
-    """Directories that get one group per task: one per controller (1), or one (2)."""
+    """Directories that get one cgroup per task: one per controller in v1, a single one in v2."""
     device_parent: Path | None = None
     """Parent of the tasks' device cgroups; may be one of `parents`. None if unavailable."""
     unlimited_parents: tuple[Path, ...] = ()
     """Parents in the available hierarchies of `UNLIMITED_CONTROLLERS`."""
 
     def members_files(self, name: str) -> tuple[str, ...]:
-        """Return the files by which a process with one thread joins the groups of task `name`.
+        """Return the files by which a single-threaded process joins the cgroups of task `name`.
 
-        Version 1 has two for each. `cgroup.procs` stops all forks of the machine for a moment,
-        which takes some milliseconds for each group.
+        With cgroup v1, these are the `tasks` files. Writing to `cgroup.procs` instead would block
+        all forks on the host for several milliseconds per cgroup.
         """
         file = "tasks" if self.version == 1 else "cgroup.procs"
         files = {parent: parent / name / file for parent in self.parents}
@@ -74,7 +74,7 @@ class Cgroups:
 
     @classmethod
     def detect(cls, mount_point: Path = MOUNT_POINT, own_groups: Path = OWN_GROUPS) -> Cgroups:
-        """Return the best that this process may write to."""
+        """Detect the cgroup hierarchies that this process can write to, preferring v2."""
         device_parent = _detect_device_parent(mount_point, own_groups)
         for attempt in (_detect_unified, _detect_by_controller):
             with contextlib.suppress(OSError):
@@ -87,12 +87,16 @@ class Cgroups:
     def create(
         self, name: str, *, memory_bytes_max: int, nano_cpus_max: int, pids_max: int
     ) -> None:
-        """Make the groups of task `name` with these limits.
+        """Create the cgroups of a task and set their limits.
 
-        0: no limit; for `pids_max`, `default_pids_max`.
+        Args:
+            name: Name of the cgroups, which is the task ID.
+            memory_bytes_max: Memory limit, or 0 for none.
+            nano_cpus_max: CPU limit in billionths of a CPU, or 0 for none.
+            pids_max: Limit on processes and threads, or 0 for `default_pids_max`.
 
         Raises:
-            OSError: the kernel refuses a limit or the device policy; groups may be left behind.
+            OSError: If the kernel rejects a limit or the device policy. Cgroups may be left behind.
         """
         for group in self._groups(name):
             _make_group(group)
@@ -105,7 +109,7 @@ class Cgroups:
             devices.restrict(self.device_parent / name)
 
     def is_out_of_memory(self, name: str) -> bool:
-        """Whether the kernel killed something of task `name` for its memory limit."""
+        """Return whether the OOM killer has killed a process of task `name`."""
         file = "memory.events" if self.version == 2 else "memory.oom_control"  # noqa: PLR2004
         for group in self._groups(name):
             with contextlib.suppress(OSError):
@@ -116,16 +120,14 @@ class Cgroups:
         return False
 
     def remove(self, name: str) -> None:
-        """Remove the groups of task `name`, whose processes have ended; blocks for a moment."""
+        """Remove the cgroups of task `name`, whose processes have exited. May block briefly."""
         for group in self._groups(name):
             for _ in range(REMOVE_ATTEMPTS):
                 try:
                     group.rmdir()
                 except FileNotFoundError:
                     break
-                except (
-                    OSError
-                ):  # the kernel counts processes as members for a while after their end
+                except OSError:  # exited processes remain cgroup members for a short time
                     time.sleep(REMOVE_PAUSE_S)
                 else:
                     break
@@ -135,7 +137,7 @@ class Cgroups:
         return [parent / name for parent in parents if parent]
 
     def _limits(self, memory_bytes_max: int, nano_cpus_max: int) -> dict[str, str]:
-        """Return values by file, in the order they must be written."""
+        """Return the value for each cgroup file, in the order in which they must be written."""
         memory, quota = str(memory_bytes_max), str(nano_cpus_max * _PERIOD_US // 1_000_000_000)
         limits: dict[str, str] = {}
         match self.version:
@@ -160,7 +162,7 @@ class Cgroups:
 
 
 def default_pids_max(settings: Path = KERNEL_SETTINGS) -> int:
-    """Return a task's default process limit: a quarter of the machine's, within fixed bounds."""
+    """Return a task's default PID limit: a quarter of the host's limit, within fixed bounds."""
     machine = min(int((settings / name).read_text()) for name in ("pid_max", "threads-max"))
     return min(max(DEFAULT_PIDS_MIN, machine // 4), DEFAULT_PIDS_MAX)
 

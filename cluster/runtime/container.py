@@ -1,11 +1,10 @@
-"""Tasks from images, run as containers by crun.
+"""The task driver for registry images, which runs them as containers with crun.
 
-Driven by `supervised`, which keeps what a task has whatever it runs. A container's own supervisor
-mounts its file system and starts crun (`bundle`), which is gone once the command runs: no daemon,
-and no process beside the supervisor.
+Used by `supervised`. The task's shim mounts the root file system and runs crun (`shim.bundle`).
+crun exits once the command runs, so the shim is the only additional process.
 
-Invariant: the image that a task was prepared with is kept in its directory until it has ended, so
-neither a new image of that name nor a daemon that starts again changes what the task is.
+Invariant: the image that a task was prepared with is recorded in its directory until it exits.
+Neither a newer image with the same name nor a restart of the daemon changes the task.
 """
 
 from __future__ import annotations
@@ -31,42 +30,54 @@ from cluster.runtime.shim.users import User
 from cluster.volumes.mounts import ImageFiles
 
 _INITS = ("docker-init", "tini-static", "catatonit")
-"""Programs that pass signals on and reap, from wherever they come; each needs no library."""
+"""Statically linked init programs, which forward signals and reap zombies in any image."""
 RUNTIME = "crun"
-"""Not runc: it would make control groups of its own, outside of the task's."""
+"""The OCI runtime. runc is not supported, because it creates cgroups outside those of the task."""
 IMAGE = "image"
-"""In a task's directory: its `Image`, JSON. The store keeps the image as long as this exists."""
+"""File in the task's directory with its `Image` as JSON.
+
+The image is kept while this file exists.
+"""
 
 ENDED_IMAGE = "ended-image"
-"""What `IMAGE` is called once the task has ended: the image may go, people still see what ran."""
+"""Name of `IMAGE` after the task exits. It no longer protects the image, but can be inspected."""
 
 
 class ImageProvider(Protocol):
-    """Where images come from (`cluster.images`)."""
+    """Source of container images, implemented by `cluster.images.store.ImageStore`."""
 
     async def ensure(
         self, reference: str, auth: str, on_progress: OnProgress, *, is_restart: bool = False
     ) -> Image:
-        """Return an image, pulled if it is not here; `auth`: X-Registry-Auth of Docker's clients.
+        """Return an image, pulling it if necessary.
 
-        With `is_restart`, the tag of a stored image is not resolved again.
+        Args:
+            reference: Name of the image.
+            auth: Credentials, in the format of Docker's X-Registry-Auth header.
+            on_progress: Called with the progress of the pull.
+            is_restart: Whether to use a stored image without resolving its tag again.
 
         Raises:
-            ImageFailure: it cannot be had.
+            ImageError: If the image is not stored and cannot be pulled.
         """
         ...
 
     async def hold(self, task: str, image: Image, record: Path) -> None:
-        """Keep an image for a task, as long as the file `record` exists, which describes it.
+        """Protect an image from removal while a task needs it.
+
+        Args:
+            task: ID of the task.
+            image: The image that `ensure` returned.
+            record: File that contains `image` as JSON. The protection ends when it is removed.
 
         Raises:
-            ImageFailure: it was deleted since `ensure`.
+            ImageError: If the image was removed after `ensure` returned it.
         """
         ...
 
 
 class ContainerDriver:
-    """Knows how to run images of registries."""
+    """The `TaskDriver` that runs registry images as containers."""
 
     def __init__(self, images: ImageProvider | None) -> None:
         self._images = images
@@ -74,7 +85,17 @@ class ContainerDriver:
     async def prepare(
         self, execution: RunSpec, directory: Path, on_progress: Callable[[str], None]
     ) -> None:
-        """See `supervised.TaskDriver`; pulls the image."""
+        """Pull the task's image, record it in `directory` and protect it from removal.
+
+        Args:
+            execution: The task.
+            directory: The task's directory.
+            on_progress: Called with human-readable progress messages of the pull.
+
+        Raises:
+            TaskRuntimeError: If crun or the image is unavailable, there is no command, or a group
+                is invalid.
+        """
         if self._images is None:
             raise TaskRuntimeError(f"No such image: {execution.image}")
         _runtime()
@@ -94,10 +115,10 @@ class ContainerDriver:
             raise TaskRuntimeError(str(error)) from error
 
     async def hold_again(self, task_id: str, directory: Path) -> None:
-        """Protect the image of an ended task from removal, for a restart.
+        """Protect the image of an exited task from removal, for a restart.
 
         Raises:
-            RuntimeFailure: If the image is no longer stored.
+            TaskRuntimeError: If the image is no longer stored.
         """
         with contextlib.suppress(FileNotFoundError):
             (directory / ENDED_IMAGE).rename(directory / IMAGE)
@@ -110,7 +131,7 @@ class ContainerDriver:
             raise TaskRuntimeError(str(error)) from error
 
     def files(self, execution: RunSpec, directory: Path) -> ImageFiles:  # noqa: ARG002
-        """See `supervised.TaskDriver`."""
+        """Return the layers and the declared volumes of the task's image."""
         image = image_of(directory)
         if image is None:
             return ImageFiles()
@@ -119,7 +140,17 @@ class ContainerDriver:
         return ImageFiles(image.layers, volumes)
 
     def shim_config(self, execution: RunSpec, directory: Path, sandbox: Path | None) -> ShimConfig:
-        """See `supervised.TaskDriver`."""
+        """Return the launch parameters of a container, including its OCI configuration.
+
+        Args:
+            execution: The task.
+            directory: The task's directory.
+            sandbox: Path of its network namespace, or None to use the daemon's.
+
+        Raises:
+            TaskRuntimeError: If the task is not prepared, its user is invalid, or crun or the
+                requested init is not installed.
+        """
         image = image_of(directory)
         if image is None:
             raise TaskRuntimeError(f"task {execution.task_id} was not prepared")
@@ -147,7 +178,11 @@ class ContainerDriver:
         )
 
     def exec_config(self, execution: RunSpec, directory: Path, spec: ExecSpec) -> ShimConfig:
-        """See `supervised.TaskDriver`."""
+        """Return the launch parameters of the exec process `spec` in the container `execution`.
+
+        Raises:
+            TaskRuntimeError: If the task in `directory` is not prepared, or its user is invalid.
+        """
         image = image_of(directory)
         if image is None:
             raise TaskRuntimeError(f"task {execution.task_id} was not prepared")
@@ -157,7 +192,10 @@ class ContainerDriver:
 
 
 def image_of(directory: Path, record: str = IMAGE) -> Image | None:
-    """Return the image of the task whose directory it is; None: it has none, or has ended."""
+    """Return the image recorded in a task's directory, or None if the file `record` is unavailable.
+
+    With the default `record`, the result is None once the task has exited.
+    """
     try:
         return msgspec.json.decode((directory / record).read_bytes(), type=Image)
     except (FileNotFoundError, NotADirectoryError):
@@ -167,17 +205,17 @@ def image_of(directory: Path, record: str = IMAGE) -> Image | None:
 
 
 def _runtime() -> tuple[str, ...]:
-    """Return the program that starts containers, with its general arguments."""
+    """Return the path of crun and its global options."""
     if crun := shutil.which(RUNTIME):
         return (crun, "--cgroup-manager=disabled")
     raise TaskRuntimeError("this node cannot run container images: install crun")
 
 
 def _init() -> str:
-    """Return the path of a program that can be a container's first process."""
+    """Return the path of an installed init program for containers."""
     found = next(filter(None, map(shutil.which, _INITS)), None)
     if found is None:
-        raise TaskRuntimeError("this node has no init for containers: install tini")
+        raise TaskRuntimeError("no init program for containers found on this node: install tini")
     return found
 
 

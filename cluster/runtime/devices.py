@@ -32,7 +32,7 @@ ALLOWED: dict[str, tuple[int, int | None]] = {
 
 _LOAD_WORD, _MOVE, _AND, _JUMP_IF_NOT_EQUAL, _EXIT = 0x61, 0xB7, 0x57, 0x55, 0x95
 _RESULT, _CONTEXT, _ACCESS, _TYPE, _MAJOR, _MINOR = range(6)
-"""Registers."""
+"""BPF register numbers."""
 _CHARACTER_DEVICE = 2
 _TYPE_MASK = 0xFFFF
 _READ_OR_WRITE_MASK = 0b110 << 16

@@ -1,6 +1,6 @@
 """Evicts the task whose writable layer fills the disk, by bytes or by inodes.
 
-Under disk pressure, which begins earlier, the layers of ended tasks are deleted first. No command
+Under disk pressure, which begins earlier, the layers of exited tasks are deleted first. No command
 reads them, and a restart begins with an empty one.
 
 Eviction kills the task and deletes its layer; volumes and logs remain. Because this loses data, it
@@ -31,17 +31,17 @@ logger = logging.getLogger(__name__)
 
 CHECK_INTERVAL_S = 2.0
 HISTORY_SAMPLES_MAX = 1800
-"""One hour of checks."""
+"""Number of free-space samples to keep, which covers one hour."""
 LOW_SHARE = 0.05
 LOW_BYTES_MAX, LOW_INODES_MAX = 1 << 30, 50_000
 """A resource is low when less is free than both `LOW_SHARE` and this amount."""
 LAYER_SHARE_MIN = 0.1
-"""A layer that uses a smaller share of the file system is never evicted."""
+"""Fraction of the file system that a task's layer must use before the task can be evicted."""
 BLAME_SHARE_MIN = 0.25
-"""Share of the recently consumed amount that layers must account for."""
+"""Fraction of the recently consumed space or inodes that all layers together must account for."""
 _STAT_BLOCK_BYTES = 512
 _PAUSE_PER_SCAN = 10
-"""Scans that evict nothing use at most about a tenth of a CPU."""
+"""Ratio of the pause to the scan time, so that scans use at most about a tenth of a CPU."""
 
 
 class Pressure:
@@ -98,7 +98,7 @@ async def watch_disk(
     Args:
         directory: Contains one directory per task.
         evict: Called with a task ID and the error to report for the task.
-        reclaim: Deletes the layers of ended tasks.
+        reclaim: Deletes the layers of exited tasks.
     """
     space, inodes = Pressure(LOW_BYTES_MAX), Pressure(LOW_INODES_MAX)
     clock = asyncio.get_running_loop().time
@@ -111,7 +111,8 @@ async def watch_disk(
     while True:
         started = clock()
         try:
-            # Until the condition can end, not only while the disk is low.
+            # Keep reclaiming until the node's disk pressure condition can clear, not only while the
+            # disk is low.
             if not all(sample.has_recovered for sample in sample_disk(directory)):
                 await reclaim()
                 started = clock()

@@ -1,6 +1,6 @@
-"""The daemon's side of a further command in a task: its streams, its terminal and its end.
+"""The daemon's side of an exec process: its streams, terminal and exit code.
 
-The command itself is below the zygote (`entry`), which kills it when this side hangs up.
+The command runs below the zygote (`shim.exec_process`), and is killed when this side disconnects.
 """
 
 from __future__ import annotations
@@ -18,16 +18,19 @@ from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.shim import terminal
 
 START_TIMEOUT_S = 30.0
-"""From the request to its exec; it takes milliseconds."""
+"""Timeout from the request until the command runs, which normally takes milliseconds."""
 
 
 class ExecStreams:
-    """Both ends of a command's standard streams: pipes, or one terminal."""
+    """Both ends of the standard streams of an exec process, as pipes or as one terminal."""
 
     def __init__(self, *, has_tty: bool, has_input: bool) -> None:
-        """Open them; without input, the command reads an end at once."""
+        """Open the streams.
+
+        With neither a terminal nor `has_input`, the command reads EOF immediately.
+        """
         self.terminal = -1
-        """The end of the terminal that we hold; -1: there is none, or not yet."""
+        """Master descriptor of the terminal, or -1 if there is none or it was not received yet."""
         self._channel: socket.socket | None = None
         self.ours: list[int] = []
         if has_tty:
@@ -42,17 +45,17 @@ class ExecStreams:
             self.ours[0] = -1
 
     def receive_terminal(self) -> None:
-        """Take our end of the terminal, if the command that runs now has one."""
+        """Receive the terminal's master end from the started command, if it has a terminal."""
         if self._channel is not None:
             self.terminal = terminal.receive(self._channel)
             self.ours = [os.dup(self.terminal), os.dup(self.terminal)]
 
     def close_child_ends(self) -> None:
-        """Close what the command has now: else its outputs would never end."""
+        """Close the daemon's copies of the command's ends, so that its output can reach EOF."""
         _close(self.theirs)
 
     def close(self) -> None:
-        """Close everything that is still here."""
+        """Close all descriptors that are still open."""
         _close(self.theirs)
         _close(self.ours)
         if self.terminal >= 0:
@@ -73,7 +76,7 @@ _Chunk = tuple[LogStream, bytes, asyncio.ReadTransport]
 
 
 class _Output(asyncio.Protocol):
-    """One of a command's outputs, which is read no further while nobody takes what it was."""
+    """Reads one output stream, pausing after each chunk until that chunk has been consumed."""
 
     def __init__(self, stream: LogStream, written: asyncio.Queue[_Chunk | None]) -> None:
         self._stream = stream
@@ -92,26 +95,26 @@ class _Output(asyncio.Protocol):
 
 
 class ExecProcess:
-    """See `base.Exec`."""
+    """Handle of an exec process in the daemon. Implements `base.Exec`."""
 
     def __init__(
         self, streams: ExecStreams, control: tuple[asyncio.StreamReader, asyncio.StreamWriter]
     ) -> None:
-        """Take over the streams; control: the connection to who waits for the command."""
+        """Take ownership of the streams and of the connection to the command's parent."""
         self.pid = 0
         self._streams = streams
         self._answers, self._control = control
         self._written: asyncio.Queue[_Chunk | None] = asyncio.Queue()
-        """At most one chunk of each output, and None for each that has ended."""
+        """Queue with at most one chunk per output stream, and None for each stream at EOF."""
         self._outputs: list[asyncio.ReadTransport] = []
         self._input: asyncio.StreamWriter | None = None
         self._exit: asyncio.Future[int] = asyncio.get_running_loop().create_future()
 
     async def start(self) -> None:
-        """Wait until the command runs.
+        """Wait until the command is running, then connect its streams.
 
         Raises:
-            RuntimeFailure: it does not; the text says why.
+            TaskRuntimeError: If the command fails to start.
         """
         answer = b""
         with contextlib.suppress(TimeoutError, OSError):
@@ -119,7 +122,7 @@ class ExecProcess:
                 answer = await self._answers.readline()
         if not answer.strip().isdigit():
             text = answer.decode(errors="replace").strip()
-            raise TaskRuntimeError(text or "the command did not start")
+            raise TaskRuntimeError(text or "failed to start the exec process: no response")
         self.pid = int(answer)
         await self._open()
 
@@ -140,7 +143,10 @@ class ExecProcess:
             self._input = asyncio.StreamWriter(pipe, protocol, None, loop)
 
     async def output(self) -> AsyncGenerator[tuple[LogStream, bytes]]:
-        """See `base.Exec`."""
+        """Yield output chunks with their stream until EOF.
+
+        With a terminal, all output is STDOUT.
+        """
         open_outputs = len(self._outputs)
         while open_outputs:
             chunk = await self._written.get()
@@ -152,24 +158,27 @@ class ExecProcess:
                 transport.resume_reading()
 
     async def write(self, data: bytes) -> None:
-        """See `base.Exec`."""
+        """Write to the command's standard input. Data is discarded if the input is closed."""
         if self._input is not None:
             with contextlib.suppress(OSError):
                 self._input.write(data)
                 await self._input.drain()
 
     async def close_input(self) -> None:
-        """See `base.Exec`; in a terminal, ^D is typed."""
+        """Close the command's standard input.
+
+        Does nothing for a terminal, which uses Ctrl-D instead.
+        """
         if self._input is not None and self._streams.terminal < 0:
             self._input.close()
 
     def resize(self, rows: int, columns: int) -> None:
-        """See `base.Exec`."""
+        """Set the terminal size, if the command has a terminal."""
         if self._streams.terminal >= 0:
             terminal.resize(self._streams.terminal, rows, columns)
 
     async def wait(self) -> int:
-        """See `base.Exec`; -1: nobody knows, for the zygote was killed."""
+        """Wait for the command and return its exit code, or -1 if its parent was killed."""
         if not self._exit.done():
             answer = await self._answers.readline()
             if not self._exit.done():
@@ -177,7 +186,7 @@ class ExecProcess:
         return self._exit.result()
 
     async def close(self) -> None:
-        """See `base.Exec`."""
+        """Close the streams and the control connection, which kills a running command."""
         self._control.close()
         for transport in self._outputs:
             transport.close()

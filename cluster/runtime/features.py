@@ -1,4 +1,4 @@
-"""What tasks can ask for on this machine: nodes report it, the scheduler reads it."""
+"""Detects the task features that this node supports and reports to the scheduler."""
 
 from __future__ import annotations
 
@@ -15,18 +15,20 @@ _UNPRIVILEGED_UID = 1000
 
 
 def missing_programs() -> list[str]:
-    """Return a sentence for people if container images cannot run here."""
+    """Return a warning if crun or skopeo is not installed, or an empty list if both are."""
     missing = [name for name in (RUNTIME, skopeo.PROGRAM) if shutil.which(name) is None]
     if not missing:
         return []
-    text = f"this node runs no container images, only processes: {' and '.join(missing)} missing"
+    text = f"this node cannot run container images: {' and '.join(missing)} missing"
     return [f"{text} (install the package of that name, then restart the daemon)"]
 
 
 def find_features(cgroups: Cgroups, *, is_rootless: bool) -> frozenset[Feature]:
-    """Return what tasks may ask for here.
+    """Return the optional task features that this node supports.
 
-    cgroups: where theirs are made. is_rootless: see `node.rootless`.
+    Args:
+        cgroups: The hierarchies in which tasks get their cgroups.
+        is_rootless: Whether the daemon runs in rootless mode; see `cluster.node.process.rootless`.
     """
     found = {
         Feature.LIMITS: cgroups.version != 0,

@@ -1,6 +1,6 @@
-"""Tasks as processes of this machine, confined by namespaces: image `host` and root directories.
+"""The task driver for the image `host` and for root directories, which needs no OCI runtime.
 
-Driven by `supervised`, which keeps what a task has whatever it runs.
+Used by `supervised`. These tasks run as processes that the shim confines with namespaces.
 """
 
 from __future__ import annotations
@@ -21,12 +21,15 @@ from cluster.volumes.mounts import ImageFiles
 
 
 class HostTaskDriver:
-    """Knows how to run programs of the machine, or of a directory."""
+    """The `TaskDriver` that runs programs from the host's file system or from a root directory."""
 
     def __init__(
         self, *, hidden: Sequence[str], shared: Sequence[str], is_host_writable: bool
     ) -> None:
-        """Take what tasks may see of the machine, as `SupervisedRuntime` says it."""
+        """Configure which host files tasks can access.
+
+        See `SupervisedRuntime` for the arguments.
+        """
         self._hidden = tuple(hidden)
         self._shared = tuple(shared)
         self._is_host_writable = is_host_writable
@@ -37,17 +40,32 @@ class HostTaskDriver:
         directory: Path,  # noqa: ARG002
         on_progress: Callable[[str], None],  # noqa: ARG002
     ) -> None:
-        """See `supervised.TaskDriver`."""
+        """Check that the root directory, command, user and working directory of a task exist.
+
+        Args:
+            execution: The task.
+            directory: Unused.
+            on_progress: Unused, because nothing is pulled.
+
+        Raises:
+            TaskRuntimeError: If the task cannot start as specified.
+        """
         prepare.check(execution, self._hidden)
 
     def files(self, execution: RunSpec, directory: Path) -> ImageFiles:
-        """See `supervised.TaskDriver`."""
+        """Return the root directory, if any, from which new volumes are filled, and their owner."""
         root = prepare.image_root(execution.image)
         user = _user(execution, directory)
         return ImageFiles((root,) if root else (), owner=(user.uid, user.gid))
 
     def shim_config(self, execution: RunSpec, directory: Path, sandbox: Path | None) -> ShimConfig:
-        """See `supervised.TaskDriver`."""
+        """Return the launch parameters of a host or directory task.
+
+        Args:
+            execution: The task.
+            directory: The task's directory.
+            sandbox: Path of its network namespace, or None to use the daemon's.
+        """
         root = prepare.image_root(execution.image) or HOST_ROOT
         changes_root = root == HOST_ROOT and self._is_host_writable
         launch = oci.to_shim_config(_configuration(execution, directory, sandbox))
@@ -64,13 +82,19 @@ class HostTaskDriver:
         return launch
 
     def exec_config(self, execution: RunSpec, directory: Path, spec: ExecSpec) -> ShimConfig:
-        """See `supervised.TaskDriver`."""
+        """Return the launch parameters of an exec process in a host or directory task.
+
+        Args:
+            execution: The running task.
+            directory: The task's directory.
+            spec: The command to run.
+        """
         config = _configuration(execution, directory, None)
         return oci.to_exec_config(config, spec, execution, ImageConfig())
 
 
 def _rootless_homes() -> tuple[str, ...]:
-    """Return the home of a rootless daemon, wherever it is: `host` tasks run as its owner."""
+    """Return the home of a rootless daemon, which must be hidden: tasks run as its owner."""
     with contextlib.suppress(OSError):
         home = Path.home().resolve()
         # Some system accounts have a home such as / or /usr/sbin, which tasks need.

@@ -1,4 +1,4 @@
-"""Which users this process's user namespace has: all of the machine's, or few of them."""
+"""Reads which user and group IDs are mapped in the daemon's user namespace."""
 
 from __future__ import annotations
 
@@ -9,12 +9,15 @@ _GID_MAP = Path("/proc/self/gid_map")
 
 
 def is_host_root() -> bool:
-    """Whether root here is the machine's root, and not an ordinary user of it."""
+    """Return whether UID 0 in this user namespace is the host's root, not an unprivileged user."""
     return _id_ranges()[0][:2] == (0, 0)
 
 
 def has_user(uid: int) -> bool:
-    """Whether there is a user `uid`; an ordinary user may have but his own."""
+    """Return whether `uid` is mapped in this user namespace.
+
+    A rootless node may have only one UID.
+    """
     return any(first <= uid < first + count for first, _, count in _id_ranges())
 
 
@@ -24,18 +27,21 @@ def has_group(gid: int) -> bool:
 
 
 def unmapped_user_error(uid: int) -> str:
-    """Return why no task can run as user `uid` here, for people; empty: it can."""
+    """Return an error message if `uid` is not mapped in this user namespace, or an empty string."""
     if has_user(uid):
         return ""
-    return f"this node has no user {uid}: install the package uidmap there, and reboot"
+    return f"user {uid} is not mapped on this rootless node: install the package uidmap, and reboot"
 
 
 def max_uid() -> int:
-    """Return the highest number of a user, and of a group."""
+    """Return the highest mapped UID, which is assumed to be the highest mapped GID too."""
     return max(first + count - 1 for first, _, count in _id_ranges())
 
 
 def _id_ranges(path: Path | None = None) -> list[tuple[int, int, int]]:
-    """Return the ranges: the first one here, who that is outside, how many (user_namespaces(7))."""
+    """Return the mapped ranges as (first ID inside, first ID outside, count).
+
+    See user_namespaces(7).
+    """
     lines = (path or _ID_MAP).read_text().splitlines()
     return [(int(a), int(b), int(c)) for a, b, c in map(str.split, lines)]

@@ -1,9 +1,9 @@
-"""The daemon's side of the zygote: starts it, sends it tasks, and reads how their start went.
+"""The daemon's side of the zygote: starts it, and requests shims and exec processes from it.
 
-Driven by `launch`, once per task. No child watcher and no thread: the zygote is reaped through a
-pidfd, and the supervisors are nobody's business here (see `cluster.runtime.shim.main`).
+No child watcher or thread is needed. The zygote is reaped through a pidfd, and shims are not
+children of the daemon (see `cluster.runtime.shim.main`).
 
-Invariant: at most `LAUNCHES_MAX` starts are under way, so a write to the zygote never blocks.
+Invariant: at most `LAUNCHES_MAX` starts are in progress, so a write to the zygote never blocks.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from cluster.runtime.shim.config import ShimConfig, encode
 from cluster.runtime.shim.main import STARTED, is_disconnected
 
 LAUNCHES_MAX = 8
-"""Starts under way at once; more would only compete for the processor."""
+"""Maximum number of concurrent starts. More would only compete for the CPU."""
 START_TIMEOUT_S = 30.0
-"""For a task's start, from the request to its exec; it takes milliseconds."""
+"""Timeout from the request until the task's command runs, which normally takes milliseconds."""
 _ANSWER_BYTES_MAX = 64 * 1024
 _PACKAGE_ROOT = Path(__file__).resolve().parents[2]
 _PROGRAM = """\
@@ -38,7 +38,7 @@ main(sys.argv[1:], sys.orig_argv)
 
 
 class Launcher:
-    """One zygote, started when it is first needed and again should it die."""
+    """Starts tasks through a zygote process, which it spawns on first use and again if it dies."""
 
     def __init__(self) -> None:
         self._control: socket.socket | None = None
@@ -46,10 +46,10 @@ class Launcher:
         self._launch_slots = asyncio.Semaphore(LAUNCHES_MAX)
 
     async def launch(self, launch: ShimConfig) -> None:
-        """Start a task; return when its command runs.
+        """Start a task under a new shim, and return once its command is running.
 
         Raises:
-            RuntimeFailure: it does not, and nothing of it is left running.
+            TaskRuntimeError: If the task fails to start. No process is left running.
         """
         request = encode(launch)
         async with self._launch_slots:
@@ -59,13 +59,21 @@ class Launcher:
                 self._reap_zygote(zygote)
                 answer = await _request_start(self._running_zygote(), request)
         if answer != STARTED:
-            raise TaskRuntimeError(answer.decode(errors="replace") or "the task's supervisor died")
+            raise TaskRuntimeError(
+                answer.decode(errors="replace") or "the task's shim died during the start"
+            )
 
     async def enter(self, launch: ShimConfig, shim: int, *, has_input: bool) -> ExecProcess:
-        """Start a further command in the task of a supervisor, given by its pidfd.
+        """Start an exec process in a running task.
+
+        Args:
+            launch: The command and its process settings.
+            shim: A pidfd of the task's shim.
+            has_input: Whether to keep standard input open.
 
         Raises:
-            RuntimeFailure: it does not run.
+            TaskRuntimeError: If the command fails to start.
+            OSError: If the request cannot be sent to the zygote.
         """
         async with self._launch_slots:
             zygote = self._running_zygote()
@@ -92,11 +100,11 @@ class Launcher:
 
     @property
     def pid(self) -> int:
-        """The zygote's; 0: none was needed yet."""
+        """PID of the zygote, or 0 if it has not been started yet."""
         return self._pid
 
     async def close(self) -> None:
-        """End the zygote; tasks are not touched."""
+        """Stop the zygote. Running tasks are not affected."""
         if self._control is not None:
             self._control.close()
             self._control = None
@@ -106,7 +114,8 @@ class Launcher:
         if self._control is None:
             self._control, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             with theirs:
-                # -I -S: neither the environment nor site-packages; they would cost every task.
+                # -I -S ignores the environment and site-packages, which would use memory in every
+                # shim.
                 self._pid = os.posix_spawn(
                     sys.executable,
                     [sys.executable, "-I", "-S", "-c", _PROGRAM, str(_PACKAGE_ROOT)],
@@ -118,7 +127,7 @@ class Launcher:
         return self._control
 
     def _reap_zygote(self, zygote: socket.socket) -> None:
-        """Reap a dead zygote, unless another launch did so."""
+        """Reap a dead zygote, unless a concurrent start has already done so."""
         if self._control is zygote:
             zygote.close()
             self._control = None
@@ -126,7 +135,7 @@ class Launcher:
 
 
 async def wait_for_exit(pidfd: int) -> None:
-    """Wait until the process of `pidfd` has ended, reap it if it is our child, close `pidfd`."""
+    """Wait for the process of `pidfd` to exit, reap it if it is a child, and close `pidfd`."""
     loop = asyncio.get_running_loop()
     ended = asyncio.Event()
     loop.add_reader(pidfd, ended.set)
@@ -144,7 +153,7 @@ def _reap(pidfd: int) -> None:
 
 
 async def _request_start(zygote: socket.socket, request: bytes) -> bytes:
-    """Return a new supervisor's answer to `request`; empty: it or the zygote died."""
+    """Send `request` to a new shim and return its response, or b"" if it or the zygote died."""
     try:
         ours = _request_fork(zygote)
         async with asyncio.timeout(START_TIMEOUT_S):
@@ -156,7 +165,7 @@ async def _request_start(zygote: socket.socket, request: bytes) -> bytes:
 
 
 def _request_fork(zygote: socket.socket, *descriptors: int) -> socket.socket:
-    """Have the zygote fork for us, and return the socket to who was forked."""
+    """Make the zygote fork, and return a socket that is connected to the child."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
     ours.setblocking(False)
     with theirs:
@@ -169,12 +178,12 @@ def _request_fork(zygote: socket.socket, *descriptors: int) -> socket.socket:
 
 
 def _is_closed(zygote: socket.socket) -> bool:
-    """Whether nobody is at the other end any more, dead or about to be, or we closed our own."""
+    """Return whether either end of the connection to the zygote is closed."""
     return zygote.fileno() < 0 or is_disconnected(zygote)
 
 
 async def _exchange(ours: socket.socket, request: bytes) -> bytes:
-    """Send `request` and return everything that is answered; hangs up in any case."""
+    """Send `request` and return the response. The connection is always closed afterward."""
     reader, writer = await asyncio.open_connection(sock=ours, limit=_ANSWER_BYTES_MAX)
     try:
         writer.write(request)
@@ -182,5 +191,5 @@ async def _exchange(ours: socket.socket, request: bytes) -> bytes:
         return await reader.read(_ANSWER_BYTES_MAX)
     finally:
         with contextlib.suppress(OSError):
-            ours.shutdown(socket.SHUT_RDWR)  # at once: `close` takes effect later
+            ours.shutdown(socket.SHUT_RDWR)  # disconnect now, because `close` is asynchronous
         writer.close()

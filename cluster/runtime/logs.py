@@ -1,10 +1,10 @@
-"""Reads the output that a task's supervisor keeps (layout: `cluster.runtime.shim.log_format`).
+"""Reads the log files that a task's shim writes in the format of `shim.log_format`.
 
-Driven by an async generator: it reads in pieces, gives way between them, and when following polls
-the file, because the writer is another process that may outlive us.
+Files are read in chunks, yielding to the event loop between them. Following a log polls the file,
+because the writer is a separate process that may outlive the daemon.
 
-Invariant: every record is yielded at most once and oldest first; when output is written and
-rotated away faster than a follower reads, the oldest unread file is lost, never its order.
+Invariant: records are yielded oldest first, each at most once. If files rotate faster than a
+follower reads them, the oldest unread file is skipped, but the order is preserved.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from cluster.runtime.shim.log_format import (
 )
 
 POLL_AFTER_S = 0.1
-"""How late a follower may see a line."""
+"""Polling interval when following a log."""
 _READ_BYTES_MAX = 256 * 1024
 _STREAMS = {STDOUT: LogStream.STDOUT, STDERR: LogStream.STDERR}
 
@@ -41,7 +41,15 @@ async def read_logs(
     tail: int | None,
     since_ns: int,
 ) -> AsyncGenerator[LogLine]:
-    """Yield the lines kept in `directory` as `Runtime.logs` says; `is_ended`: no more will come."""
+    """Yield the log lines of a task, oldest first.
+
+    Args:
+        directory: The task's directory.
+        is_ended: Returns whether the task has exited, so that no more lines will be written.
+        follow: Whether to keep yielding new lines until the task exits.
+        tail: Number of existing lines to yield from the end, or None for all.
+        since_ns: Unix time in nanoseconds. Earlier lines are skipped.
+    """
     reader = LogReader(directory)
     try:
         kept: deque[LogLine] = deque(maxlen=tail)
@@ -54,7 +62,7 @@ async def read_logs(
             yield line
         ended = not follow
         while not ended:
-            ended = is_ended()  # before reading, so that what came last is still read
+            ended = is_ended()  # check before reading, so that the last lines are not missed
             async for line in _read_available(reader, since_ns):
                 yield line
             if not ended:
@@ -72,17 +80,17 @@ async def _read_available(reader: LogReader, since_ns: int) -> AsyncGenerator[Lo
 
 
 class LogReader:
-    """Reads the two files of a task in order, across rotations."""
+    """Reads the two log files of a task in order, across rotations."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._file: BinaryIO | None = None
         self._rest = b""
         self._is_complete = False
-        """The file was rotated before our last look: what it holds now is all it ever will."""
+        """Whether the open file was rotated before the last read, so that it cannot grow."""
 
     def read(self) -> list[LogLine]:
-        """Return the next lines; empty: there are none yet."""
+        """Return the next log lines, or an empty list if there are no new ones."""
         while True:
             data = self._file.read(_READ_BYTES_MAX) if self._file else b""
             if data:
@@ -98,7 +106,10 @@ class LogReader:
             self._file.close()
 
     def _advance(self) -> bool:
-        """Having read all there was, find more to read; False: there is none yet."""
+        """At the end of a file, switch to the next if it was rotated.
+
+        Return whether to read again.
+        """
         if self._file is None:
             following = self._open(PREVIOUS) or self._open(CURRENT)
         elif self._is_current(self._file):
@@ -122,7 +133,7 @@ class LogReader:
         return os.path.samestat(current, os.fstat(file.fileno()))
 
     def _open(self, name: str) -> BinaryIO | None:
-        """Return file `name` opened; None: it is missing, or the one just read."""
+        """Open a log file, or return None if it is missing or is already the open file."""
         try:
             file = (self._directory / name).open("rb", buffering=0)
         except FileNotFoundError:
@@ -134,9 +145,11 @@ class LogReader:
 
 
 def split_records(data: bytes) -> tuple[list[LogLine], bytes]:
-    """Return the whole records that `data` begins with, and what follows them.
+    """Parse the complete log records at the start of `data`.
 
-    What cannot be a record is not one cut short but damage: nothing after it is returned.
+    Returns:
+        The lines, and the remaining bytes of an incomplete record. An invalid header indicates
+        corruption, so everything from there on is discarded.
     """
     lines: list[LogLine] = []
     at = 0

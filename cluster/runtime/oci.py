@@ -31,9 +31,9 @@ from cluster.runtime.shim.users import ID_MAX, User
 from cluster.volumes.plan import MountPoint
 
 ROOT = "rootfs"
-"""Where the bundle has the container's file system."""
+"""Path of the container's root file system, relative to the bundle."""
 INIT = "/sbin/docker-init"
-"""Where a container sees its init, as in Docker."""
+"""Path at which the init program is mounted in a container, as in Docker."""
 ETC_FILES = ("resolv.conf", "hosts", "hostname")
 """Files of the task's directory that are bound into /etc."""
 _RESTRICTED_OPTIONS = ("nosuid", "noexec", "nodev")
@@ -60,8 +60,11 @@ Json = dict[str, Any]
 
 
 def arguments(execution: RunSpec, image: ImageConfig) -> tuple[str, ...]:
-    """Return the argument list; empty: neither task nor image says what to start."""
-    if execution.entry_point:  # Docker's rule: another entry point leaves the image's Cmd out, too
+    """Return a task's command line, merged with its image's.
+
+    It is empty if neither has a command.
+    """
+    if execution.entry_point:  # as in Docker, overriding the entry point also drops the image's Cmd
         return execution.arguments
     return (*image.entry_point, *(execution.command or image.command))
 
@@ -76,12 +79,16 @@ def configuration(
     sandbox: Path | None,
     init: str = "",
 ) -> Json:
-    """Return the task's configuration.
+    """Return the OCI runtime configuration (config.json) of a task.
 
-    user: who runs it. mounts: what it asks for; the bundle has them, numbered. directory: the
-    task's, with its files for /etc. sandbox: its network namespace; None: the daemon's own. init:
-    program of the node that becomes the first process, and starts the command; empty: the command
-    itself is.
+    Args:
+        execution: The task.
+        image: Defaults from the task's image.
+        user: The resolved user that runs the command.
+        mounts: The task's mounts, which the shim stages in the bundle by their index.
+        directory: The task's directory, which contains the files to bind into /etc.
+        sandbox: Path of the network namespace, or None to use the daemon's.
+        init: Host path of an init program to run as PID 1, or empty to run the command as PID 1.
     """
     network = {"type": "network", "path": str(sandbox)}
     options = execution.options
@@ -113,7 +120,7 @@ def configuration(
 
 
 def to_shim_config(config: Json) -> ShimConfig:
-    """Return the process settings of a configuration. The caller adds the file system."""
+    """Convert the process settings of an OCI configuration. The caller adds the file system."""
     process, linux = config["process"], config["linux"]
     user, capabilities = process["user"], process["capabilities"]["bounding"]
     return ShimConfig(
@@ -166,7 +173,7 @@ def _rlimit(limit: Json) -> tuple[int, int, int]:
 
 
 def _sysctls() -> dict[str, str]:
-    """Return settings of the container's own network: every user may take port 80, and ping."""
+    """Return the default network sysctls, which let every user bind to low ports and use ping."""
     return {
         "net.ipv4.ip_unprivileged_port_start": "0",
         "net.ipv4.ping_group_range": f"0 {min(max_uid(), ID_MAX)}",
@@ -201,7 +208,7 @@ def _process(execution: RunSpec, image: ImageConfig, user: User, *, has_init: bo
 
 
 def _limit(value: int) -> int:
-    """Return a limit as setrlimit(2) takes it."""
+    """Convert a ulimit value for setrlimit(2). A negative value means unlimited."""
     return _NO_LIMIT if value < 0 else value
 
 
@@ -234,14 +241,14 @@ def _cgroup_mount(directory: Path) -> Json:
 
 
 def _without(mounts: Sequence[MountPoint], defaults: list[Json]) -> list[Json]:
-    """Return the defaults that the task does not replace."""
+    """Return the default mounts whose targets the task's own mounts do not replace."""
     taken = {mount.target for mount in mounts}
     return [mount for mount in defaults if mount["destination"] not in taken]
 
 
 def _own_mount(directory: Path, number: int, mount: MountPoint) -> Json:
     options = ["rbind", RSLAVE if RSLAVE in mount.options else "rprivate"]
-    # crun gives the mount new flags; what is mounted below it keeps those that the bundle gave it.
+    # crun resets the flags of this mount. Its submounts keep the flags that the shim set.
     if not mount.source:
         options += _RESTRICTED_OPTIONS
     elif mount.source not in SAFE_DEVICES:
@@ -252,7 +259,7 @@ def _own_mount(directory: Path, number: int, mount: MountPoint) -> Json:
 
 
 def _file_mounts(directory: Path, paths: Sequence[str]) -> list[Json]:
-    """Return the mounts of secrets and configs; all that is below /run/secrets is one."""
+    """Return the mounts of secrets and configs. All files below /run/secrets share one mount."""
     places = {path: staged_path(path, number) for number, path in enumerate(paths)}
     mounts = {path: kept for path, kept in places.items() if not path.startswith(f"{SECRETS}/")}
     if len(mounts) < len(places):

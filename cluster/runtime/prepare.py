@@ -1,6 +1,6 @@
-"""Checks whether a task can run, and what it will see, before it starts.
+"""Validates a task before it starts, and derives its user, /etc files and shim parameters.
 
-Called by `process` and `supervised`. It looks at the file system, and writes only to the task's
+Used by `supervised` and the task drivers. It reads the file system, but writes only to the task's
 directory.
 """
 
@@ -23,14 +23,14 @@ from cluster.runtime.shim.users import User, find_user
 from cluster.volumes.plan import MountPoint
 
 LAYER = "layer"
-"""In a task's directory: what it changes of its file system."""
+"""Subdirectory of the task's directory that holds its writable layer."""
 _NOBODY = 65534
-"""User and group of tasks of image `host` that name none."""
+"""Default UID and GID of `host` tasks."""
 _TASK_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
 _MOUNTS = "mounts.json"
 _USER = "user.json"
 _HOSTNAME_LENGTH = 12
-"""Docker: the first 12 characters of a container's id."""
+"""Length of the task ID prefix that is the default hostname, as in Docker."""
 _LOCALHOST = """\
 127.0.0.1\tlocalhost
 ::1\tlocalhost ip6-localhost ip6-loopback
@@ -38,12 +38,14 @@ _LOCALHOST = """\
 
 
 def check(execution: RunSpec, hidden: Sequence[str]) -> None:
-    """Check everything that can be checked before the start.
+    """Check the root directory, command, user and working directory of a host or directory task.
 
-    hidden: what no task may see, each an absolute path.
+    Args:
+        execution: The task.
+        hidden: Absolute host paths that no task may see.
 
     Raises:
-        RuntimeFailure: it can never start as asked; the text says why, in Docker's words.
+        TaskRuntimeError: If the task cannot start. The message matches Docker's where possible.
     """
     root = image_root(execution.image)
     if root:
@@ -64,10 +66,10 @@ def check(execution: RunSpec, hidden: Sequence[str]) -> None:
 
 
 def image_root(image: str) -> str:
-    """Return the directory that becomes the root; empty: the machine's own.
+    """Return the resolved root directory of a directory image, or an empty string for `host`.
 
     Raises:
-        RuntimeFailure: the image is neither `host` nor a directory.
+        TaskRuntimeError: If the image is neither `host` nor the absolute path of a directory.
     """
     if image == HOST_IMAGE:
         return ""
@@ -78,23 +80,26 @@ def image_root(image: str) -> str:
 
 
 def _check_no_overlap(image: Path, hidden: Sequence[str]) -> None:
-    """Refuse an image that shares files with what is hidden, under whatever names."""
+    """Reject a directory image that overlaps a hidden path, even through a bind mount."""
     for path in map(Path, hidden):
         if _is_in(path, image) or _is_in(image, path):
             raise TaskRuntimeError(
-                f"{image} cannot be an image: it contains, or lies in, the node's own {path}"
+                f"invalid image directory {image}: it overlaps the node's private path {path}"
             )
 
 
 def _is_in(path: Path, directory: Path) -> bool:
-    """Whether `directory` is `path` or above it; bind mounts give one directory several names."""
+    """Return whether `path` is in `directory`, comparing inodes to detect bind mounts."""
     return directory.exists() and any(
         above.exists() and above.samefile(directory) for above in (path, *path.parents)
     )
 
 
 def user(execution: RunSpec) -> str:
-    """Return who runs the task, as `RunSpec.user` says it; empty: the daemon's user."""
+    """Return the user of a host or directory task, in the format of `RunSpec.user`.
+
+    A `host` task defaults to `nobody` where possible. An empty result means the daemon's user.
+    """
     if execution.user or execution.image != HOST_IMAGE:
         return execution.user
     return f"{_NOBODY}:{_NOBODY}" if is_host_root() and has_user(_NOBODY) else ""
@@ -108,7 +113,7 @@ def check_groups(layers: Sequence[str], groups: Sequence[str]) -> None:
         groups: Names or IDs.
 
     Raises:
-        RuntimeFailure: If a group is unknown, or is not mapped on this node.
+        TaskRuntimeError: If a group is unknown, or is not mapped on this node.
     """
     try:
         gids = find_user(layers, "0:0", groups).groups if groups else ()
@@ -132,7 +137,7 @@ def pinned_user(directory: Path, layers: Sequence[str], name: str, groups: Seque
         groups: Additional groups.
 
     Raises:
-        RuntimeFailure: If the user or a group cannot be resolved.
+        TaskRuntimeError: If the user or a group cannot be resolved.
     """
     record = directory / _USER
     with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
@@ -147,25 +152,28 @@ def pinned_user(directory: Path, layers: Sequence[str], name: str, groups: Seque
 
 
 def console(execution: RunSpec) -> str:
-    """Return what the task has besides its outputs (see `Launch`)."""
+    """Return the value of `ShimConfig.console` for a task: terminal, open input, or neither."""
     if execution.options.has_tty:
         return terminal.TERMINAL
     return terminal.INPUT if execution.options.is_stdin_open else ""
 
 
 def log_bytes_max(execution: RunSpec) -> str:
-    """Return how much of the task's output is kept, as `Launch` has it."""
+    """Return the size limit of a task's log, in the format of `ShimConfig.log_bytes_max`."""
     driver = execution.log_driver
     return "0" if driver.name == "none" else str(driver.bytes_max or "")
 
 
 def hostname(execution: RunSpec) -> str:
-    """Return the host name that the task sees."""
+    """Return the task's hostname, which defaults to a prefix of its ID."""
     return execution.hostname or execution.task_id[:_HOSTNAME_LENGTH]
 
 
 def etc_files(execution: RunSpec) -> dict[str, str]:
-    """Return the files to bind into /etc, text by name; without a DNS server no resolv.conf."""
+    """Return the contents of the files to bind into /etc, by file name.
+
+    `resolv.conf` is omitted if the task has no DNS server.
+    """
     hosts = [f"{address}\t{name}\n" for address, name in execution.init_hosts]
     files = {
         "hostname": f"{hostname(execution)}\n",
@@ -182,12 +190,12 @@ def etc_files(execution: RunSpec) -> dict[str, str]:
 
 
 def save_mounts(directory: Path, mounts: Sequence[MountPoint]) -> None:
-    """Write down, until the start, what the task whose directory it is mounts, in order."""
+    """Store the ordered mounts of a prepared task in its directory, for use when it starts."""
     (directory / _MOUNTS).write_bytes(msgspec.json.encode(mounts))
 
 
 def load_mounts(directory: Path) -> Sequence[MountPoint]:
-    """Return what `save_mounts` has written down."""
+    """Return the mounts that `save_mounts` stored, or an empty sequence if there are none."""
     try:
         return msgspec.json.decode((directory / _MOUNTS).read_bytes(), type=list[MountPoint])
     except FileNotFoundError:
@@ -195,20 +203,20 @@ def load_mounts(directory: Path) -> Sequence[MountPoint]:
 
 
 def shim_mounts(mounts: Sequence[MountPoint]) -> Mounts:
-    """Return mounts as `Launch` has them."""
+    """Convert mounts to the format of `ShimConfig.mounts`."""
     return tuple((it.target, it.source, ",".join(it.options), *it.hidden) for it in mounts)
 
 
 def shim_files(execution: RunSpec) -> TaskFiles:
-    """Return secrets and configs as `Launch` has them."""
+    """Convert a task's secrets and configs to the format of `ShimConfig.files`."""
     return tuple((f.path, f.content, f.uid, f.gid, f.mode) for f in execution.files)
 
 
 def signal_number(name: str) -> int:
-    """Return the number of a signal given as `SIGTERM`, `TERM` or `15`; empty is SIGTERM.
+    """Return the number of a signal such as `SIGTERM`, `TERM` or `15`. An empty name means SIGTERM.
 
     Raises:
-        RuntimeFailure: there is no such signal.
+        TaskRuntimeError: If the signal is unknown.
     """
     upper = (name or "SIGTERM").upper()
     if upper.isdecimal() and int(upper) in signal.valid_signals():
@@ -220,5 +228,5 @@ def signal_number(name: str) -> int:
 
 
 def is_task_id(task_id: str) -> bool:
-    """Whether `task_id` can name a directory."""
+    """Return whether `task_id` is safe to use as a directory name."""
     return _TASK_ID.fullmatch(task_id) is not None

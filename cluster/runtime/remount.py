@@ -1,8 +1,8 @@
-"""Puts the node's API socket again where a running task mounts it.
+"""Replaces the API socket that is mounted in a running task after the daemon restarts.
 
-Every daemon makes a new socket. What a task has mounted is the one of the daemon that started it,
-where nobody answers any more: proxies that watch the cluster would have to be restarted with every
-upgrade. Run as a program of its own, for only a process without threads can enter the task's files.
+Each daemon creates a new socket, while the task's bind mount still refers to the old one. Without
+this, proxies that watch the cluster would need a restart after every upgrade. The work is done in
+a helper process, because only a single-threaded process can join another mount namespace.
 """
 
 from __future__ import annotations
@@ -26,9 +26,15 @@ TIMEOUT_S = 10.0
 
 
 async def remount(pid: int, source: Path, target: str) -> str:
-    """Mount `source` on `target` in the file system of process `pid`; return why not, or nothing.
+    """Replace a bind mount in a running task, using a confined helper process.
 
-    pid: on this node.
+    Args:
+        pid: PID, on this node, of a process in the task.
+        source: Host path to mount.
+        target: Existing mount point in the task.
+
+    Returns:
+        An error message, or an empty string on success.
     """
     command = helper_command(__name__, str(pid), str(source), target)
     process = await asyncio.create_subprocess_exec(
@@ -40,13 +46,21 @@ async def remount(pid: int, source: Path, target: str) -> str:
     except TimeoutError:
         process.kill()
         await process.wait()
-        return f"not done in {TIMEOUT_S:g} s"
+        return f"timed out after {TIMEOUT_S:g} s"
     lines = errors.decode(errors="replace").splitlines()
-    return "" if process.returncode == 0 else (lines or ["no reason given"])[-1]
+    return (
+        ""
+        if process.returncode == 0
+        else (lines or ["the helper process failed without an error message"])[-1]
+    )
 
 
 def main(pid: str, source: str, target: str) -> None:
-    """Do it; what was there is let go."""
+    """Replace the mount at `target` in the root of process `pid` with `source`. Runs in the helper.
+
+    Raises:
+        ValueError: If `target` has a different file type than `source`.
+    """
     copy = syscalls.copy_mount(source)
     root = task_root(int(pid), changes_mounts=True)
     confine(root, CAP_SYS_ADMIN | FILE_CAPABILITIES, keep=(copy,))

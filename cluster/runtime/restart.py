@@ -1,7 +1,7 @@
-"""Resets the directory of an ended task, so that the task can start again.
+"""Resets the directory of an exited task, so that the task can start again.
 
-A marker file permits this. Permission is withdrawn by deleting the marker, because that also works
-on a full disk. All functions block, and raise OSError.
+A marker file permits restarts. Permission is withdrawn by deleting the marker, because that also
+works on a full disk. All functions block, and can raise OSError.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def clear(directory: Path) -> None:
     """Delete the state of the last run, except for its log."""
     eviction.remove_layer(directory)  # a volatile overlay cannot be mounted twice
     if not (directory / main.EXIT).exists():
-        # After a power cut, the log may end in a partial record that would hide all later ones.
+        # After a power loss, the log may end in a partial record that would hide all later ones.
         with contextlib.suppress(FileNotFoundError):
             (directory / log_format.CURRENT).rename(directory / log_format.PREVIOUS)
     for name in (console.SOCKET, main.ALIVE, main.EXIT):

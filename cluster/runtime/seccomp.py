@@ -1,11 +1,15 @@
-"""Compiles the list of system calls that a task may make into a seccomp filter.
+"""The allowlist of system calls for tasks, as a compiled seccomp filter and as an OCI profile.
 
-`compile_filter` is called once by a daemon; every process loads its result before it becomes its
-command (`isolation`). Containers get the same list as `oci_profile`, which their runtime compiles.
-Calls that ask for a capability are refused to who lacks it: a user namespace would give it to them,
-and most holes of the kernel were found there.
+The daemon compiles and caches the filter (`compile_filter`), and each process loads it before it
+executes its command (`shim.isolation`). Containers get the same rules from `oci_profile`, which
+crun compiles.
 
-Invariant: what is not listed is refused, so a call that a later kernel brings is refused as well.
+Calls that require a capability are denied to tasks that lack it. A task could otherwise gain the
+capability in a new user namespace, and reach the code in which most kernel vulnerabilities were
+found.
+
+Invariant: calls that are not listed are denied, including those that future kernels add.
+
 Source: the default profile of the Docker Engine (moby/profiles, seccomp/default.json);
 seccomp_rule_add(3).
 """
@@ -68,7 +72,7 @@ ALLOWED = {
         kill pause pidfd_send_signal rt_sigaction rt_sigpending rt_sigprocmask rt_sigqueueinfo
         rt_sigreturn rt_sigsuspend rt_sigtimedwait rt_sigtimedwait_time64 rt_tgsigqueueinfo
         sigaltstack signalfd signalfd4 sigprocmask sigreturn tgkill tkill""",
-    "users and what confines them": """
+    "credentials and sandboxing": """
         capget capset getegid getegid32 geteuid geteuid32 getgid getgid32 getgroups getgroups32
         getresgid getresgid32 getresuid getresuid32 getuid getuid32 landlock_add_rule
         landlock_create_ruleset landlock_restrict_self seccomp setfsgid setfsgid32 setfsuid
@@ -80,13 +84,13 @@ ALLOWED = {
         setitimer time timer_create timer_delete timer_getoverrun timer_gettime timer_gettime64
         timer_settime timer_settime64 timerfd_create timerfd_gettime timerfd_gettime64
         timerfd_settime timerfd_settime64""",
-    "messages between processes": """
+    "IPC": """
         ipc mq_getsetattr mq_notify mq_open mq_timedreceive mq_timedreceive_time64 mq_timedsend
         mq_timedsend_time64 mq_unlink msgctl msgget msgrcv msgsnd semctl semget semop semtimedop
         semtimedop_time64 shmat shmctl shmdt shmget""",
-    "the machine": "getrandom sysinfo uname",
+    "system information": "getrandom sysinfo uname",
 }
-"""Calls that are allowed whatever their arguments, by subject."""
+"""System calls that are allowed with any arguments, grouped by topic."""
 BY_CAPABILITY = {
     "CAP_BPF": "bpf",
     "CAP_DAC_READ_SEARCH": "open_by_handle_at",
@@ -105,10 +109,10 @@ BY_CAPABILITY = {
     "CAP_SYS_TIME": "clock_settime clock_settime64 settimeofday stime",
     "CAP_SYS_TTY_CONFIG": "vhangup",
 }
-"""Calls that are allowed besides to those who hold a capability."""
+"""Additional system calls that each capability allows."""
 
 _SECOND_ARCHITECTURES = {"x86_64": 0x40000003, "aarch64": 0x40000028}
-"""SCMP_ARCH_X86 and SCMP_ARCH_ARM: 32-bit programs run on these processors, too."""
+"""The 32-bit architecture that each CPU also runs: SCMP_ARCH_X86 and SCMP_ARCH_ARM."""
 _OCI_ARCHITECTURES = {
     "x86_64": ("SCMP_ARCH_X86_64", "SCMP_ARCH_X86"),
     "aarch64": ("SCMP_ARCH_AARCH64", "SCMP_ARCH_ARM"),
@@ -116,29 +120,32 @@ _OCI_ARCHITECTURES = {
 _NAMESPACES = 0x7E020000
 """All CLONE_NEW* flags of clone(2)."""
 _PERSONALITIES = (0x0, 0x8, 0x20000, 0x20008, 0xFFFFFFFF)
-"""Linux, 32-bit addresses, uname 2.6, both, and the question which one it is."""
+"""Allowed personality(2) values: PER_LINUX and PER_LINUX32, with or without UNAME26, and query."""
 _AF_ALG, _AF_VSOCK = 38, 40
-"""The kernel's own cryptography, and a way to the machine's virtual machines."""
+"""Denied address families: the kernel's crypto API, and communication with virtual machines."""
 _AF_MAX = 46
 """Number of address families in Linux 5.15."""
 
 
 def missing() -> list[str]:
-    """Return why tasks cannot be confined here, and what to install; empty: they can."""
+    """Return an error with installation advice if libseccomp is missing, or else an empty list."""
     try:
         ctypes.CDLL(LIBRARY)
     except OSError:
         packages = "libseccomp2 (Debian, Ubuntu) or libseccomp (Fedora, RHEL)"
-        return [f"tasks cannot be confined without {LIBRARY}: install {packages}"]
+        return [f"failed to load {LIBRARY}, which is required to run tasks: install {packages}"]
     return []
 
 
 @lru_cache(maxsize=16)
 def compile_filter(capabilities: Sequence[str]) -> bytes:
-    """Return the filter for who holds `capabilities`: struct sock_filter, 8 bytes an instruction.
+    """Compile the seccomp filter for a task that has the given capabilities.
+
+    Returns:
+        An array of `struct sock_filter`, 8 bytes per instruction.
 
     Raises:
-        RuntimeFailure: the library is not there, or knows nothing of this processor.
+        TaskRuntimeError: If libseccomp is missing or does not support this CPU architecture.
     """
     if problems := missing():
         raise TaskRuntimeError("; ".join(problems))
@@ -150,7 +157,7 @@ def compile_filter(capabilities: Sequence[str]) -> bytes:
 
 
 def oci_profile(capabilities: Collection[str]) -> dict[str, object]:
-    """Return the list for who holds `capabilities` (`CAP_…`), as runtimes of containers read it."""
+    """Return the OCI `linux.seccomp` section for a task with the given `CAP_*` capabilities."""
     syscalls: list[dict[str, object]] = []
     for rule in _rules(capabilities):
         entry: dict[str, object] = {"names": list(rule.names), "action": "SCMP_ACT_ALLOW"}
@@ -165,7 +172,7 @@ def oci_profile(capabilities: Collection[str]) -> dict[str, object]:
     return {
         "defaultAction": "SCMP_ACT_ERRNO",
         "defaultErrnoRet": errno.EPERM,
-        # None: the runtime takes the one that it was built for.
+        # If this is empty, crun uses its native architecture.
         "architectures": list(_OCI_ARCHITECTURES.get(platform.machine(), ())),
         "syscalls": syscalls,
     }
@@ -185,5 +192,6 @@ def _rules(capabilities: Collection[str]) -> Iterator[Rule]:
     if "clone" not in allowed:
         flags = 1 if platform.machine() == "s390x" else 0
         yield Rule(("clone",), ((flags, Operator.MASKED_EQ, _NAMESPACES, 0),))
-        # Its flags lie in memory, out of a filter's sight; the C library falls back to clone.
+        # A filter cannot inspect the flags of clone3, which are in memory. With ENOSYS, the C
+        # library falls back to clone.
         yield Rule(("clone3",), errno=errno.ENOSYS)

@@ -1,10 +1,10 @@
-"""The processes of a task, and what they use, as the kernel tells in /proc.
+"""Lists the processes of a task and measures their resource usage, from /proc.
 
-Works for processes and containers, with control groups and without. Reading takes a millisecond
-for each few dozen processes of the machine: call it in a thread.
+Works for all kinds of task, with or without cgroups. Each call scans all processes of the host, so
+call it in a thread.
 
-A task's processes are those of its supervisor's pid namespace, or of the namespaces below it where
-the task is a container; commands that were added later (`Runtime.execute`) are among them.
+A task consists of the processes in its shim's PID namespace or, for a container, in the namespaces
+nested in it. This includes exec processes.
 """
 
 from __future__ import annotations
@@ -19,30 +19,30 @@ from pathlib import Path
 import psutil
 
 COMMAND_BYTES_MAX = 8192
-"""A task can give each of its processes a command line of several MiB."""
+"""Size at which command lines are truncated. A task can make each one several MiB long."""
 PROC = Path("/proc")
 
 
 @dataclass(frozen=True, slots=True)
 class Process:
-    """One process; times in seconds."""
+    """A process of a task, as listed by `docker top`."""
 
     pid: int
-    """On this node."""
+    """PID as seen from the daemon, not from inside the task."""
     parent: int
     uid: int
     started_at: float
-    """Unix time."""
+    """Start time, in Unix seconds."""
     user_s: float
-    """Processor time, that of ended children included."""
+    """CPU time in user mode, including that of exited children."""
     system_s: float
     command: str
-    """Its arguments, or its name in brackets."""
+    """The command line, or the process name in brackets if the command line is empty."""
 
 
 @dataclass(frozen=True, slots=True)
 class Traffic:
-    """What passed one network interface."""
+    """Traffic counters of one network interface."""
 
     received_bytes: int
     received_packets: int
@@ -52,24 +52,24 @@ class Traffic:
 
 @dataclass(frozen=True, slots=True)
 class TaskUsage:
-    """What a task uses, and has used since its start."""
+    """Current memory use and process count of a task, and its cumulative CPU time and traffic."""
 
     user_s: float
     system_s: float
     memory_bytes: int
-    """Pages that several processes share count for each by its part (PSS, proc(5))."""
+    """Proportional set size (PSS), which divides shared pages among processes; see proc(5)."""
     processes: int
     traffic: Mapping[str, Traffic]
 
 
 def processes_of(shim: int) -> Sequence[Process]:
-    """Return the processes of the task whose supervisor is `shim`, by pid."""
+    """Return the processes of a task, sorted by PID, given the PID of its shim."""
     children, namespaces = _read_tree()
     own = namespaces.get(shim)
     if own is None:
         return []
     below = [shim]
-    for pid in below:  # grows meanwhile
+    for pid in below:  # the list grows during the loop
         below += children.get(pid, [])
     containers = {namespaces[pid] for pid in below} - {own}
     requested = containers or {own}
@@ -78,7 +78,7 @@ def processes_of(shim: int) -> Sequence[Process]:
 
 
 def usage_of(shim: int) -> TaskUsage:
-    """Return what the task whose supervisor is `shim` uses."""
+    """Return the resource usage of a task, given the PID of its shim."""
     found = processes_of(shim)
     ended = _read(shim, own_time=False)
     counted = [*found, *([ended] if ended else [])]
@@ -92,13 +92,13 @@ def usage_of(shim: int) -> TaskUsage:
 
 
 def host_cpu_s() -> float:
-    """Return the time that all processors of this machine have been there, idle or not."""
+    """Return the total time of all CPUs of the host since boot, including idle time."""
     times = psutil.cpu_times()
     return sum(times) - times.guest - times.guest_nice  # also included in `user` and `nice`
 
 
 def _read_tree() -> tuple[Mapping[int, list[int]], dict[int, str]]:
-    """Return every process's children, and its pid namespace."""
+    """Return the children and the PID namespace of every process, each by PID."""
     children, namespaces = defaultdict[int, list[int]](list), dict[int, str]()
     for pid in psutil.pids():
         with contextlib.suppress(OSError):  # the process has exited, or access is denied
@@ -111,7 +111,10 @@ def _read_tree() -> tuple[Mapping[int, list[int]], dict[int, str]]:
 
 
 def _read(pid: int, *, own_time: bool = True) -> Process | None:
-    """Return a process; None: it has ended. own_time: else only that of its ended children."""
+    """Read a process, or return None if it has exited.
+
+    Without `own_time`, only the CPU time of its exited children is counted.
+    """
     path = PROC / str(pid)
     try:
         process = psutil.Process(pid)

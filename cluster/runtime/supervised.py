@@ -1,22 +1,27 @@
-"""Runs tasks below supervisors, as processes or containers: the runtime of every node.
+"""The production `Runtime`, which runs every container and host task under a shim.
 
-Driven by the agent through `Runtime`. A task's image decides which `TaskDriver` knows how to run it;
-whatever runs is kept, stopped, found again and removed in the same way here.
+A task's image selects the `TaskDriver` that prepares it. Starting, stopping, adopting and removing
+are the same for all tasks.
 
-Everything known of a task is in its directory and in the kernel, nothing in this object, so a
-daemon that starts again sees what its killed predecessor saw: `adopt` lists directories, and every
-other method works on an adopted task as on its own.
+The state of a started task is in its directory and in the kernel, not in this object. A restarted
+daemon therefore sees the same state as its predecessor: `adopt` lists the directories, and all
+other methods also work on adopted tasks.
 
-A task's directory (0700, named by the task's id) holds: `resolv.conf`, `hosts`, `hostname` (bound
-into its /etc), `output*` (its log), `alive` (locked while it runs), `exit` (how it ended) and, of a
-container, `image` (see `container`).
+A task's directory is named after its ID, has mode 0700, and contains:
 
-Control groups are made and removed by threads: the kernel does that for one after the other, and
-took over two seconds where eight daemons of one machine started 150 tasks, in which nothing else
-of a node would have been answered.
+    resolv.conf, hosts, hostname   bound into the task's /etc
+    output, output.1               the log
+    alive                          locked while the shim runs
+    exit                           the exit code
+    image                          the image of a container (see `container`)
 
-Invariants: a task that was started, runs no more and has no exit was killed with its supervisor
-or by the end of the machine. Secrets are never written to the directory.
+Cgroups are created and removed in threads. The kernel serializes these operations, so under load
+they could block the event loop for seconds.
+
+Invariants:
+- If a started task is no longer running and has no `exit` file, its shim was killed or the host
+  went down.
+- Secrets are never written to the directory.
 """
 
 from __future__ import annotations
@@ -69,53 +74,66 @@ from cluster.volumes.mounts import ImageFiles, TaskMounts
 logger = logging.getLogger(__name__)
 
 KILL_TIMEOUT_S = 5.0
-"""For a supervisor that was asked to end its task; then it is killed itself."""
+"""Time that a shim has to kill its task and exit, after which the shim itself is killed."""
 _FLOCK = struct.Struct("hhqqi4x")
 """struct flock of 64-bit Linux: type, whence, start, length, pid (fcntl(2))."""
 _THREADS = 2
-"""For what the kernel takes long for."""
+"""Number of threads for slow kernel operations, such as creating cgroups."""
 
 T = TypeVar("T")
 
 
 class TaskDriver(Protocol):
-    """Knows how to run some images."""
+    """Prepares one kind of task, such as containers, and builds its launch parameters."""
 
     async def prepare(
         self, execution: RunSpec, directory: Path, on_progress: Callable[[str], None]
     ) -> None:
-        """Check what can be checked before the start, and have everything here that it needs.
+        """Validate a task, and fetch everything that it needs in order to start.
 
-        directory: the task's own; this kind's files may be added to it. tell: see `Runtime`.
+        Args:
+            execution: The task.
+            directory: The task's directory, to which the driver may add files.
+            on_progress: Called with human-readable progress messages of the image pull.
 
         Raises:
-            RuntimeFailure: it can never start as asked.
+            TaskRuntimeError: If the task cannot start as specified.
         """
         ...
 
     def files(self, execution: RunSpec, directory: Path) -> ImageFiles:
-        """Return what the mounts of a prepared task take from its image."""
+        """Return the image data for creating and filling the volumes of a prepared task."""
         ...
 
     def shim_config(self, execution: RunSpec, directory: Path, sandbox: Path | None) -> ShimConfig:
-        """Return what the supervisor is told, but for its groups; may take a while.
+        """Return the launch parameters of a prepared task, except for its cgroups. May block.
+
+        Args:
+            execution: The task.
+            directory: The task's directory.
+            sandbox: Path of its network namespace, or None to use the daemon's.
 
         Raises:
-            RuntimeFailure: it cannot start.
+            TaskRuntimeError: If the task cannot start.
         """
         ...
 
     def exec_config(self, execution: RunSpec, directory: Path, spec: ExecSpec) -> ShimConfig:
-        """Return the process settings of an exec, derived from the task's OCI configuration.
+        """Return the launch parameters of an exec process, based on the task's OCI settings.
+
+        Args:
+            execution: The running task.
+            directory: The task's directory.
+            spec: The command to run.
 
         Raises:
-            RuntimeFailure: it cannot start.
+            TaskRuntimeError: If the command cannot start.
         """
         ...
 
 
 class SupervisedRuntime:
-    """Runs processes and containers; keeps everything in one directory."""
+    """The `Runtime` that runs each task under a shim, and stores task state in one directory."""
 
     def __init__(
         self,
@@ -129,17 +147,19 @@ class SupervisedRuntime:
         cgroups: Cgroups | None = None,
         launcher: Launcher | None = None,
     ) -> None:
-        """Use `directory`, made if missing.
+        """Create the runtime, and its directory if that is missing.
 
         Args:
-            directory: this runtime's alone; tasks do not see it.
-            images: where containers have their file systems from; None: there are no images.
-            mounts: makes volumes and the like ready; None: tasks mount nothing.
-            hidden: other directories and files that tasks must not see: the node's own.
-            shared: people's directories that tasks of image `host` may read.
-            is_host_writable: such tasks see all else of the machine, and write to it.
-            cgroups: None: what the machine lets us write to.
-            launcher: None: one of its own.
+            directory: State directory for the exclusive use of this runtime. It is hidden from
+                tasks.
+            images: Source of container images. If None, containers cannot run.
+            mounts: Prepares volumes and other mounts. If None, the mounts of tasks are ignored.
+            hidden: Other private files and directories of the node, which tasks must not see.
+            shared: Host directories that `host` tasks may read.
+            is_host_writable: Whether `host` tasks can read and write all host files except
+                `hidden`.
+            cgroups: Hierarchies for the cgroups of tasks. Detected by default.
+            launcher: Starts the shims. By default, a new one is created.
         """
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._directory = directory.resolve()
@@ -154,12 +174,15 @@ class SupervisedRuntime:
         self._launcher = Launcher() if launcher is None else launcher
         self._threads = ThreadPoolExecutor(_THREADS, thread_name_prefix="runtime")
         self._standbys: set[str] = set()
-        """Prepared tasks whose volumes are not attached yet. The next daemon prepares anew."""
+        """Prepared tasks whose volumes are not attached yet.
+
+        A restarted daemon prepares them again.
+        """
         self._evictions: dict[str, str] = {}
         """Error of each evicted task. It is kept in memory, because the disk is full."""
         self._launching: set[str] = set()
         self._reclaimed: set[str] = set()
-        """Ended tasks whose layers were deleted under disk pressure."""
+        """Exited tasks whose layers were deleted under disk pressure."""
         self._layer_lock = asyncio.Lock()
         """Keeps a task from restarting while its old layer is being deleted."""
 
@@ -168,14 +191,18 @@ class SupervisedRuntime:
         await eviction.watch_disk(self._directory, self._evict, self._reclaim_layers)
 
     async def close(self) -> None:
-        """Let go of everything; tasks keep running."""
+        """Stop the worker threads and the zygote. Tasks keep running."""
         self._threads.shutdown(wait=False, cancel_futures=True)
         await self._launcher.close()
 
     async def prepare(
         self, execution: RunSpec, on_progress: Callable[[str], None] = ignore
     ) -> None:
-        """See `Runtime.prepare`."""
+        """Create a task's directory, pull its image and prepare its mounts. See `Runtime.prepare`.
+
+        Raises:
+            TaskRuntimeError: If the task cannot start as specified. Nothing is left behind.
+        """
         directory = self._task_directory(execution.task_id)
         if (directory / shim.ALIVE).exists():
             return
@@ -193,10 +220,14 @@ class SupervisedRuntime:
                 raise
             if isinstance(error, ClusterError):
                 raise TaskRuntimeError(str(error)) from error
-            raise TaskRuntimeError(f"cannot prepare the task: {error}") from error
+            raise TaskRuntimeError(f"failed to prepare the task: {error}") from error
 
     async def start(self, execution: RunSpec, sandbox: Path | None) -> int:
-        """See `Runtime.start`; the pid is the supervisor's, 0 when the task has ended already."""
+        """Start a prepared task and return its shim's PID, or 0 if it has already exited.
+
+        Raises:
+            TaskRuntimeError: If the task is not prepared or fails to start.
+        """
         directory = self._task_directory(execution.task_id)
         if not directory.is_dir():
             raise TaskRuntimeError(f"task {execution.task_id} was not prepared")
@@ -210,7 +241,7 @@ class SupervisedRuntime:
             try:
                 await self._launch(execution, directory, sandbox)
             except asyncio.CancelledError:
-                self._abandon(directory)  # `remove` sees to its groups
+                self._abandon(directory)  # `remove` deletes its cgroups later
                 raise
             except TaskRuntimeError:
                 self._abandon(directory)
@@ -221,7 +252,11 @@ class SupervisedRuntime:
         return shim_pid(directory)
 
     async def renew_socket(self, execution: RunSpec) -> None:
-        """See `Runtime.renew_socket`."""
+        """Replace the stale API socket that a running task has mounted with this daemon's socket.
+
+        Raises:
+            TaskRuntimeError: If the socket cannot be replaced.
+        """
         targets = [mount.target for mount in execution.mounts if is_engine_socket(mount)]
         if not targets or self._mounts is None:
             return
@@ -229,14 +264,18 @@ class SupervisedRuntime:
         processes = await self._in_thread(partial(processes_of, shim))
         for target in targets if processes else ():
             if failure := await remount(processes[0].pid, self._mounts.socket, target):
-                raise TaskRuntimeError(f"{target} leads to an earlier daemon: {failure}")
+                raise TaskRuntimeError(f"failed to remount the API socket at {target}: {failure}")
 
     def pid(self, task_id: str) -> int:
-        """See `Runtime.pid`; it is the supervisor's."""
+        """Return the PID of the task's shim, or 0 if the task is not running."""
         return shim_pid(self._task_directory(task_id))
 
     async def wait(self, task_id: str) -> Exit:
-        """See `Runtime.wait`."""
+        """Wait for a task's shim to exit, release the task's image and return the exit status.
+
+        Raises:
+            TaskRuntimeError: If the task was never started.
+        """
         directory = self._task_directory(task_id)
         if not (directory / shim.ALIVE).exists():
             raise TaskRuntimeError(f"task {task_id} was not started")
@@ -247,7 +286,7 @@ class SupervisedRuntime:
         return self._exit(task_id)
 
     async def stop(self, task_id: str, *, signal: str, grace_s: float) -> None:
-        """See `Runtime.stop`."""
+        """Send `signal` to the task `task_id`, and kill it after `grace_s`. See `Runtime.stop`."""
         directory = self._task_directory(task_id)
         image = image_of(directory)
         number = prepare.signal_number(signal or (image.config.stop_signal if image else ""))
@@ -258,14 +297,18 @@ class SupervisedRuntime:
             await self.wait(task_id)
 
     def send_signal(self, task_id: str, signal: str) -> None:
-        """See `Runtime.send_signal`."""
+        """Send a signal to a task's shim, which forwards it to the main process."""
         number = prepare.signal_number(signal)
         if (pidfd := _open_shim(self._task_directory(task_id))) is not None:
             _send_signal(pidfd, number)
             os.close(pidfd)
 
     async def execute(self, execution: RunSpec, spec: ExecSpec) -> Exec:
-        """See `Runtime.execute`."""
+        """Start an exec process in a running task.
+
+        Raises:
+            TaskRuntimeError: If the task is not running, or the command cannot be started.
+        """
         directory = self._task_directory(execution.task_id)
         shim = _open_shim(directory)
         if shim is None:
@@ -276,23 +319,32 @@ class SupervisedRuntime:
             launch.cgroups = self._cgroups.members_files(execution.task_id)
             return await self._launcher.enter(launch, shim, has_input=spec.has_input)
         except OSError as error:
-            raise TaskRuntimeError(f"cannot enter the task: {error}") from error
+            raise TaskRuntimeError(f"failed to start the exec process: {error}") from error
         finally:
             os.close(shim)
 
     def announce_client(self, task_id: str) -> None:
-        """See `Runtime.announce_client`."""
+        """Make a prepared task hold back its output until a client attaches."""
         (self._task_directory(task_id) / console.AWAITED).touch()
 
     async def attach(self, task_id: str, *, is_watching: bool = True) -> Streams:
-        """See `Runtime.attach`."""
+        """Attach to the standard streams of a running task. See `Runtime.attach`.
+
+        Raises:
+            TaskRuntimeError: If the task is not running or has no console.
+        """
         directory = self._task_directory(task_id)
         if _has_ended(directory):
             raise TaskRuntimeError(f"container {task_id} is not running")
         return await attach(directory, is_watching=is_watching)
 
     async def reset(self, execution: RunSpec) -> None:
-        """See `Runtime.reset`."""
+        """Prepare an exited task for another `start`, with an empty writable layer.
+
+        Raises:
+            TaskRuntimeError: If the task is running, retired or evicted, or its image or a mount is
+                unavailable.
+        """
         task_id, directory = execution.task_id, self._task_directory(execution.task_id)
         if not restart.is_permitted(directory) or self.pid(task_id) or task_id in self._evictions:
             raise TaskRuntimeError(f"task {task_id} cannot be restarted")
@@ -309,14 +361,17 @@ class SupervisedRuntime:
             raise TaskRuntimeError(f"failed to reset the task: {error}") from error
 
     async def retire(self, task_id: str) -> None:
-        """See `Runtime.retire`. A failed disk is only logged, so that the task can be replaced."""
+        """Forbid restarts of a task.
+
+        Disk errors are only logged, so that the task can still be replaced.
+        """
         try:
             await asyncio.to_thread(restart.forbid, self._task_directory(task_id))
         except OSError:
-            logger.exception("failed to record the end of a task: task=%s", task_id)
+            logger.exception("failed to mark task as not restartable: task=%s", task_id)
 
     async def remove(self, task_id: str) -> None:
-        """See `Runtime.remove`."""
+        """Kill a task, release its volumes, and delete its cgroups and its directory."""
         await self.stop(task_id, signal="SIGKILL", grace_s=KILL_TIMEOUT_S)
         await self._remove_cgroups(task_id)
         await self._release_mounts(task_id)
@@ -325,18 +380,21 @@ class SupervisedRuntime:
         self._standbys.discard(task_id)
 
     async def adopt(self) -> Sequence[str]:
-        """See `Runtime.adopt`."""
+        """Return the sorted IDs of all tasks that have a directory, whether running or not."""
         return sorted(path.name for path in self._directory.iterdir() if path.is_dir())
 
     def image(self, task_id: str) -> Image | None:
-        """See `Runtime.image`."""
+        """Return the image of a running or exited container, or None for other tasks."""
         directory = self._task_directory(task_id)
         return image_of(directory) or image_of(directory, ENDED_IMAGE)
 
     def logs(
         self, task_id: str, *, follow: bool, tail: int | None, since_ns: int
     ) -> AsyncGenerator[LogLine]:
-        """See `Runtime.logs`."""
+        """Yield the log lines of the task `task_id`, oldest first.
+
+        See `Runtime.logs` for `follow`, `tail` and `since_ns`.
+        """
         directory = self._task_directory(task_id)
         return read_logs(
             directory,
@@ -348,7 +406,9 @@ class SupervisedRuntime:
 
     def _task_directory(self, task_id: str) -> Path:
         if not prepare.is_task_id(task_id):
-            raise TaskRuntimeError(f"{task_id!r} is no task id")
+            raise TaskRuntimeError(
+                f"invalid task ID {task_id!r}: expected letters, digits, '_', '.' or '-'"
+            )
         return self._directory / task_id
 
     def _check_device_access(self, execution: RunSpec) -> None:
@@ -375,7 +435,8 @@ class SupervisedRuntime:
         for name, text in prepare.etc_files(execution).items():
             path = directory / name
             path.write_text(text)
-            path.chmod(0o644)  # every user of the task reads it; the directory keeps it ours
+            # readable by all users of the task; the directory's mode keeps it private on the host
+            path.chmod(0o644)
         if self._mounts is None:
             return
         task_id, files = execution.task_id, self._driver_for(execution).files(execution, directory)
@@ -408,7 +469,7 @@ class SupervisedRuntime:
             launch.cgroups = self._cgroups.members_files(execution.task_id)
             await self._launcher.launch(launch)
         except OSError as error:
-            raise TaskRuntimeError(f"cannot start the task: {error}") from error
+            raise TaskRuntimeError(f"failed to start the task: {error}") from error
 
     async def _evict(self, task_id: str, reason: str) -> None:
         if self.pid(task_id):
@@ -422,13 +483,13 @@ class SupervisedRuntime:
         for task_id in tasks:
             directory = self._directory / task_id
             async with self._layer_lock:
-                # A supervisor that is starting creates its lock file before it locks it.
+                # A shim that is starting creates its lock file before it locks it.
                 if task_id in self._reclaimed or task_id in self._launching:
                     continue
                 if not (directory / shim.ALIVE).exists() or shim_pid(directory):
                     continue
                 self._reclaimed.add(task_id)
-                logger.info("deleting the layer of an ended task: task=%s", task_id)
+                logger.info("deleting the writable layer of an exited task: task=%s", task_id)
                 await asyncio.to_thread(eviction.remove_layer, directory)
 
     def _exit(self, task_id: str) -> Exit:
@@ -437,18 +498,18 @@ class SupervisedRuntime:
         try:
             text = (self._task_directory(task_id) / shim.EXIT).read_text()
         except FileNotFoundError:
-            return Exit(128 + signal.SIGKILL, "the task was killed together with its supervisor")
+            return Exit(128 + signal.SIGKILL, "the task was killed together with its shim")
         if self._cgroups.is_out_of_memory(task_id):
-            return Exit(int(text), "out of memory: over the task's memory limit")
+            return Exit(int(text), "out of memory: the task exceeded its memory limit")
         return Exit(int(text))
 
     def _abandon(self, directory: Path) -> None:
-        """Undo a start that did not succeed, but for its groups."""
+        """Clean up after a failed start, except for the task's cgroups."""
         self._kill(directory)
         (directory / shim.ALIVE).unlink(missing_ok=True)
 
     def _kill(self, directory: Path) -> None:
-        """Kill a supervisor, and with it, by the kernel, everything of its task."""
+        """Kill a task's shim, which makes the kernel kill all processes of the task."""
         if (pidfd := _open_shim(directory)) is not None:
             with contextlib.suppress(ProcessLookupError):
                 syscalls.pidfd_send_signal(pidfd, signal.SIGKILL)
@@ -456,7 +517,7 @@ class SupervisedRuntime:
 
 
 async def _signal_and_wait(directory: Path, number: int, timeout_s: float) -> bool:
-    """Send a signal to a task, if it runs, and return whether it ended within `timeout_s`."""
+    """Send a signal to a task if it is running, and return whether it exited within `timeout_s`."""
     pidfd = _open_shim(directory)
     if pidfd is None:
         return True
@@ -470,7 +531,10 @@ async def _signal_and_wait(directory: Path, number: int, timeout_s: float) -> bo
 
 
 def _send_signal(pidfd: int, number: int) -> None:
-    """Send a signal to a task: what would kill the supervisor is said in another way."""
+    """Send a signal to a task through its shim.
+
+    SIGKILL becomes `KILL_ALL`, so the shim survives it.
+    """
     with contextlib.suppress(ProcessLookupError):
         is_kill = number == signal.SIGKILL
         syscalls.pidfd_send_signal(pidfd, shim.KILL_ALL if is_kill else number)
@@ -481,20 +545,20 @@ def _has_ended(directory: Path) -> bool:
 
 
 def _open_shim(directory: Path) -> int | None:
-    """Return a pidfd of the task's supervisor; None: the task does not run."""
+    """Return a pidfd of the task's shim, or None if the task is not running."""
     while pid := shim_pid(directory):
         try:
             pidfd = syscalls.pidfd_open(pid)
         except ProcessLookupError:
-            continue  # it ended in between and gave up its lock
+            continue  # it has just exited and released the lock
         if shim_pid(directory) == pid:
-            return pidfd  # it held the lock before and after: the pid cannot have changed hands
+            return pidfd  # it held the lock before and after, so the PID was not reused
         os.close(pidfd)
     return None
 
 
 def shim_pid(directory: Path) -> int:
-    """Return the pid of the process that holds the task's lock; 0: nobody does."""
+    """Return the PID of the shim that holds the lock in a task's directory, or 0 if none does."""
     try:
         file = os.open(directory / shim.ALIVE, os.O_RDWR | os.O_CLOEXEC)
     except FileNotFoundError:

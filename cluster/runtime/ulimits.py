@@ -1,7 +1,7 @@
-"""Limits of a container's processes, as far as this machine lets us set them.
+"""Caps the ulimits of a task at the hard limits that this node can grant.
 
-Only root with CAP_SYS_RESOURCE raises a hard limit. A container that asks for more than that gets
-what there is: Elasticsearch without locked memory is slower, not wrong.
+Only root with CAP_SYS_RESOURCE can raise a hard limit. A task that requests more gets the available
+maximum instead of failing: Elasticsearch without locked memory, for example, is merely slower.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ _WARNINGS_MAX = 64
 
 
 def allowed(limits: Iterable[Ulimit]) -> Sequence[Ulimit]:
-    """Return `limits` with none above what can be had here; lower ones are said in the log."""
+    """Return `limits`, capped at the hard limits that this node can grant.
+
+    Each reduction is logged once.
+    """
     found: list[Ulimit] = []
     for limit in limits:
         _, hard_limit = resource.getrlimit(getattr(resource, f"RLIMIT_{limit.name.upper()}"))
@@ -41,7 +44,12 @@ def allowed(limits: Iterable[Ulimit]) -> Sequence[Ulimit]:
 @lru_cache(maxsize=_WARNINGS_MAX)
 def _warn_once(name: str, hard_limit: int, requested: int) -> None:
     """Log a lowered limit only once: every health check applies it again."""
-    logger.warning("ulimit %s: this node allows %d, not %d", name, hard_limit, requested)
+    logger.warning(
+        "ulimit lowered to this node's hard limit: name=%s limit=%d requested=%d",
+        name,
+        hard_limit,
+        requested,
+    )
 
 
 def _may_raise() -> bool:

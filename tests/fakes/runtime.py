@@ -1,12 +1,12 @@
-"""A runtime without processes: tasks are tiny scripts on the event loop's clock.
+"""A fake runtime without processes, whose tasks are small scripts that run on the event loop.
 
-For tests and the simulator; checked by the same tests as the process runtime. A command is one of
-`true`, `false`, `exit N`, `sleep SECONDS|infinity`, `echo WORDS`, `trap '' SIGNAL`, or
-`sh -c SCRIPT` with those separated by `;` (`echo ... >&2` writes to stderr). An empty command
-sleeps for ever, as if the image had said so.
+It is used by tests and the simulator, and passes the same tests as the real runtime. A command is
+one of `true`, `false`, `exit N`, `sleep SECONDS|infinity`, `echo WORDS`, `trap '' SIGNAL`, or
+`sh -c SCRIPT` with these commands separated by `;` (`echo ... >&2` writes to stderr). An empty
+command sleeps forever, like the default command of a server image.
 
-Invariants: time passes only through the loop (`call_later`), so virtual time works. Like
-processes, tasks outlive whoever holds this object: keep it over a simulated restart.
+Time passes only through the event loop (`call_later`), so virtual time works. Real tasks outlive
+the daemon; to simulate that, keep this object across a simulated restart.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from cluster.runtime.base import (
 from cluster.runtime.prepare import signal_number
 
 LINES_MAX = 10_000
-"""Lines kept per task."""
+"""Number of log lines that are kept per task."""
 _KILLED = Exit(128 + signals.SIGKILL)
 _PROGRAMS = frozenset({"true", "false", "exit", "sleep", "echo", "trap", "sh"})
 _NOT_FOUND = 127
@@ -62,7 +62,7 @@ _Step = _Sleep | _Echo | _Ignore | Exit
 
 
 class MemoryRuntime:
-    """Keeps tasks in memory."""
+    """A `Runtime` that simulates tasks in memory."""
 
     def __init__(
         self,
@@ -70,7 +70,7 @@ class MemoryRuntime:
         images: Collection[str] | None = None,
         clock_ns: Callable[[], int] = time.time_ns,
     ) -> None:
-        """Make a runtime where `images` exist (None: every image does)."""
+        """Create a runtime in which only `images` exist, or every image if that is None."""
         self._images = images
         self._clock_ns = clock_ns
         self._tasks: dict[str, _Task] = {}
@@ -94,7 +94,7 @@ class MemoryRuntime:
         self._tasks.setdefault(execution.task_id, _Task(arguments, self._clock_ns))
 
     async def start(self, execution: RunSpec, sandbox: Path | None) -> int:  # noqa: ARG002
-        """See `Runtime.start`; the pid is made up."""
+        """See `Runtime.start`. The PID is fake."""
         task = self._tasks.get(execution.task_id)
         if task is None:
             raise TaskRuntimeError(f"task {execution.task_id} was not prepared")
@@ -109,7 +109,7 @@ class MemoryRuntime:
         return _FIRST_PID + list(self._tasks).index(task_id) if is_running else 0
 
     def image(self, task_id: str) -> Image | None:  # noqa: ARG002
-        """See `Runtime.image`; these tasks have none."""
+        """Return None, because simulated tasks have no image."""
         return None
 
     async def execute(self, execution: RunSpec, spec: ExecSpec) -> Exec:
@@ -119,14 +119,14 @@ class MemoryRuntime:
         return _Exec(_Task(spec.command, self._clock_ns))
 
     async def renew_socket(self, execution: RunSpec) -> None:
-        """Do nothing: these tasks mount nothing."""
+        """Do nothing, because simulated tasks have no mounts."""
 
     def announce_client(self, task_id: str) -> None:
-        """Do nothing: see `attach`."""
+        """Do nothing, because `attach` is not supported."""
 
     async def attach(self, task_id: str, *, is_watching: bool = True) -> Streams:  # noqa: ARG002
-        """See `Runtime.attach`; these tasks read nothing."""
-        raise TaskRuntimeError(f"nobody can attach to task {task_id}")
+        """Raise TaskRuntimeError, because simulated tasks have no console."""
+        raise TaskRuntimeError(f"failed to attach to task {task_id}: it has no console")
 
     async def wait(self, task_id: str) -> Exit:
         """See `Runtime.wait`."""
@@ -200,12 +200,12 @@ class MemoryRuntime:
                     yield line
 
     def finish(self, task_id: str, code: int, message: str = "") -> None:
-        """Make a running task end as if by itself."""
+        """Simulate that a running task exits on its own with `code`."""
         self._tasks[task_id].end(Exit(code, message))
 
 
 class _Task:
-    """A script, how far it came and what it wrote."""
+    """A script, its progress and its output."""
 
     def __init__(self, command: tuple[str, ...], clock_ns: Callable[[], int]) -> None:
         self._steps = deque(_parse(command))
@@ -265,7 +265,7 @@ class _Task:
 
 
 class _Exec:
-    """A further script in a task."""
+    """A simulated exec process."""
 
     pid = 0
 
@@ -279,13 +279,13 @@ class _Exec:
             yield line.stream, line.data
 
     async def write(self, data: bytes) -> None:
-        """Do nothing: nobody reads it."""
+        """Discard the data."""
 
     async def close_input(self) -> None:
-        """Do nothing: it has none."""
+        """Do nothing, because there is no input."""
 
     def resize(self, rows: int, columns: int) -> None:
-        """Do nothing: it has no terminal."""
+        """Do nothing, because there is no terminal."""
 
     async def wait(self) -> int:
         await self._task.ended.wait()

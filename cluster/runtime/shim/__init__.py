@@ -1,29 +1,43 @@
 """The shim: the process that supervises one task and outlives the daemon.
 
+The daemon starts one `zygote`, which forks a shim (`main`) for each task. The shim starts the task
+as a container (`bundle`) or as a process in its own namespaces (`isolation`).
+
+Minimal imports: every module that is imported here adds to the memory of every task, and the
+zygote runs without site-packages. This package may therefore import only `cluster.linux` and small
+modules of the standard library. It uses `os.path` instead of `pathlib`, plain classes instead of
+`dataclasses`, and `marshal` instead of `json`. An import contract in pyproject.toml enforces this.
+All imports are at module level, because the zygote disables code loading before it forks.
+
+Compatibility: shims of the previous release keep running after an upgrade. The files in a task's
+directory, the console protocol and the `main.KILL_ALL` signal must not change incompatibly.
+
 Modules:
-    binds: Mounts what a task asks for: volumes, directories of the machine, memory.
-    bundle: Starts a container: mounts its file system, then runs crun. Lean: see `config`.
-    config: A task's launch parameters for its supervisor, and their encoding on the launcher's
-        socket.
-    console: Those who are attached to a task: they see what it writes, and type what it reads.
-        Lean.
+    binds: Stages the volumes, bind mounts and tmpfs mounts of a task.
+    bundle: Starts a container: mounts its root file system, then runs crun.
+    config: The launch parameters that the daemon sends to a shim, and their encoding.
+    console: The shim's side of `docker attach`: sends a task's output to clients and accepts their
+        input.
     environment: Provides the files by which programs detect a container and its resource limits.
-    exec_process: A further command in a running task: enters its namespaces, and waits for the
-        command's end.
-    host_rootfs: Shows a task of image `host` the machine's programs, and hides people's files.
-    isolation: From a forked process to the task's command: namespaces, user, capabilities, exec.
-    layers: Directories that a task sees and cannot change: behind a layer of its own, or read-only.
-    log_format: A task's output on disk: records in two files of bounded size.
-    main: The supervisor of one task: pid 1 of its pid namespace, which outlives the daemon.
-    mount_points: Mounts files and directories in a task's root, and makes what they are mounted on
-        if it lacks it.
-    mounts: Mounts a task's file systems: its root, /proc, /dev, /sys, and single files.
-    rootfs: Paths and programs inside a task's root file system, seen from outside of it.
-    secret_mounts: Puts a task's secrets and configs on a file system in memory, from where they are
-        bound.
-    terminal: Terminals of tasks: they are in the /dev/pts of the task, so that its programs find
-        them. Lean.
+    exec_process: Runs an exec process: joins the namespaces of a running task and waits for the
+        command.
+    host_rootfs: Builds the root of a `host` task, which sees the host's programs but not its user
+        data.
+    isolation: Isolates a forked process and executes the command: namespaces, user, capabilities,
+        seccomp.
+    layers: Overlay, read-only and masking mounts that keep a task from modifying or reading
+        directories.
+    log_format: The on-disk format of a task's log: records in two rotating files of bounded size.
+    main: The shim's main loop, which runs as PID 1 of a task's PID namespace.
+    mount_points: Bind-mounts files and directories into a task's root, creating missing mount
+        points.
+    mounts: Mounts the root, /proc, /dev, /sys and all other file systems of a host or directory
+        task.
+    rootfs: Resolves paths and commands inside a task's root file system without entering it.
+    secret_mounts: Stages a task's secrets and configs on a tmpfs, from which they are bind-mounted.
+    terminal: Creates pseudoterminals in a task's own /dev/pts, where its programs can find them by
+        name.
     users: Resolves a task's user and groups from /etc/passwd and /etc/group, which are untrusted
         input.
-    zygote: The zygote: a small process of the daemon's that forks the supervisor of each task.
+    zygote: The zygote: a small child of the daemon that forks every shim and exec process.
 """

@@ -1,13 +1,15 @@
-"""Mounts what a task asks for: volumes, directories of the machine, memory.
+"""Stages the volumes, bind mounts and tmpfs mounts of a task.
 
-Used by `mounts` (processes) and `bundle` (containers) in the task's own mount namespace. Lean: see
-`config`; hence os.path and not pathlib.
+Used by `mounts` (host and directory tasks) and `bundle` (containers), in the task's mount
+namespace.
 
-Each mount is first made at a place of its own, and from there bound to where the task sees it. So
-it is complete, and the node's own files are covered in it, before the task can look at it.
+Each mount is first created in a staging directory, and later bound to its target. It is therefore
+complete, with the node's private files masked, before the task can see it.
 
-Invariants: sources are what the daemon has checked: a link that somebody put into one since then
-stops the start. The machine's devices stay closed.
+Invariants:
+- A source is exactly the path that the daemon checked. If a symlink has been inserted into that
+  path since, the start fails.
+- The host's devices cannot be opened, except for `SAFE_DEVICES`.
 """
 # ruff: noqa: PTH103, PTH120
 
@@ -22,19 +24,25 @@ from cluster.runtime.shim.config import Mounts
 from cluster.runtime.shim.layers import RESTRICTED_FLAGS, bind_device, hide
 
 RSLAVE = "rslave"
-"""Option: what the machine mounts later appears, too."""
+"""Mount option that propagates later mounts on the host into the task."""
 _DEVICES = "/dev"
 SAFE_DEVICES = tuple(
     f"{_DEVICES}/{name}" for name in ("null", "zero", "full", "random", "urandom", "tty")
 )
-"""Those of the machine that every task may open."""
+"""Host devices that every task may open."""
 
 
 def stage(mounts: Mounts, directory: str) -> list[str]:
-    """Make every mount at a place in `directory`; return the places in the same order.
+    """Create each mount in a numbered staging path, and return those paths in order.
 
-    Options are words between commas. `ro`: read-only. Of a source, `rbind`: with all that is
-    mounted below it, and FOLLOWS. Without a source they are the size and mode of new memory.
+    Args:
+        mounts: The task's mounts, with comma-separated options. `ro` makes a mount read-only. A
+            bind mount also accepts `rbind` and `RSLAVE`. A mount without a source is a tmpfs, and
+            accepts `size` and `mode`.
+        directory: Parent directory of the staging paths.
+
+    Raises:
+        OSError: If a mount fails, or a source contains a symlink.
     """
     places: list[str] = []
     for number, (_, source, words, *hidden) in enumerate(mounts):
@@ -71,7 +79,7 @@ def _bind(source: str, place: str, options: list[str], hidden: list[str]) -> Non
 
 
 def make_mount_point(path: str, *, is_directory: bool) -> None:
-    """Make an empty directory or file, with all above it."""
+    """Create an empty directory or file, including missing parent directories."""
     os.makedirs(path if is_directory else os.path.dirname(path), exist_ok=True)
     if not is_directory:
         os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600))

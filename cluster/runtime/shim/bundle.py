@@ -1,12 +1,12 @@
-"""Starts a container: mounts its file system, then runs crun. Lean: see `config`.
+"""Starts a container: mounts its root file system, then runs crun.
 
-Driven by `shim`, once. What is mounted here is in a mount namespace of the supervisor's, so
-whatever dies, nothing stays mounted. crun ends once the command runs; that then belongs to the
-supervisor, as the first process of the pid namespace that both are in, and has a pid namespace of
-its own below.
+Called once by `main`. All mounts are made in the shim's own mount namespace, so none is left behind
+after a crash. crun exits as soon as the container's command runs. The command then becomes a child
+of the shim, which is PID 1 of the enclosing PID namespace; the container has its own PID namespace
+nested in it.
 
-Invariant: the container's configuration, which has its environment, never lies on a disk; nor do
-its secrets and configs.
+Invariant: secrets, configs and the OCI configuration, which includes the environment variables, are
+never written to disk.
 """
 # ruff: noqa: PTH103, PTH108, PTH116, PTH119, PTH123
 
@@ -34,23 +34,30 @@ from cluster.runtime.shim.layers import RESTRICTED_FLAGS, mount_image
 from cluster.runtime.shim.rootfs import KERNEL_DIRECTORIES, StartError, resolve_mount_target
 
 BUNDLE = "bundle"
-"""In a task's directory: what crun is given, and keeps."""
+"""Subdirectory of the task's directory that holds the OCI bundle and crun's state."""
 MOUNTS = "mounts"
-"""In there: what the task mounts, numbered as in `ShimConfig.mounts`."""
+"""Subdirectory of the bundle with the staged mounts, numbered as in `ShimConfig.mounts`."""
 FILES = "files"
-"""In there: the task's secrets and configs, as `files` keeps them."""
+"""Subdirectory of the bundle with the secrets and configs; see `secret_mounts.stage`."""
 _TERMINALS = "terminals"
-"""In there: the socket that crun sends a new terminal to."""
+"""Socket in the bundle on which crun sends the master end of the container's terminal."""
 CGROUPS = "cgroups"
-"""In there, unless the machine has only cgroup v2: the container's /sys/fs/cgroup."""
+"""Subdirectory of the bundle that becomes /sys/fs/cgroup on cgroup v1 and hybrid hosts."""
 _REASON_BYTES_MAX = 4096
 
 
 def start(config: ShimConfig, source: int, output: int, errors: int) -> tuple[int, bytes]:
-    """Return the container's pid and why it did not start, one of which is empty.
+    """Mount a container's file systems, then create and start the container with crun.
 
-    source, output, errors: become the command's standard streams. With a terminal, its other end is
-    sent to the socket `source`.
+    Args:
+        config: The task's launch parameters.
+        source: Descriptor that becomes standard input. If the task has a terminal, it is a socket
+            that receives the terminal's master end.
+        output: Descriptor that becomes standard output.
+        errors: Descriptor that becomes standard error.
+
+    Returns:
+        The container's PID and an empty message, or 0 and an error message.
     """
     bundle = f"{config.directory}/{BUNDLE}"
     try:
@@ -117,7 +124,7 @@ def _restrict_mounts(pid: int) -> None:
 
 
 def _listen(bundle: str) -> socket.socket:
-    """Return a socket in the bundle, whose path may be longer than sockets' may."""
+    """Return a listening socket in the bundle, even if its path exceeds the `sun_path` limit."""
     listener = socket.socket(socket.AF_UNIX)
     directory = os.open(bundle, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     listener.bind(f"/proc/self/fd/{directory}/{_TERMINALS}")
@@ -127,7 +134,7 @@ def _listen(bundle: str) -> socket.socket:
 
 
 def _forward_terminal(terminals: socket.socket, receiver: int) -> None:
-    """Send the terminal that crun has sent."""
+    """Receive the terminal's master end from crun and send it to the socket `receiver`."""
     connection, _ = terminals.accept()
     ours = terminal.receive(connection)
     with socket.socket(fileno=os.dup(receiver)) as channel:
@@ -140,9 +147,9 @@ def _forward_terminal(terminals: socket.socket, receiver: int) -> None:
 def _exec(
     arguments: list[str], environment: dict[str, str], groups: list[int], streams: tuple[int, ...]
 ) -> None:
-    """Join the task's groups and run crun; its standard streams become the container's."""
+    """Join the task's cgroups and execute crun, whose standard streams the container inherits."""
     signal.set_wakeup_fd(-1)
-    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # see `shim`
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores both signals
     signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
@@ -152,19 +159,24 @@ def _exec(
 
 
 def _reason(log: str) -> bytes:
-    """Return the last thing that crun said."""
+    """Return the last error message in crun's log."""
     try:
         with open(log, "rb") as file:
             lines = file.read(_REASON_BYTES_MAX).strip().splitlines()
     except OSError:
         lines = []
-    return to_runc_message(lines[-1]) if lines else b"the container did not start"
+    return (
+        to_runc_message(lines[-1])
+        if lines
+        else b"failed to start the container: crun logged no error"
+    )
 
 
 def to_runc_message(reason: bytes) -> bytes:
-    """Return why crun could not run a command as runc says it: Docker's clients go by these words.
+    """Translate crun's error for a command that cannot be executed into runc's wording.
 
-    They end with 127 for a command that is not there, and with 126 for one that may not run.
+    Docker clients match on that wording: they exit with 127 if the command is missing, and with 126
+    if it is not executable.
     """
     _, _, rest = reason.partition(b"executable file `")
     name, is_missing, _ = rest.partition(b"` not found")
@@ -173,21 +185,22 @@ def to_runc_message(reason: bytes) -> bytes:
             b"no such file or directory" if b"/" in name else b"executable file not found in $PATH"
         )
         return b'exec: "%b": %b' % (name, why)
-    if reason.startswith(b"open executable: "):  # a directory, or nobody may execute it
+    if reason.startswith(b"open executable: "):  # a directory, or not executable
         return b"exec: permission denied"
     return reason
 
 
 def _mount(config: ShimConfig, bundle: str) -> None:
     syscalls.unshare(CLONE_NEWNS | CLONE_NEWCGROUP)
-    syscalls.mount("none", "/", "", MS_REC | MS_SLAVE)  # what the machine unmounts goes here, too
-    syscalls.mount("proc", "/proc", "proc", RESTRICTED_FLAGS)  # crun looks pids up
+    syscalls.mount("none", "/", "", MS_REC | MS_SLAVE)  # unmounts on the host propagate here
+    # crun needs the PIDs of this namespace
+    syscalls.mount("proc", "/proc", "proc", RESTRICTED_FLAGS)
     os.makedirs(bundle, exist_ok=True)
     syscalls.mount("tmpfs", bundle, "tmpfs", RESTRICTED_FLAGS, "mode=0700")
     if not has_unified_cgroups():
         stage_cgroups(config.cgroups, f"{bundle}/{CGROUPS}")
-        # crun refuses machines that have both versions; it is told to leave groups alone anyway.
-        with contextlib.suppress(OSError):  # in a user namespace it stays, below the new one
+        # crun rejects hybrid cgroup hosts, even though its cgroup manager is disabled.
+        with contextlib.suppress(OSError):  # fails in a user namespace; the next mount covers it
             syscalls.unmount(CGROUP_ROOT, MNT_DETACH)
         syscalls.mount("cgroup2", CGROUP_ROOT, "cgroup2", RESTRICTED_FLAGS)
     with open(f"{bundle}/config.json", "wb") as file:
@@ -198,7 +211,7 @@ def _mount(config: ShimConfig, bundle: str) -> None:
     root = f"{bundle}/rootfs"
     os.makedirs(root)
     if not mount_image(config.layers, root, config.layer):
-        raise OSError(0, "its file system cannot hold a container's changes", config.layer)
+        raise OSError(0, "failed to mount the writable layer with overlayfs", config.layer)
     _replace_kernel_directories(root)
     with_mtab = all(target != MTAB for target, *_ in (*config.mounts, *config.files))
     _in_child(lambda: create_docker_files(root, with_mtab=with_mtab))

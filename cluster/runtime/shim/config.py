@@ -1,12 +1,10 @@
-"""A task's launch parameters for its supervisor, and their encoding on the launcher's socket.
+"""The launch parameters that the daemon sends to a shim, and their encoding.
 
-Lean: the launcher and the supervisors import this module, and each of their imports is paid for
-in every task's memory. That is why `ShimConfig` is a plain class (dataclasses pull in inspect) and the
-encoding is `marshal` (json pulls in re). It travels between two processes of
-the same node and version, so it carries no version of its own.
+The message only passes between processes of the same node and release, so it has no version field.
 
-Invariant: `decode(encode(config))` equals `config` field by field. Secrets pass only here: never
-through arguments, the environment or the disk.
+Invariants:
+- `decode` restores every field that `encode` wrote.
+- Secrets reach the shim only in this message, never through arguments, the environment or the disk.
 """
 
 from __future__ import annotations
@@ -16,20 +14,20 @@ import struct
 
 Pairs = tuple[tuple[str, str], ...]
 TaskFiles = tuple[tuple[str, bytes, int, int, int], ...]
-"""(path in the task's file system, content, uid, gid, mode)."""
+"""Secrets and configs, each as (path in the task, content, UID, GID, mode)."""
 Mounts = tuple[tuple[str, ...], ...]
-"""(path in the task's file system, source, options, path to hide in it, …); see `binds`."""
+"""Mounts, each as (target, source, options, *paths to mask); see `binds.stage`."""
 
 HEADER = struct.Struct("<I")
-"""Length of everything that follows."""
+"""Prefix of a message: the length of its body in bytes."""
 CONFIG_BYTES_MAX = 64 * 1024 * 1024
-"""More than all secrets and arguments of any task: a bug, not a task."""
+"""Size limit of an encoded `ShimConfig`. No valid task reaches it, even with all its secrets."""
 HOST_ROOT = "/"
-"""As `ShimConfig.root`: the machine's own files."""
+"""Value of `ShimConfig.root` for a task that runs on the host's file system."""
 
 
 class ShimConfig:
-    """One task as its supervisor sees it: every path is resolved, every default filled in."""
+    """Launch parameters of a task or exec process, with all paths resolved and defaults applied."""
 
     __slots__ = (
         "arguments",
@@ -81,7 +79,7 @@ class ShimConfig:
         hidden: tuple[str, ...] = (),
         homes: tuple[str, ...] = (),
         shared: tuple[str, ...] = (),
-        filter: bytes = b"",  # noqa: A002  (what everybody calls it)
+        filter: bytes = b"",  # noqa: A002
         environment: Pairs = (),
         files: TaskFiles = (),
         mounts: Mounts = (),
@@ -94,40 +92,42 @@ class ShimConfig:
         masked_paths: tuple[str, ...] = (),
         read_only_paths: tuple[str, ...] = (),
     ) -> None:
-        """Take the fields as they are.
+        """Store the parameters without validating them.
 
         Args:
-            directory: the task's own directory: logs, exit status, files bound into /etc.
-            sandbox: path of the network namespace; empty: the launcher's own.
-            root: directory that becomes the root file system; MACHINE: the machine's own; empty:
-                the task has one already (see `entry`).
-            layer: directory for the task's private changes to `root`; empty: it changes `root`.
-            working_directory: inside the root.
-            hostname: of the UTS namespace.
-            user: `name`, `uid`, `uid:gid`; empty: root.
-            capabilities: what root may do: bit n stands for capability n.
-            may_gain_privileges: by set-uid programs and the like.
-            console: what the command has besides its outputs, `terminal.TERMINAL` or `INPUT`;
-                empty: nothing, it reads an end at once.
-            log_bytes_max: of its output that is kept, in decimal; empty: the default.
-            arguments: argument list, not empty.
-            cgroups: files that the command joins its cgroups by, writing `0` to them.
-            hidden: directories and files of the machine that the task must not see.
-            homes: directories to replace with empty ones, like /home, where `root` is MACHINE.
-            shared: directories of people's that it may read, where `root` is MACHINE.
-            filter: decides on its system calls (see `seccomp`); empty: all are allowed.
-            environment: all of it, in order.
-            files: secrets and configs.
-            mounts: volumes, directories of the machine and memory, those above others first.
-            container: its OCI configuration; `arguments` are then the runtime that starts it, with
-                `environment` as its own. Empty: the task is a process.
-            layers: of a container's image, topmost first.
-            groups: names or IDs of additional groups.
-            rlimits: resource, soft limit and hard limit, as `resource.setrlimit` takes them.
+            directory: The task's directory, which holds its log, exit status and /etc files.
+            sandbox: Path of the network namespace. If empty, the daemon's namespace is used.
+            root: Directory that becomes the root file system, or `HOST_ROOT`. Empty for an exec
+                process, which joins an existing root.
+            layer: Directory for the task's writable layer. If empty, the task writes to `root`
+                itself.
+            working_directory: Working directory inside the root.
+            hostname: Hostname of the UTS namespace.
+            user: `name`, `uid` or `uid:gid`. Empty means root.
+            capabilities: Capability mask of the task's root user; bit n is capability n.
+            may_gain_privileges: Whether setuid bits and file capabilities take effect.
+            console: `terminal.TERMINAL`, `terminal.INPUT`, or empty for standard input from
+                /dev/null.
+            log_bytes_max: Total size limit of the log, in decimal. Empty selects the default.
+            arguments: The command and its arguments. Must not be empty.
+            cgroups: Files to which the command writes `0` in order to join its cgroups.
+            hidden: Host files and directories that the task must not see.
+            homes: Additional directories to replace with empty ones, like /home. Only for
+                `HOST_ROOT`.
+            shared: Host directories that the task may read. Only for `HOST_ROOT`.
+            filter: Compiled seccomp filter. If empty, all system calls are allowed.
+            environment: All environment variables, in order.
+            files: Secrets and configs.
+            mounts: Volumes, bind mounts and tmpfs mounts, parents before their children.
+            container: OCI configuration, or empty if the task is not a container. If set,
+                `arguments` and `environment` are those of the OCI runtime.
+            layers: Image layers of a container, topmost first.
+            groups: Names or IDs of additional groups.
+            rlimits: Resource, soft limit and hard limit, as `resource.setrlimit` takes them.
             oom_score_adjustment: -1000 to 1000; see proc_pid_oom_score_adj(5).
-            sysctls: dotted names and values, for the task's namespaces.
-            masked_paths: paths in /proc and /sys that appear empty.
-            read_only_paths: paths in /proc that cannot be written.
+            sysctls: Dotted names and values, for the task's namespaces.
+            masked_paths: Paths in /proc and /sys that appear empty.
+            read_only_paths: Paths in /proc that cannot be written.
         """
         self.directory = directory
         self.sandbox = sandbox
@@ -160,11 +160,12 @@ class ShimConfig:
 
 
 def encode(config: ShimConfig) -> bytes:
-    """Return `config` with its length in front."""
+    """Serialize a configuration, prefixed with its length."""
     body = marshal.dumps({name: getattr(config, name) for name in ShimConfig.__slots__})
     return HEADER.pack(len(body)) + body
 
 
 def decode(body: bytes) -> ShimConfig:
-    """Return the launch whose encoding is `body` (without the length in front)."""
-    return ShimConfig(**marshal.loads(body))  # noqa: S302  (only the daemon has this socket)
+    """Deserialize a configuration from a message body, without its length prefix."""
+    # only the daemon can write to this socket
+    return ShimConfig(**marshal.loads(body))  # noqa: S302

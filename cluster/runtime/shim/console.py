@@ -1,16 +1,18 @@
-"""Those who are attached to a task: they see what it writes, and type what it reads. Lean.
+"""The shim's side of `docker attach`: sends a task's output to clients and accepts their input.
 
-The supervisor of a task with a terminal or an open input, or whose client was announced, has a
-console: a unix socket in the task's directory, which it serves from its own poll loop. The daemon
-connects for each client (`attachment`).
-The first who watches also gets what the task wrote before, the last `BACKLOG_BYTES_MAX` of it: a
-prompt, for example. Who was announced gets all: the task's output waits for him. Input of several
-clients is mixed.
+A task has a console if it has a terminal or an open standard input, or if a client was announced
+before it started. The console is a Unix socket in the task's directory, served by the shim's poll
+loop. The daemon opens one connection per client (`cluster.runtime.attachment`). Each message, in
+either direction, is a `HEADER` followed by data.
 
-A message in either direction is a header (kind, length) and its data.
+The first client that subscribes to the output also receives up to `BACKLOG_BYTES_MAX` of earlier
+output, such as a shell prompt. An announced client receives all output, because the shim does not
+read any until that client connects. Input from several clients is interleaved.
 
-Invariants: nothing is kept for a client beyond one message and `PENDING_BYTES_MAX`: while one does
-not read, the task's output waits, and then the task; a client that breaks a rule is cut off.
+Invariants:
+- Buffering is limited to one message per client and `PENDING_BYTES_MAX` of input. While a client
+  does not read, the shim stops reading the task's output, which eventually blocks the task.
+- A client that violates the protocol is disconnected.
 """
 
 from __future__ import annotations
@@ -26,42 +28,46 @@ from cluster.runtime.shim import terminal
 
 SOCKET = "console"
 AWAITED = "awaited"
-"""In the task's directory: exists if a client was announced before the start."""
+"""Marker file in the task's directory. It exists if a client was announced before the start."""
 HEADER = struct.Struct("<BI")
 INPUT, STDOUT, STDERR, INPUT_END, SIZE, WATCH = range(6)
-"""Kinds of messages: all but the outputs come from clients."""
+"""Message types. The shim sends STDOUT and STDERR; clients send the others."""
 DATA_BYTES_MAX = 64 * 1024
-"""Of one message."""
+"""Size limit of the data in one message."""
 CLIENTS_MAX = 8
 PENDING_BYTES_MAX = 64 * 1024
-"""Input that the task has not read; then clients are read from no more."""
+"""Amount of unread input at which the console stops reading from clients."""
 BACKLOG_BYTES_MAX = 64 * 1024
 FIRST_CLIENT_S = 10.0
-"""How long a task's output waits for a client that was announced."""
+"""Maximum time for which a task's output is held back for an announced client."""
 FLUSH_TIMEOUT_S = 5.0
-"""For each client to read the last output of a task that has ended."""
+"""Time that each client has to read the remaining output after the task exits."""
 TERMINAL_SIZE = struct.Struct("<HH")
-"""Rows and columns."""
+"""Data of a SIZE message: rows and columns."""
 
 
 def address(directory: int) -> str:
-    """Return how to reach the console in an open directory, however long its path is."""
+    """Return the path of the console socket, given a descriptor of the task's directory.
+
+    The path goes through /proc/self/fd, so it always fits the length limit of Unix socket
+    addresses.
+    """
     return f"/proc/self/fd/{directory}/{SOCKET}"
 
 
 class _Client:
-    """One connection."""
+    """A client connection and its buffers."""
 
     def __init__(self, connection: socket.socket) -> None:
         self.connection = connection
         self.is_watching = False
-        """It wants to see what the task writes."""
+        """Whether the client has subscribed to the task's output."""
         self.received = b""
         self.unsent = b""
 
 
 class Console:
-    """The clients of one task, and its input."""
+    """Server that connects attached clients to the standard streams of one task."""
 
     def __init__(
         self,
@@ -72,17 +78,22 @@ class Console:
         has_terminal: bool,
         is_awaited: bool = False,
     ) -> None:
-        """Listen in `directory`; `serve` is called with what `poll` says.
+        """Start listening on the console socket.
 
-        keyboard: what the task reads from; it does not block, and is closed here; -1: nothing.
-        is_awaited: a client was announced.
+        Args:
+            directory: The task's directory.
+            poll: The shim's poll object. The caller passes its events to `serve`.
+            stdin_fd: Non-blocking descriptor that writes to the task's standard input, or -1. The
+                console closes it.
+            has_terminal: Whether `stdin_fd` is a terminal.
+            is_awaited: Whether a client was announced.
         """
         self._poll = poll
         self._stdin_fd = stdin_fd
         self._has_terminal = has_terminal
         self._pending_input = b""
         self._is_ending = False
-        """Nobody will type any more."""
+        """Whether to close standard input once the pending input is written."""
         self._clients: dict[int, _Client] = {}
         self._backlog = b""
         self._first_until = time.monotonic() + FIRST_CLIENT_S if is_awaited else 0.0
@@ -98,22 +109,25 @@ class Console:
 
     @property
     def is_busy(self) -> bool:
-        """Whether no output can be taken now."""
+        """Whether the shim must pause reading output for a slow or expected client."""
         return self.wait_s > 0 or any(client.unsent for client in self._clients.values())
 
     @property
     def wait_s(self) -> float:
-        """How long output waits at most for a client to come; 0: not at all."""
+        """Remaining time to wait for an announced client, or 0 if none is expected."""
         return max(0.0, self._first_until - time.monotonic()) if self._first_until else 0.0
 
     def await_first(self) -> None:
-        """Let a client that was announced come, though the task has ended."""
+        """Block until the announced client subscribes or times out.
+
+        Used after the task has exited.
+        """
         while wait_s := self.wait_s:
             for descriptor, events in self._poll.poll(1000 * wait_s):
                 self.serve(descriptor, events)
 
     def serve(self, descriptor: int, events: int) -> None:
-        """Do what is to be done at one of the descriptors that were registered here."""
+        """Handle the poll events of a descriptor that the console registered."""
         if descriptor == self._listener.fileno():
             self._accept()
         elif descriptor == self._stdin_fd:
@@ -129,7 +143,7 @@ class Console:
         self._update_poll()
 
     def broadcast(self, stream: int, data: bytes) -> None:
-        """Send what the task wrote to everybody who is here, or keep it for the first who comes."""
+        """Send task output to all subscribed clients, or to the backlog if there are none."""
         message = HEADER.pack(stream, len(data)) + data
         watching = [client for client in self._clients.values() if client.is_watching]
         if not watching:
@@ -143,10 +157,10 @@ class Console:
         self._update_poll()
 
     def close(self) -> None:
-        """Let everybody go who has seen everything, or does not look."""
+        """Flush the remaining output, disconnect all clients and stop listening."""
         self._accept()
         for client in list(self._clients.values()):
-            self._receive(client)  # it may have asked to see the output just now
+            self._receive(client)  # it may have subscribed just now
         for client in self._clients.values():
             client.connection.settimeout(FLUSH_TIMEOUT_S)
             with contextlib.suppress(OSError):
@@ -216,7 +230,7 @@ class Console:
         if kind == INPUT:
             self._pending_input += message
             self._flush_input()
-        elif kind == INPUT_END and not self._has_terminal:  # in a terminal, ^D is typed
+        elif kind == INPUT_END and not self._has_terminal:  # a terminal uses Ctrl-D instead
             self._is_ending = True
             self._flush_input()
         elif kind == SIZE and self._has_terminal and len(message) == TERMINAL_SIZE.size:
@@ -224,7 +238,7 @@ class Console:
                 terminal.resize(self._stdin_fd, *TERMINAL_SIZE.unpack(message))
 
     def _flush_input(self) -> None:
-        """Give the task what it takes of its input, and then the end of it."""
+        """Write as much pending input as the task accepts, then close its input if requested."""
         try:
             if self._pending_input:
                 self._pending_input = self._pending_input[
@@ -232,7 +246,7 @@ class Console:
                 ]
         except BlockingIOError:
             pass
-        except OSError:  # it reads no more
+        except OSError:  # the task closed its input
             self._pending_input, self._is_ending = b"", True
         if self._is_ending and not self._pending_input:
             self._poll_for(self._stdin_fd, 0)
@@ -240,7 +254,7 @@ class Console:
             self._stdin_fd = -1
 
     def _update_poll(self) -> None:
-        """Wait for what there is to do, and for nothing else."""
+        """Register each descriptor for exactly the events that can be handled now."""
         has_capacity = len(self._pending_input) < PENDING_BYTES_MAX
         for descriptor, client in self._clients.items():
             events = select.POLLOUT if client.unsent else 0
@@ -249,7 +263,10 @@ class Console:
             self._poll_for(self._stdin_fd, select.POLLOUT if self._pending_input else 0)
 
     def _poll_for(self, descriptor: int, events: int) -> None:
-        """Register a descriptor for these events; 0: for none, not even its end."""
+        """Register a descriptor for `events`.
+
+        With 0, unregister it, so that POLLHUP is ignored too.
+        """
         if events:
             self._poll.register(descriptor, events)
         else:

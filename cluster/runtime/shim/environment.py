@@ -1,6 +1,7 @@
 """Provides the files by which programs detect a container and its resource limits.
 
-Used by `bundle`, in the supervisor's mount namespace. Lean: see `config`.
+Used by `bundle`, in the shim's mount namespace.
+
 Source: moby, daemon/initlayer.
 """
 # ruff: noqa: PTH102, PTH103, PTH108, PTH110, PTH120, PTH211
@@ -19,12 +20,12 @@ MTAB = "/etc/mtab"
 
 
 def has_unified_cgroups() -> bool:
-    """Return whether this machine uses only cgroup v2. There, crun mounts the task's cgroup."""
+    """Return whether the host uses only cgroup v2, in which case crun mounts the task's cgroup."""
     return os.path.exists(f"{CGROUP_ROOT}/cgroup.controllers")
 
 
 def stage_cgroups(member_files: tuple[str, ...], target: str) -> None:
-    """Mount a task's own cgroups read-only, on a cgroup v1 or hybrid machine.
+    """Mount a task's own cgroups read-only, on a cgroup v1 or hybrid host.
 
     Args:
         member_files: One file in each cgroup, as `Cgroups.members_files` returns them.

@@ -1,10 +1,12 @@
-"""A further command in a running task: enters its namespaces, and waits for the command's end.
+"""Runs an exec process: joins the namespaces of a running task and waits for the command.
 
-`zygote` forks one of these for each command; `commands` is the daemon's side. It reads a `ShimConfig`
-from the daemon's socket and answers with the command's pid, or why there is none, and in the end
-with the exit code, a line each. Lean: see `config`.
+`zygote` forks one process for each exec; `cluster.runtime.exec_client` is the daemon's side. The
+process receives a `ShimConfig` on the daemon's socket. It responds with one line that contains the
+command's PID or an error message, and later with one line that contains the exit code.
 
-Invariants: the command ends when the daemon hangs up; it has no more privileges than the task.
+Invariants:
+- The command is killed when the daemon disconnects.
+- The command has no more privileges than the task.
 """
 # ruff: noqa: PTH123
 
@@ -31,22 +33,34 @@ from cluster.runtime.shim.main import ALIVE, exit_code
 from cluster.runtime.shim.rootfs import StartError
 
 DESCRIPTORS = 5
-"""What comes with a request: the daemon's socket, a pidfd of the task's supervisor, and the three
-standard streams."""
+"""Number of descriptors in an exec request.
+
+They are the daemon's socket, a pidfd of the task's shim, and the three standard streams.
+"""
 _NAMESPACES = (
     CLONE_NEWNS | CLONE_NEWPID | CLONE_NEWNET | CLONE_NEWIPC | CLONE_NEWUTS | CLONE_NEWCGROUP
 )
 
 
 def run(config: ShimConfig, daemon: socket.socket, shim: int, streams: Sequence[int]) -> int:
-    """Run the command of `config` to its end and return this process's exit code."""
-    syscalls.set_undumpable()  # the task will see a process that still has our memory
+    """Run a command in a task, and report its PID and exit code to the daemon.
+
+    Args:
+        config: The command and its process settings.
+        daemon: Connection to the daemon.
+        shim: A pidfd of the task's shim.
+        streams: Descriptors that become the command's standard input, output and error.
+
+    Returns:
+        The exit code for the calling process: 0 if the command was started, otherwise 1.
+    """
+    syscalls.set_undumpable()  # the task can see the forked child, which has a copy of this memory
     try:
         isolation.adjust_oom_score(config)
         groups = [os.open(path, os.O_WRONLY | os.O_CLOEXEC) for path in config.cgroups]
         syscalls.setns(_first_process(config.directory, shim), _NAMESPACES)
     except (OSError, ValueError) as error:
-        daemon.sendall(f"cannot enter the task: {error}\n".encode())
+        daemon.sendall(f"failed to enter the task's namespaces: {error}\n".encode())
         return 1
     failure, failed = os.pipe2(os.O_CLOEXEC)
     command = os.fork()
@@ -55,7 +69,7 @@ def run(config: ShimConfig, daemon: socket.socket, shim: int, streams: Sequence[
     for descriptor in (*groups, *streams, failed):
         os.close(descriptor)
     with open(failure, "rb") as reader:
-        reason = reader.read()  # ends when exec closes the other end
+        reason = reader.read()  # EOF arrives when execve closes the write end
     if reason:
         os.waitpid(command, 0)
         daemon.sendall(reason.replace(b"\n", b" ") + b"\n")
@@ -73,7 +87,10 @@ def run(config: ShimConfig, daemon: socket.socket, shim: int, streams: Sequence[
 
 
 def _first_process(directory: str, shim: int) -> int:
-    """Return a pidfd of what the supervisor started, whose pid only its own namespace knows."""
+    """Return a pidfd of the task's main process.
+
+    Its recorded PID is valid only in the shim's PID namespace, so a child opens it there.
+    """
     with open(f"{directory}/{ALIVE}", encoding="ascii") as file:
         pid = int(file.read())
     syscalls.setns(shim, CLONE_NEWPID)
@@ -89,13 +106,14 @@ def _first_process(directory: str, shim: int) -> int:
     os.waitpid(helper, 0)
     ours.close()
     if not descriptors:
-        raise ValueError("it has ended")
+        raise ValueError("the task has exited")
     os.set_inheritable(descriptors[0], False)
     return descriptors[0]
 
 
 def _prepare_command(groups: Sequence[int], streams: Sequence[int]) -> None:
-    for ignored in (signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ):  # by Python and the zygote
+    # ignored by Python or the zygote
+    for ignored in (signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(ignored, signal.SIG_DFL)
     for number, stream in enumerate(streams):
         os.dup2(stream, number)

@@ -1,13 +1,15 @@
-"""Shows a task of image `host` the machine's programs, and hides people's files.
+"""Builds the root of a `host` task, which sees the host's programs but not its user data.
 
-Used by `mounts`, in the task's own mount namespace. Lean: see `config`.
+Used by `mounts`, in the task's mount namespace.
 
-The root file system, and other disks where programs are kept, appear behind a private layer; where
-the kernel refuses that (in a user namespace), read-only. People's own directories and those of
-running programs are empty and the task's own, but for the folders that the node shares.
+The host's root file system, and other file systems that hold programs, are mounted under a private
+overlay. If the kernel rejects that, as it does in a user namespace, they are mounted read-only.
+Home directories and runtime directories are replaced with empty private ones, except for the
+directories that the node shares explicitly.
 
-Invariants: the task changes nothing of the machine; what the node hides stays hidden, though a
-shared folder contains it.
+Invariants:
+- The task cannot modify the host's files.
+- Paths that the node hides stay hidden, even inside a shared directory.
 """
 # ruff: noqa: PTH101, PTH103, PTH110, PTH112, PTH123
 
@@ -22,9 +24,9 @@ from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.rootfs import resolve
 
 SCRATCH = ("/tmp", "/var/tmp")  # noqa: S108
-"""The task's own, as large as the disk."""
+"""Directories that are replaced with private ones on disk, without a size limit."""
 TMPFS_DIRECTORIES = ("/home", "/media", "/mnt", "/root", "/run")
-"""The task's own, in memory: people's files, and the sockets of the machine's daemons."""
+"""Directories that are replaced with a private tmpfs, because they hold user data or sockets."""
 _SECRETS = (
     "/etc/gshadow",
     "/etc/gshadow-",
@@ -39,18 +41,18 @@ _SECRETS = (
     "/var/lib/lxd",
     "/var/snap/lxd",
 )
-"""What lets people into the machine, and other engines' containers with their secrets."""
+"""Paths to mask: login credentials of the host, and the data of other container engines."""
 _PROGRAMS = ("/etc/", "/gnu/", "/nix/", "/opt/", "/snap/", "/srv/", "/usr/", "/var/")
-"""Where a disk of its own holds programs and what belongs to them."""
+"""Path prefixes under which a separate file system is assumed to hold programs and their data."""
 _REPLACED = tuple(
     f"{path}/" for path in ("/dev", "/proc", "/sys", *SCRATCH, *TMPFS_DIRECTORIES, *_SECRETS)
 )
-"""Where it does not matter what is mounted: the task sees something else there."""
+"""Path prefixes that are replaced or masked in the task, so mounts below them are irrelevant."""
 _MOUNTS = "/proc/self/mountinfo"
 
 
 def mount_host(config: ShimConfig, root: str) -> None:
-    """Mount the machine on directory `root` as the task may see it."""
+    """Mount the task's restricted view of the host file system on the directory `root`."""
     if not config.layer:
         syscalls.mount("/", root, "", MS_BIND | MS_REC)
     else:
@@ -64,12 +66,12 @@ def mount_host(config: ShimConfig, root: str) -> None:
             target = resolve(root, path)
             os.makedirs(target, exist_ok=True)
             layers.mount_read_only(path, target)
-    syscalls.make_nodev(root)  # first: hidden files are /dev/null, and must stay readable
+    syscalls.make_nodev(root)  # before `hide`, whose /dev/null masks must stay readable
     hide(config, root)
 
 
 def hide(config: ShimConfig, root: str) -> None:
-    """Hide what lets people into the machine, and what the node keeps for itself."""
+    """Mask the node's private files and, unless the host is writable, the host's credentials."""
     for path in (*config.hidden, *(_SECRETS if config.layer else ())):
         layers.hide(resolve(root, path))
 
@@ -92,10 +94,14 @@ def _mount_disks(config: ShimConfig, root: str) -> None:
 
 
 def other_disks(mountinfo: str, hidden: tuple[str, ...]) -> tuple[list[str], list[str]]:
-    """Return where file systems other than the root are mounted: with programs, and others.
+    """Classify the host's mount points other than `/`, skipping those that a task cannot see.
 
-    Those that a task would not see, in `hidden` for one, are left out.
-    mountinfo: /proc/self/mountinfo, see proc(5).
+    Args:
+        mountinfo: Contents of /proc/self/mountinfo; see proc(5).
+        hidden: Paths that are masked in the task.
+
+    Returns:
+        The mount points that hold programs, and all other mount points.
     """
     unseen = (*_REPLACED, *(f"{path}/" for path in hidden))
     with_programs: dict[str, None] = {}
@@ -117,5 +123,5 @@ def _mount_scratch(layer: str, root: str) -> None:
         if os.path.isdir(target):
             own = f"{layer}/{path[1:].replace('/', '-')}"
             os.makedirs(own, exist_ok=True)
-            os.chmod(own, 0o1777)  # noqa: S103  (as /tmp is everywhere; the umask took some of it)
+            os.chmod(own, 0o1777)  # noqa: S103 - the usual mode of /tmp, regardless of the umask
             syscalls.mount(own, target, "", MS_BIND)

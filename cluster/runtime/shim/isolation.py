@@ -1,11 +1,13 @@
-"""From a forked process to the task's command: namespaces, user, capabilities, exec.
+"""Isolates a forked process and executes the command: namespaces, user, capabilities, seccomp.
 
-`run` is called once in the process that becomes the command, pid 2 of its pid namespace, and
-never returns. Lean: see `config`.
+`run` is called once in the process that becomes the task's command, which is PID 2 of its PID
+namespace. Exec processes use `enter`. Neither returns.
 
-Invariants: privileges only ever shrink; the command can neither get back what it lost (bounding
-set, no_new_privs, no new namespaces) nor administer its network namespace (no CAP_NET_ADMIN); no
-descriptor but the three standard ones survives exec.
+Invariants:
+- Privileges are only ever reduced. The command cannot regain them (bounding set, no_new_privs, no
+  new namespaces).
+- The command cannot administer its network namespace (no CAP_NET_ADMIN).
+- Only the three standard descriptors survive execve.
 """
 # ruff: noqa: PTH123
 
@@ -32,14 +34,19 @@ from cluster.runtime.shim.users import User, find_user
 
 _CAPABILITY_NUMBERS_MAX = 64
 _HIDDEN_PATH_HINT = (
-    "tasks of image host see the machine's programs, but of /home, /root, /mnt, /run and /tmp only "
-    "folders that the node shares (`--share DIR` of `hivewire daemon` and `hivewire local up`)"
+    "tasks with image 'host' cannot see /home, /root, /mnt, /run or /tmp; share a directory "
+    "with `--share DIR` on `hivewire daemon` or `hivewire local up`"
 )
-_PERMISSION_HINT = "it is there, but modes keep the task's user out (`--user` chooses another one)"
+_PERMISSION_HINT = (
+    "the path exists, but the task's user has no permission; select another user with `--user`"
+)
 
 
 def run(config: ShimConfig, failure: int) -> None:
-    """Become the task's command; why that failed goes to descriptor `failure` as text."""
+    """Create the task's namespaces and mounts, then execute its command. Never returns.
+
+    If a step fails, the error message is written to the descriptor `failure`.
+    """
     enter(config, failure, _isolate)
 
 
@@ -47,7 +54,7 @@ def enter(config: ShimConfig, failure: int, prepare: Callable[[ShimConfig], None
     """Call `prepare`, drop privileges and execute the command. Never returns.
 
     Args:
-        launch: The command and its settings.
+        config: The command and its settings.
         failure: Descriptor that receives the error message if any step fails.
         prepare: Completes the move of this process into the task's namespaces and cgroups.
     """
@@ -62,7 +69,7 @@ def enter(config: ShimConfig, failure: int, prepare: Callable[[ShimConfig], None
         text = str(error)
     except OSError as error:
         text = f"{error.filename or config.arguments[0]}: {(error.strerror or '').lower()}"
-    except BaseException as error:  # noqa: BLE001  (nobody else can report it from here)
+    except BaseException as error:  # noqa: BLE001 - this forked child must report every error
         text = f"{type(error).__name__}: {error}"
     os.write(failure, text.encode(errors="replace"))
     os._exit(127)
@@ -88,10 +95,11 @@ def _isolate(config: ShimConfig) -> None:
     syscalls.unshare(CLONE_NEWNS | CLONE_NEWUTS | CLONE_NEWIPC | CLONE_NEWCGROUP)
     _set_sysctls(config)
     adjust_oom_score(config)
-    with contextlib.suppress(OSError):  # an ordinary user has 200 keyrings; no task can use one
+    # An unprivileged user has a quota of 200 keyrings. Failure is safe: tasks cannot use keyrings.
+    with contextlib.suppress(OSError):
         syscalls.join_new_session_keyring()
     socket.sethostname(config.hostname)
-    os.umask(0o022)  # before: users of the task search the directories that `build` makes
+    os.umask(0o022)  # every user must be able to search the directories that `build` creates
     mounts.build(config)
     if not config.console:  # the inherited /dev/null is on the host's writable mount
         os.dup2(os.open("/dev/null", os.O_RDONLY), 0)
@@ -105,14 +113,15 @@ def _exec(config: ShimConfig) -> None:
         resource.setrlimit(limit, (soft, hard))
     _reduce_privileges(config, user)
     program = _find_program(config, environment["PATH"])
-    os.execve(program, config.arguments, environment)  # noqa: S606  (that is the point)
+    os.execve(program, config.arguments, environment)  # noqa: S606
 
 
 def _set_sysctls(config: ShimConfig) -> None:
     for name, value in config.sysctls:
         if name.startswith("net.") and not config.sandbox:
             raise StartError(f"invalid sysctl {name!r}: the task uses the host's network")
-        # /proc/sys can be read-only. The API allows these tasks only the defaults, which relax.
+        # /proc/sys can be read-only. Ignoring that is safe: for these tasks the API allows only the
+        # default sysctls, which relax restrictions.
         with (
             contextlib.suppress(OSError),
             open(f"/proc/sys/{name.replace('.', '/')}", "wb") as file,
@@ -130,8 +139,9 @@ def _find_program(config: ShimConfig, search_path: str) -> str:
     except StartError as error:
         if not config.root:
             raise
-        # The daemon found the program: it is not shown, or this user cannot reach it.
-        path = f"{os.path.join(directory, config.arguments[0])}/"  # noqa: PTH118  (lean)
+        # The daemon found the program, so it is either hidden from the task or inaccessible to this
+        # user.
+        path = f"{os.path.join(directory, config.arguments[0])}/"  # noqa: PTH118
         is_shown = any(path.startswith(f"{shared_path}/") for shared_path in config.shared)
         is_private = config.root == HOST_ROOT and config.layer
         hint = _HIDDEN_PATH_HINT if is_private and not is_shown else _PERMISSION_HINT
@@ -143,10 +153,11 @@ def _reduce_privileges(config: ShimConfig, user: User) -> None:
     for capability in range(_CAPABILITY_NUMBERS_MAX):
         if not kept >> capability & 1 and not syscalls.drop_bounding_capability(capability):
             break
-    if config.filter:  # now: who has no privileges may only load it if he can gain none
+    # Load the filter first: without capabilities, loading it requires no_new_privs.
+    if config.filter:
         syscalls.load_seccomp_filter(config.filter)
     _change_user(config, user)
-    # A process that is no longer root lost its capabilities with its user id.
+    # Switching to a non-root UID has already cleared the capabilities.
     syscalls.set_capabilities(kept if os.geteuid() == 0 else 0)
     if not config.may_gain_privileges:
         syscalls.set_no_new_privileges()
@@ -158,12 +169,14 @@ def _change_user(config: ShimConfig, user: User) -> None:
             os.setgroups(user.groups)
         if (os.geteuid(), os.getegid()) != (user.uid, user.gid):
             for stream in (1, 2):
-                os.fchown(stream, user.uid, user.gid)  # /dev/stdout can be opened by its owner
+                os.fchown(stream, user.uid, user.gid)  # only the owner can reopen /dev/stdout
             os.setresgid(user.gid, user.gid, user.gid)
             os.setresuid(user.uid, user.uid, user.uid)
     except OSError as error:
-        text = f"cannot run as user {config.user}: {(error.strerror or '').lower()}"
-        raise StartError(f"{text}; a daemon without root has only its own user") from error
+        text = f"failed to switch to user {config.user}: {(error.strerror or '').lower()}"
+        raise StartError(
+            f"{text}; a rootless daemon can use only the UIDs that are mapped for it"
+        ) from error
 
 
 def _enter_directory(path: str) -> None:

@@ -1,6 +1,6 @@
-"""Directories that a task sees and cannot change: behind a layer of its own, or read-only.
+"""Overlay, read-only and masking mounts that keep a task from modifying or reading directories.
 
-Used by `mounts`, `machine` and `bundle`, in the task's own mount namespace. Lean: see `config`.
+Used by `mounts`, `host_rootfs` and `bundle`, in the task's mount namespace.
 """
 # ruff: noqa: PTH101, PTH103, PTH110, PTH112
 
@@ -13,12 +13,12 @@ from cluster.linux import syscalls
 from cluster.linux.syscalls import MS_BIND, MS_NODEV, MS_NOEXEC, MS_NOSUID, MS_REC
 
 RESTRICTED_FLAGS = MS_NOSUID | MS_NODEV | MS_NOEXEC
-"""For what holds neither programs nor devices."""
+"""Mount flags for file systems that hold neither programs nor devices."""
 _USER_NAMESPACE = "/proc/self/ns/user"
 _FIRST_USER_NAMESPACE = 0xEFFFFFFD
-"""Inode of the machine's own (PROC_USER_INIT_INO in the kernel's proc_ns.h)."""
+"""Inode of the initial user namespace (PROC_USER_INIT_INO in the kernel's proc_ns.h)."""
 _OPTION_CHARACTERS = ",:\\"
-"""They separate an overlay's options, and older kernels let nobody escape them."""
+"""Separators in overlayfs options, which older kernels provide no way to escape."""
 
 
 def is_in_user_namespace() -> bool:
@@ -27,7 +27,10 @@ def is_in_user_namespace() -> bool:
 
 
 def try_mount(source: str, target: str, kind: str, flags: int, data: str = "") -> bool:
-    """Mount `source` on `target`; False: the kernel refused."""
+    """Try to mount a file system, and return whether that succeeded.
+
+    `source`, `target`, `kind`, `flags` and `data` are passed to `syscalls.mount`.
+    """
     try:
         syscalls.mount(source, target, kind, flags, data)
     except OSError:
@@ -36,10 +39,16 @@ def try_mount(source: str, target: str, kind: str, flags: int, data: str = "") -
 
 
 def mount_layered(lower: str, target: str, layer: str) -> bool:
-    """Show directory `lower` on `target`; changes go to directory `layer`. False: refused.
+    """Mount a directory under a writable overlay, and return whether that succeeded.
 
-    Mounts below `lower` are not shown. In a user namespace the kernel refuses a `lower` that has
-    mounts of the machine below it, and everywhere a file system that cannot hold a layer.
+    Mounts below `lower` are not visible in the overlay. In a user namespace, the kernel rejects a
+    `lower` that has host mounts below it. It always rejects a `layer` whose file system cannot hold
+    an upper directory.
+
+    Args:
+        lower: Directory that must stay unmodified.
+        target: Mount point.
+        layer: Directory that stores the changes.
     """
     if any(character in lower + layer for character in _OPTION_CHARACTERS):
         return False
@@ -49,21 +58,26 @@ def mount_layered(lower: str, target: str, layer: str) -> bool:
     # The mounted root has the owner and mode of `upper`.
     like = os.stat(lower)  # noqa: PTH116
     os.chmod(upper, like.st_mode & 0o7777)
-    with contextlib.suppress(OSError):  # owners that a user namespace does not know
+    with contextlib.suppress(OSError):  # the owner is not mapped in this user namespace
         os.chown(upper, like.st_uid, like.st_gid)
     return _mount_overlay(target, f"lowerdir={lower},upperdir={upper},workdir={work}")
 
 
 def mount_image(layers: tuple[str, ...], target: str, layer: str) -> bool:
-    """Show the layers of an image, topmost first, as one on `target`; changes go to `layer`.
+    """Mount an image under a writable overlay, and return whether that succeeded.
 
-    False: the kernel refuses, as everywhere for a file system that cannot hold a layer.
+    It fails, for example, if the file system of `layer` cannot hold an overlayfs upper directory.
+
+    Args:
+        layers: Directories of the image, topmost first.
+        target: Mount point.
+        layer: Directory that stores the changes.
     """
     upper, work = f"{layer}/upper", f"{layer}/work"
     os.makedirs(upper, exist_ok=True)
     os.makedirs(work, exist_ok=True)
-    os.chmod(upper, 0o755)  # noqa: S103  (the root directory's, whatever the umask)
-    # A mount's options end at 4096 bytes and an image may have 127 layers: short, relative names.
+    os.chmod(upper, 0o755)  # noqa: S103 - mode of the root directory, regardless of the umask
+    # Use short relative paths: mount options are limited to 4096 bytes, for up to 127 layers.
     base = os.path.commonpath([os.path.dirname(path) for path in layers])  # noqa: PTH120
     os.chdir(base)
     lower = ":".join(os.path.relpath(path, base) for path in layers)
@@ -74,17 +88,17 @@ def mount_image(layers: tuple[str, ...], target: str, layer: str) -> bool:
 
 
 def _mount_overlay(target: str, options: str) -> bool:
-    # volatile: the layer ends with its task, so nothing need wait until it is on the disk.
+    # `volatile` skips syncing, which is safe because the layer is discarded with its task.
     options += ",volatile"
     if is_in_user_namespace():
-        # Else the mount succeeds, but directories of `lower` can be neither renamed nor removed.
-        # The machine's root does without: before Linux 6.6, a tmpfs has no such attributes.
+        # Without this option, directories of `lower` can be neither renamed nor removed. The host's
+        # root user omits it, because tmpfs has no `user.*` attributes before Linux 6.6.
         options += ",userxattr"
     return try_mount("overlay", target, "overlay", MS_NODEV, options)
 
 
 def mount_read_only(source: str, target: str) -> None:
-    """Show `source`, a directory or a file, and all that is mounted below it, read-only."""
+    """Bind-mount a file or directory read-only, including its submounts."""
     syscalls.mount(source, target, "", MS_BIND | MS_REC)
     syscalls.make_read_only(target)
 
@@ -109,7 +123,7 @@ def cover(directory: str, mount_points: tuple[str, ...] = ()) -> None:
 
 
 def hide(path: str) -> None:
-    """Show nothing in place of a directory or file, if it is there."""
+    """Mask a path with an empty directory or with /dev/null, if it exists."""
     if os.path.isdir(path):
         cover(path)
     elif os.path.exists(path):

@@ -1,13 +1,13 @@
-"""A task's output on disk: records in two files of bounded size.
+"""The on-disk format of a task's log: records in two rotating files of bounded size.
 
-The supervisor appends with `LogWriter`; `cluster.runtime.logs` reads. Lean: see `config`.
+The shim appends with `LogWriter`, and `cluster.runtime.logs` reads. A record is a `HEADER` followed
+by one line, or by part of a line that is longer than `LINE_BYTES_MAX`. If a crash truncates a
+record, nothing after it in that file can be read.
 
-A record is a header (length, Unix time in ns, stream) and one line, or a piece of a line longer
-than `LINE_BYTES_MAX`. A record that was cut short by a crash ends its file.
-
-Invariants: `CURRENT` never exceeds `FILE_BYTES_MAX` by more than one read, and there are at most
-two files, so a task's output takes about 2 x `FILE_BYTES_MAX`. Lines of one stream keep their
-order.
+Invariants:
+- `CURRENT` exceeds its size limit by at most one write, and there are at most two files. By
+  default, a log therefore takes about twice `FILE_BYTES_MAX`.
+- The lines of each stream stay in order.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ import struct
 CURRENT = "output"
 PREVIOUS = "output.1"
 HEADER = struct.Struct("<IQB")
-"""Bytes of data, Unix time in ns, stream (1 stdout, 2 stderr)."""
+"""Record header: data length in bytes, Unix time in nanoseconds, and `STDOUT` or `STDERR`."""
 LINE_BYTES_MAX = 16 * 1024
-"""Docker's limit too: longer lines are cut in pieces."""
+"""Size limit of a record's data. Longer lines are split, as in Docker."""
 FILE_BYTES_MAX = 5 * 1024 * 1024
 FILE_BYTES_MIN = 64 * 1024
 STDOUT = 1
@@ -28,13 +28,14 @@ STDERR = 2
 
 
 class LogWriter:
-    """Appends what a task writes to the files of `directory`.
+    """Appends a task's output to its log files.
 
-    A full or broken disk must not stop the task: what cannot be written is counted and dropped.
+    A full or failed disk must not stop the task, so output that cannot be written is dropped and
+    counted in `dropped_bytes`.
     """
 
     def __init__(self, directory: str, file_bytes_max: int = FILE_BYTES_MAX) -> None:
-        """file_bytes_max: of each of the two files; 0: nothing is kept."""
+        """Open the log in `directory`. `file_bytes_max` limits each file; 0 discards all output."""
         self._current = f"{directory}/{CURRENT}"
         self._previous = f"{directory}/{PREVIOUS}"
         self._file_bytes_max = file_bytes_max
@@ -43,7 +44,13 @@ class LogWriter:
         self.dropped_bytes = 0
 
     def write(self, stream: int, data: bytes, now_ns: int) -> None:
-        """Keep `data`, the next bytes that the task wrote to `stream`."""
+        """Append output to the log, buffering an incomplete last line.
+
+        Args:
+            stream: `STDOUT` or `STDERR`.
+            data: The next bytes of that stream.
+            now_ns: Unix time in nanoseconds.
+        """
         *lines, rest = (self._partial[stream] + data).split(b"\n")
         records = [record for line in lines for record in _records(stream, line + b"\n", now_ns)]
         while len(rest) >= LINE_BYTES_MAX:
@@ -53,7 +60,7 @@ class LogWriter:
         self._append(b"".join(records))
 
     def close(self, now_ns: int) -> None:
-        """Write the lines that never got their newline, and close."""
+        """Write any incomplete lines with the Unix time `now_ns`, and close the log."""
         for stream, rest in self._partial.items():
             if rest:
                 self._append(b"".join(_records(stream, rest, now_ns)))
@@ -79,20 +86,20 @@ class LogWriter:
             self.dropped_bytes += len(data)
 
     def _rotate(self) -> None:
-        os.rename(self._current, self._previous)  # noqa: PTH104  (pathlib is heavy)
+        os.rename(self._current, self._previous)  # noqa: PTH104
         old = self._file
         self._open()
         os.close(old)
 
     def _undo(self, written: int) -> None:
-        """Take a half-written record back: it would hide every record after it."""
+        """Truncate a partially written record, which would make all later records unreadable."""
         if written:
             self._size -= written
             os.ftruncate(self._file, self._size)
 
 
 def file_bytes_max(log_bytes_max: str) -> int:
-    """Return how large each of the two files gets; log_bytes_max: see `Launch`."""
+    """Return the size limit of each of the two log files, given `ShimConfig.log_bytes_max`."""
     if not log_bytes_max:
         return FILE_BYTES_MAX
     both = int(log_bytes_max)

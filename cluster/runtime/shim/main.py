@@ -1,20 +1,19 @@
-"""The supervisor of one task: pid 1 of its pid namespace, which outlives the daemon.
+"""The shim's main loop, which runs as PID 1 of a task's PID namespace.
 
-It starts the command as pid 2, keeps its output, passes signals on to it (a pid namespace's first
-process would ignore them), reaps orphans and records how the command ended. It stays in the
-machine's own network namespace, and of a process also in its mount namespace; only the command is
-confined.
+The shim starts the command, logs its output, forwards signals to it (as PID 1, the command would
+ignore them), reaps orphans and records the exit code. Only the command is confined: the shim stays
+in the daemon's network namespace and, unless the task is a container, in its mount namespace.
 
-Driven by `supervise`, which `zygote` calls in a fork. Lean: see `config`; hence os.path and not
-pathlib. All that the daemon learns of a task after its start is in the task's directory.
+`zygote` calls `supervise` in a forked process. After the start, the daemon learns the task's state
+only through the task's directory.
 
 Invariants:
-    - The supervisor holds a POSIX lock on `ALIVE` for its life; so a later process with the same
-      pid is never taken for it, even where /proc shows other pids than ours.
-    - When it dies, for whatever reason, the kernel kills everything in the pid namespace.
-    - `EXIT` appears atomically, after the last output was written.
-    - A start that the daemon gave up, or did not live to see, does not happen: the daemon hangs up
-      before it looks who holds the lock, and the supervisor looks for that once it holds it.
+- The shim holds a POSIX lock on `ALIVE` for its whole lifetime. A later process with the same PID
+  is therefore never mistaken for it, even if /proc belongs to another PID namespace.
+- When the shim dies, for any reason, the kernel kills every process in its PID namespace.
+- `EXIT` is created atomically, after the last output was written.
+- A task does not start if the daemon has abandoned the start or died. The daemon disconnects before
+  it checks the lock, and the shim checks the connection after it has taken the lock.
 """
 
 # ruff: noqa: PTH104, PTH108, PTH119, PTH120, PTH123
@@ -36,14 +35,16 @@ from cluster.runtime.shim.console import AWAITED, Console
 from cluster.runtime.shim.log_format import LogWriter
 
 ALIVE = "alive"
-"""Lock file, held while the supervisor lives; exists from the start on. In it is the pid of the
-task's first process, in the supervisor's pid namespace."""
+"""Lock file that the shim holds while it runs. The file remains after the task exits.
+
+It contains the PID of the task's main process, relative to the shim's PID namespace.
+"""
 EXIT = "exit"
-"""Exit code in decimal; exists when the task has ended."""
+"""File that contains the task's exit code in decimal. It is created when the task has exited."""
 KILL_ALL = 64
-"""SIGRTMAX, sent to a supervisor: kill the task and finish in good order. Reserved for that."""
+"""Reserved signal (SIGRTMAX) that makes a shim kill its task and then exit cleanly."""
 STARTED = b"started"
-"""The whole answer when the command runs; any other answer is the reason why it does not."""
+"""The shim's response once the command runs. Any other response is an error message."""
 
 _READ_BYTES_MAX = 64 * 1024
 _OWN_FAULTS = {signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL}
@@ -51,13 +52,21 @@ _UNCATCHABLE = {signal.SIGKILL, signal.SIGSTOP}
 
 
 def supervise(config: ShimConfig, daemon: socket.socket) -> int:
-    """Run the task of `config` to its end and return this process's exit code.
+    """Start a task and supervise it until it exits.
 
-    `daemon` gets one answer, when the command runs or could not be started.
+    Args:
+        config: The task's launch parameters.
+        daemon: Connection that receives one response, `STARTED` or an error message.
+
+    Returns:
+        The shim's own exit code: 0 if the task was started, otherwise 1.
+
+    Raises:
+        RuntimeError: If this process is not PID 1 of its namespace.
     """
     if os.getpid() != 1:
         raise RuntimeError(
-            "in the end it kills all that it can reach: it must be a namespace's first"
+            "the shim must be PID 1 of its namespace, because it kills all processes on exit"
         )
     directory = config.directory
     syscalls.set_name(f"hw-{os.path.basename(directory)}")
@@ -67,7 +76,7 @@ def supervise(config: ShimConfig, daemon: socket.socket) -> int:
     try:
         fcntl.lockf(alive, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
-        daemon.sendall(b"the task is running already")
+        daemon.sendall(b"the task is already running")
         return 1
     if is_disconnected(daemon):
         os.unlink(f"{directory}/{ALIVE}")
@@ -80,7 +89,7 @@ def supervise(config: ShimConfig, daemon: socket.socket) -> int:
         return 1
     supervision = _Supervision(command, streams, wake, config)
     os.write(alive, b"%d" % command)
-    with contextlib.suppress(OSError):  # a daemon that died meanwhile will adopt the task
+    with contextlib.suppress(OSError):  # if the daemon died, its successor adopts the task
         daemon.sendall(STARTED)
     daemon.close()
     config.files = ()
@@ -89,7 +98,7 @@ def supervise(config: ShimConfig, daemon: socket.socket) -> int:
 
 
 def is_disconnected(peer: socket.socket) -> bool:
-    """Return whether nobody is at the other end any more; takes nothing of what was sent."""
+    """Return whether the peer has closed the connection, without consuming any data."""
     try:
         return not peer.recv(1, socket.MSG_DONTWAIT | socket.MSG_PEEK)
     except BlockingIOError:
@@ -99,7 +108,7 @@ def is_disconnected(peer: socket.socket) -> bool:
 
 
 def _catch_signals() -> int:
-    """Turn every signal into a byte, its number, on the descriptor returned."""
+    """Catch all signals, and return a descriptor that delivers each signal's number as one byte."""
     wake, noted = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     signal.set_wakeup_fd(noted, warn_on_full_buffer=False)
     for number in signal.valid_signals() - _OWN_FAULTS - _UNCATCHABLE:
@@ -108,22 +117,22 @@ def _catch_signals() -> int:
 
 
 def _handle_nothing(number: int, frame: object) -> None:
-    """Do nothing: a handler has to exist for the byte to be written."""
+    """Do nothing. Python writes to the wakeup descriptor only for signals that have a handler."""
 
 
 class _Streams:
-    """Our ends of a command's standard streams."""
+    """The shim's ends of a command's standard streams."""
 
     def __init__(self, outputs: dict[int, int], stdin_fd: int = -1, *, has_terminal: bool) -> None:
         self.outputs = outputs
-        """The descriptors that it writes to, and which stream each is."""
+        """Log stream of each descriptor from which the command's output is read."""
         self.stdin_fd = stdin_fd
-        """What it reads from; -1: nothing."""
+        """Descriptor that writes to the command's standard input, or -1."""
         self.has_terminal = has_terminal
 
 
 def _start(config: ShimConfig) -> tuple[int, _Streams, bytes]:
-    """Return the command's pid, its streams, and why it failed to start."""
+    """Start the command, and return its PID, its streams and an error message, if any."""
     start = bundle.start if config.container else _start_process
     stdout, stdout_in = os.pipe2(os.O_CLOEXEC)
     stderr, stderr_in = os.pipe2(os.O_CLOEXEC)
@@ -165,15 +174,15 @@ def _start_process(config: ShimConfig, source: int, output: int, errors: int) ->
     command = os.fork()
     if command == 0:
         signal.set_wakeup_fd(-1)
-        signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores them, and exec would
-        signal.signal(signal.SIGXFSZ, signal.SIG_DFL)  # hand that down
+        signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores both signals,
+        signal.signal(signal.SIGXFSZ, signal.SIG_DFL)  # and execve would preserve that
         os.dup2(source, 0)
         os.dup2(output, 1)
         os.dup2(errors, 2)
         isolation.run(config, failed)
     os.close(failed)
     with open(failure, "rb") as reader:
-        return command, reader.read()  # ends when exec closes the other end
+        return command, reader.read()  # EOF arrives when execve closes the write end
 
 
 class _Supervision:
@@ -204,8 +213,8 @@ class _Supervision:
         self._status: int | None = None
 
     def run(self) -> None:
-        """Serve the command until it ends, then kill what it left behind and record its exit."""
-        self._reap()  # it may have ended before its signal could be caught
+        """Serve the command until it exits, kill the remaining processes and record the exit."""
+        self._reap()  # the command may have exited before its SIGCHLD could be caught
         while self._status is None:
             wait_s = self._console.wait_s if self._console is not None else 0.0
             for descriptor, events in self._poll.poll(1000 * wait_s if wait_s else None):
@@ -233,7 +242,7 @@ class _Supervision:
             self._poll.unregister(descriptor)
 
     def _drain_outputs(self) -> None:
-        """Keep what the command wrote last, once a client is here that was announced."""
+        """Wait for an announced client, if any, then read the command's remaining output."""
         if self._console is not None:
             for descriptor in (self._wake, *self._open_outputs):
                 with contextlib.suppress(KeyError):
@@ -244,7 +253,7 @@ class _Supervision:
                 pass
 
     def _pause_outputs(self) -> None:
-        """Read no output while somebody who is attached does not, or is still to come."""
+        """Stop reading output while a client is slow or still expected, and resume afterward."""
         is_busy = self._console is not None and self._console.is_busy
         for output in self._open_outputs:
             if is_busy:
@@ -272,10 +281,10 @@ class _Supervision:
                     return
 
     def _read(self, descriptor: int) -> bool:
-        """Keep what the command wrote; False: nothing there, or nothing will come any more."""
+        """Log and broadcast one chunk of output. Return False if there was none to read."""
         try:
             data = os.read(descriptor, _READ_BYTES_MAX)
-        except OSError:  # nothing there; or, of a terminal, nobody has it any more
+        except OSError:  # no data, or the terminal's other end is closed
             return False
         self._log.write(self._outputs[descriptor], data, time.time_ns())
         if self._console is not None and data:
@@ -284,13 +293,13 @@ class _Supervision:
 
 
 def _kill_all() -> None:
-    """Kill every process of the pid namespace but this one."""
+    """Kill all other processes in this PID namespace."""
     with contextlib.suppress(ProcessLookupError):
         os.kill(-1, signal.SIGKILL)
 
 
 def exit_code(status: int) -> int:
-    """Return what a shell would say of a wait status: 128 + signal for who was killed."""
+    """Convert a wait status to a shell-style exit code, which is 128 + N after signal N."""
     code = os.waitstatus_to_exitcode(status)
     return code if code >= 0 else 128 - code
 

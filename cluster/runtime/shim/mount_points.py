@@ -1,11 +1,13 @@
-"""Mounts files and directories in a task's root, and makes what they are mounted on if it lacks it.
+"""Bind-mounts files and directories into a task's root, creating missing mount points.
 
-Used by `mounts`, in the task's own mount namespace. Lean: see `config`; hence os.path and not
-pathlib.
+Used by `mounts`, in the task's mount namespace.
 
-Invariants: the machine's file system gets none, nor does an image but where the kernel refuses a
-layer; what the node hides stays hidden. A resolved path is used only through descriptors: another
-task can replace a directory of a shared volume with a symlink at any time (CVE-2021-30465).
+Invariants:
+- No mount point is created on the host's file system. One is created in an image only if the kernel
+  rejects an overlay.
+- Paths that the node hides stay hidden.
+- A resolved path is used only through descriptors, because another task can replace a directory of
+  a shared volume with a symlink at any time (CVE-2021-30465).
 """
 # ruff: noqa: PTH102, PTH103, PTH119, PTH112, PTH110, PTH120
 
@@ -25,7 +27,11 @@ from cluster.runtime.shim.rootfs import StartError, resolve_mount_target
 
 @contextlib.contextmanager
 def pinned(path: str) -> Generator[str]:
-    """Yield an alias of `path` that cannot be redirected. A symlink in `path` raises OSError."""
+    """Yield an alias of `path` that a concurrent rename or symlink cannot redirect.
+
+    Raises:
+        OSError: If `path` is missing or contains a symlink.
+    """
     descriptor = syscalls.open_without_links(path)
     try:
         yield f"/proc/self/fd/{descriptor}"
@@ -50,21 +56,21 @@ def create_file(path: str) -> None:
 
 
 class MountPoints:
-    """The mount points in one task's root."""
+    """Creates mount points and bind mounts in the root of one task."""
 
     def __init__(self, config: ShimConfig, root: str) -> None:
-        """root: where the root is put together."""
+        """Work on the task's root file system, which is being assembled in the directory `root`."""
         self._launch = config
         self._root = root
         self._own: list[str] = []
-        """Directories of the task's own, whatever else the root is."""
+        """Directories that are private to the task, where mount points can be created."""
         self._bound: list[str] = []
 
     def bind(self, source: str, path: str) -> None:
-        """Show `source`, a directory or a file, and what is mounted below it, at `path`.
+        """Bind-mount a host file or directory, including its submounts, at `path` in the task.
 
         Raises:
-            Unrunnable: there is something of the other kind, or nothing can be made there.
+            StartError: If `path` exists with another file type, or cannot be created.
         """
         is_directory = os.path.isdir(source)
         found = self.directory(path) if is_directory else self.file(path)
@@ -75,10 +81,10 @@ class MountPoints:
             self.add_own(found)
 
     def directory(self, path: str) -> str:
-        """Return the machine's path of directory `path` of the root, made if it was missing.
+        """Return the host path of the task's directory `path`, creating it if necessary.
 
         Raises:
-            Unrunnable: it is a file, or nothing can be made there.
+            StartError: If `path` is a file, or cannot be created.
         """
         found = resolve_mount_target(self._root, path)
         if not os.path.isdir(found):
@@ -86,25 +92,29 @@ class MountPoints:
         return found
 
     def file(self, path: str) -> str:
-        """Return the machine's path of file `path` of the root, made if it was missing.
+        """Return the host path of the task's file `path`, creating it if necessary.
 
         Raises:
-            Unrunnable: it is a directory, or nothing can be made there.
+            StartError: If `path` is a directory, or cannot be created.
         """
         found = resolve_mount_target(self._root, path)
         if os.path.isdir(found):
-            raise StartError(f"{path} is a directory, so no file can be mounted there")
+            raise StartError(f"failed to mount a file at {path}: the target is a directory")
         if not os.path.exists(found):
             self._make_directory(os.path.dirname(found), path)
             create_file(found)
         return found
 
     def add_own(self, directory: str) -> None:
-        """Take note that everything below a directory of the machine is the task's own."""
+        """Mark a directory, given by its host path, as private to the task and safe to write to."""
         self._own.append(f"{directory}/")
 
     def make_writable(self, directory: str) -> None:
-        """Let this task write in a directory of the machine without changing it."""
+        """Cover a directory with an overlay if needed, so that writes do not reach the host.
+
+        Raises:
+            StartError: If the overlay cannot be mounted.
+        """
         is_own = f"{directory}/".startswith(tuple(self._own))
         if is_own or (self._launch.layer and os.access(directory, os.W_OK)):
             return
@@ -115,11 +125,12 @@ class MountPoints:
         below = [path for path in self._bound if path.startswith(f"{directory}/")]
         opened = [syscalls.open_without_links(path) for path in below]
         if not mount_layered(directory, directory, f"{cover}/{len(self._own)}"):
-            text = "lacks a file that the task needs, and no layer fits on it"
+            text = "cannot hold a new mount point: failed to mount an overlay on it"
             raise StartError(f"{directory.removeprefix(self._root) or '/'} {text}")
         self.add_own(directory)
         if self._launch.root == HOST_ROOT:
-            hide(self._launch, self._root)  # a layer shows what is below other mounts
+            # an overlay omits submounts, which uncovers masked paths
+            hide(self._launch, self._root)
         for path, descriptor in zip(below, opened, strict=True):
             syscalls.mount_copy(descriptor, path, is_recursive=True)
             os.close(descriptor)
@@ -129,7 +140,7 @@ class MountPoints:
         while not os.path.exists(above):
             above = os.path.dirname(above)
         if not os.path.isdir(above):
-            text = f"{above.removeprefix(self._root)} is no directory"
-            raise StartError(f"{path} cannot be mounted: {text}")
+            text = f"{above.removeprefix(self._root)} is not a directory"
+            raise StartError(f"failed to mount {path}: {text}")
         self.make_writable(above)
         create_directories(found)

@@ -1,14 +1,14 @@
-"""Mounts a task's file systems: its root, /proc, /dev, /sys, and single files.
+"""Mounts the root, /proc, /dev, /sys and all other file systems of a host or directory task.
 
-Driven once, by the task's own process in a fresh mount namespace, before it drops its
-privileges. Lean: see `config`; hence os.path and not pathlib.
+Runs once in the task's process, in a new mount namespace, before privileges are dropped. The root
+is assembled in a subdirectory of the task's directory and entered last, so that both sources and
+targets are ordinary host paths.
 
-The root is put together on a directory of the task's and entered last, so that sources and targets
-are both plain paths of the machine.
-
-Invariants: nothing is written to the machine's file system, nor to an image but for missing mount
-points where the kernel refuses a layer. What cannot be had without privilege is left out; only the
-root itself, /proc and its masks, secrets and configs are indispensable.
+Invariants:
+- Nothing is written to the host's file system. Nothing is written to an image either, except for
+  missing mount points if the kernel rejects an overlay.
+- Mounts that need privileges which the daemon lacks are skipped. Only the root, /proc and its
+  masks, secrets and configs are mandatory.
 """
 # ruff: noqa: PTH102, PTH103, PTH108, PTH110, PTH114, PTH211
 
@@ -45,7 +45,7 @@ from cluster.runtime.shim.secret_mounts import SECRETS
 ETC_FILES = ("resolv.conf", "hosts", "hostname")
 """Files of the task's directory that are bound into /etc."""
 ROOT_MOUNT_POINT = "root"
-"""Directory in the task's directory where its root is put together."""
+"""Subdirectory of the task's directory in which its root file system is assembled."""
 _DEVICE_LINKS = (
     ("fd", "/proc/self/fd"),
     ("stdin", "/proc/self/fd/0"),
@@ -56,7 +56,7 @@ _DEVICE_LINKS = (
 
 
 def build(config: ShimConfig) -> None:
-    """Turn the fresh mount namespace of this process into the one of the task."""
+    """Set up a task's mounts in this process's new mount namespace, and enter its root."""
     syscalls.mount("none", "/", "", MS_REC | MS_SLAVE)
     staged = binds.stage(config.mounts, f"{config.directory}/mounts")
     root = f"{config.directory}/{ROOT_MOUNT_POINT}"
@@ -86,27 +86,28 @@ def build(config: ShimConfig) -> None:
 def _enter_root(root: str) -> None:
     old = os.open("/", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     os.chdir(root)
-    syscalls.pivot_root(".", ".")  # the old root lies on top now: no directory needed for it
+    syscalls.pivot_root(".", ".")  # stacks the old root on top, so it needs no directory
     os.fchdir(old)
     os.close(old)
     syscalls.mount("none", ".", "", MS_REC | MS_PRIVATE)
     syscalls.unmount(".", MNT_DETACH)
     os.chdir("/")
-    # Files give a task no privileges anyway (no_new_privs). But the kernel starts no program whose
-    # file asks for a capability that the task cannot have, like Debian's ping, unless told so here.
+    # no_new_privs already disables setuid bits and file capabilities. But without nosuid, the
+    # kernel refuses to execute a file that requires a capability that the task lacks, such as
+    # Debian's ping.
     syscalls.make_nosuid("/")
 
 
 def _mount_proc(root: str) -> None:
     target = _directory(root, "/proc")
     if not try_mount("proc", target, "proc", RESTRICTED_FLAGS):
-        # Another container's masks on /proc forbid a fresh one in a user namespace: the pids
-        # that the task sees there are the machine's.
+        # In a user namespace, the masks that an enclosing container put on /proc prevent a new
+        # mount. The task then sees the host's PIDs.
         syscalls.mount("/proc", target, "", MS_BIND | MS_REC)
 
 
 def _mount_devices(root: str) -> None:
-    """Give the task the devices of a container, not the machine's disks."""
+    """Create a minimal /dev like a container's, without the host's disks."""
     devices = _directory(root, "/dev")
     flags = MS_NOSUID | MS_NOEXEC
     syscalls.mount("tmpfs", devices, "tmpfs", flags, "mode=0755,size=64k")
@@ -123,11 +124,11 @@ def _mount_devices(root: str) -> None:
 
 
 def _mount_sys(root: str) -> None:
-    """Show the devices of the task's own network namespace, read-only."""
+    """Mount a read-only /sys that lists the interfaces of the task's network namespace."""
     target = _directory(root, "/sys")
     if try_mount("sysfs", target, "sysfs", RESTRICTED_FLAGS | MS_RDONLY):
         return
-    # Not ours to mount: the namespace belongs to another user namespace.
+    # A new sysfs is denied if another user namespace owns the network namespace.
     if try_mount("/sys", target, "", MS_BIND | MS_REC):
         syscalls.make_read_only(target)
 
@@ -145,7 +146,7 @@ def _bind_etc(config: ShimConfig, root: str, mount_points: MountPoints) -> None:
 
 
 def _make_etc_file(mount_points: MountPoints, name: str) -> None:
-    """Make /etc/`name` where it is missing or a link to nowhere; the machine's /etc stays as is."""
+    """Create /etc/`name` if it is missing or a dangling symlink, leaving the host's as is."""
     etc = mount_points.directory("/etc")
     mount_points.make_writable(etc)
     with pinned(etc) as directory:
@@ -166,11 +167,11 @@ def _bind_files(config: ShimConfig, root: str, mount_points: MountPoints) -> Non
 
 
 def _mount_secrets(root: str, mount_points: MountPoints) -> str:
-    """Mount an empty directory for the mount points of secrets; return where."""
+    """Mount an empty tmpfs for the mount points of secrets, and return its host path."""
     target = resolve(root, SECRETS)
     try:
-        # Where a task may change the machine, this one is left behind: a layer on /run would hide
-        # what is mounted below it.
+        # If the host is writable, this directory remains on it. An overlay on /run would avoid
+        # that, but would hide the mounts below /run.
         create_directories(target)
     except OSError:
         target = mount_points.directory(SECRETS)
@@ -186,7 +187,7 @@ def _make_read_only(path: str) -> None:
 
 
 def _directory(root: str, path: str) -> str:
-    """Return the machine's path of directory `path` of the root, made if it was missing."""
+    """Return the host path of the task's directory `path`, creating it if necessary."""
     found = root + path
     if os.path.islink(found):  # masks and devices would be mounted in the wrong place
         raise StartError(f"invalid image: {path} is a symbolic link, expected a directory")

@@ -1,10 +1,10 @@
-"""Paths and programs inside a task's root file system, seen from outside of it.
+"""Resolves paths and commands inside a task's root file system without entering it.
 
-Used on both sides: `prepare` refuses what cannot run, the task's own process finds what to run.
-Lean: see `config`; hence os.path and not pathlib.
+The daemon uses this module to reject tasks that cannot run (`cluster.runtime.prepare`). The task's
+process uses it to find its command.
 
-Invariant: a symbolic link in the root file system never leads out of it. Nothing here holds
-against someone who changes the directory at the same time; it is used before the task runs.
+Invariant: a symlink never resolves to a path outside the root. This does not hold if the directory
+is modified concurrently, so these functions are meant for use before the task runs.
 """
 # ruff: noqa: PTH110, PTH112, PTH113, PTH115, PTH118
 
@@ -13,15 +13,15 @@ from __future__ import annotations
 import os
 
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-"""What Docker gives a container."""
+"""Docker's default PATH for containers."""
 KERNEL_DIRECTORIES = ("/dev", "/proc", "/sys")
-"""Provided by the runtime. An image must not control their contents."""
+"""Directories that the runtime provides. An image must not control their contents."""
 _LINKS_MAX = 40
-"""As the kernel (MAXSYMLINKS)."""
+"""Symlinks followed per path, as in the kernel (MAXSYMLINKS)."""
 
 
 class StartError(Exception):
-    """The command, directory or user does not exist in this root; the text is for people."""
+    """The command cannot start, for example because it or its user does not exist in the root."""
 
 
 def is_kernel_path(path: str) -> bool:
@@ -31,10 +31,10 @@ def is_kernel_path(path: str) -> bool:
 
 
 def resolve_mount_target(root: str, path: str) -> str:
-    """Resolve the target of a mount like `resolve`.
+    """Resolve the target of a mount like `resolve`, rejecting targets that are unsafe.
 
     Raises:
-        Unrunnable: If it is the root, or if a symlink redirects it into /proc or onto /dev or /sys.
+        StartError: If it is the root, or if a symlink redirects it into /proc or onto /dev or /sys.
     """
     found = resolve(root, path)
     inside = found.removeprefix(root) or "/"
@@ -45,10 +45,13 @@ def resolve_mount_target(root: str, path: str) -> str:
 
 
 def resolve(root: str, path: str) -> str:
-    """Return the machine's path of `path` inside `root`, following links as if in a chroot.
+    """Return the host path of `path` inside `root`, following symlinks as if in a chroot.
 
-    What does not exist is taken literally, so the result may not exist. `root`: "" for the
-    machine's own.
+    Missing components are kept literally, so the result may not exist. An empty `root` means the
+    host's root directory.
+
+    Raises:
+        StartError: If there are too many levels of symlinks.
     """
     pending = path.split("/")[::-1]
     done: list[str] = []
@@ -76,10 +79,16 @@ def resolve(root: str, path: str) -> str:
 
 
 def find_command(root: str, command: str, *, search_path: str, working_directory: str) -> str:
-    """Return the path, inside `root`, of the program that `command` names.
+    """Search for an executable like a shell, and return its path as the task sees it.
+
+    Args:
+        root: Host path of the root file system, or empty for the current root.
+        command: Name or path of the executable.
+        search_path: The task's PATH variable.
+        working_directory: Base of relative paths, inside `root`.
 
     Raises:
-        Unrunnable: there is none, or it may not be executed; the text is runc's.
+        StartError: If the command is missing or not executable. The message matches runc's.
     """
     if "/" in command:
         return _check_program(root, os.path.join(working_directory, command), command)
@@ -92,10 +101,10 @@ def find_command(root: str, command: str, *, search_path: str, working_directory
 
 
 def check_directory(root: str, path: str) -> None:
-    """Check that a task can start in directory `path` of `root`.
+    """Check that the working directory `path` exists inside `root`.
 
     Raises:
-        Unrunnable: it is no directory.
+        StartError: If it is not a directory.
     """
     if not os.path.isdir(resolve(root, path)):
         raise StartError(f'working directory "{path}": no such directory')
@@ -105,7 +114,7 @@ def _check_program(root: str, path: str, command: str) -> str:
     found = resolve(root, path)
     if not os.path.exists(found):
         text = f'exec: "{command}": stat {path}: no such file or directory'
-        relative = "" if command.startswith("/") else "; `--workdir` says where a task starts"
+        relative = "" if command.startswith("/") else "; set the working directory with `--workdir`"
         raise StartError(text + relative)
     if os.path.isdir(found):
         raise StartError(f'exec: "{command}": is a directory')

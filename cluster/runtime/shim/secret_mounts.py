@@ -1,11 +1,10 @@
-"""Puts a task's secrets and configs on a file system in memory, from where they are bound.
+"""Stages a task's secrets and configs on a tmpfs, from which they are bind-mounted.
 
-Secrets below `SECRETS` have their own directory there, `SECRETS_SUBDIRECTORY`: containers see it whole.
+Files whose target is below `SECRETS` share `SECRETS_SUBDIRECTORY`, which containers mount as a
+whole. The tmpfs exists only in the task's mount namespace, and disappears with it.
 
-Used in the mount namespace of one task, which they end with. Lean: see `config`; hence os.path and
-not pathlib.
-
-Invariants: the content is never on a disk; nobody can change it, root in the task included.
+Invariants: the contents are never written to disk, and not even the task's root user can modify
+them.
 """
 # ruff: noqa: PTH103, PTH120
 
@@ -22,28 +21,33 @@ from cluster.runtime.shim.rootfs import StartError
 SECRETS = "/run/secrets"
 SECRETS_SUBDIRECTORY = "secrets"
 _OPTIONS = "mode=0755,size=256m"
-"""As launch parameters allow less than that, the size only stops what is no task."""
+"""Options of the tmpfs. The size is only a safeguard: `CONFIG_BYTES_MAX` is lower."""
 
 
 def staged_path(path: str, number: int) -> str:
-    """Return where `stage` puts the file that is the task's `number`th, below its directory."""
+    """Return the path of a secret or config relative to the staging directory.
+
+    Args:
+        path: Target of the file in the task.
+        number: Index of the file among the task's secrets and configs.
+    """
     if path.startswith(f"{SECRETS}/"):
         return SECRETS_SUBDIRECTORY + path.removeprefix(SECRETS)
     return str(number)
 
 
 def stage(files: TaskFiles, directory: str) -> list[str]:
-    """Mount a read-only tmpfs with the files on `directory`; return where each one is, in order.
+    """Write the files to a new read-only tmpfs on `directory`, and return their paths in order.
 
     Raises:
-        Unrunnable: a file's owner does not exist in this user namespace.
+        StartError: If the owner of a file is not mapped in this user namespace.
     """
     os.makedirs(directory, exist_ok=True)
-    # Linux before 6.4, and any in a user namespace, cannot keep a tmpfs out of the swap space.
+    # `noswap` requires Linux 6.4, and is not permitted in a user namespace.
     if not try_mount("tmpfs", directory, "tmpfs", RESTRICTED_FLAGS, f"{_OPTIONS},noswap"):
         syscalls.mount("tmpfs", directory, "tmpfs", RESTRICTED_FLAGS, _OPTIONS)
     kept: list[str] = []
-    mask = os.umask(0o022)  # every user of the task may look for its files
+    mask = os.umask(0o022)  # all users of the task must be able to search the directories
     for number, (path, content, uid, gid, mode) in enumerate(files):
         kept.append(f"{directory}/{staged_path(path, number)}")
         os.makedirs(os.path.dirname(kept[-1]), exist_ok=True)
@@ -53,7 +57,10 @@ def stage(files: TaskFiles, directory: str) -> list[str]:
             try:
                 os.fchown(file.fileno(), uid, gid)
             except OSError:
-                text = f"{path} cannot belong to {uid}:{gid}: this node has no such user or group"
+                text = (
+                    f"failed to set the owner of {path} to {uid}:{gid}: this node has no such "
+                    "user or group"
+                )
                 raise StartError(text) from None
             os.fchmod(file.fileno(), mode)
     os.umask(mask)

@@ -1,7 +1,7 @@
-"""Terminals of tasks: they are in the /dev/pts of the task, so that its programs find them. Lean.
+"""Creates pseudoterminals in a task's own /dev/pts, where its programs can find them by name.
 
-The command opens its terminal itself, once it is in the task's file system, and sends the other end
-to whoever started it; containers get theirs from crun, which sends it in the same way.
+The command opens its terminal after it has entered the task's root, and sends the master end to the
+process that started it. For containers, crun does the same.
 """
 
 from __future__ import annotations
@@ -15,18 +15,20 @@ import termios
 from cluster.linux import syscalls
 
 TERMINAL, INPUT = "terminal", "input"
-"""What a command can have as its standard streams (`Launch.console`), besides two outputs."""
+"""Values of `ShimConfig.console`: a pseudoterminal, or a pipe as standard input."""
 _TIOCSPTLCK = 0x40045431
 _TIOCGPTPEER = 0x5441
-"""Linux's ioctl_tty(2); Python has no names for them."""
+"""Requests from ioctl_tty(2) that Python's `termios` module does not define."""
 _SIZE = struct.Struct("HHHH")
-"""struct winsize; the last two are pixels, which nobody knows."""
+"""Layout of `struct winsize`. The last two fields, the size in pixels, are unused."""
 
 
 def take(channel: int) -> None:
-    """Make a new terminal this session's, and its standard streams; `channel` gets the other end.
+    """Create a terminal, and make it this session's controlling terminal and standard streams.
 
-    channel: a socket; it is closed.
+    Args:
+        channel: Descriptor of a Unix socket that receives the master end. If it is a standard
+            stream, the terminal replaces it.
     """
     # The task can replace /dev/ptmx, but neither the mount point /dev/pts nor its contents.
     ours = syscalls.open_without_links("/dev/pts/ptmx", os.O_RDWR | os.O_NOCTTY)
@@ -38,16 +40,16 @@ def take(channel: int) -> None:
     os.close(ours)
     for number in (0, 1, 2):
         os.dup2(theirs, number)
-    if theirs > 2:  # noqa: PLR2004  (else it is one of them)
+    if theirs > 2:  # noqa: PLR2004 - otherwise it is a standard stream
         os.close(theirs)
 
 
 def receive(channel: socket.socket) -> int:
-    """Return the end of a terminal that was sent on `channel`; -1: none was."""
+    """Receive the master descriptor of a terminal from a socket, or return -1 if none was sent."""
     _, descriptors, _, _ = socket.recv_fds(channel, 4096, 1)
     return descriptors[0] if descriptors else -1
 
 
 def resize(terminal: int, rows: int, columns: int) -> None:
-    """Set a terminal's size; its programs get a SIGWINCH."""
+    """Set the size of `terminal` to `rows` and `columns`, which sends SIGWINCH to its programs."""
     fcntl.ioctl(terminal, termios.TIOCSWINSZ, _SIZE.pack(rows, columns, 0, 0))

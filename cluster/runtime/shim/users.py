@@ -1,11 +1,13 @@
 """Resolves a task's user and groups from /etc/passwd and /etc/group, which are untrusted input.
 
 Runs in the daemon on image layers, and during exec on files that the task can change at any time.
-Lean: see `config`.
 
-Invariants: a number is never looked up as a name (CVE-2016-3697); every ID is in 0..`ID_MAX`
-(CVE-2024-40635); only regular files inside the root are read, without blocking, and only up to
-`FILE_BYTES_MAX` (CVE-2026-47262).
+Invariants:
+- A number is never looked up as a name (CVE-2016-3697).
+- Every ID is between 0 and `ID_MAX` (CVE-2024-40635).
+- Only regular files inside the root are read, without blocking, and only up to `FILE_BYTES_MAX`
+  (CVE-2026-47262).
+
 Source: passwd(5), group(5); `User` in the OCI image specification.
 """
 
@@ -19,9 +21,12 @@ from cluster.linux import syscalls
 from cluster.runtime.shim.rootfs import StartError
 
 ID_MAX = 2**31 - 1
-"""Docker's limit. Larger IDs wrap around to root, or mean "unchanged" to setresuid(2)."""
+"""Highest UID or GID, as in Docker.
+
+Larger IDs wrap to root, or mean "unchanged" to setresuid(2).
+"""
 FILE_BYTES_MAX = 1024 * 1024
-"""About 15,000 accounts."""
+"""Size limit of /etc/passwd and /etc/group, enough for about 15,000 accounts."""
 _LAYER_LINKS_MAX = 8
 _PASSWD_FIELDS, _GROUP_FIELDS = 6, 4
 
@@ -47,13 +52,23 @@ def find_user(layers: Sequence[str], user: str, groups: Sequence[str] = ()) -> U
         groups: Names or IDs of additional groups.
 
     Raises:
-        Unrunnable: If a name is unknown, an ID is out of range, or a file is too large.
+        StartError: If a name is unknown, an ID is out of range, or a file is too large.
     """
     return resolve_user(_read(layers, "/etc/passwd"), _read(layers, "/etc/group"), user, groups)
 
 
 def resolve_user(passwd_file: str, group_file: str, user: str, groups: Sequence[str]) -> User:
-    """Like `find_user`, given the contents of the two files. Malformed lines are ignored."""
+    """Resolve a user like `find_user`, given the file contents. Malformed lines are ignored.
+
+    Args:
+        passwd_file: Contents of /etc/passwd.
+        group_file: Contents of /etc/group.
+        user: `USER` or `USER:GROUP`, each a name or an ID. An empty user is root.
+        groups: Names or IDs of additional groups.
+
+    Raises:
+        StartError: If a name is unknown or an ID is out of range.
+    """
     name, _, group = user.partition(":")
     login, found = _find_account(passwd_file, name or "0")
     entries = [entry for entry in _entries(group_file, _GROUP_FIELDS) if _is_id(entry[2])]

@@ -1,14 +1,11 @@
-"""The zygote: a small process of the daemon's that forks the supervisor of each task.
+"""The zygote: a small child of the daemon that forks every shim and exec process.
 
-Further commands in a task (`entry`) are forked here as well.
+Forking a running interpreter is much faster than starting a new one, and lets all shims share most
+of their memory. `cluster.runtime.launcher` starts the zygote, and sends it one end of a socket pair
+for each task. The forked shim reads its `ShimConfig` from that socket and responds on it.
 
-Forking one warm interpreter costs a task a few milliseconds and shares most of its memory;
-starting an interpreter for each task cost 40 ms and 10 MB. `cluster.runtime.launcher` starts the
-zygote and sends it one end of a socket pair per task; the supervisor reads its `ShimConfig` from that
-socket and answers on it. The zygote itself never reads one, so that no task inherits the secrets
-of another. It ends with the daemon; the supervisors do not.
-
-Lean: see `config`.
+The zygote itself never reads a `ShimConfig`, so that no task inherits the secrets of another. It
+exits with the daemon; the shims keep running.
 """
 
 from __future__ import annotations
@@ -26,23 +23,31 @@ from cluster.runtime.shim import main as shim
 from cluster.runtime.shim.config import CONFIG_BYTES_MAX, HEADER, ShimConfig, decode
 
 FILES_OPEN = 65_536
-"""Default soft RLIMIT_NOFILE of tasks, capped by the daemon's hard limit. Databases ask for about
-this many; far higher limits slow down programs that close every possible descriptor."""
+"""Default soft RLIMIT_NOFILE of tasks, capped by the daemon's hard limit.
+
+Databases need about this many. Far higher limits slow down programs that close every possible
+descriptor.
+"""
 _LAZY_IMPORTS = ("array", "encodings.ascii", "encodings.utf_8")
 """Modules that `socket.send_fds` and `open` would import on first use."""
 
 
 def main(arguments: list[str], command_line: list[str]) -> None:
-    """Serve the daemon at standard input, after a second start from a read-only file.
+    """Re-execute the interpreter from a read-only mount, then serve the daemon on standard input.
 
-    A task whose command is a script for `/proc/self/exe` runs this interpreter, and finds the
-    machine's own file at that path: root could overwrite it, and have the machine run that
-    (CVE-2019-5736 of runc). Through a read-only mount nobody can.
+    A task whose command is a script for `/proc/self/exe` runs this interpreter, and can open the
+    host's executable through that path. As root, it could overwrite the file and so run code on the
+    host (CVE-2019-5736 in runc). The read-only mount prevents that.
+
+    Args:
+        arguments: The package root, followed after re-execution by a descriptor of the original
+            mount namespace.
+        command_line: The interpreter's original command line.
     """
     if len(arguments) == 1:
         host_namespace = os.open("/proc/self/ns/mnt", os.O_RDONLY)
         os.set_inheritable(host_namespace, True)
-        program = os.readlink("/proc/self/exe")  # noqa: PTH115  (lean)
+        program = os.readlink("/proc/self/exe")  # noqa: PTH115
         syscalls.unshare(syscalls.CLONE_NEWNS)
         syscalls.mount("none", "/", "", syscalls.MS_REC | syscalls.MS_PRIVATE)
         syscalls.mount(program, program, "", syscalls.MS_BIND)
@@ -55,18 +60,18 @@ def main(arguments: list[str], command_line: list[str]) -> None:
 
 
 def serve(control: socket.socket) -> None:
-    """Fork a supervisor for each socket that arrives on `control`, until that is closed."""
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is the daemon's
+    """Fork a shim or an exec process for each request on `control`, until the daemon closes it."""
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the children
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the daemon handles Ctrl-C
     os.chdir("/")
-    os.closerange(3, resource.getrlimit(resource.RLIMIT_NOFILE)[0])  # what the daemon let through
+    os.closerange(3, resource.getrlimit(resource.RLIMIT_NOFILE)[0])  # inherited from the daemon
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(FILES_OPEN, hard_limit), hard_limit))
     for module in _LAZY_IMPORTS:
         __import__(module)
-    disable_code_loading()  # our children enter the roots of tasks with all capabilities
+    disable_code_loading()  # forked children enter untrusted roots with all capabilities
     gc.collect()
-    gc.freeze()  # without cyclic collections, pages stay shared between the supervisors
+    gc.freeze()  # without garbage collection, memory pages stay shared between shims
     gc.disable()
     while True:
         data, descriptors, _, _ = socket.recv_fds(control, 1, exec_process.DESCRIPTORS)
@@ -84,7 +89,7 @@ def serve(control: socket.socket) -> None:
 
 
 def _become_shim(descriptor: int) -> None:
-    """Run a supervisor that talks to the daemon on socket `descriptor`; never returns."""
+    """Run a shim that is connected to the daemon by the socket `descriptor`. Never returns."""
     code = 1
     try:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
@@ -98,7 +103,7 @@ def _become_shim(descriptor: int) -> None:
 
 
 def _enter_task(descriptor: int, shim: int, *streams: int) -> None:
-    """Run a further command in a task; never returns."""
+    """Run an exec process in a task. Never returns."""
     code = 1
     try:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
@@ -113,32 +118,32 @@ def _run_in_pid_namespace(config: ShimConfig, daemon: socket.socket) -> int:
     try:
         syscalls.unshare(syscalls.CLONE_NEWPID)
     except OSError as error:
-        text = f"cannot make namespaces: {(error.strerror or '').lower()}"
+        text = f"failed to create namespaces: {(error.strerror or '').lower()}"
         daemon.sendall(f"{text}; run as root or in a user namespace (unshare -Urnm)".encode())
         return 1
     if os.fork():
-        return 0  # our child is pid 1 of the new namespace; we stay in the old one
+        return 0  # only the child is in the new namespace, as its PID 1
     return shim.supervise(config, daemon)
 
 
 def _receive(daemon: socket.socket) -> ShimConfig:
     (length,) = HEADER.unpack(_receive_exactly(daemon, HEADER.size))
     if length > CONFIG_BYTES_MAX:
-        raise ValueError(f"a launch of {length} bytes is a bug")
+        raise ValueError(f"invalid shim configuration: {length} bytes exceeds the size limit")
     return decode(_receive_exactly(daemon, length))
 
 
 def _receive_exactly(daemon: socket.socket, length: int) -> bytes:
     data = daemon.recv(length, socket.MSG_WAITALL)
     if len(data) < length:
-        raise EOFError("the daemon went away")
+        raise EOFError("the daemon closed the connection")
     return data
 
 
 def _discard_standard_streams() -> None:
-    """Let go of the daemon's streams: the supervisor outlives whoever reads them."""
+    """Redirect the inherited standard streams to /dev/null: the shim outlives their reader."""
     null = os.open("/dev/null", os.O_RDWR)
     for descriptor in (0, 1, 2):
         os.dup2(null, descriptor)
-    if null > 2:  # noqa: PLR2004  (else it is one of them)
+    if null > 2:  # noqa: PLR2004 - otherwise it is a standard stream
         os.close(null)

@@ -1,4 +1,4 @@
-"""A runtime of each kind; all but memory need namespaces, as root or in a user namespace."""
+"""Fixtures for each runtime. The real ones need namespaces, as root or in a user namespace."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from tests.unit.runtime.harness import Harness
 
 
 class _ContainerRuntime(SupervisedRuntime):
-    """Runs in a container what tests would run on the machine; shells below an init.
+    """Runs `host` tasks as containers instead, so that the same tests cover both.
 
-    A container's first process ignores the signals that it does not handle.
+    Shells run under an init, because PID 1 of a container ignores signals that it does not handle.
     """
 
     async def prepare(

@@ -1,4 +1,4 @@
-"""A start that takes too long is given up, and whoever is at it can see that."""
+"""A start that times out is abandoned, and the shim can detect that."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ from tests.unit.virtual_time import virtual
 
 
 @virtual
-async def test_the_daemon_hangs_up_before_it_gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_launcher_disconnects_before_reporting_timeout(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     task = ShimConfig(directory="web.1", arguments=("true",))
     control, zygote = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     starter = Launcher()

@@ -1,4 +1,4 @@
-"""What every runtime does: the same tests against memory and processes."""
+"""Contract tests that the in-memory, host process and container runtimes must all pass."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def started(runtime: Runtime, *command: str) -> str:
 
 
 async def wait_until_ready(runtime: Runtime, task_id: str) -> None:
-    """Wait for the first line: a container's first process ignores signals before it has begun."""
+    """Wait for the first line of output. Before that, a container's PID 1 ignores signals."""
     async for _ in runtime.logs(task_id, follow=True, tail=None, since_ns=0):
         break
 
@@ -48,12 +48,12 @@ async def output(
     return [line async for line in lines]
 
 
-async def test_a_task_ends_with_its_exit_code(runtime: Runtime) -> None:
+async def test_wait_returns_exit_code(runtime: Runtime) -> None:
     assert await runtime.wait(await started(runtime, "true")) == Exit(0)
     assert await runtime.wait(await started(runtime, "sh", "-c", "exit 3")) == Exit(3)
 
 
-async def test_what_cannot_run_is_refused(runtime: Runtime) -> None:
+async def test_task_is_rejected_when_image_signal_or_command_is_invalid(runtime: Runtime) -> None:
     with pytest.raises(TaskRuntimeError, match="No such image: nginx"):
         await runtime.prepare(execution("true", image="nginx"))
     with pytest.raises(TaskRuntimeError, match="Invalid signal: SIGNOPE"):
@@ -65,7 +65,7 @@ async def test_what_cannot_run_is_refused(runtime: Runtime) -> None:
         await started(runtime, "nope")
 
 
-async def test_what_was_never_prepared_or_started(runtime: Runtime) -> None:
+async def test_start_and_wait_fail_when_task_is_not_prepared_or_started(runtime: Runtime) -> None:
     task = execution("true")
     with pytest.raises(TaskRuntimeError, match="was not prepared"):
         await runtime.start(task, None)
@@ -78,7 +78,7 @@ async def test_what_was_never_prepared_or_started(runtime: Runtime) -> None:
     await runtime.remove(task.task_id)
 
 
-async def test_stop_ends_a_task_that_handles_no_signal(runtime: Runtime) -> None:
+async def test_stop_terminates_task_without_signal_handler(runtime: Runtime) -> None:
     task_id = await started(runtime, *FOREVER)
     await wait_until_ready(runtime, task_id)
     await runtime.stop(task_id, signal="SIGTERM", grace_s=30)
@@ -100,7 +100,7 @@ async def test_stop_with_sigkill_does_not_wait(runtime: Runtime) -> None:
     assert await runtime.wait(task_id) == Exit(128 + signal.SIGKILL)
 
 
-async def test_a_signal_that_is_handled_ends_nothing(runtime: Runtime) -> None:
+async def test_send_signal_does_not_stop_task_that_ignores_it(runtime: Runtime) -> None:
     task_id = await started(runtime, *STUBBORN)
     await wait_until_ready(runtime, task_id)
     runtime.send_signal(task_id, "TERM")
@@ -113,14 +113,14 @@ async def test_a_signal_that_is_handled_ends_nothing(runtime: Runtime) -> None:
         runtime.send_signal(task_id, "SIGNOPE")
 
 
-async def test_stop_refuses_an_unknown_signal(runtime: Runtime) -> None:
+async def test_stop_rejects_unknown_signal(runtime: Runtime) -> None:
     task_id = await started(runtime, *FOREVER)
     with pytest.raises(TaskRuntimeError, match="Invalid signal"):
         await runtime.stop(task_id, signal="SIGNOPE", grace_s=0)
     await runtime.remove(task_id)
 
 
-async def test_prepare_and_start_again_change_nothing(runtime: Runtime) -> None:
+async def test_prepare_and_start_are_idempotent(runtime: Runtime) -> None:
     task = execution(*FOREVER)
     await runtime.prepare(task)
     pid = await runtime.start(task, None)
@@ -132,7 +132,7 @@ async def test_prepare_and_start_again_change_nothing(runtime: Runtime) -> None:
     assert await runtime.wait(task.task_id) == Exit(128 + signal.SIGTERM)
 
 
-async def test_several_may_wait(runtime: Runtime) -> None:
+async def test_concurrent_waiters_all_receive_exit_status(runtime: Runtime) -> None:
     task_id = await started(runtime, "sh", "-c", "sleep 0.01; exit 4")
     assert await asyncio.gather(*(runtime.wait(task_id) for _ in range(3))) == [Exit(4)] * 3
 

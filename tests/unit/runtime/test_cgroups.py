@@ -1,4 +1,4 @@
-"""Finding, limiting and removing cgroups, on directories that look like the kernel's."""
+"""Detecting, limiting and removing cgroups, in directories that imitate cgroupfs."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def unified(tmp_path: Path, controllers: str) -> Path:
     return mount
 
 
-def test_version_two(tmp_path: Path, own: Path) -> None:
+def test_v2_is_detected_and_limits_are_written(tmp_path: Path, own: Path) -> None:
     mount = unified(tmp_path, "cpuset cpu io memory pids")
     cgroups = Cgroups.detect(mount, own)
     assert cgroups == Cgroups(2, (mount / "hivewire",))
@@ -45,7 +45,7 @@ def test_version_two(tmp_path: Path, own: Path) -> None:
     assert cgroups.is_out_of_memory("task")
 
 
-def test_version_one_stays_below_the_own_group(tmp_path: Path, own: Path) -> None:
+def test_v1_cgroups_are_created_below_daemon_cgroup(tmp_path: Path, own: Path) -> None:
     mount = tmp_path / "cgroup"
     for directory in ("memory/outer/one", "cpu"):
         (mount / directory).mkdir(parents=True)
@@ -61,7 +61,7 @@ def test_version_one_stays_below_the_own_group(tmp_path: Path, own: Path) -> Non
     assert not any(group.exists() for group in groups)
 
 
-def test_a_group_that_is_busy_goes_a_moment_later(tmp_path: Path) -> None:
+def test_removal_is_retried_while_cgroup_is_busy(tmp_path: Path) -> None:
     member = tmp_path / "task" / "member"
     member.mkdir(parents=True)
     leaving = threading.Timer(0.02, member.rmdir)
@@ -71,7 +71,7 @@ def test_a_group_that_is_busy_goes_a_moment_later(tmp_path: Path) -> None:
     assert not (tmp_path / "task").exists()
 
 
-def test_without_controllers_there_are_no_limits(
+def test_limits_are_skipped_without_controllers(
     tmp_path: Path, own: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     cgroups = Cgroups.detect(unified(tmp_path, "pids"), own)
@@ -84,7 +84,9 @@ def test_without_controllers_there_are_no_limits(
 
 
 @pytest.mark.parametrize(("threads", "limit"), [(7000, 2048), (60_000, 15_000), (10**6, 32_768)])
-def test_default_pids_limit_follows_the_machine(tmp_path: Path, threads: int, limit: int) -> None:
+def test_default_pids_limit_scales_with_host_limit(
+    tmp_path: Path, threads: int, limit: int
+) -> None:
     (tmp_path / "pid_max").write_text("4194304")
     (tmp_path / "threads-max").write_text(str(threads))
     assert default_pids_max(tmp_path) == limit

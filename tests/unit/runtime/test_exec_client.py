@@ -1,4 +1,4 @@
-"""Further commands in running tasks, in processes and in containers."""
+"""Exec processes in running host, directory and container tasks."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Task:
         self.execution = execution
 
     async def run(self, script: str, sent: bytes = b"", user: str = "") -> tuple[int, str]:
-        """Return the exit code and both outputs, the second one in brackets."""
+        """Return the exit code, and standard output followed by standard error in brackets."""
         spec = ExecSpec((*SHELL, script), has_input=bool(sent), user=user)
         command = await self.runtime.execute(self.execution, spec)
         try:
@@ -64,7 +64,7 @@ class Task:
 async def task(
     request: pytest.FixtureRequest, tmp_path: Path, root: Path, _namespaces: None
 ) -> AsyncIterator[Task]:
-    config = ImageConfig(environment=(("COLOUR", "blue"),), working_directory="/srv")
+    config = ImageConfig(environment=(("COLOR", "blue"),), working_directory="/srv")
     images = DirectoryImages(tools=directory_image([root], config))
     runtime = SupervisedRuntime(tmp_path / "tasks", images=images)
     execution = RunSpec(
@@ -82,7 +82,7 @@ async def task(
     await runtime.close()
 
 
-async def test_a_command_is_in_the_task(task: Task) -> None:
+async def test_exec_has_task_environment_and_namespaces(task: Task) -> None:
     assert await task.run("echo $SHAPE; echo no >&2; exit 3") == (3, "round\n[no\n]")
     assert await task.run("cat", b"typed") == (0, "typed")
     code, namespaces = await task.run(
@@ -92,7 +92,7 @@ async def test_a_command_is_in_the_task(task: Task) -> None:
     assert not OWN_NAMESPACES & set(namespaces.split())
 
 
-async def test_it_has_the_privileges_of_the_task(task: Task) -> None:
+async def test_exec_has_task_privileges_and_limits(task: Task) -> None:
     show = "grep -E '^(Cap(Prm|Eff|Bnd)|NoNewPrivs|Seccomp):' /proc/{}/status"
     first = "1" if task.execution.image == "tools" else "2"
     assert await task.run(show.format("$$")) == await task.run(show.format(first))
@@ -100,7 +100,7 @@ async def test_it_has_the_privileges_of_the_task(task: Task) -> None:
     assert await task.run(limits.format("$$")) == await task.run(limits.format(first))
 
 
-async def test_a_terminal(task: Task) -> None:
+async def test_exec_terminal_supports_resize_and_signals(task: Task) -> None:
     spec = ExecSpec((*SHELL, "read _; stty size; tty; kill -INT 0"), has_tty=True)
     command = await task.runtime.execute(task.execution, spec)
     command.resize(40, 120)
@@ -111,7 +111,7 @@ async def test_a_terminal(task: Task) -> None:
     await command.close()
 
 
-async def test_who_hangs_up_ends_the_command(task: Task) -> None:
+async def test_exec_is_killed_when_client_disconnects(task: Task) -> None:
     command = await task.runtime.execute(task.execution, ExecSpec(("sleep", "1000")))
     pidfd = syscalls.pidfd_open(command.pid)
     await command.close()
@@ -122,7 +122,7 @@ async def test_who_hangs_up_ends_the_command(task: Task) -> None:
     os.close(pidfd)
 
 
-async def test_what_cannot_be_started_says_why(task: Task) -> None:
+async def test_exec_fails_when_command_is_missing_or_task_is_stopped(task: Task) -> None:
     with pytest.raises(TaskRuntimeError, match='exec: "nope": executable file not found'):
         await task.runtime.execute(task.execution, ExecSpec(("nope",)))
     await task.runtime.stop(task.execution.task_id, signal="SIGKILL", grace_s=1)
@@ -131,23 +131,23 @@ async def test_what_cannot_be_started_says_why(task: Task) -> None:
 
 
 @needs_users
-async def test_another_user(task: Task) -> None:
+async def test_exec_runs_as_requested_user(task: Task) -> None:
     _, text = await task.run("id -u; echo $HOME", user="1000")
     assert text.split()[0] == "1000"
 
 
-async def test_an_image_says_where_commands_run(task: Task) -> None:
+async def test_exec_uses_image_working_directory_and_environment(task: Task) -> None:
     if task.execution.image == "tools":
-        assert await task.run("pwd; echo $COLOUR") == (0, "/srv\nblue\n")
+        assert await task.run("pwd; echo $COLOR") == (0, "/srv\nblue\n")
 
 
-async def test_no_task_can_overwrite_the_interpreter_that_it_was_started_by(task: Task) -> None:
+async def test_shim_interpreter_is_on_read_only_mount(task: Task) -> None:
     flags = os.statvfs(f"/proc/{task.runtime.pid(task.execution.task_id)}/exe").f_flag
     assert flags & os.ST_RDONLY
 
 
 @pytest.mark.usefixtures("_namespaces")
-async def test_options_of_containers(tmp_path: Path, root: Path) -> None:
+async def test_container_options_take_effect(tmp_path: Path, root: Path) -> None:
     images = DirectoryImages(tools=directory_image([root]))
     runtime = SupervisedRuntime(tmp_path / "tasks", images=images)
     options = ContainerOptions(

@@ -1,4 +1,4 @@
-"""How long a task keeps its image."""
+"""The lifetime of a task's lease on its image."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from cluster.runtime.container import image_of
 from cluster.runtime.supervised import SupervisedRuntime
 
 
-async def test_a_task_keeps_its_image_until_it_has_ended(
+async def test_image_is_leased_until_task_exits(
     container_runtime: SupervisedRuntime, tmp_path: Path
 ) -> None:
     directory = tmp_path / "tasks/t1"
@@ -20,8 +20,8 @@ async def test_a_task_keeps_its_image_until_it_has_ended(
     await container_runtime.stop("t1", signal="KILL", grace_s=5.0)
     await container_runtime.wait("t1")
     assert image_of(directory) is None
-    assert container_runtime.image("t1"), "people see what it was"
-    assert directory.is_dir(), "its logs can be read yet"
+    assert container_runtime.image("t1"), "the image can still be inspected"
+    assert directory.is_dir(), "the log can still be read"
     assert await container_runtime.start(execution, None) == 0
 
 

@@ -1,4 +1,4 @@
-"""A task's output on disk: writing, rotating, reading, damage."""
+"""Writing, rotating and reading task logs, including corrupt ones."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def read_all(reader: LogReader) -> list[bytes]:
     return lines
 
 
-def test_lines_are_put_together_per_stream(tmp_path: Path) -> None:
+def test_lines_are_assembled_per_stream(tmp_path: Path) -> None:
     writer = LogWriter(str(tmp_path))
     writer.write(STDOUT, b"on", 1)
     writer.write(STDERR, b"error\nmo", 2)
@@ -57,7 +57,7 @@ def test_lines_are_put_together_per_stream(tmp_path: Path) -> None:
 
 
 @given(st.lists(st.binary(max_size=100), max_size=20), st.integers(0, 40_000))
-def test_nothing_is_lost_or_longer_than_a_record(chunks: list[bytes], filler: int) -> None:
+def test_long_lines_are_split_without_loss(chunks: list[bytes], filler: int) -> None:
     with tempfile.TemporaryDirectory() as name:
         writer = LogWriter(name)
         for chunk in [*chunks, b"x" * filler]:
@@ -68,7 +68,7 @@ def test_nothing_is_lost_or_longer_than_a_record(chunks: list[bytes], filler: in
     assert all(len(line) <= LINE_BYTES_MAX for line in lines)
 
 
-def test_two_files_hold_the_newest_output(tmp_path: Path) -> None:
+def test_rotation_keeps_newest_output_in_two_files(tmp_path: Path) -> None:
     writer = LogWriter(str(tmp_path), file_bytes_max=1000)
     for number in range(500):
         writer.write(STDOUT, b"%06d\n" % number, number)
@@ -80,7 +80,7 @@ def test_two_files_hold_the_newest_output(tmp_path: Path) -> None:
     assert len(lines) > 50
 
 
-def test_a_reader_follows_across_rotations(tmp_path: Path) -> None:
+def test_reader_follows_across_rotations(tmp_path: Path) -> None:
     writer = LogWriter(str(tmp_path), file_bytes_max=100)
     reader = LogReader(tmp_path)
     assert reader.read() == []
@@ -95,7 +95,7 @@ def test_a_reader_follows_across_rotations(tmp_path: Path) -> None:
     assert seen == [b"%06d\n" % number for number in range(100)]
 
 
-def test_a_reader_that_is_too_slow_loses_the_oldest_only(tmp_path: Path) -> None:
+def test_slow_reader_keeps_order_and_newest_lines(tmp_path: Path) -> None:
     writer = LogWriter(str(tmp_path), file_bytes_max=100)
     reader = LogReader(tmp_path)
     seen: list[bytes] = []
@@ -110,7 +110,7 @@ def test_a_reader_that_is_too_slow_loses_the_oldest_only(tmp_path: Path) -> None
     assert seen[-1] == b"000099\n"
 
 
-def test_a_full_disk_is_counted_not_fatal(tmp_path: Path) -> None:
+def test_output_is_dropped_and_counted_when_disk_is_full(tmp_path: Path) -> None:
     (tmp_path / CURRENT).symlink_to("/dev/full")
     writer = LogWriter(str(tmp_path))
     writer.write(STDOUT, b"lost\n", 0)
@@ -119,28 +119,28 @@ def test_a_full_disk_is_counted_not_fatal(tmp_path: Path) -> None:
 
 
 @given(st.binary(max_size=200))
-def test_damage_is_not_read(data: bytes) -> None:
+def test_parser_stays_within_corrupt_data(data: bytes) -> None:
     lines, rest = split_records(data)
     assert sum(HEADER.size + len(line.data) for line in lines) + len(rest) <= len(data)
 
 
-async def test_what_is_torn_at_the_end_is_left_out(tmp_path: Path) -> None:
+async def test_truncated_last_record_is_skipped(tmp_path: Path) -> None:
     record = HEADER.pack(4, 7, STDOUT) + b"one\n"
     (tmp_path / CURRENT).write_bytes(record + record[:-1])
     lines = read_logs(tmp_path, is_ended=lambda: True, follow=True, tail=None, since_ns=0)
     assert [line.data async for line in lines] == [b"one\n"]
 
 
-async def test_no_output_at_all(tmp_path: Path) -> None:
+async def test_log_is_empty_when_no_file_exists(tmp_path: Path) -> None:
     lines = read_logs(tmp_path, is_ended=lambda: True, follow=True, tail=3, since_ns=0)
     assert [line async for line in lines] == []
 
 
-def test_how_much_is_kept(tmp_path: Path) -> None:
+def test_log_size_limit_is_applied(tmp_path: Path) -> None:
     assert [file_bytes_max(it) for it in ("", "0", "2000000", "10")] == [
         FILE_BYTES_MAX, 0, 1_000_000, FILE_BYTES_MIN,
     ]  # fmt: skip
     writer = LogWriter(str(tmp_path), file_bytes_max=0)
-    writer.write(STDOUT, b"nobody asked\n", 1)
+    writer.write(STDOUT, b"discarded\n", 1)
     writer.close(2)
     assert (tmp_path / CURRENT).read_bytes() == b""

@@ -1,4 +1,4 @@
-"""What /proc tells of a task's processes."""
+"""Process lists and resource usage of tasks, read from /proc."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import sys
 from cluster.runtime.stats import host_cpu_s, processes_of, usage_of
 
 
-def test_processes_and_their_usage() -> None:
+def test_child_process_is_listed_and_measured() -> None:
     with subprocess.Popen(["sleep", "60"]) as child:
         try:
             found = {process.pid: process for process in processes_of(os.getpid())}
@@ -24,7 +24,7 @@ def test_processes_and_their_usage() -> None:
             child.kill()
 
 
-def test_a_task_that_has_ended_has_none() -> None:
+def test_exited_task_has_no_processes() -> None:
     assert processes_of(0) == []
     assert usage_of(0).processes == 0
 

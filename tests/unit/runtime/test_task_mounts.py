@@ -1,4 +1,4 @@
-"""What processes and containers see of volumes, directories of the machine, memory and secrets."""
+"""Volumes, bind mounts, tmpfs mounts and secrets in host, directory and container tasks."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ needs_root = requires(NAMESPACES, OTHER_USERS)
 
 
 class Node:
-    """A machine with a runtime and volumes; `run` shows what a task of `image` sees."""
+    """A runtime and a volume store that run shell scripts as tasks of one image."""
 
     def __init__(self, directory: Path, tools: Path, image: str) -> None:
         self.state = directory / "state"
@@ -45,7 +45,7 @@ class Node:
     async def run(
         self, script: str, *mounts: Mount, user: str = "0", files: tuple[TaskFile, ...] = ()
     ) -> str:
-        """Return what a shell writes and its exit code, when that is not 0."""
+        """Run a script and return its output, followed by its exit code if that is not 0."""
         self._tasks += 1
         task = RunSpec(
             f"task{os.getpid()}x{self._tasks}", "web.1", self.image, (*SHOW, script),
@@ -118,15 +118,15 @@ async def test_standby_attaches_its_volumes_only_at_its_start(node: Node) -> Non
     assert await node.run("cat /data/file", data) == "new\n"
 
 
-async def test_a_volume_outlives_its_tasks(node: Node) -> None:
+async def test_named_volume_outlives_its_tasks(node: Node) -> None:
     data = volume("db", "/data/deep")
     assert await node.run("echo kept > /data/deep/file", data) == ""
     assert await node.run("cat /data/deep/file", data) == "kept\n"
     assert [it.name for it in await node.volumes.volumes() if it.name == "db"] == ["db"]
 
 
-async def test_what_a_task_sees_of_the_machine(node: Node, tmp_path: Path) -> None:
-    directory = tmp_path / "folder"
+async def test_bind_mounts_support_read_only_files_and_nesting(node: Node, tmp_path: Path) -> None:
+    directory = tmp_path / "directory"
     (directory / "sub").mkdir(parents=True)
     (directory / "file").write_text("the machine's\n")
     assert (
@@ -144,7 +144,7 @@ async def test_what_a_task_sees_of_the_machine(node: Node, tmp_path: Path) -> No
     assert (node.volumes.docker_root / "volumes/db/_data/new").exists()
 
 
-async def test_memory(node: Node) -> None:
+async def test_tmpfs_mount_has_requested_mode_and_size(node: Node) -> None:
     plain = Mount(MountKind.TMPFS, "/cache")
     small = Mount(MountKind.TMPFS, "/small/one", size_bytes=8192, mode=0o700)
     show = "stat -c '%a %u' /cache /small/one; echo > /cache/x; stat -f -c '%b %S' /small/one"
@@ -152,7 +152,7 @@ async def test_memory(node: Node) -> None:
 
 
 @needs_root
-async def test_secrets_and_configs(node: Node) -> None:
+async def test_secrets_and_configs_are_read_only_with_requested_owner_and_mode(node: Node) -> None:
     files = (
         TaskFile("/run/secrets/key", b"hush\n", uid=7, gid=8, mode=0o400),
         TaskFile("/page", b"page\n", mode=0o444),
@@ -171,7 +171,7 @@ async def test_secrets_and_configs(node: Node) -> None:
     assert "Permission" in await node.run("cat /run/secrets/key 2>&1", user="9:9", files=files)
 
 
-async def test_a_file_that_cannot_be_there_stops_the_start(node: Node) -> None:
+async def test_start_fails_when_secret_target_is_directory(node: Node) -> None:
     with pytest.raises(TaskRuntimeError, match="director"):
         await node.run("true", files=(TaskFile("/etc", b"hush"),))
 
@@ -190,7 +190,9 @@ async def test_secrets_are_never_on_the_disk(node: Node, tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("above", ["/", "parent"])
-async def test_the_nodes_own_files_stay_hidden(node: Node, tmp_path: Path, above: str) -> None:
+async def test_private_paths_are_hidden_in_bind_mounts(
+    node: Node, tmp_path: Path, above: str
+) -> None:
     (node.state / "key").write_text("secret")
     (tmp_path / "link").symlink_to(node.state)
     source = Path("/") if above == "/" else tmp_path
@@ -200,11 +202,13 @@ async def test_the_nodes_own_files_stay_hidden(node: Node, tmp_path: Path, above
     assert "key" not in seen
     assert "link" in seen
     for path in (node.state, node.state / "key", tmp_path / "link", tmp_path / "link/tasks"):
-        with pytest.raises(TaskRuntimeError, match="cannot be mounted: it is the node's own"):
+        with pytest.raises(TaskRuntimeError, match="the path is private to the hivewire daemon"):
             await node.run("true", bind(path, "/seen"))
 
 
-async def test_a_source_must_exist(node: Node, tmp_path: Path) -> None:
+async def test_bind_source_must_exist_unless_creation_is_requested(
+    node: Node, tmp_path: Path
+) -> None:
     missing = tmp_path / "missing/one"
     with pytest.raises(TaskRuntimeError) as caught:
         await node.run("true", bind(missing, "/x"))
@@ -217,7 +221,7 @@ async def test_a_source_must_exist(node: Node, tmp_path: Path) -> None:
     assert (missing / "file").exists()
 
 
-async def test_dockers_paths_are_the_nodes_own(node: Node) -> None:
+async def test_docker_paths_are_redirected_to_node(node: Node) -> None:
     await node.volumes.create("db", {}, {})
     (node.state / "api.sock").write_text("the API")
     docker = bind("/var/lib/docker/", "/var/lib/docker"), bind("/var/run/docker.sock", "/s")
@@ -225,7 +229,7 @@ async def test_dockers_paths_are_the_nodes_own(node: Node) -> None:
 
 
 @needs_root
-async def test_a_daemon_that_starts_again_is_heard_in_older_tasks(node: Node) -> None:
+async def test_api_socket_is_renewed_in_running_task(node: Node) -> None:
     api = node.state / "api.sock"
     api.write_text("the old API")
     mount = bind("/var/run/docker.sock", "/s")
@@ -245,7 +249,7 @@ async def test_a_daemon_that_starts_again_is_heard_in_older_tasks(node: Node) ->
 
 
 @needs_root
-async def test_no_task_opens_the_machines_devices(node: Node, tmp_path: Path) -> None:
+async def test_host_devices_cannot_be_opened_through_bind_mount(node: Node, tmp_path: Path) -> None:
     disk = tmp_path / "disk"
     os.mknod(disk, 0o060600, os.makedev(1, 0))  # /dev/ram0
     script = "cat /x/disk 2>&1; echo > /machine/null; echo ok; ls /machine/pts > /machine/null"
@@ -255,7 +259,9 @@ async def test_no_task_opens_the_machines_devices(node: Node, tmp_path: Path) ->
 
 @needs_root
 @pytest.mark.parametrize("propagation", ["", "rslave"])
-async def test_what_is_mounted_later(node: Node, shared: Path, propagation: str) -> None:
+async def test_later_host_mount_propagates_only_with_rslave(
+    node: Node, shared: Path, propagation: str
+) -> None:
     (shared / "later").mkdir()
     os.mkfifo(shared / "go")
     async with asyncio.TaskGroup() as group:
@@ -270,8 +276,8 @@ async def test_what_is_mounted_later(node: Node, shared: Path, propagation: str)
 
 @pytest.fixture
 def shared(tmp_path: Path) -> Iterator[Path]:
-    """Return a directory from where mounts spread, as from all of them where systemd runs."""
-    directory = tmp_path / "folder"
+    """Return a mount with shared propagation, which is the default on systemd hosts."""
+    directory = tmp_path / "directory"
     directory.mkdir()
     syscalls.mount("tmpfs", str(directory), "tmpfs", 0)
     syscalls.mount("none", str(directory), "", MS_SHARED)

@@ -1,4 +1,4 @@
-"""Tasks with a terminal or an open input, as processes and as containers."""
+"""Host and container tasks with a terminal or an open standard input."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.images import DirectoryImages, copy_programs, directory_image
 
 
 class Start(Protocol):
-    """Starts a shell as a task, and returns the task's id."""
+    """Starts a shell as a task, and returns the task's ID."""
 
     async def __call__(
         self, script: str, options: ContainerOptions, *, is_announced: bool = False
@@ -60,7 +60,9 @@ def start(request: pytest.FixtureRequest, runtime: SupervisedRuntime) -> Start:
     return start
 
 
-async def test_a_terminal(runtime: SupervisedRuntime, start: Start) -> None:
+async def test_terminal_supports_input_resize_and_interrupt(
+    runtime: SupervisedRuntime, start: Start
+) -> None:
     task = await start("read word; stty size; tty; echo $word; read _", TERMINAL)
     client = await runtime.attach(task)
     client.resize(40, 120)
@@ -77,7 +79,7 @@ async def test_a_terminal(runtime: SupervisedRuntime, start: Start) -> None:
     assert logged[0] == b"hello\r\n"
 
 
-async def test_an_open_input(runtime: SupervisedRuntime, start: Start) -> None:
+async def test_open_stdin_is_delivered_completely(runtime: SupervisedRuntime, start: Start) -> None:
     task = await start("cat; echo end >&2; exit 3", ContainerOptions(is_stdin_open=True))
     client = await runtime.attach(task)
     sent = bytes(range(256)) * 4000
@@ -95,7 +97,9 @@ async def test_an_open_input(runtime: SupervisedRuntime, start: Start) -> None:
     await client.close()
 
 
-async def test_who_was_announced_sees_it_all(runtime: SupervisedRuntime, start: Start) -> None:
+async def test_announced_client_receives_all_output(
+    runtime: SupervisedRuntime, start: Start
+) -> None:
     task = await start("seq 100000; exit 3", ContainerOptions(), is_announced=True)
     await asyncio.sleep(0.2)
     client = await runtime.attach(task)
@@ -104,13 +108,15 @@ async def test_who_was_announced_sees_it_all(runtime: SupervisedRuntime, start: 
     assert (await runtime.wait(task)).code == 3
     await client.close()
     task = await start("echo hello", ContainerOptions(), is_announced=True)
-    await asyncio.sleep(0.2)  # it has ended
+    await asyncio.sleep(0.2)  # let the command exit
     client = await runtime.attach(task)
     assert [piece async for piece in client.output()] == [(LogStream.STDOUT, b"hello\n")]
     await client.close()
 
 
-async def test_others_have_no_console(runtime: SupervisedRuntime, start: Start) -> None:
+async def test_attach_fails_when_task_has_no_console(
+    runtime: SupervisedRuntime, start: Start
+) -> None:
     task = await start("cat; sleep 1000", ContainerOptions())
-    with pytest.raises(TaskRuntimeError, match="nobody can attach"):
+    with pytest.raises(TaskRuntimeError, match="failed to attach to the task"):
         await runtime.attach(task)

@@ -1,4 +1,4 @@
-"""Limits that a machine cannot give are lowered, not refused."""
+"""Ulimits that exceed the host's hard limits are lowered, not rejected."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from cluster.model.container import Ulimit
 from cluster.runtime import ulimits
 
 
-def test_nobody_gets_more_than_the_machine_lets_us_give(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ulimits_are_capped_unless_daemon_can_raise_them(monkeypatch: pytest.MonkeyPatch) -> None:
     def getrlimit(_: int) -> tuple[int, int]:
         return 1024, 4096
 

@@ -1,4 +1,4 @@
-"""What the daemon tells a supervisor, and how little a supervisor imports."""
+"""The encoding of the shim's configuration, and the shim's minimal imports."""
 
 from __future__ import annotations
 
@@ -42,13 +42,13 @@ def fields(launch: ShimConfig) -> dict[str, object]:
 
 
 @given(launches)
-def test_round_trip(launch: ShimConfig) -> None:
+def test_config_survives_round_trip(launch: ShimConfig) -> None:
     data = encode(launch)
     assert HEADER.unpack_from(data) == (len(data) - HEADER.size,)
     assert fields(decode(data[HEADER.size :])) == fields(launch)
 
 
-def test_supervisors_import_little() -> None:
+def test_shim_imports_no_large_modules() -> None:
     root = str(Path(__file__).parents[4])
     code = f"import sys; sys.path.insert(0, {root!r}); import cluster.runtime.shim.zygote as _\n"
     output = subprocess.run(

@@ -1,4 +1,4 @@
-"""Clients that are attached to a task, and one that breaks every rule."""
+"""The console with well-behaved, slow and malicious clients."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Supervision:
         self.is_over = False
 
     def run(self) -> None:
-        """Serve until the input has ended."""
+        """Serve until the input is closed."""
         while not self.is_over:
             self.step(timeout_ms=2000)
         self.close()
@@ -67,7 +67,7 @@ async def until(client: Attachment, last: bytes) -> AsyncGenerator[tuple[LogStre
                 return
 
 
-async def test_what_is_typed_comes_back(tmp_path: Path) -> None:
+async def test_client_input_is_echoed_by_task(tmp_path: Path) -> None:
     supervision = Supervision(tmp_path)
     with serving(supervision):
         client = await attach(tmp_path)
@@ -78,7 +78,7 @@ async def test_what_is_typed_comes_back(tmp_path: Path) -> None:
     await client.close()
 
 
-async def test_the_first_client_sees_the_latest_of_what_was_written_before(tmp_path: Path) -> None:
+async def test_first_client_receives_bounded_backlog(tmp_path: Path) -> None:
     supervision = Supervision(tmp_path)
     for _ in range(100):
         supervision.console.broadcast(console.STDOUT, bytes(1000))
@@ -91,7 +91,7 @@ async def test_the_first_client_sees_the_latest_of_what_was_written_before(tmp_p
     await client.close()
 
 
-def test_a_client_that_does_not_read_holds_the_task_up(tmp_path: Path) -> None:
+def test_console_is_busy_while_client_does_not_read(tmp_path: Path) -> None:
     supervision = Supervision(tmp_path)
     client = socket.socket(socket.AF_UNIX)
     client.connect(str(tmp_path / console.SOCKET))
@@ -114,7 +114,9 @@ def test_a_client_that_does_not_read_holds_the_task_up(tmp_path: Path) -> None:
 
 @given(st.binary(max_size=200))
 @settings(max_examples=100, deadline=None)
-def test_whatever_a_client_sends(tmp_path_factory: pytest.TempPathFactory, junk: bytes) -> None:
+def test_console_survives_arbitrary_client_data(
+    tmp_path_factory: pytest.TempPathFactory, junk: bytes
+) -> None:
     directory = tmp_path_factory.mktemp("c")
     supervision = Supervision(directory)
     client = socket.socket(socket.AF_UNIX)

@@ -1,4 +1,4 @@
-"""Which disks of a machine a task of image `host` sees."""
+"""The host file systems that are visible to a task with the image `host`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ MOUNTS = """\
 """
 
 
-def test_disks_with_programs_are_told_from_others() -> None:
+def test_mounts_are_classified_by_whether_they_hold_programs() -> None:
     assert other_disks(MOUNTS, ("/var/lib/hivewire",)) == (["/usr", "/opt/my tools"], ["/data"])
 
 

@@ -36,7 +36,7 @@ def root(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_links_stay_inside(root: Path) -> None:
+def test_symlinks_resolve_inside_root(root: Path) -> None:
     base = str(root)
     assert resolve(base, "/bin/program") == f"{base}/usr/bin/program"
     assert resolve(base, "/absolute/../x") == f"{base}/usr/x"
@@ -52,7 +52,7 @@ def find(root: Path, command: str, *, search_path: str = DEFAULT_PATH, where: st
     return find_command(str(root), command, search_path=search_path, working_directory=where)
 
 
-def test_programs_are_found_as_the_task_will(root: Path) -> None:
+def test_command_is_found_by_search_path_and_working_directory(root: Path) -> None:
     assert find(root, "program") == "/usr/bin/program"
     assert find(root, "program", search_path="bin", where="/usr") == "/usr/bin/program"
     assert find(root, "/bin/program") == "/bin/program"
@@ -69,24 +69,26 @@ def test_programs_are_found_as_the_task_will(root: Path) -> None:
         ("/usr/bin/data", 'exec: "/usr/bin/data": permission denied'),
     ],
 )
-def test_what_cannot_be_executed(root: Path, command: str, text: str) -> None:
+def test_command_is_rejected_with_runc_message_when_not_executable(
+    root: Path, command: str, text: str
+) -> None:
     with pytest.raises(StartError) as error:
         find(root, command)
     assert str(error.value) == text
 
 
-def test_a_relative_command_hints_at_the_working_directory(root: Path) -> None:
-    with pytest.raises(StartError, match=r"stat /\./nope: no such file .*; `--workdir` says"):
+def test_error_suggests_workdir_when_command_is_relative(root: Path) -> None:
+    with pytest.raises(StartError, match=r"stat /\./nope: no such file .*; set .* `--workdir`"):
         find(root, "./nope")
 
 
-def test_working_directories(root: Path) -> None:
+def test_working_directory_must_exist(root: Path) -> None:
     check_directory(str(root), "/srv")
     with pytest.raises(StartError, match='working directory "/nope": no such directory'):
         check_directory(str(root), "/nope")
 
 
-def test_users(root: Path) -> None:
+def test_users_and_groups_are_resolved_by_name_and_id(root: Path) -> None:
     base = [str(root)]
     web = find_user(base, "web")
     assert (web.uid, web.gid, web.groups, web.home) == (33, 34, [34, 35], "/var/www")
