@@ -1,28 +1,28 @@
-"""Container images on this node: `ImageStore.ensure` pulls and unpacks, runtimes mount the layers.
+"""The node's image store: pulls, unpacks and garbage-collects container images.
 
-skopeo fetches from registries; a confined process unpacks each layer once.
+`store.ImageStore.ensure` is the entry point. skopeo downloads blobs from registries, a confined
+helper process unpacks each layer once, and the runtime mounts the layers with overlayfs.
 
 Modules:
-    catalog: Which names lead to which image here: one small file per name.
-    error_messages: Tells people why an image cannot be had, in Docker's words where it has some
-        (pure).
-    gc: Removes images that somebody asks to remove or nobody uses, and the files that no image
-        needs.
-    image: An image that is ready to run (pure).
-    inventory: The images of a node under all their names, and which of them may go (pure).
+    catalog: Maps image references to stored images, with one small JSON file per reference.
+    error_messages: Translates skopeo's errors into image errors, with Docker's wording where it
+        exists (pure).
+    gc: Removes images on request or when they are unused, and deletes unreferenced files.
+    image: Unpacked images, their configuration, pull progress and image errors (pure).
+    inventory: Stored images with all their references: lookup, disk usage and expiry (pure).
     layer_archive: Reads the tar archive of a layer within fixed bounds, and verifies its diff ID.
-    layers: Unpacked layers: each is one directory, whichever images have it.
-    leases: Which tasks need which images: a link per task in the store, to a file that the task
-        keeps.
-    locks: Locks on files: they hold between the daemons of one machine, and end with who holds
-        them.
-    manifest: Reads what registries say of an image: its manifest and its configuration (pure).
-    reference: Names of images, read as Docker reads them (pure).
-    registry: What registries are asked, through skopeo: mirrors, certificates, tokens, retries are
-        its own.
-    relay: Runs skopeo for daemons that reach no registry themselves: those of a local cluster.
-    removal: What `docker rmi` removes, and when it refuses, with Docker's words (pure).
-    skopeo: Runs skopeo: here, or through whoever stands where the registries are.
-    store: The images of a node: pulled once, unpacked once, and found again without their registry.
+    layers: Stores unpacked layers, one directory each, shared by all images that contain them.
+    leases: Tracks which images tasks use, with one symlink per task to a file in the task's
+        directory.
+    locks: File locks (flock(2)) that coordinate the daemons of one host.
+    manifest: Parses image manifests, indexes and configurations, which are untrusted input (pure).
+    reference: Parses image references with Docker's rules (pure).
+    registry: The registry client, built on skopeo, which handles mirrors, TLS, tokens and retries.
+    relay: Runs skopeo on behalf of daemons that cannot reach registries, as in a local cluster.
+    removal: Decides which references `docker rmi` removes, or rejects it with Docker's messages
+        (pure).
+    skopeo: Runs skopeo as a child process, and defines the `Runner` interface that `relay` also
+        implements.
+    store: The image store, which pulls and unpacks each image once and then serves it offline.
     unpack: Unpacks one layer of an image on top of those below it, as a confined helper process.
 """

@@ -1,7 +1,7 @@
-"""Which names lead to which image here: one small file per name.
+"""Maps image references to stored images, with one small JSON file per reference.
 
-A name with a tag may move to another image; one with a digest never does. When a file was last
-touched is when its image was last used.
+A tag can move to another image; a digest cannot. A file's modification time records when its image
+was last used.
 """
 
 from __future__ import annotations
@@ -22,36 +22,36 @@ _SUFFIX = ".json"
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """What a name leads to."""
+    """An image reference and the digests of the stored image that it resolves to."""
 
     name: str
-    """The whole reference, with a tag or with a digest."""
+    """Fully qualified reference, with either a tag or a digest."""
     digest: str
-    """What the registry calls the image."""
+    """Repository digest: that of the manifest or index in the registry."""
     manifest: str
-    """Digest of the manifest for this machine's processor."""
+    """Digest of the manifest for this host's CPU architecture."""
     config: str
-    """Digest of the configuration, which is the image's id."""
+    """Digest of the image configuration, which is the image ID."""
 
     @property
     def reference(self) -> Reference:
-        """Return the name, read."""
+        """The entry's name as a parsed reference."""
         return parse_reference(self.name)
 
 
 class Catalog:
-    """The names in one directory."""
+    """Persistent mapping from image references to stored images."""
 
     def __init__(self, directory: Path) -> None:
-        """Use `directory`, which exists."""
+        """Store the entries in `directory`, which must exist before any is added."""
         self._directory = directory
 
     def find(self, reference: Reference) -> Entry | None:
-        """Return what a name leads to."""
+        """Return the entry for a reference, or None if there is none."""
         return _read(self._path(reference))
 
     def entries(self) -> Iterator[tuple[Entry, float]]:
-        """Yield every name and the Unix time of its last use."""
+        """Yield each entry with the Unix time of its last use."""
         for path in sorted(self._directory.glob(f"*{_SUFFIX}")):
             entry = _read(path)
             if entry is not None:
@@ -59,16 +59,16 @@ class Catalog:
                     yield entry, path.stat().st_mtime
 
     def add(self, entry: Entry) -> None:
-        """Let a name lead to an image, from now on."""
+        """Store an entry atomically, replacing any existing one for the same reference."""
         write_private(self._path(entry.reference), msgspec.json.encode(entry))
 
     def touch(self, reference: Reference) -> None:
-        """Note that a name is used now."""
+        """Set the last-used time of a reference to the current time."""
         with contextlib.suppress(FileNotFoundError):
             os.utime(self._path(reference))
 
     def remove(self, reference: Reference) -> None:
-        """Forget a name."""
+        """Delete the entry for a reference, if it exists."""
         self._path(reference).unlink(missing_ok=True)
 
     def _path(self, reference: Reference) -> Path:
@@ -77,7 +77,7 @@ class Catalog:
 
 
 def _read(path: Path) -> Entry | None:
-    """Return what a file says; what an earlier version or a broken disk left says nothing."""
+    """Read an entry, or return None if the file is missing, corrupt or in an obsolete format."""
     try:
         entry = msgspec.json.decode(path.read_bytes(), type=Entry)
         _ = entry.reference

@@ -1,4 +1,4 @@
-"""Tells people why an image cannot be had, in Docker's words where it has some (pure)."""
+"""Translates skopeo's errors into image errors, with Docker's wording where it exists (pure)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _CONTEXT = re.compile(
     r"(?:initializing source|Error parsing image name|Error reading manifest"
     r"|reading manifest \S+ in|authenticating creds for) \S+ ?"
 )
-"""What skopeo says before the registry's own words."""
+"""Prefixes that skopeo adds to the registry's own message."""
 _UNAUTHORIZED = ("unauthorized", "authentication required", "invalid username/password")
 _DENIED = "denied"
 _UNKNOWN = ("manifest unknown", "name unknown", "name invalid", "repository name not known")
@@ -26,7 +26,7 @@ _OTHER_PLATFORM = "no image found in"
 
 
 def explain(error: str, reference: Reference) -> ImageError:
-    """Return the failure that skopeo's last words stand for."""
+    """Convert skopeo's error output for a pull or lookup into the matching `ImageError`."""
     text = _registry_message(error)
     lowered = text.lower()
     if any(word in lowered for word in _UNKNOWN):
@@ -38,12 +38,12 @@ def explain(error: str, reference: Reference) -> ImageError:
             f"require 'docker login': {text}"
         )
     if _OTHER_PLATFORM in lowered:
-        return ImageNotFoundError(f"no matching manifest for this machine's processor: {text}")
+        return ImageNotFoundError(f"no matching manifest for this host's CPU architecture: {text}")
     return ImageError(text)
 
 
 def explain_login(error: str, domain: str) -> ImageError:
-    """Return the failure that skopeo's last words stand for after a login."""
+    """Convert skopeo's error output for a login into the matching `ImageError`."""
     text = _registry_message(error)
     is_refused = any(word in text.lower() for word in (*_UNAUTHORIZED, _DENIED))
     return (LoginRequiredError if is_refused else ImageError)(f"login to {domain} failed: {text}")
@@ -51,6 +51,10 @@ def explain_login(error: str, domain: str) -> ImageError:
 
 def _registry_message(error: str) -> str:
     fatal = _FATAL.findall(error)
-    text = fatal[-1] if fatal else (error.splitlines() or ["skopeo has failed"])[-1]
+    text = (
+        fatal[-1]
+        if fatal
+        else (error.splitlines() or ["skopeo failed without an error message"])[-1]
+    )
     text = re.sub(r"\\(.)", r"\1", text)
     return _CONTEXT.sub("", text).strip()[:TEXT_CHARS_MAX]

@@ -1,9 +1,10 @@
-"""Removes images that somebody asks to remove or nobody uses, and the files that no image needs.
+"""Removes images on request or when they are unused, and deletes unreferenced files.
 
-`run` does it now and then, for as long as the daemon lives. Daemons that share a store may all do
-so.
+`GarbageCollector.run` collects periodically while the daemon runs. Several daemons that share a
+store can collect concurrently.
 
-Invariants: what a task needs stays, whichever daemon runs it; so does what a pull has fetched.
+Invariant: files are never deleted while a task of any daemon uses them, or while a pull that has
+fetched them is in progress.
 """
 
 from __future__ import annotations
@@ -25,36 +26,36 @@ from cluster.linux.file_tree import remove_tree
 logger = logging.getLogger(__name__)
 
 PERIOD_S = 600.0
-"""Between two looks at what may go."""
+"""Interval between garbage collections."""
 WAIT_S = 5.0
-"""For pulls that unpack something; then the files stay until the next look."""
+"""Time to wait for pulls that are unpacking. After that, files remain until the next collection."""
 
 
 @dataclass(frozen=True, slots=True)
 class RemovalResult:
-    """What went."""
+    """The images that were removed, and the disk space that was freed."""
 
     names: tuple[str, ...] = ()
-    """In Docker's words."""
+    """Removed references, in Docker's short form such as `nginx:1.27`."""
     ids: tuple[str, ...] = ()
-    """Of images that have no name any more."""
+    """IDs of the images that lost their last reference and were deleted."""
     freed_bytes: int = 0
 
 
 class GarbageCollector:
-    """Removes from one store. All methods but `run` block: they are for threads."""
+    """Removes images from a store. All methods except `run` block, so call them in a thread."""
 
     def __init__(self, store: ImageStore) -> None:
         self._store = store
 
     async def run(self, clock: Callable[[], float]) -> None:
-        """Remove what is of no use, now and then, until cancelled; clock: tells the Unix time."""
+        """Collect garbage periodically until canceled. `clock` returns the Unix time in seconds."""
         while True:
             await asyncio.sleep(PERIOD_S)
             try:
                 removed = await asyncio.to_thread(self.collect, clock())
             except OSError as error:
-                logger.warning("images cannot be cleaned up, will retry: %s", error)
+                logger.warning("image cleanup failed, will retry: error=%s", error)
                 continue
             except Exception:  # housekeeping must never stop the daemon
                 logger.exception("image cleanup failed unexpectedly, will retry")
@@ -64,37 +65,35 @@ class GarbageCollector:
                 logger.info("images removed: freed_bytes=%d names=%s", removed.freed_bytes, names)
 
     def collect(self, now: float) -> RemovalResult:
-        """Remove the images that no task has used for long, and left-over files.
-
-        now: Unix time, seconds.
-        """
+        """Remove expired images and unreferenced files. `now` is the Unix time in seconds."""
         if not self._store.directory.is_dir():
             return RemovalResult()
         images = self._store.stored()
         used = self._used()
         for image in images:
-            if image.id in used:  # its time counts from the end of its last task
+            if image.id in used:  # the retention period starts when its last task exits
                 self._store.catalog.touch(image.names[0].reference)
         return self._remove_all(expired(images, used, now, self._disk_used()))
 
     def remove(self, name: str, *, is_forced: bool) -> RemovalResult:
-        """Remove a name of an image, and the image with its last one: `docker rmi`.
+        """Remove a reference like `docker rmi`, deleting the image if it was the last one.
 
         Raises:
-            NotFound: there is none. Conflict: tasks need it, or it has other names.
+            NotFoundError: If no image matches `name`.
+            ConflictError: If a task uses the image, or an ID has several references; see `removal`.
         """
         image = find(self._store.stored(), name)
         tasks = [lease.task for lease in self._store.leases.current() if lease.image.id == image.id]
         return self._remove(names_to_remove(image, name, tasks, is_forced=is_forced), [image])
 
     def prune(self, predicate: Callable[[StoredImage], bool]) -> RemovalResult:
-        """Remove all images that no task needs and `predicate` lets go."""
+        """Remove all images that no task uses and for which `predicate` returns True."""
         used = self._used()
         images = self._store.stored()
         return self._remove_all([it for it in images if it.id not in used and predicate(it)])
 
     def _used(self) -> set[str]:
-        """Return the ids of the images that tasks need."""
+        """Return the IDs of the images that tasks use."""
         return {lease.image.id for lease in self._store.leases.current()}
 
     def _remove_all(self, images: Sequence[StoredImage]) -> RemovalResult:
@@ -112,7 +111,7 @@ class GarbageCollector:
         return RemovalResult(tuple(name.familiar() for name in names), tuple(gone), freed)
 
     def _sweep(self) -> int:
-        """Delete all files that no name and no task needs; return how many bytes they had."""
+        """Delete files that no reference or task needs, and return the bytes freed."""
         store = self._store
         with try_locked(store.directory / LOCK, WAIT_S) as is_locked:
             if not is_locked:
@@ -125,17 +124,18 @@ class GarbageCollector:
             for entry, _ in store.catalog.entries():
                 try:
                     layers.update(store.layers_of(store.describe(entry)))
-                    with_layers = has_space or store.image(entry) is None  # to unpack it again
+                    # needed to unpack it again
+                    with_layers = has_space or store.image(entry) is None
                     blobs.update(store.blobs_of(entry, with_layers=with_layers))
                 except (ImageError, FileNotFoundError):
-                    store.catalog.remove(entry.reference)  # it is damaged: the next pull mends it
+                    store.catalog.remove(entry.reference)  # corrupt; the next pull restores it
             freed = sum(store.layers.remove(name) for name in store.layers.names() - layers)
             if self._remove_interrupted_pulls():
                 freed += self._remove_blobs(blobs)
             return freed
 
     def _remove_interrupted_pulls(self) -> bool:
-        """Delete what interrupted pulls have left; return whether no pull is under way."""
+        """Delete the files of interrupted pulls, and return whether no pull is in progress."""
         is_idle = True
         for lock in (self._store.directory / "pulls").glob("*.lock"):
             with try_locked(lock) as is_locked:
@@ -146,7 +146,10 @@ class GarbageCollector:
         return is_idle
 
     def _remove_blobs(self, needed: set[str]) -> int:
-        """Delete the other blobs; a pull that begins just now fetches again what it misses."""
+        """Delete all blobs except `needed`.
+
+        A pull that starts meanwhile fetches missing ones again.
+        """
         freed = 0
         for path in (self._store.directory / "blobs").glob("*/*"):
             if f"{path.parent.name}:{path.name}" not in needed:

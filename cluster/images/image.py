@@ -1,4 +1,4 @@
-"""An image that is ready to run (pure)."""
+"""Unpacked images, their configuration, pull progress and image errors (pure)."""
 
 from __future__ import annotations
 
@@ -10,34 +10,37 @@ from cluster.model.units import human_size
 
 
 class ImageError(Exception):
-    """The image cannot be had; the text is for people, the registry's own words included."""
+    """An image cannot be pulled, read or unpacked.
+
+    The message includes any error from the registry.
+    """
 
 
 class ImageNotFoundError(ImageError):
-    """The registry has no such image, or does not show it to this user."""
+    """The image does not exist in the registry, or is not visible to this user."""
 
 
 class LoginRequiredError(ImageNotFoundError):
-    """The registry does not know who asks: no password, or a wrong one."""
+    """The registry requires authentication, and the credentials are missing or wrong."""
 
 
 class AccessDeniedError(ImageNotFoundError):
-    """The registry does not let this user have it."""
+    """The registry denies this user access to the image."""
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """How far a pull is."""
+    """A progress event of an image pull."""
 
     status: str
-    """Docker's words: `Pulling fs layer`, `Downloading`, `Pull complete`."""
+    """Docker's status text, such as `Pulling fs layer`, `Downloading` or `Pull complete`."""
     layer: str = ""
-    """Digest of the layer that it is about; empty: the whole image."""
+    """Digest of the layer concerned, or empty if the event is about the whole image."""
     received_bytes: int = 0
-    """Of all layers."""
+    """Total downloaded so far, across all layers."""
 
     def __str__(self) -> str:
-        """Say it to people."""
+        """Return the status and, if known, the downloaded size in MB."""
         if not self.received_bytes:
             return self.status
         return f"{self.status}, {human_size(self.received_bytes)}"
@@ -48,36 +51,36 @@ OnProgress = Callable[[Progress], object]
 
 @dataclass(frozen=True, slots=True)
 class ImageConfig:
-    """How an image wants to be run; a task's own wishes come first."""
+    """An image's default settings for its containers. A task's own settings override them."""
 
     environment: tuple[tuple[str, str], ...] = ()
     entry_point: tuple[str, ...] = ()
     command: tuple[str, ...] = ()
-    """Arguments of the entry point, or all of the command where there is none."""
+    """Arguments of the entry point, or the whole command if there is no entry point."""
     user: str = ""
-    """`name`, `uid`, `uid:gid`; empty: root."""
+    """`name`, `uid` or `uid:gid`. Empty means root."""
     working_directory: str = ""
-    """Empty: `/`."""
+    """Initial working directory. Empty means `/`."""
     stop_signal: str = ""
-    """Empty: SIGTERM."""
+    """Signal that stops the container. Empty means SIGTERM."""
     volumes: tuple[str, ...] = ()
-    """Absolute paths that outlive no container unless something is mounted there."""
+    """Absolute paths that get an anonymous volume, unless the task mounts something there."""
     health: HealthCheck = HealthCheck()
     exposed_ports: tuple[tuple[str, int], ...] = ()
-    """(protocol, number)."""
+    """Exposed ports, each as (protocol, port number)."""
     labels: tuple[tuple[str, str], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Image:
-    """An image on this node's disk."""
+    """An image that is unpacked on this node and ready to run."""
 
     id: str
-    """Digest of its configuration, `sha256:…`, as Docker names images."""
+    """Image ID: the `sha256:` digest of its configuration, as in Docker."""
     digest: str
-    """What the registry calls it: the digest of its manifest, or of the index that lists it."""
+    """Repository digest: that of the image's manifest, or of the index that lists it."""
     references: tuple[str, ...]
-    """Names that lead to it here, as Docker shows them: `nginx:1.27`."""
+    """References to the image on this node, in Docker's short form such as `nginx:1.27`."""
     layers: tuple[str, ...]
-    """Directories, topmost first, as overlayfs takes them."""
+    """Layer directories, topmost first, which is the order that overlayfs expects."""
     config: ImageConfig = ImageConfig()

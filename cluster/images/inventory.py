@@ -1,4 +1,4 @@
-"""The images of a node under all their names, and which of them may go (pure)."""
+"""Stored images with all their references: lookup, disk usage and expiry (pure)."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from cluster.images.reference import Reference, parse_reference
 from cluster.model.errors import InvalidArgumentError, NotFoundError
 
 KEEP_S = 7 * 86400.0
-"""How long an image stays after the last task that used it."""
+"""Time for which an image is kept after its last use."""
 KEEP_WHEN_FULL_S = 3600.0
-"""The same on a disk that is nearly full: a service may be just about to start again."""
+"""Retention time on a nearly full disk. It is not 0, because a service may be about to restart."""
 DISK_FULL_RATIO = 0.85
-"""Part of a disk's space in use that makes it nearly full."""
+"""Fraction of used disk space above which the disk counts as nearly full."""
 _ALGORITHM = "sha256:"
 
 
 @dataclass(frozen=True, slots=True)
 class Layer:
-    """An unpacked layer."""
+    """Name and size of an unpacked layer."""
 
     name: str
     size_bytes: int
@@ -31,42 +31,43 @@ class Layer:
 
 @dataclass(frozen=True, slots=True)
 class StoredImage:
-    """An image of this node."""
+    """An image in the node's store, with all of its references."""
 
     id: str
-    """Digest of its configuration, `sha256:…`."""
+    """Image ID: the `sha256:` digest of its configuration."""
     names: tuple[Entry, ...]
-    """Those with a tag and those with a digest."""
+    """Catalog entries of the image, both by tag and by digest."""
     description: ImageDescription
     layers: tuple[Layer, ...]
-    """Lowest first."""
+    """The image's layers, lowest first."""
     used_at: float
-    """Unix time, seconds, when it was last asked for."""
+    """Time of the last use, in Unix seconds."""
 
     @property
     def tags(self) -> tuple[Reference, ...]:
-        """Return its names that have a tag."""
+        """The image's references by tag (Docker's RepoTags)."""
         return tuple(it.reference for it in self.names if it.reference.tag)
 
     @property
     def digests(self) -> tuple[Reference, ...]:
-        """Return its names that have a digest: what registries call it."""
+        """The image's references by digest (Docker's RepoDigests)."""
         return tuple(it.reference for it in self.names if it.reference.digest)
 
     @property
     def size_bytes(self) -> int:
-        """Return how much all its files hold."""
+        """Total size of the files in all layers of the image."""
         return sum(layer.size_bytes for layer in self.layers)
 
 
 def find(images: Sequence[StoredImage], name: str) -> StoredImage:
-    """Return the image of a name, an id or the beginning of an id.
+    """Return the image that matches a reference, an ID or an ID prefix.
 
     Raises:
-        NotFound: there is none, with Docker's words. Invalid: several ids begin so.
+        NotFoundError: If no image matches. The message is Docker's.
+        InvalidArgumentError: If the prefix matches several IDs.
     """
     shown = name
-    with contextlib.suppress(InvalidArgumentError):  # 64 hexadecimal digits are an id
+    with contextlib.suppress(InvalidArgumentError):  # for example, 64 hexadecimal digits are an ID
         reference = parse_reference(name)
         shown = reference.familiar()
         for image in images:
@@ -75,14 +76,16 @@ def find(images: Sequence[StoredImage], name: str) -> StoredImage:
     prefix = name.removeprefix(_ALGORITHM)
     found = [image for image in images if prefix and image.id.startswith(_ALGORITHM + prefix)]
     if len(found) > 1:
-        raise InvalidArgumentError(f"several images have ids that begin with {prefix}")
+        raise InvalidArgumentError(
+            f"ambiguous image ID {prefix!r}: several images match; use a longer prefix"
+        )
     if not found:
         raise NotFoundError(f"No such image: {shown}")
     return found[0]
 
 
 def shared_bytes(images: Sequence[StoredImage]) -> dict[str, int]:
-    """Return by id how much of each image is in layers that others have, too."""
+    """Return, by image ID, the size of the layers that each image shares with other images."""
     owners = Counter(layer.name for image in images for layer in image.layers)
     return {
         image.id: sum(layer.size_bytes for layer in image.layers if owners[layer.name] > 1)
@@ -91,16 +94,20 @@ def shared_bytes(images: Sequence[StoredImage]) -> dict[str, int]:
 
 
 def total_bytes(images: Sequence[StoredImage]) -> int:
-    """Return how much all images hold together."""
+    """Return the total size of the images, counting shared layers once."""
     return sum({layer.name: layer.size_bytes for it in images for layer in it.layers}.values())
 
 
 def expired(
     images: Sequence[StoredImage], used: Collection[str], now: float, disk_used: float
 ) -> list[StoredImage]:
-    """Return the images that have been of no use for too long.
+    """Return the unused images whose retention time has passed.
 
-    used: ids of those that tasks need. now: Unix time, seconds. disk_used: part of the disk.
+    Args:
+        images: All stored images.
+        used: IDs of the images that tasks use.
+        now: Unix time in seconds.
+        disk_used: Fraction of the disk that is in use, from 0 to 1.
     """
     keep_s = KEEP_WHEN_FULL_S if disk_used > DISK_FULL_RATIO else KEEP_S
     return [it for it in images if it.id not in used and it.used_at < now - keep_s]

@@ -13,13 +13,13 @@ from collections.abc import Iterator
 from typing import IO, Self
 
 LAYER_BYTES_MAX = 256 * 1024**3
-"""Uncompressed size of a layer."""
+"""Size limit of an uncompressed layer."""
 HEADER_BYTES_MAX = 256 * 1024
-"""All headers of one member together: PAX records, long names and sparse maps."""
+"""Size limit of all headers of one member: PAX records, long names and sparse maps."""
 TRAILER_BYTES_MAX = 16 * 1024**2
-"""Data after the last member. tar pads archives to a multiple of its record size."""
+"""Size limit of the data after the last member. tar pads archives to its record size."""
 _PADDING_BYTES = 3 * tarfile.BLOCKSIZE
-"""Some tools omit the padding of the last file and the two blocks that end an archive."""
+"""Zeros to append, because some tools omit the final padding and end-of-archive blocks."""
 _CHUNK_BYTES = 1024 * 1024
 _GZIP = b"\x1f\x8b"
 
@@ -44,7 +44,11 @@ class LayerArchive(io.RawIOBase):
         self._part = "archive"
 
     def read(self, size: int = -1) -> bytes:
-        """Return up to `size` bytes of the archive, followed by a little padding."""
+        """Return up to `size` bytes of the uncompressed archive, followed by zero padding.
+
+        Raises:
+            ValueError: If a size limit is exceeded.
+        """
         content = self._stream.read(size)
         self._hash.update(content)
         self._read_bytes += len(content)
@@ -53,7 +57,12 @@ class LayerArchive(io.RawIOBase):
         return content or self._padding.read(size)
 
     def members(self) -> Iterator[tuple[tarfile.TarInfo, IO[bytes] | None]]:
-        """Yield each member, with its content if it is a regular file, then verify the archive."""
+        """Yield each member, with its content if it is a regular file, then verify the archive.
+
+        Raises:
+            ValueError: If a header is invalid, a size limit is exceeded or the diff ID does not
+                match.
+        """
         self._allow(HEADER_BYTES_MAX, "header")
         with tarfile.open(fileobj=self, mode="r|", tarinfo=_StrictHeader) as archive:
             while (member := archive.next()) is not None:
@@ -67,7 +76,11 @@ class LayerArchive(io.RawIOBase):
         self.verify()
 
     def verify(self) -> None:
-        """Read to the end and compare the digest with the diff ID."""
+        """Read the rest of the archive and compare its digest with the diff ID.
+
+        Raises:
+            ValueError: If they differ, or a size limit is exceeded.
+        """
         while self.read(_CHUNK_BYTES):
             pass
         actual = f"sha256:{self._hash.hexdigest()}"
@@ -92,4 +105,4 @@ class _StrictHeader(tarfile.TarInfo):
 
 
 _InvalidHeaderError: type[Exception] = vars(tarfile)["InvalidHeaderError"]
-"""Missing from the type stubs."""
+"""tarfile's exception for a damaged header, which the type stubs omit."""

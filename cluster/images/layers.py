@@ -1,12 +1,14 @@
-"""Unpacked layers: each is one directory, whichever images have it.
+"""Stores unpacked layers, one directory each, shared by all images that contain them.
 
-    layers/CHAIN           the files
-    layers/CHAIN.size      how many bytes they have
+    layers/CHAIN           the layer's files
+    layers/CHAIN.size      their total size in bytes
     layers/CHAIN.blob      digest of the latest blob that was verified to contain them
-    layers/CHAIN.new/      what is being unpacked
+    layers/CHAIN.new/      temporary directory while unpacking
 
-Invariant: a layer that has its final name matches its diff ID, and is whole and on the disk; one
-that was interrupted is begun anew.
+CHAIN is the layer's name; see `manifest.chains`.
+
+Invariant: a layer under its final name matches its diff ID, is complete, and is synced to disk.
+Interrupted unpacking starts over.
 """
 
 from __future__ import annotations
@@ -39,52 +41,56 @@ class LayerSource:
 
 
 class Layers:
-    """The layers in one directory, which several daemons may share."""
+    """A directory of unpacked layers, which several daemons may share."""
 
     def __init__(self, directory: Path) -> None:
-        """Use `directory`, which exists."""
+        """Store the layers in `directory`, which must exist before any is added."""
         self._directory = directory
 
     def path(self, chain: str) -> str:
-        """Return where the files of a layer are."""
+        """Return the directory that holds the files of the layer named `chain`."""
         return str(self._directory / chain)
 
     def has(self, chain: str) -> bool:
-        """Return whether a layer is here."""
+        """Return whether the layer named `chain` is completely unpacked."""
         return (self._directory / chain).is_dir()
 
     def size_bytes(self, chain: str) -> int:
-        """Return how many bytes a layer's files have; 0: it is not here."""
+        """Return the total size of a layer's files, or 0 if the layer is not stored."""
         try:
             return int((self._directory / f"{chain}.size").read_text())
         except (OSError, ValueError):
             return 0
 
     def names(self) -> set[str]:
-        """Return the layers that are here, or were begun."""
+        """Return the names of all layers, including partially unpacked ones."""
         return {path.name.partition(".")[0] for path in self._directory.glob("*")}
 
     def remove(self, chain: str) -> int:
-        """Delete a layer and return how many bytes it had; nobody may use it, or unpack one."""
+        """Delete a layer and return its size in bytes.
+
+        The caller must ensure that no task uses the layer, and that no layer is being unpacked.
+        """
         size = self.size_bytes(chain)
         fresh = self._directory / f"{chain}.new"
         remove_tree(fresh, ignore_errors=True)
-        with contextlib.suppress(FileNotFoundError):  # it was begun only
-            (self._directory / chain).rename(fresh)  # what is half deleted must not count
+        with contextlib.suppress(FileNotFoundError):  # the layer was never completed
+            # a partially deleted layer must not look complete
+            (self._directory / chain).rename(fresh)
         remove_tree(fresh, ignore_errors=True)
         for end in ("size", "blob", "lock"):
             (self._directory / f"{chain}.{end}").unlink(missing_ok=True)
         return size
 
     def is_verified(self, chain: str, blob: str) -> bool:
-        """Return whether a layer is here, and the blob with this digest is known to contain it."""
+        """Return whether a layer is stored and was verified against the blob with digest `blob`."""
         with contextlib.suppress(FileNotFoundError):
             verified = (self._directory / f"{chain}.blob").read_bytes()
             return verified == blob.encode() and self.has(chain)
         return False
 
     async def add(self, chain: str, below: Sequence[str], source: LayerSource) -> None:
-        """Verify a layer's archive, and unpack it unless the layer is here.
+        """Verify a layer's archive, and unpack it unless the layer is already stored.
 
         An image that merely claims the diff ID of an existing layer must not get its files.
 
@@ -94,7 +100,7 @@ class Layers:
             source: Its archive.
 
         Raises:
-            ImageFailure: If the archive is invalid or does not fit. Nothing is left of it.
+            ImageError: If the archive is invalid or does not fit. Nothing is left of it.
         """
         async with locked(self._directory / f"{chain}.lock") as lock:
             if self.is_verified(chain, source.blob):
@@ -107,7 +113,7 @@ class Layers:
                 else:
                     size = int(await _run_unpacker("unpack", source, fresh, below, lock))
                     (self._directory / f"{chain}.size").write_text(str(size))
-                    # Else a machine that loses its power has a layer with holes.
+                    # Sync first, or a power loss could leave an incomplete layer.
                     await asyncio.to_thread(syscalls.sync_file_system, str(fresh))
                     (fresh / "diff").rename(self._directory / chain)
                 (self._directory / f"{chain}.blob").write_text(source.blob)
@@ -130,14 +136,16 @@ async def _run_unpacker(
         async with asyncio.timeout(UNPACK_TIMEOUT_S):
             output, error = await process.communicate()
     except TimeoutError:
-        raise ImageError("a layer could not be unpacked in time") from None
+        raise ImageError(
+            f"failed to unpack layer: timed out after {UNPACK_TIMEOUT_S:g} s"
+        ) from None
     finally:
         if process.returncode is None:
             process.kill()
             await process.wait()
     if process.returncode != 0:
         stderr = (error.decode(errors="replace").strip().splitlines() or ["killed"])[-1]
-        raise ImageError(f"a layer cannot be unpacked: {stderr}")
+        raise ImageError(f"failed to unpack layer: {stderr}")
     return output
 
 

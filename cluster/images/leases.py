@@ -1,7 +1,7 @@
-"""Which tasks need which images: a link per task in the store, to a file that the task keeps.
+"""Tracks which images tasks use, with one symlink per task to a file in the task's directory.
 
-Daemons that share a store see each other's tasks by it. A use ends with the task's file: nobody has
-to take a link back, whatever dies.
+Daemons that share a store see each other's leases. A lease ends when the task's file disappears, so
+it never has to be released explicitly, even after a crash.
 """
 
 from __future__ import annotations
@@ -16,33 +16,33 @@ from cluster.images.image import Image
 
 @dataclass(frozen=True, slots=True)
 class ImageLease:
-    """A task that needs an image."""
+    """A task's claim on an image, which protects the image from removal."""
 
     task: str
     image: Image
 
 
 class ImageLeases:
-    """The links in one directory."""
+    """The image leases of all tasks, stored as symlinks in one directory."""
 
     def __init__(self, directory: Path) -> None:
-        """Use `directory`, made when a task needs an image."""
+        """Store the leases in `directory`, which is created with the first lease."""
         self._directory = directory
 
     def add(self, task: str, record: Path) -> None:
-        """Note that a task needs the image that `record` describes, as long as that exists."""
+        """Lease an image to `task` for as long as `record`, the image's JSON file, exists."""
         self._directory.mkdir(mode=0o700, exist_ok=True)
         link = self._directory / task
         link.unlink(missing_ok=True)
         link.symlink_to(record.absolute())
 
     def current(self) -> list[ImageLease]:
-        """Return all uses."""
+        """Return all active leases."""
         found = ((link.name, _read(link)) for link in self._links())
         return [ImageLease(task, image) for task, image in found if image is not None]
 
     def remove_stale(self) -> None:
-        """Delete the links of tasks that need no image any more; nobody may `add` meanwhile."""
+        """Delete the symlinks of expired leases. Must not run concurrently with `add`."""
         for link in self._links():
             if not link.exists():
                 link.unlink()
@@ -55,4 +55,4 @@ def _read(link: Path) -> Image | None:
     try:
         return msgspec.json.decode(link.read_bytes(), type=Image)
     except (FileNotFoundError, NotADirectoryError, msgspec.MsgspecError):
-        return None  # what a machine that lost its power left of a task
+        return None  # the lease expired, or a power loss truncated the file

@@ -1,7 +1,7 @@
-"""Locks on files: they hold between the daemons of one machine, and end with who holds them.
+"""File locks (flock(2)) that coordinate the daemons of one host.
 
-A lock goes on while a child that inherited its descriptor lives: what a killed daemon had begun is
-never done twice at a time.
+A lock is released when its holder exits, unless a child process has inherited the descriptor. Work
+that a killed daemon's child is still doing is therefore never started a second time.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ _POLL_S = 0.05
 
 @asynccontextmanager
 async def locked(path: Path, *, is_shared: bool = False) -> AsyncGenerator[int]:
-    """Hold the lock at `path` and lend its descriptor; waits as long as its caller lets it."""
+    """Acquire the lock file at `path`, waiting indefinitely, and yield its descriptor."""
     kind = fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX
     while True:
         file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
-            while not _try(file, kind):  # noqa: ASYNC110  (flock has no event loop)
+            while not _try(file, kind):  # noqa: ASYNC110 - flock cannot be awaited
                 await asyncio.sleep(_POLL_S)
-            if _is_at(file, path):  # else its last holder deleted it
+            if _is_at(file, path):  # otherwise the previous holder deleted the file
                 yield file
                 return
         finally:
@@ -35,9 +35,9 @@ async def locked(path: Path, *, is_shared: bool = False) -> AsyncGenerator[int]:
 
 @contextmanager
 def try_locked(path: Path, timeout_s: float = 0.0) -> Generator[bool]:
-    """Hold the lock at `path`, for a thread; False: somebody else still has it after `timeout_s`.
+    """Try to lock `path` exclusively, blocking for up to `timeout_s`, and yield the result.
 
-    Who holds it may delete the file.
+    The holder of the lock may delete the file.
     """
     deadline = time.monotonic() + timeout_s
     file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

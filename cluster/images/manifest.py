@@ -1,7 +1,7 @@
-"""Reads what registries say of an image: its manifest and its configuration (pure).
+"""Parses image manifests, indexes and configurations, which are untrusted input (pure).
 
-Both come from strangers. Source: OCI image-spec 1.0; Docker's manifests have the same fields, and
-its configurations a health check more.
+Source: OCI image-spec 1.0. Docker's manifests have the same fields, and its configurations add a
+health check.
 """
 
 from __future__ import annotations
@@ -21,18 +21,21 @@ from cluster.model.service import Platform
 T = TypeVar("T")
 
 MANIFEST_BYTES_MAX = 4 * 1024 * 1024
-"""Of a manifest or a configuration; registries must take manifests of 4 MiB, and take no more."""
+"""Size limit of a manifest or configuration. Registries must accept manifests up to this size."""
 LAYERS_MAX = 127
-"""Docker's limit; the names of so many fit into an overlay's options (4,096 bytes)."""
+"""Docker's limit on layers. This many names fit into the 4,096 bytes of overlayfs mount options."""
 VOLUMES_MAX = 128
-"""Declared by an image. Each costs every task a volume, a mount and a copy."""
+"""Limit on the volumes that an image declares.
+
+Each costs every task a volume, a mount and a copy.
+"""
 _PATH_BYTES_MAX = 4095
 _Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 CHAIN_CHARS = 24
-"""Of a layer's name here."""
+"""Length of a layer's name in the store."""
 _IMAGE_TYPE = "application/vnd.oci.image.manifest.v1+json"
 _INDEX_TYPE = "application/vnd.oci.image.index.v1+json"
-"""Docker's own manifests always say what they are; those of OCI need not."""
+"""Default media types. The `mediaType` field is required by Docker, but optional in OCI."""
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 _NANOSECONDS = 1e9
 _PORT_MAX = 65535
@@ -41,7 +44,7 @@ _PORT_MAX = 65535
 class _Descriptor(msgspec.Struct):
     digest: str
     size: int = 0
-    mediaType: str = ""  # noqa: N815  (the specification's name, as below)
+    mediaType: str = ""  # noqa: N815 - field name from the specification
     urls: list[str] | None = None
 
 
@@ -49,7 +52,7 @@ class _Manifest(msgspec.Struct):
     config: _Descriptor
     layers: list[_Descriptor]
     manifests: None = None
-    """A document that is also an index would mean different images to different readers."""
+    """Must be absent: a document that is also an index could be read as two different images."""
 
 
 class _Platform(msgspec.Struct):
@@ -64,7 +67,7 @@ class _Listed(msgspec.Struct):
 class _Index(msgspec.Struct):
     mediaType: str = ""  # noqa: N815
     manifests: list[_Listed] | None = None
-    """None: it is no index, but the manifest of one image."""
+    """Entries of an index, or None if the document is the manifest of a single image."""
 
 
 class _Health(msgspec.Struct, rename="pascal"):
@@ -112,66 +115,69 @@ class _Description(msgspec.Struct):
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """The blobs of an image."""
+    """The digests of the blobs that make up an image."""
 
     config: str
-    """Digest of its configuration."""
+    """Digest of the image configuration."""
     layers: tuple[str, ...]
-    """Digests, lowest first."""
+    """Digests of the layer blobs, lowest first."""
     has_zstd: bool
-    """Whether a layer is compressed in a way that Python cannot read."""
+    """Whether any layer is compressed with zstd, which Python cannot decompress."""
 
 
 @dataclass(frozen=True, slots=True)
 class ManifestOrIndex:
-    """What a registry has under a name: an image, or an index of one for each platform."""
+    """Summary of the document that a registry serves for a reference: a manifest or an index."""
 
     media_type: str
     digest: str
     size_bytes: int
-    """Of the manifest or index itself."""
+    """Size of the manifest or index itself, not of the image."""
     is_index: bool
     platforms: tuple[Platform, ...]
-    """Of an index; that of a single image is in its configuration."""
+    """Supported platforms.
+
+    For a single manifest, they must be read from the image configuration.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class HistoryEntry:
-    """One step of how an image was made."""
+    """One build step of an image, as shown by `docker history`."""
 
     created: str
     created_by: str
     comment: str
     is_empty: bool
-    """It made no layer."""
+    """Whether the step created no layer."""
 
 
 @dataclass(frozen=True, slots=True)
 class ImageDescription:
-    """What an image's configuration says."""
+    """The parsed configuration blob of an image."""
 
     diff_ids: tuple[str, ...]
-    """Digests of the layers' archives, lowest first."""
+    """Digests of the uncompressed layer archives, lowest first."""
     config: ImageConfig
     architecture: str
     os: str
     created: str
-    """RFC 3339; empty: unknown."""
+    """Creation time in RFC 3339 format, or empty if unknown."""
     author: str
     history: tuple[HistoryEntry, ...]
 
 
 def read_manifest_untrusted(content: bytes) -> Manifest:
-    """Return what a manifest lists.
+    """Parse and validate an image manifest.
 
     Raises:
-        ImageFailure: it is none, or too large.
+        ImageError: If the manifest is malformed, too large, or uses unsupported features.
     """
     manifest = _decode(content, _Manifest, "manifest")
     digests = (manifest.config.digest, *(layer.digest for layer in manifest.layers))
     _check_layers(digests[1:])
     if not all(map(_DIGEST.fullmatch, digests)):
-        raise ImageError("the image's manifest has digests that are none of sha256")
+        raise ImageError("invalid image manifest: expected only sha256 digests")
     if any(it.urls for it in (manifest.config, *manifest.layers)):
         raise ImageError("invalid manifest: blobs with external `urls` are not supported")
     has_zstd = any("zstd" in layer.mediaType for layer in manifest.layers)
@@ -179,15 +185,15 @@ def read_manifest_untrusted(content: bytes) -> Manifest:
 
 
 def read_description_untrusted(content: bytes) -> ImageDescription:
-    """Return what an image's configuration says.
+    """Parse and validate an image configuration.
 
     Raises:
-        ImageFailure: it is none, or too large.
+        ImageError: If the configuration is malformed or exceeds a limit.
     """
     found = _decode(content, _Description, "configuration")
     _check_layers(found.rootfs.diff_ids)
     if not all(map(_DIGEST.fullmatch, found.rootfs.diff_ids)):
-        raise ImageError("the image's configuration has digests that are none of sha256")
+        raise ImageError("invalid image configuration: expected only sha256 digests")
     return ImageDescription(
         diff_ids=tuple(found.rootfs.diff_ids),
         config=_config(found.config or _Config()),
@@ -203,14 +209,14 @@ def read_description_untrusted(content: bytes) -> ImageDescription:
 
 
 def read_manifest_or_index_untrusted(content: bytes) -> ManifestOrIndex:
-    """Return what a manifest or an index says of itself.
+    """Parse a manifest or an index, and return its media type, digest and platforms.
 
     Raises:
-        ImageFailure: it is neither, or too large.
+        ImageError: If the document is malformed or too large.
     """
     found = _decode(content, _Index, "manifest")
     listed = (it.platform for it in found.manifests or () if it.platform is not None)
-    # Build attestations are listed like images, as of platform unknown/unknown.
+    # Skip build attestations, which are listed with the platform unknown/unknown.
     platforms = [Platform(it.os, it.architecture) for it in listed if it.os != "unknown"]
     is_index = found.manifests is not None
     return ManifestOrIndex(
@@ -229,10 +235,10 @@ def layout_index(digest: str, size_bytes: int) -> bytes:
 
 
 def chains(diff_ids: tuple[str, ...]) -> tuple[str, ...]:
-    """Return a name for each layer, which depends on those below it: images share layers by it.
+    """Return the store name of each layer, derived from its diff ID and those of lower layers.
 
-    Names start with `v`, for verified, and so never equal one of `legacy_chains`. Base64 fits 138
-    bits of the hash into the rest.
+    Images share a layer if its name is equal. Names start with `v`, for verified, and so never
+    equal one of `legacy_chains`. Base64 fits 138 bits of the hash into the rest.
     """
     names: list[str] = []
     chain = b""
@@ -254,16 +260,16 @@ def legacy_chains(diff_ids: tuple[str, ...]) -> tuple[str, ...]:
 
 def _check_layers(digests: tuple[str, ...] | list[str]) -> None:
     if not 0 < len(digests) <= LAYERS_MAX:
-        raise ImageError(f"the image has {len(digests)} layers; 1 to {LAYERS_MAX} can be used")
+        raise ImageError(f"invalid image: expected 1 to {LAYERS_MAX} layers, found {len(digests)}")
 
 
 def _decode(content: bytes, kind: type[T], what: str) -> T:
     if len(content) > MANIFEST_BYTES_MAX:
-        raise ImageError(f"the image's {what} is larger than {MANIFEST_BYTES_MAX} bytes")
+        raise ImageError(f"invalid image {what}: expected at most {MANIFEST_BYTES_MAX} bytes")
     try:
         return msgspec.json.decode(content, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise ImageError(f"the image's {what} cannot be read: {error}") from None
+        raise ImageError(f"invalid image {what}: {error}") from None
 
 
 def _check_config(found: _Config) -> None:
@@ -309,7 +315,10 @@ def _health(found: _Health) -> HealthCheck:
 
 
 def _port(text: str) -> tuple[str, int] | None:
-    """Return `80/tcp` as (protocol, number); ranges and nonsense say nothing."""
+    """Parse a port such as `80/tcp` as (protocol, number).
+
+    Return None for ranges and bad values.
+    """
     number, _, protocol = text.partition("/")
     if not (number.isascii() and number.isdecimal()) or len(number) > len(str(_PORT_MAX)):
         return None

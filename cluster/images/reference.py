@@ -1,7 +1,8 @@
-"""Names of images, read as Docker reads them (pure).
+"""Parses image references with Docker's rules (pure).
 
-`nginx` is `docker.io/library/nginx:latest`. Source: github.com/distribution/reference, whose
-grammar and words these are.
+For example, `nginx` means `docker.io/library/nginx:latest`.
+
+Source: github.com/distribution/reference, for both the grammar and the error messages.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ _OFFICIAL = "library/"
 _DEFAULT_TAG = "latest"
 NAME_CHARS_MAX = 255
 REFERENCE_CHARS_MAX = 1024
-"""Longer than any name with a tag and a digest."""
+"""Length limit of the input, which is above that of any valid name with a tag and a digest."""
 _WORD = r"[a-zA-Z0-9](?:[a-zA-Z0-9-]*[a-zA-Z0-9])?"
 _DOMAIN = rf"(?:{_WORD}(?:\.{_WORD})*|\[[a-fA-F0-9:]+\])(?::[0-9]+)?"
 _PART = r"[a-z0-9]+(?:(?:\.|_|__|-+)[a-z0-9]+)*"
@@ -27,7 +28,7 @@ _PATTERN = re.compile(
     re.ASCII,
 )
 _LOOPBACK = re.compile(r"127(?:\.(?:25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])){3}")
-"""Addresses only: `127.example.com` is a host name, and can resolve to anything."""
+"""IPv4 loopback addresses. `127.example.com` must not match: it can resolve to any address."""
 _HUB_ALIASES = ("", "index.docker.io", "registry-1.docker.io")
 _IDENTIFIER = re.compile(r"[a-f0-9]{64}")
 _SHA256 = re.compile(r"sha256:[a-f0-9]{64}")
@@ -35,24 +36,24 @@ _SHA256 = re.compile(r"sha256:[a-f0-9]{64}")
 
 @dataclass(frozen=True, slots=True)
 class Reference:
-    """What leads to an image: a repository, and a tag or a digest or both."""
+    """An image reference: a repository with a tag, a digest or both."""
 
     domain: str
-    """The registry, `host[:port]`."""
+    """The registry, as `host[:port]`."""
     path: str
-    """In the registry: `library/nginx`."""
+    """Repository path within the registry, such as `library/nginx`."""
     tag: str = ""
     digest: str = ""
-    """`sha256:…`; counts more than the tag."""
+    """A `sha256:` digest, or empty. It takes precedence over the tag."""
 
     @property
     def repository(self) -> str:
-        """Return the name without tag and digest: `docker.io/library/nginx`."""
+        """The fully qualified name without tag and digest, such as `docker.io/library/nginx`."""
         return f"{self.domain}/{self.path}"
 
     @property
     def familiar_name(self) -> str:
-        """Return the repository as people write it: `nginx`."""
+        """The repository in Docker's short form, such as `nginx`."""
         if self.domain != HUB:
             return self.repository
         official = self.path.removeprefix(_OFFICIAL)
@@ -60,26 +61,26 @@ class Reference:
 
     @property
     def tagged(self) -> Reference:
-        """Return the same without its digest."""
+        """This reference without its digest."""
         return replace(self, digest="")
 
     @property
     def pinned(self) -> Reference:
-        """Return the same without its tag, which says nothing more once there is a digest."""
+        """This reference without its tag if it has a digest, and otherwise unchanged."""
         return replace(self, tag="") if self.digest else self
 
     @property
     def is_local(self) -> bool:
-        """Whether its registry is on this machine, where Docker does without certificates."""
+        """Whether the registry is on loopback, where TLS is not verified, as in Docker."""
         host = self.domain.rpartition(":")[0] if ":" in self.domain else self.domain
         return host == "localhost" or bool(_LOOPBACK.fullmatch(host)) or host == "[::1]"
 
     def __str__(self) -> str:
-        """Return the whole name: `docker.io/library/nginx:latest`."""
+        """Return the fully qualified reference, such as `docker.io/library/nginx:latest`."""
         return self.repository + self._end()
 
     def familiar(self) -> str:
-        """Return it as people write it: `nginx:latest`."""
+        """Return the reference in Docker's short form, such as `nginx:latest`."""
         return self.familiar_name + self._end()
 
     def _end(self) -> str:
@@ -87,10 +88,10 @@ class Reference:
 
 
 def parse_reference(text: str) -> Reference:
-    """Return what `text` names; without tag and digest, its tag is `latest`.
+    """Parse an image reference. If it has neither a tag nor a digest, the tag is `latest`.
 
     Raises:
-        Invalid: it is no image's name; the text is Docker's.
+        InvalidArgumentError: If the reference is invalid. The message matches Docker's.
     """
     if _IDENTIFIER.fullmatch(text):
         raise InvalidArgumentError(
@@ -114,7 +115,7 @@ def parse_reference(text: str) -> Reference:
             f"repository name must not be more than {NAME_CHARS_MAX} characters"
         )
     if digest and not _SHA256.fullmatch(digest):
-        raise InvalidArgumentError("invalid reference format: only digests of sha256 are supported")
+        raise InvalidArgumentError("invalid reference format: only sha256 digests are supported")
     path = name.removeprefix(f"{domain}/")
     return Reference(domain, path, tag or ("" if digest else _DEFAULT_TAG), digest or "")
 
@@ -131,7 +132,10 @@ def is_same_registry(image: str, other: str) -> bool:
 
 
 def _split_domain(text: str) -> tuple[str, str]:
-    """Return the registry and the rest; a first part like `shop` names an account, no registry."""
+    """Split a name into registry and remainder.
+
+    A prefix such as `shop/` is a Docker Hub account.
+    """
     first, slash, rest = text.partition("/")
     is_domain = slash and (
         "." in first or ":" in first or first == "localhost" or first.lower() != first

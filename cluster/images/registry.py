@@ -1,7 +1,7 @@
-"""What registries are asked, through skopeo: mirrors, certificates, tokens, retries are its own.
+"""The registry client, built on skopeo, which handles mirrors, TLS, tokens and retries.
 
-It reads what people have set up for Docker and podman: registries.conf(5) and the certificates in
-/etc/docker/certs.d.
+skopeo reads the host's existing Docker and Podman settings: registries.conf(5) and the certificates
+in /etc/docker/certs.d.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ from cluster.model.errors import InvalidArgumentError
 from cluster.model.service import Platform
 
 ANSWER_TIMEOUT_S = 60.0
-"""For questions; a pull may take as long as bytes arrive."""
+"""Timeout of lookups and logins. A pull has no timeout as long as data keeps arriving."""
 RETRIES = 2
-"""Of a pull after transient failures, by skopeo, with growing pauses."""
+"""Number of times that skopeo retries a pull after a transient failure, with backoff."""
 AUTH_CHARS_MAX = 64 * 1024
 _COPYING = re.compile(r"Copying blob (sha256:[0-9a-f]{64})")
 _MEMORY = "/dev/shm"  # noqa: S108
 
 
 class Credentials(msgspec.Struct):
-    """What X-Registry-Auth holds."""
+    """Registry credentials, as sent in Docker's X-Registry-Auth header."""
 
     username: str = ""
     password: str = ""
@@ -52,10 +52,10 @@ class Credentials(msgspec.Struct):
 
 
 def read_auth_untrusted(header: str) -> Credentials:
-    """Return what Docker's clients send as X-Registry-Auth; empty: nobody in particular.
+    """Decode an X-Registry-Auth header. An empty header yields anonymous credentials.
 
     Raises:
-        Invalid: it is nothing of the kind.
+        InvalidArgumentError: If the header is malformed or too long.
     """
     if len(header) > AUTH_CHARS_MAX:
         raise InvalidArgumentError("the X-Registry-Auth header is too long")
@@ -64,30 +64,30 @@ def read_auth_untrusted(header: str) -> Credentials:
         return msgspec.json.decode(sent or b"{}", type=Credentials | None) or Credentials()
     except (binascii.Error, ValueError, msgspec.MsgspecError):
         raise InvalidArgumentError(
-            "the X-Registry-Auth header is not base64url of a JSON object"
+            "invalid X-Registry-Auth header: expected a base64url-encoded JSON object"
         ) from None
 
 
 class Registry:
-    """All registries, as seen from this node."""
+    """Client for container registries. `auth` arguments are X-Registry-Auth header values."""
 
     def __init__(self, run: Runner = skopeo.run) -> None:
-        """Ask through `run`."""
+        """Use `run` to execute skopeo, either locally or through a relay."""
         self._run = run
 
     async def inspect(self, reference: Reference, auth: str = "") -> bytes:
-        """Return the manifest or index that the registry has for `reference` now.
+        """Fetch the raw manifest or index of `reference` from its registry.
 
         Raises:
-            ImageFailure: it has none, or does not answer.
+            ImageError: If the image is not found, access is denied or the registry is unreachable.
         """
         return await self._inspect(reference, auth, "--raw")
 
     async def describe(self, reference: Reference, auth: str = "") -> ManifestOrIndex:
-        """Return what the registry has for `reference` now, platforms included.
+        """Fetch the digest, media type and supported platforms of `reference` from its registry.
 
         Raises:
-            ImageFailure: it has nothing, or does not answer.
+            ImageError: If the image is not found, access is denied or the registry is unreachable.
         """
         found = read_manifest_or_index_untrusted(await self.inspect(reference, auth))
         if found.is_index:
@@ -98,7 +98,11 @@ class Registry:
         return replace(found, platforms=(Platform(image.os, image.architecture),))
 
     async def digest(self, reference: Reference, auth: str = "") -> str:
-        """Return what the tag of `reference` leads to now; raises as `inspect`."""
+        """Resolve `reference` to its current digest in the registry.
+
+        Raises:
+            ImageError: If the image is not found, access is denied or the registry is unreachable.
+        """
         return f"sha256:{hashlib.sha256(await self.inspect(reference, auth)).hexdigest()}"
 
     async def copy(
@@ -111,16 +115,21 @@ class Registry:
         on_layer: Callable[[str], object],
         lock: int,
     ) -> None:
-        """Bring an image for this machine's processor into an OCI layout; blobs here are kept.
+        """Download the image for this host's architecture into an OCI layout.
 
-        on_layer: is told the digest of each layer that is fetched. lock: a descriptor that skopeo
-        keeps open while it runs.
+        Args:
+            reference: The image.
+            layout: Directory of the OCI layout to create.
+            blobs: Shared blob directory. Blobs that it already contains are not downloaded.
+            auth: X-Registry-Auth header value.
+            on_layer: Called with the digest of each layer when its download starts.
+            lock: Descriptor that skopeo keeps open while it runs.
 
         Raises:
-            ImageFailure: the registry has none, or does not give it.
+            ImageError: If the image is not found, access is denied or the download fails.
         """
         options = [
-            "--preserve-digests",  # else Docker's manifests lose their health checks
+            "--preserve-digests",  # conversion to OCI would drop Docker's health checks
             "--remove-signatures",
             f"--retry-times={RETRIES}",
             f"--dest-shared-blob-dir={blobs}",
@@ -136,12 +145,13 @@ class Registry:
         await self._perform(call, reference, read, lock)
 
     async def login(self, domain: str, credentials: Credentials) -> None:
-        """Check a user's password with a registry.
+        """Verify a username and password with a registry, without storing them.
 
         Raises:
-            LoginRequired: it refuses them. ImageFailure: it does not answer.
+            LoginRequiredError: If the registry rejects the credentials.
+            ImageError: If the registry is unreachable.
         """
-        # skopeo writes down what was right, which must not reach a disk.
+        # skopeo saves accepted credentials to a file, which must not be on disk.
         directory = tempfile.mkdtemp(dir=_MEMORY)
         options = [
             f"--authfile={directory}/auth.json",
@@ -154,17 +164,22 @@ class Registry:
             async with asyncio.timeout(ANSWER_TIMEOUT_S):
                 outcome = await self._run(call, _ignore, None)
         except TimeoutError:
-            raise ImageError(f"{domain} did not answer in time") from None
+            raise ImageError(f"failed to log in to registry {domain}: timed out") from None
         finally:
             shutil.rmtree(directory)
         if outcome.code != 0:
             raise explain_login(outcome.error, domain)
 
     async def decompress(self, layout: Path, blobs: Path, target: Path) -> None:
-        """Copy an image that is here to a directory of uncompressed layers (`dir:`).
+        """Copy a stored image to a directory with uncompressed layers (skopeo's `dir:` format).
+
+        Args:
+            layout: OCI layout that lists the image.
+            blobs: Shared blob directory.
+            target: Output directory.
 
         Raises:
-            ImageFailure: there is something wrong with a layer.
+            ImageError: If a layer cannot be decompressed.
         """
         options = ["--dest-decompress", f"--src-shared-blob-dir={blobs}"]
         call = SkopeoCall("copy", [*options, f"oci:{layout}", f"dir:{target}"])
@@ -184,7 +199,7 @@ class Registry:
             async with asyncio.timeout(ANSWER_TIMEOUT_S):
                 return await self._perform(call, reference, _ignore, None)
         except TimeoutError:
-            raise ImageError(f"{reference.domain} did not answer in time") from None
+            raise ImageError(f"request to registry {reference.domain} timed out") from None
 
     async def _perform(
         self, call: SkopeoCall, reference: Reference, on_line: OnLine, lock: int | None
@@ -200,7 +215,7 @@ def _ignore(_line: str) -> None:
 
 
 def _authfile(domain: str, auth: str) -> bytes:
-    """Return the file that gives skopeo the credentials, unless they are another registry's."""
+    """Return the contents of skopeo's auth file. Credentials for another registry are omitted."""
     credentials = read_auth_untrusted(auth)
     if not (credentials.username or credentials.identitytoken):
         return b"{}"

@@ -1,7 +1,8 @@
-"""Runs skopeo for daemons that reach no registry themselves: those of a local cluster.
+"""Runs skopeo on behalf of daemons that cannot reach registries, as in a local cluster.
 
-`serve` runs where the registries are and listens on a unix socket; `Relay` is the daemon's end.
-Both see the same files. One call a connection; who hangs up wants no answer any more.
+`serve` runs in a network namespace with access to the registries, and listens on a Unix socket.
+`Relay` is the daemon's client. Both must see the same file system. Each connection carries one
+call, and disconnecting cancels it.
 """
 
 from __future__ import annotations
@@ -24,13 +25,13 @@ from cluster.images.skopeo import OUTPUT_BYTES_MAX, VERBS, OnLine, SkopeoCall, S
 T = TypeVar("T")
 
 CALL_TIMEOUT_S = 10.0
-"""For a client that has connected to say what it wants."""
+"""Time that a client has to send its request after connecting."""
 _LENGTH_BYTES = 4
 _MESSAGE_BYTES_MAX = 2 * OUTPUT_BYTES_MAX
 
 
 class _RelayResponse(msgspec.Struct, omit_defaults=True):
-    """A line of output, or the end: how the run ended, or why there was none."""
+    """A response message: a line of output, the final result, or an error."""
 
     line: str = ""
     outcome: SkopeoResult | None = None
@@ -38,20 +39,29 @@ class _RelayResponse(msgspec.Struct, omit_defaults=True):
 
 
 class Relay:
-    """A `skopeo.Runner`: has skopeo run by whoever listens at a socket."""
+    """A `skopeo.Runner` that forwards each call to a relay server over a Unix socket."""
 
     def __init__(self, path: Path) -> None:
-        """Call at `path`."""
+        """Use the relay server that listens on the socket `path`."""
         self._path = path
 
     async def __call__(self, call: SkopeoCall, on_line: OnLine, lock: int | None) -> SkopeoResult:
-        """See `skopeo.Runner`."""
-        del lock  # if this daemon is killed, the connection ends, and with it skopeo
+        """Run skopeo through the relay server and return its result.
+
+        Args:
+            call: The skopeo command.
+            on_line: Called with each line of standard output.
+            lock: Unused.
+
+        Raises:
+            ImageError: If the relay is unreachable or cannot run skopeo.
+        """
+        del lock  # not needed: if this daemon dies, the relay sees the disconnect and kills skopeo
         try:
             reader, writer = await asyncio.open_unix_connection(self._path)
         except OSError as error:
             raise ImageError(
-                f"this node reaches registries through {self._path}: {error.strerror}"
+                f"failed to connect to the registry relay at {self._path}: {error.strerror}"
             ) from None
         try:
             _send(writer, call)
@@ -63,14 +73,14 @@ class Relay:
                     return answer.outcome
                 on_line(answer.line)
         except (EOFError, OSError):
-            raise ImageError(f"the listener at {self._path} has ended") from None
+            raise ImageError(f"the registry relay at {self._path} closed the connection") from None
         finally:
             writer.close()
 
 
 @asynccontextmanager
 async def serve(path: Path) -> AsyncGenerator[None]:
-    """Run skopeo for whoever may open the socket `path`, while the context lasts."""
+    """Run a relay server on the Unix socket `path` (mode 0600) until the context exits."""
     server = await asyncio.start_unix_server(_handle_connection, sock=_listening_socket(path))
     try:
         yield
@@ -93,9 +103,12 @@ async def _handle_connection(reader: asyncio.StreamReader, writer: asyncio.Strea
         if call.verb in VERBS:
             await _run_until_disconnect(call, reader, writer)
         else:
-            _send(writer, _RelayResponse(failure=f"skopeo {call.verb} is not offered"))
+            _send(
+                writer,
+                _RelayResponse(failure=f"the registry relay does not support skopeo {call.verb}"),
+            )
     except (EOFError, OSError, TimeoutError, msgspec.MsgspecError):
-        pass  # there is nobody to answer
+        pass  # the client disconnected, timed out or sent an invalid request
     finally:
         writer.close()
 

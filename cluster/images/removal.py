@@ -1,7 +1,9 @@
-"""What `docker rmi` removes, and when it refuses, with Docker's words (pure).
+"""Decides which references `docker rmi` removes, or rejects it with Docker's messages (pure).
 
-Source: moby, daemon/images/image_delete.go. hivewire keeps no images without a name: the files of
-an image that lost its last one go when no task needs them any more.
+Unlike Docker, hivewire keeps no dangling images. Once an image has lost its last reference, its
+files are deleted as soon as no task uses them.
+
+Source: moby, daemon/images/image_delete.go.
 """
 
 from __future__ import annotations
@@ -13,19 +15,23 @@ from cluster.images.reference import Reference, parse_reference
 from cluster.model.errors import ConflictError, InvalidArgumentError
 
 _ID_CHARS = 12
-"""Of an id, for people."""
+"""Length of the short IDs in error messages."""
 
 
 def names_to_remove(
     image: StoredImage, requested: str, tasks: Sequence[str], *, is_forced: bool
 ) -> tuple[Reference, ...]:
-    """Return the names that go.
+    """Return the references that `docker rmi` removes from an image.
 
-    asked: one of the image's names, its id, or the beginning of that. tasks: ids of those that use
-    the image.
+    Args:
+        image: The image.
+        requested: The user's argument: a reference, the image ID or a prefix of the ID.
+        tasks: IDs of the tasks that use the image.
+        is_forced: Whether `--force` was given.
 
     Raises:
-        Conflict: it is in use, or has other names.
+        ConflictError: If the image is in use, or was requested by ID and has several references.
+            `is_forced` overrides both, except for an image in use that was requested by ID.
     """
     named = _named(image, requested)
     shown = image.id.partition(":")[2][:_ID_CHARS]
@@ -48,13 +54,13 @@ def names_to_remove(
         )
     if any(tag.repository == named.repository for tag in image.tags if tag != named):
         return (named,)
-    # With a repository's last tag go its digests, which nobody would miss.
+    # Removing the last tag of a repository also removes its digest references.
     same = (it for it in image.digests if it.repository == named.repository and it != named)
     return (named, *same)
 
 
 def _named(image: StoredImage, requested: str) -> Reference | None:
-    """Return the name that was asked for; None: it was the id."""
+    """Return the image's reference that `requested` names, or None if it is an ID."""
     try:
         reference = parse_reference(requested).pinned
     except InvalidArgumentError:
@@ -63,6 +69,6 @@ def _named(image: StoredImage, requested: str) -> Reference | None:
 
 
 def _has_one_name(image: StoredImage) -> bool:
-    """Whether at most one tag leads to an image, and digests of its own repository only."""
+    """Return whether an image has at most one tag, and all references are in one repository."""
     repositories = {it.repository for it in (*image.tags, *image.digests)}
     return len(image.tags) <= 1 and len(repositories) == 1

@@ -1,6 +1,6 @@
-"""Runs skopeo: here, or through whoever stands where the registries are.
+"""Runs skopeo as a child process, and defines the `Runner` interface that `relay` also implements.
 
-Credentials go to it through memory, never by its arguments or a disk.
+Credentials are passed to skopeo in memory, never in its arguments or on disk.
 """
 
 from __future__ import annotations
@@ -18,58 +18,72 @@ from dataplane.memfd import memfd_create
 
 PROGRAM = "skopeo"
 VERBS = ("copy", "inspect", "login")
-"""All that we ask of it."""
+"""The skopeo subcommands that hivewire uses. The relay rejects all others."""
 REGISTRIES_CONF = "CONTAINERS_REGISTRIES_CONF"
-"""Variable that names a file to read in place of the machine's registries.conf."""
+"""Environment variable with the path of a file that replaces the host's registries.conf."""
 OUTPUT_BYTES_MAX = 8 * 1024 * 1024
-"""More than the largest manifest."""
+"""Limit on skopeo's standard output, which is above the size of the largest manifest."""
 ERROR_CHARS_MAX = 4096
-MISSING = "images need skopeo: install the package `skopeo`"
+MISSING = "skopeo is required to pull images: install the package `skopeo`"
 
 
 class SkopeoCall(msgspec.Struct):
-    """One run of skopeo."""
+    """The subcommand, arguments, credentials and standard input of one skopeo invocation."""
 
     verb: str
     arguments: list[str]
     authfile: bytes = b"{}"
-    """Content of a file with credentials; those of the daemon's own user are not used."""
+    """Contents of skopeo's auth file.
+
+    The stored credentials of the daemon's user are never used.
+    """
     input: bytes = b""
 
 
 class SkopeoResult(msgspec.Struct):
-    """What a run came to."""
+    """Exit code and output of a skopeo invocation."""
 
     code: int
     output: bytes
     error: str
-    """The end of what it wrote on standard error."""
+    """The last `ERROR_CHARS_MAX` characters of standard error."""
 
 
 OnLine = Callable[[str], object]
 
 
 class Runner(Protocol):
-    """Runs skopeo somewhere."""
+    """A callable that runs skopeo, either locally or through a relay."""
 
     async def __call__(self, call: SkopeoCall, on_line: OnLine, lock: int | None) -> SkopeoResult:
-        """Return what a run came to; cancelled, it is killed.
+        """Run skopeo and return its result. Cancellation kills the process.
 
-        on_line: is told each line of output as it comes. lock: a descriptor that skopeo keeps open
-        while it runs, if it runs here.
+        Args:
+            call: The skopeo command.
+            on_line: Called with each line of standard output as it arrives.
+            lock: Descriptor that a local skopeo process keeps open while it runs, or None.
 
         Raises:
-            ImageFailure: it cannot be run.
+            ImageError: If skopeo cannot be started.
         """
         ...
 
 
 async def run(call: SkopeoCall, on_line: OnLine, lock: int | None = None) -> SkopeoResult:
-    """Run skopeo as a child of this process: see `Runner`."""
-    # Versions before 1.10 do not read this variable by themselves.
+    """Run skopeo as a child process and return its result. Cancellation kills the process.
+
+    Args:
+        call: The skopeo command.
+        on_line: Called with each line of standard output as it arrives.
+        lock: Descriptor that skopeo keeps open while it runs.
+
+    Raises:
+        ImageError: If skopeo is not installed.
+    """
+    # skopeo before 1.10 ignores this variable.
     named = os.environ.get(REGISTRIES_CONF)
     conf = [f"--registries-conf={named}"] if named else []
-    # Debian's package has no policy.json; signatures are not checked, as by Docker.
+    # Debian's package has no policy.json. Like Docker, do not check signatures.
     command = [PROGRAM, "--insecure-policy", *conf, call.verb, *call.arguments]
     with _file_in_memory(call.authfile) as file:
         environment = {**os.environ, "REGISTRY_AUTH_FILE": f"/proc/self/fd/{file}"}
@@ -99,7 +113,7 @@ async def _communicate(
     process.stdin.close()
     lines: list[bytes] = []
     size = 0
-    # Standard error is a few lines, which a pipe holds: it can be read at the end.
+    # Standard error is short enough to fit in the pipe, so it can be read last.
     while size < OUTPUT_BYTES_MAX and (line := await process.stdout.readline()):
         lines.append(line)
         size += len(line)
@@ -110,7 +124,7 @@ async def _communicate(
 
 @contextmanager
 def _file_in_memory(content: bytes) -> Generator[int]:
-    """Lend a file that has no name."""
+    """Yield the descriptor of an anonymous in-memory file with the given content."""
     with os.fdopen(memfd_create("auth"), "wb") as file:
         file.write(content)
         file.flush()

@@ -1,17 +1,19 @@
-"""The images of a node: pulled once, unpacked once, and found again without their registry.
+"""The image store, which pulls and unpacks each image once and then serves it offline.
 
-    blobs/sha256/…       what registries sent; a blob that is here is not fetched again
-    names/…              which name leads to which image (`catalog`)
-    layers/…             unpacked (`layers`)
-    pulls/…              what is under way
-    uses/…               which tasks need which image (`uses`)
-    lock                 shared by who adds layers or needs them, held alone by who deletes some
+    blobs/sha256/...   blobs from registries; a stored blob is not downloaded again
+    names/...          the mapping from references to images (`catalog`)
+    layers/...         unpacked layers (`layers`)
+    pulls/...          pulls in progress
+    uses/...           the images that tasks use (`leases`)
+    lock               held shared to add or lease layers, and exclusively to delete them
 
-Several daemons of one machine may share a store.
+Several daemons on one host may share a store.
 
-Invariants: a name leads only to an image that is whole; whatever is interrupted leaves nothing that
-counts as complete. Layers that an earlier release unpacked are never given to a new task: `restore`
-unpacks their blobs again.
+Invariants:
+- A reference only ever resolves to a complete image. An interrupted operation leaves nothing that
+  looks complete.
+- Layers that an earlier release unpacked without verification are never given to a new task.
+  `ImageStore.restore` unpacks their blobs again.
 """
 
 from __future__ import annotations
@@ -53,15 +55,15 @@ from cluster.model.errors import InvalidArgumentError
 logger = logging.getLogger(__name__)
 
 PULLS_MAX = 3
-"""At one time, as in Docker."""
+"""Maximum number of concurrent pulls, as in Docker."""
 STALLED_S = 120.0
-"""A pull that brings nothing for so long has failed."""
+"""Time without any received data after which a pull fails."""
 PROGRESS_S = 0.5
-"""Between two reports of how much has come."""
+"""Minimum interval between download progress events."""
 WATCH_S = 0.05
-"""Between two checks of the free space: skopeo can write gigabytes per second."""
+"""Interval between free-space checks during a pull. skopeo can write gigabytes per second."""
 ATTEMPTS = 2
-"""A blob that was here may be collected while the others come."""
+"""Attempts per pull. A stored blob can be garbage-collected while the others are downloaded."""
 LOCK = "lock"
 _NAMES_LOCK = "names.lock"
 
@@ -71,10 +73,10 @@ def _ignore(_progress: Progress) -> None:
 
 
 class ImageStore:
-    """The images in one directory."""
+    """Pulls, unpacks and looks up the container images in one directory."""
 
     def __init__(self, directory: Path, registry: Registry | None = None) -> None:
-        """Use `directory`, made when something is pulled."""
+        """Use `directory`, which is created by the first pull."""
         self.directory = directory
         self.registry = registry or Registry()
         self.catalog = Catalog(directory / "names")
@@ -83,14 +85,14 @@ class ImageStore:
         self._pulls = asyncio.Semaphore(PULLS_MAX)
 
     def find(self, reference: str) -> Image | None:
-        """Return the image that a name leads to here; None: it is not here."""
+        """Return the unpacked image for a reference, or None if it is not stored."""
         with contextlib.suppress(InvalidArgumentError):
             entry = self.catalog.find(parse_reference(reference))
             return None if entry is None else self.image(entry)
         return None
 
     def image(self, entry: Entry) -> Image | None:
-        """Return the image of a name; None: not all of it is here."""
+        """Return the image of a catalog entry, or None if any part of it is missing."""
         try:
             description = self.describe(entry)
         except (ImageError, FileNotFoundError):
@@ -107,7 +109,10 @@ class ImageStore:
         )
 
     def stored(self) -> list[StoredImage]:
-        """Return all images that are whole, the newest first; reads many small files."""
+        """Return all complete images, newest first.
+
+        Reads many small files, so call it in a thread.
+        """
         entries: dict[str, list[Entry]] = {}
         used_at: dict[str, float] = {}
         for entry, at in self.catalog.entries():
@@ -126,12 +131,12 @@ class ImageStore:
         return sorted(found, key=lambda image: image.description.created, reverse=True)
 
     def layers_of(self, description: ImageDescription) -> tuple[str, ...]:
-        """Return the layers that an image occupies: its legacy ones until it is unpacked again."""
+        """Return an image's layer names, or their legacy names until it is unpacked again."""
         layers = chains(description.diff_ids)
         return layers if all(map(self.layers.has, layers)) else legacy_chains(description.diff_ids)
 
     async def restore(self, reference: str, on_progress: OnProgress = _ignore) -> Image | None:
-        """Like `find`, but first unpack missing layers from stored blobs, without a registry."""
+        """Look up an image like `find`, first unpacking any missing layers from stored blobs."""
         try:
             entry = self.catalog.find(parse_reference(reference))
         except InvalidArgumentError:
@@ -156,19 +161,20 @@ class ImageStore:
         return self.image(entry)
 
     async def tag(self, image: StoredImage, name: Reference) -> None:
-        """Give an image one more name, with a tag."""
+        """Add the tag `name` to a stored image."""
         await self._save_name(msgspec.structs.replace(image.names[0], name=str(name)))
 
     async def _save_name(self, entry: Entry) -> None:
-        """Let a name lead to an image; daemons that write the same one take turns."""
+        """Add a catalog entry, under a lock because other daemons may write the same one."""
         async with locked(self.directory / _NAMES_LOCK):
             self.catalog.add(entry)
 
     def describe(self, entry: Entry) -> ImageDescription:
-        """Return what an image's configuration says.
+        """Read and parse the stored configuration of an image.
 
         Raises:
-            ImageFailure, FileNotFoundError: it is damaged, or not here.
+            ImageError: If the configuration is corrupt.
+            FileNotFoundError: If it is not stored.
         """
         return read_description_untrusted(self._read(entry.config))
 
@@ -180,14 +186,21 @@ class ImageStore:
         *,
         is_restart: bool = False,
     ) -> Image:
-        """Return the image, pulled and unpacked unless it is here.
+        """Return an image that is ready to run, pulling and unpacking it if necessary.
 
-        The registry is asked each time where a tag leads now, but an image that is here serves
-        while it does not answer. auth: X-Registry-Auth, as Docker's clients send it.
-        is_restart: use a stored image without asking the registry, which may be unresponsive.
+        A tag is resolved in the registry on every call. If that fails, a stored image is used
+        instead.
+
+        Args:
+            reference: Name of the image.
+            auth: Credentials, in the format of Docker's X-Registry-Auth header.
+            on_progress: Called with the progress of the pull.
+            is_restart: Whether to use a stored image without contacting the registry, which may be
+                unresponsive.
 
         Raises:
-            ImageFailure: it cannot be had.
+            ImageError: If the reference is invalid, or the image is not stored and cannot be
+                pulled.
         """
         try:
             requested = parse_reference(reference)
@@ -200,15 +213,22 @@ class ImageStore:
             except ImageError as error:
                 if found is None:
                     raise
-                logger.warning("image=%s is the one that is here: %s", reference, error)
+                logger.warning(
+                    "pull failed, using the stored image: image=%s error=%s", reference, error
+                )
         self.catalog.touch(requested)
         return found
 
     async def hold(self, task: str, image: Image, record: Path) -> None:
-        """Keep an image for a task, as long as the file `record` exists, which describes it.
+        """Protect an image from removal while a task needs it.
+
+        Args:
+            task: ID of the task.
+            image: The image that `ensure` returned.
+            record: File that contains `image` as JSON. The protection ends when it is removed.
 
         Raises:
-            ImageFailure: it was deleted since `ensure`.
+            ImageError: If the image was removed after `ensure` returned it.
         """
         async with locked(self.directory / LOCK, is_shared=True):
             self.leases.add(task, record)
@@ -218,15 +238,20 @@ class ImageStore:
     async def pull(
         self, requested: Reference, auth: str = "", on_progress: OnProgress = _ignore
     ) -> Image:
-        """Return the image that the registry has for a name now, and remember the name.
+        """Pull the image that a reference currently resolves to, and record the reference.
+
+        Args:
+            requested: The image.
+            auth: Credentials, in the format of Docker's X-Registry-Auth header.
+            on_progress: Called with the progress of the pull.
 
         Raises:
-            ImageFailure: it cannot be had, or not be kept.
+            ImageError: If the image cannot be downloaded, unpacked or stored.
         """
         try:
             return await self._pull(requested, auth, on_progress)
         except OSError as error:
-            reason = f"{requested.familiar()} cannot be kept here: {error}"
+            reason = f"failed to store image {requested.familiar()}: {error}"
             raise ImageError(reason) from error
 
     async def _pull(self, requested: Reference, auth: str, on_progress: OnProgress) -> Image:
@@ -245,7 +270,7 @@ class ImageStore:
                 await self._save_name(entry)
         found = self.image(entry)
         if found is None:
-            raise ImageError(f"{requested.familiar()} was removed while it was pulled")
+            raise ImageError(f"image {requested.familiar()} was removed during the pull")
         return found
 
     async def _pull_pinned(
@@ -260,7 +285,7 @@ class ImageStore:
                     index = msgspec.json.decode((layout / "index.json").read_bytes())
                     manifest = index["manifests"][0]["digest"]
                     config = await self._unpack(manifest, layout, on_progress)
-                    # skopeo does not synchronize manifests, and the name must not outlast them.
+                    # skopeo does not sync manifests, and they must be on disk before the reference.
                     await asyncio.to_thread(syscalls.sync_file_system, str(self.directory))
                     entry = Entry(str(pinned), pinned.digest, manifest, config)
                     await self._save_name(entry)
@@ -270,12 +295,12 @@ class ImageStore:
                     raise
             finally:
                 await asyncio.to_thread(remove_tree, layout, ignore_errors=True)
-        raise AssertionError("the last attempt returns or raises")
+        raise AssertionError("unreachable: the last attempt returns or raises")
 
     async def _fetch(
         self, pinned: Reference, layout: Path, auth: str, on_progress: OnProgress, lock: int
     ) -> None:
-        """Bring the blobs, for as long as there is progress."""
+        """Download an image's blobs, failing if the download stalls."""
         downloading: list[str] = []
 
         def begin(digest: str) -> None:
@@ -315,7 +340,9 @@ class ImageStore:
         diff_ids = read_description_untrusted(self._read(manifest.config)).diff_ids
         names = chains(diff_ids)
         if len(names) != len(manifest.layers):
-            raise ImageError("the image's manifest and configuration disagree on its layers")
+            raise ImageError(
+                "invalid image: its manifest and configuration list different numbers of layers"
+            )
         is_verified = list(map(self.layers.is_verified, names, manifest.layers))
         archives = list(map(self.blob, manifest.layers))
         if manifest.has_zstd and not all(is_verified):
@@ -339,24 +366,33 @@ class ImageStore:
         return [plain / layer.removeprefix("sha256:") for layer in layers]
 
     def blobs_of(self, entry: Entry, *, with_layers: bool) -> set[str]:
-        """Return the digests of an image's blobs; raises as `describe`.
+        """Return the digests of an image's manifest and configuration, and optionally its layers.
 
-        with_layers: those, too, that only spare the next pull of a similar image something.
+        Args:
+            entry: Catalog entry of the image.
+            with_layers: Whether to include the layer blobs. Once they are unpacked, they only speed
+                up pulls of similar images.
+
+        Raises:
+            ImageError: If the manifest is corrupt.
+            FileNotFoundError: If it is not stored.
         """
         manifest = read_manifest_untrusted(self._read(entry.manifest))
         return {entry.manifest, entry.config, *(manifest.layers if with_layers else ())}
 
     def blob(self, digest: str) -> Path:
-        """Return where a blob is, if it is here."""
+        """Return the path of the blob with this digest, whether or not it exists."""
         algorithm, _, value = digest.partition(":")
         return self.directory / "blobs" / algorithm / value
 
     def _read(self, digest: str) -> bytes:
-        """Return a small blob, checked; ImageFailure: it is damaged, or too large."""
+        """Read a manifest or configuration, raising ImageError if it does not match its digest."""
         with self.blob(digest).open("rb") as file:
             content = file.read(MANIFEST_BYTES_MAX + 1)
         if f"sha256:{hashlib.sha256(content).hexdigest()}" != digest:
-            raise ImageError(f"{digest} is damaged here, or larger than {MANIFEST_BYTES_MAX}")
+            raise ImageError(
+                f"stored blob {digest} is corrupt or larger than {MANIFEST_BYTES_MAX} bytes"
+            )
         return content
 
 
@@ -367,7 +403,7 @@ def _key(reference: Reference) -> str:
 async def _watch(
     copying: asyncio.Task[None], received: Callable[[], int], on_progress: OnProgress
 ) -> None:
-    """Tell how much has come until the copy is done; raise ImageFailure if nothing more comes."""
+    """Report download progress until the copy finishes, and raise ImageError if it stalls."""
     clock = asyncio.get_running_loop().time
     last, last_at = 0, clock()
     while not copying.done():
@@ -377,11 +413,13 @@ async def _watch(
             last, last_at = now, clock()
             on_progress(Progress("Downloading", received_bytes=now))
         elif clock() > last_at + STALLED_S:
-            raise ImageError(f"the registry has sent nothing for {STALLED_S:.0f} s")
+            raise ImageError(
+                f"pull stalled: no data received from the registry for {STALLED_S:.0f} s"
+            )
 
 
 def _received(layout: Path, blobs: Path, downloading: list[str]) -> int:
-    """Return how many bytes of the layers are here."""
+    """Return the number of bytes downloaded so far, including partial blobs."""
     paths = [*layout.glob("*-put-blob*"), *(blobs / it.replace(":", "/") for it in downloading)]
     size = 0
     for path in paths:

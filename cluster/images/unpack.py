@@ -28,20 +28,23 @@ from cluster.linux.free_space import check_space
 from cluster.linux.image_xattrs import CAPABILITY, is_allowed
 
 ENTRIES_MAX = 2_000_000
-"""Members of a layer, plus the directories that they imply."""
+"""Limit on the members of a layer, including the parent directories that they imply."""
 _PATH_CHARS_MAX = 4095
 _ID_MAX = 2**32 - 2
-"""chown(2) reads the next value as "unchanged", which would leave a setuid file to root."""
+"""Highest UID or GID.
+
+To chown(2), the next value means "unchanged", so root would keep a setuid file.
+"""
 _WHITEOUT = ".wh."
 _OPAQUE = ".wh..wh..opq"
 _XATTR = "SCHILY.xattr."
 _CAPABILITIES = struct.Struct("<II")
-"""Version with flags, and the first half of what is permitted (linux/capability.h)."""
+"""Start of a file capability: version, flags and the low permitted bits (linux/capability.h)."""
 _IN_EFFECT = 1
 _CAP_NET_RAW = 13
 _USER_NAMESPACE = "/proc/self/ns/user"
 _FIRST_USER_NAMESPACE = 0xEFFFFFFD
-"""Inode of the machine's own (PROC_USER_INIT_INO in the kernel's proc_ns.h)."""
+"""Inode of the initial user namespace (PROC_USER_INIT_INO in the kernel's proc_ns.h)."""
 
 
 def main(verb: str, layer: str, lower: str, diff_id: str, lock: str) -> None:
@@ -71,12 +74,12 @@ def _root(lower: str) -> Root:
         return image_root("diff")
     os.mkdir("work")
     os.mkdir("merged")
-    # Short relative names: the options end at 4096 bytes.
+    # Use short relative paths, because mount options are limited to 4096 bytes.
     below = ":".join(f"../{name}" for name in lower.split(":"))
     options = f"lowerdir={below},upperdir=diff,workdir=work"
     if os.stat(_USER_NAMESPACE).st_ino != _FIRST_USER_NAMESPACE:
-        # Else the mount succeeds, but directories of lower layers can be neither renamed nor
-        # removed (EIO).
+        # Without this option, the mount succeeds, but directories of lower layers can be neither
+        # renamed nor removed (EIO).
         options += ",userxattr"
     return image_root("merged", options)
 
@@ -209,17 +212,18 @@ def _set_metadata(member: tarfile.TarInfo, path: str) -> None:
     for key, value in member.pax_headers.items():
         attribute = key.removeprefix(_XATTR)
         if attribute != key and is_allowed(attribute):
-            with contextlib.suppress(OSError):  # not every file system has them, nor every user
+            # the file system or a rootless user may not support it
+            with contextlib.suppress(OSError):
                 raw = value.encode("utf-8", "surrogateescape")
                 os.setxattr(path, attribute, _startable(raw) if attribute == CAPABILITY else raw)
 
 
 def _startable(capabilities: bytes) -> bytes:
-    """Return a file's capabilities so that a task starts the file without CAP_NET_RAW.
+    """Clear the effective flag of file capabilities that include CAP_NET_RAW.
 
-    The kernel starts no program whose file has a capability in effect that the task cannot have;
-    Debian's `ping` has this one, which tasks lack and `ping` can do without. It may still take it
-    where the task has it (capabilities(7), "File capabilities").
+    The kernel refuses to execute a file with an effective capability that the task cannot have.
+    Debian's `ping` has CAP_NET_RAW, which tasks lack by default and `ping` does not need. It can
+    still raise the capability if the task has it. See "File capabilities" in capabilities(7).
     """
     if len(capabilities) < _CAPABILITIES.size:
         return capabilities
@@ -231,5 +235,7 @@ def _startable(capabilities: bytes) -> bytes:
 
 def _remove_below(directory: str, name: str) -> None:
     if name in ("", ".", ".."):
-        raise ValueError(f"the layer deletes nothing by name: {_WHITEOUT + name!r}")
+        raise ValueError(
+            f"invalid whiteout {_WHITEOUT + name!r}: expected a file name after the prefix"
+        )
     remove_tree(os.path.join(directory, name))

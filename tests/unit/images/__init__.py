@@ -1,1 +1,1 @@
-"""The API over an in-memory cluster."""
+"""Tests of `cluster.images`."""

@@ -1,4 +1,4 @@
-"""What is removed from a store, and what stays whoever uses it."""
+"""Garbage collection removes unused files, and keeps the images that any daemon's tasks use."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def now() -> float:
 
 
 async def start_task(store: ImageStore, image: Image, record: Path) -> None:
-    """Hold an image as a task does."""
+    """Lease an image as a task would."""
     write_private(record, msgspec.json.encode(image))
     await store.hold(record.name, image, record)
 
@@ -38,13 +38,13 @@ def is_whole(image: Image) -> bool:
 
 
 def files(store: ImageStore) -> set[str]:
-    """Return what the store holds of images: layers, blobs, names, pulls."""
+    """Return the paths of all layers, blobs, references, pulls and leases in the store."""
     found = (path for directory in ("layers", "blobs/sha256", "names", "pulls", "uses")
              for path in (store.directory / directory).glob("*"))  # fmt: skip
     return {str(path.relative_to(store.directory)) for path in found}
 
 
-async def test_a_removed_image_leaves_nothing_but_shared_layers(image_store: ImageStore) -> None:
+async def test_removal_deletes_all_files_except_shared_layers(image_store: ImageStore) -> None:
     other = await image_store.ensure("redis:7")
     GarbageCollector(image_store).collect(now())
     before = files(image_store)
@@ -58,7 +58,7 @@ async def test_a_removed_image_leaves_nothing_but_shared_layers(image_store: Ima
     assert image_store.find("redis:7") == other
 
 
-async def test_what_another_daemons_task_uses_stays(
+async def test_image_is_kept_while_task_of_another_daemon_uses_it(
     image_store: ImageStore, tmp_path: Path
 ) -> None:
     image = await image_store.ensure("nginx:1.27")
@@ -79,7 +79,7 @@ async def test_what_another_daemons_task_uses_stays(
     assert not files(image_store)
 
 
-async def test_images_that_nobody_uses_go_after_a_while(
+async def test_unused_images_are_removed_after_retention_time(
     image_store: ImageStore, tmp_path: Path
 ) -> None:
     used = await image_store.ensure("nginx:1.27")
@@ -92,16 +92,14 @@ async def test_images_that_nobody_uses_go_after_a_while(
     assert (is_whole(used), is_whole(idle)) == (True, False)
 
 
-async def test_a_task_is_told_when_its_image_went_meanwhile(
-    image_store: ImageStore, tmp_path: Path
-) -> None:
+async def test_hold_fails_when_image_was_removed(image_store: ImageStore, tmp_path: Path) -> None:
     image = await image_store.ensure("nginx:1.27")
     GarbageCollector(image_store).remove("nginx:1.27", is_forced=False)
     with pytest.raises(ImageError, match="removed while the task was prepared"):
         await start_task(image_store, image, tmp_path / "task1")
 
 
-async def test_interrupted_pulls_are_removed_and_others_are_left_alone(
+async def test_interrupted_pulls_are_removed_and_active_pulls_are_kept(
     image_store: ImageStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cluster.images.gc.WAIT_S", 0.0)
@@ -121,14 +119,14 @@ async def test_interrupted_pulls_are_removed_and_others_are_left_alone(
         assert not (image_store.directory / "layers/begun.new").exists()
     async with locked(image_store.directory / LOCK, is_shared=True):
         collector.collect(now())
-        assert (blobs / "fetched").exists(), "somebody unpacks"
+        assert (blobs / "fetched").exists(), "a pull is unpacking"
     collector.collect(now())
     assert not (blobs / "fetched").exists()
     assert not list(pulls.iterdir())
     assert image_store.find("nginx:1.27")
 
 
-async def test_a_daemon_removes_now_and_then(
+async def test_collector_runs_periodically(
     image_store: ImageStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cluster.images.gc.PERIOD_S", 0.01)

@@ -143,7 +143,7 @@ INVALID: dict[str, Callable[[], bytes]] = {
     "expected a directory": lambda: archive([symlink(".", "/canary")]),
     "No such file": lambda: archive([hard_link("f", "/canary/file")]),
     "invalid path": lambda: archive([Entry("d/" * 50_000)]),
-    "deletes nothing": lambda: archive([Entry(".wh...")]),
+    "invalid whiteout": lambda: archive([Entry(".wh...")]),
 }
 
 
@@ -169,7 +169,7 @@ async def test_zstd_bomb_is_stopped_before_it_is_unpacked(pull: Pull) -> None:
     syscalls.mount("none", "/", "", syscalls.MS_REMOUNT, "size=264m")
     zeros = (2**17 << 3 | 2).to_bytes(3, "little") + b"\0"  # a run-length block of 128 KiB
     bomb = ZSTD_FRAME + zeros * 256 + b"\1\0\0"
-    with pytest.raises(ImageError, match=r"cannot be kept here.*no space left"):
+    with pytest.raises(ImageError, match=r"failed to store image .*no space left"):
         await pull(Layer(bomb, Blob(bytes(2**25)).digest, f"{TAR}+zstd"))
 
 
@@ -232,7 +232,7 @@ async def test_repeated_opaque_markers_keep_the_layers_files(pull: Pull) -> None
 
 async def test_download_is_stopped_when_disk_runs_low(pull: Pull) -> None:
     syscalls.mount("none", "/", "", syscalls.MS_REMOUNT, "size=258m")
-    with pytest.raises(ImageError, match=r"cannot be kept here.*no space left"):
+    with pytest.raises(ImageError, match=r"failed to store image .*no space left"):
         await pull(compressed(bytes(4 * 2**20), ""))
 
 

@@ -1,4 +1,4 @@
-"""Which images and names may go: Docker's rules, and the time since their last use."""
+"""Docker's rules for removing images and references, and expiry after the last use."""
 
 from __future__ import annotations
 
@@ -47,12 +47,14 @@ TWO_NAMES = image(NGINX, "docker.io/library/nginx:1", "example.com/web:1", PINNE
         (TWO_NAMES, "example.com/web:1", ["example.com/web:1"]),
     ],
 )
-def test_names_that_go(stored: StoredImage, requested: str, removed: list[str]) -> None:
+def test_rmi_removes_expected_references(
+    stored: StoredImage, requested: str, removed: list[str]
+) -> None:
     names = names_to_remove(stored, requested, (), is_forced=False)
     assert [name.familiar() for name in names] == removed
 
 
-def test_an_image_in_use_is_refused_in_dockers_words() -> None:
+def test_rmi_fails_with_docker_message_when_image_is_in_use() -> None:
     task = "0123456789abcdef"
     with pytest.raises(
         ConflictError,
@@ -69,13 +71,13 @@ def test_an_image_in_use_is_refused_in_dockers_words() -> None:
             names_to_remove(ONE_NAME, "abab", [task], is_forced=is_forced)
 
 
-def test_an_id_with_several_names_takes_force() -> None:
+def test_rmi_by_id_requires_force_when_image_has_several_names() -> None:
     with pytest.raises(ConflictError, match="referenced in multiple repositories"):
         names_to_remove(TWO_NAMES, NGINX, (), is_forced=False)
     assert len(names_to_remove(TWO_NAMES, NGINX, (), is_forced=True)) == 3
 
 
-def test_find() -> None:
+def test_find_matches_reference_id_and_prefix() -> None:
     images = [TWO_TAGS, image(REDIS, "docker.io/library/redis:latest")]
     for name in ("nginx", "nginx:1", PINNED, f"nginx:9@{PINNED[-71:]}", NGINX, NGINX[7:], "aba"):
         assert find(images, name) is images[0], name
@@ -85,7 +87,7 @@ def test_find() -> None:
         find(images, "nginx:2")
 
 
-def test_images_go_some_time_after_their_last_use() -> None:
+def test_images_expire_after_last_use_and_sooner_on_full_disk() -> None:
     used, old, new = image("a", used_at=0), image("b", used_at=0), image("c", used_at=KEEP_S - 1)
     images = [used, old, new]
     assert expired(images, {"a"}, KEEP_S + 1, disk_used=0.5) == [old]

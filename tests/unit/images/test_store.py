@@ -30,7 +30,7 @@ def store(image_store: ImageStore) -> ImageStore:
 
 
 def read(image: Image, path: str) -> str | None:
-    """Return a file as the topmost layer that has it says; None: it is deleted."""
+    """Return a file's content from the topmost layer that has it, or None if it is deleted."""
     for layer in image.layers:
         found = Path(layer) / path
         if found.is_char_device():
@@ -40,7 +40,7 @@ def read(image: Image, path: str) -> str | None:
     return None
 
 
-async def test_an_image_is_pulled_and_unpacked_once(store: ImageStore) -> None:
+async def test_image_is_pulled_and_shares_base_layer(store: ImageStore) -> None:
     seen: list[Progress] = []
     image = await store.ensure("nginx:1.27", on_progress=seen.append)
 
@@ -53,7 +53,7 @@ async def test_an_image_is_pulled_and_unpacked_once(store: ImageStore) -> None:
     assert other.layers[-1] == image.layers[-1], "the base is shared"
 
 
-async def test_layers_are_as_their_image_means_them(store: ImageStore) -> None:
+async def test_unpacked_layers_keep_whiteouts_links_and_metadata(store: ImageStore) -> None:
     image = await store.ensure("test/layers")
 
     assert read(image, "data/gone") is None
@@ -79,7 +79,7 @@ async def test_docker_manifests_keep_their_health_check(store: ImageStore) -> No
     assert image.config.health.interval_s == 0.2
 
 
-async def test_an_image_that_is_here_needs_no_registry(
+async def test_stored_image_is_used_when_registry_is_unreachable(
     store: ImageStore, registry: LoopbackRegistry, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     image = await store.ensure("redis:7")
@@ -95,14 +95,16 @@ async def test_an_image_that_is_here_needs_no_registry(
         await store.ensure("redis:8")
 
 
-async def test_a_disk_that_takes_nothing(store: ImageStore, tmp_path: Path) -> None:
+async def test_pull_fails_when_store_is_not_writable(store: ImageStore, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     broken = ImageStore(tmp_path / "file" / "images", store.registry)
-    with pytest.raises(ImageError, match=r"1\.27 cannot be kept here: .*Not a directory"):
+    with pytest.raises(ImageError, match=r"failed to store image nginx:1\.27: .*Not a directory"):
         await broken.pull(parse_reference("nginx:1.27"))
 
 
-async def test_refusals_are_in_dockers_words(store: ImageStore, registry: LoopbackRegistry) -> None:
+async def test_pull_errors_use_docker_messages(
+    store: ImageStore, registry: LoopbackRegistry
+) -> None:
     with pytest.raises(ImageNotFoundError, match="manifest for missing/x:latest not found"):
         await store.ensure("missing/x")
     private = f"{registry.address}/private/x"
@@ -112,7 +114,7 @@ async def test_refusals_are_in_dockers_words(store: ImageStore, registry: Loopba
         await store.ensure("Nginx")
 
 
-async def test_many_tasks_pull_one_image_once(
+async def test_concurrent_pulls_download_each_blob_once(
     store: ImageStore, registry: LoopbackRegistry
 ) -> None:
     registry.requests.clear()
@@ -123,12 +125,10 @@ async def test_many_tasks_pull_one_image_once(
     assert len(blobs) == len(set(blobs))
 
 
-async def test_a_node_without_a_way_out_pulls_through_a_relay(
-    store: ImageStore, tmp_path: Path
-) -> None:
+async def test_image_is_pulled_through_relay(store: ImageStore, tmp_path: Path) -> None:
     relay = tmp_path / "relay.sock"
     cut_off = ImageStore(store.directory, Registry(Relay(relay)))
-    with pytest.raises(ImageError, match=f"through {relay}: No such file"):
+    with pytest.raises(ImageError, match=f"registry relay at {relay}: No such file"):
         await cut_off.ensure("relayed:1")
     async with serve(relay):
         image = await cut_off.ensure("relayed:1")
@@ -137,7 +137,7 @@ async def test_a_node_without_a_way_out_pulls_through_a_relay(
             await cut_off.ensure("missing/x")
 
 
-async def test_daemons_may_write_the_same_name_at_a_time(store: ImageStore) -> None:
+async def test_daemons_can_write_same_tag_concurrently(store: ImageStore) -> None:
     await store.ensure("nginx:1.27")
     (image,) = store.stored()
     name = parse_reference("shop/web:1")
