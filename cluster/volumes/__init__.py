@@ -1,19 +1,18 @@
-"""Volumes of one node, and what its tasks mount.
+"""The volumes of one node, and the preparation of its tasks' mounts.
 
-Driven by the API (`docker volume`) and by the runtimes: `Mounts.prepare` makes everything ready
-that a task mounts, and says in which order it is to be mounted.
+The API uses `store.VolumeStore` for `docker volume`. The runtime calls `mounts.TaskMounts.prepare`,
+which prepares the sources of a task's mounts and returns them in mount order.
 
 Modules:
     archive: Packs, unpacks and hashes a whole volume, as a helper process that is confined to it.
-    catalog: Which volumes a node has, and which tasks use them: one file, and a directory for each
+    catalog: Stores the volumes of a node and their use by tasks: one JSON file and a directory per
         volume.
-    commands: Runs a program of the machine to its end, for what may take long: mounts, copies.
+    commands: Runs slow external commands, such as mounts and copies, with a timeout.
     copier: Copies an image's files at a mount point into a new volume, as a confined helper
         process.
-    driver: What the volume driver `local` takes: names, and options as `docker volume create -o`
-        (pure).
-    mounts: Makes ready what a task mounts: volumes, directories of the machine, memory.
-    path_aliases: All paths by which a directory is reached, for mounts give it several (pure).
-    plan: A task's mounts in the order in which they are made (pure).
-    store: The volumes of a node, for its API and its tasks; the shell around `catalogue`.
+    driver: Validates volume names and the options of the `local` volume driver (pure).
+    mounts: Prepares the volumes, bind mounts and tmpfs mounts of tasks.
+    path_aliases: Finds all paths through which mounts expose the same directory (pure).
+    plan: Orders the mounts of a task and computes their options (pure).
+    store: The asynchronous interface to a node's volumes, built on `catalog`.
 """

@@ -43,7 +43,7 @@ _HOST_ATTRIBUTES = ("security.selinux", "security.SMACK64", "security.ima", "sec
 
 
 class Record(NamedTuple):
-    """One directory entry."""
+    """The metadata of one file or directory in a volume stream."""
 
     name: str
     mode: int
@@ -61,11 +61,11 @@ class Record(NamedTuple):
 
     @property
     def has_data(self) -> bool:
-        """Whether extents follow."""
+        """Whether data extents follow this record in the stream."""
         return stat.S_ISREG(self.mode) and not self.hard_link
 
     def encode(self) -> bytes:
-        """Return the record's line."""
+        """Serialize the record as one line of JSON."""
         return json.dumps(self).encode() + b"\n"
 
 
@@ -153,7 +153,8 @@ def _create(record: Record, stream: IO[bytes]) -> None:
 
 def _set_metadata(name: str, record: Record) -> None:
     try:
-        os.lchown(name, record.uid, record.gid)  # first: it clears setuid bits and capabilities
+        # do this first, because it clears setuid bits and capabilities
+        os.lchown(name, record.uid, record.gid)
     except OSError as error:
         reason = f"failed to set owner {record.uid}:{record.gid} (if rootless, see /etc/subuid)"
         raise OSError(error.errno, reason, record.name) from error

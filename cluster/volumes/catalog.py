@@ -1,16 +1,19 @@
-"""Which volumes a node has, and which tasks use them: one file, and a directory for each volume.
+"""Stores the volumes of a node and their use by tasks: one JSON file and a directory per volume.
 
-Driven by `store`, one call after the other. Below the node's state:
+`store` calls this module from a single thread. The layout in the node's data root is:
 
-    volumes.json                   labels, options and uses, replaced as a whole
-    docker/volumes/NAME/_data      as Docker has it: programs that look for volumes find ours
-    docker/.deleted/               on its way out
+    volumes.json                   labels, options and users; replaced atomically
+    docker/volumes/NAME/_data      Docker's layout, so that tools that look for volumes find them
+    docker/.deleted/               removed volumes whose files are not yet deleted
     docker/.staging/MOVE/NAME      an incoming copy of `volume move`
 
-Invariants: a volume exists when its directory does, which is made after its entry in the file and
-moved away before that goes: a crash leaves all of a volume or nothing. A directory without an entry
-was put there by somebody, who has moved from Docker or restored a copy, and is a volume, too. What
-a task got for itself alone goes with it, and nothing else ever does.
+Invariants:
+- A volume exists if its directory exists. The directory is created after the JSON entry, and moved
+  away before the entry is removed, so a crash leaves either the whole volume or nothing.
+- A directory without an entry is also a volume. It was put there by a user, for example when
+  migrating from Docker or restoring a backup.
+- The anonymous volumes that were created for a task are deleted with it. No other volume is ever
+  deleted automatically.
 """
 
 from __future__ import annotations
@@ -29,46 +32,49 @@ from cluster.model.errors import ConflictError, NotFoundError
 from cluster.volumes.driver import check_name
 
 ANONYMOUS = "com.docker.volume.anonymous"
-"""Docker's label for a volume that nobody named."""
+"""Docker's label for an anonymous volume."""
 _NAME_BYTES = 32
 _MODE = 0o755
-"""Of a new volume: Docker's. """
+"""Mode of a new volume's directory, as in Docker."""
 _ROOT_MODE = 0o700
-"""Volumes contain private data and setuid programs, and an existing data root may be open to all
-local users (CVE-2021-41091)."""
+"""Mode of the directory that contains all volumes.
+
+Volumes hold private data and setuid programs, and an existing data root may be accessible to all
+local users (CVE-2021-41091).
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Volume:
-    """A volume of this node."""
+    """Metadata of a volume on this node."""
 
     name: str
     created_at: float
-    """Unix time, seconds."""
+    """Creation time, in Unix seconds."""
     labels: dict[str, str] = field(default_factory=dict[str, str])
     options: dict[str, str] = field(default_factory=dict[str, str])
-    """See `driver.backing`."""
+    """Options of the `local` driver; see `driver.backing`."""
     is_being_filled: bool = False
-    """The copy of an image's files has begun, and not ended."""
+    """Whether copying an image's files into the volume has started but not finished."""
 
 
 @dataclass(frozen=True, slots=True)
 class VolumeRef:
-    """A volume in a task."""
+    """A task's use of a volume at one mount target."""
 
     target: str
     volume: str
     is_own: bool = False
-    """It was made for this task, without a name, and goes with it."""
+    """Whether the volume was created anonymously for this task, and is deleted with it."""
 
 
 @dataclass(frozen=True, slots=True)
 class VolumeRequest:
-    """A volume that a task asks for."""
+    """A volume that a task needs, with the labels and options to use if it must be created."""
 
     target: str
     name: str = ""
-    """Empty: one of its own."""
+    """Name of the volume, or empty for a new anonymous volume."""
     labels: Mapping[str, str] = field(default_factory=dict[str, str])
     options: Mapping[str, str] = field(default_factory=dict[str, str])
 
@@ -84,12 +90,17 @@ def data_directory(data_root: Path, name: str) -> Path:
 
 
 class Catalog:
-    """The volumes of one node. Every method may wait for the disk, and raise OSError."""
+    """Persistent list of a node's volumes and their users. Methods block, and can raise OSError."""
 
     def __init__(self, data_root: Path, now: Callable[[], float]) -> None:
-        """Use the node's state directory, made when it is first written to. now: Unix time."""
+        """Use the node's data root, which is created on the first write.
+
+        Args:
+            data_root: The node's state directory.
+            now: Returns the Unix time in seconds.
+        """
         self.docker_root = data_root / "docker"
-        """What a task sees that binds /var/lib/docker."""
+        """Directory that is mounted in place of /var/lib/docker for tasks that bind that path."""
         self._directories = self.docker_root / "volumes"
         self._deleted = self.docker_root / ".deleted"
         self._staging = self.docker_root / ".staging"
@@ -103,19 +114,19 @@ class Catalog:
             self.docker_root.chmod(_ROOT_MODE)
 
     def data(self, name: str) -> Path:
-        """Return where a volume's files are."""
+        """Return the directory that holds the files of the volume `name`."""
         return data_directory(self.docker_root.parent, name)
 
     def volumes(self) -> Sequence[Volume]:
-        """Return all volumes, by name."""
+        """Return all volumes, sorted by name."""
         self._load()
         return [volume for _, volume in sorted(self._volumes.items())]
 
     def find(self, name: str) -> Volume:
-        """Return a volume.
+        """Return the volume with the given name.
 
         Raises:
-            NotFound: there is none.
+            NotFoundError: If it does not exist.
         """
         self._load()
         if name not in self._volumes:
@@ -123,22 +134,36 @@ class Catalog:
         return self._volumes[name]
 
     def users(self, name: str) -> list[str]:
-        """Return the tasks that have a volume, ended ones included."""
+        """Return the IDs of the tasks that use a volume, including exited ones."""
         self._load()
         return [task for task, uses in self._uses.items() if any(u.volume == name for u in uses)]
 
     def create(self, name: str, labels: Mapping[str, str], options: Mapping[str, str]) -> Volume:
-        """Return the volume of this name, made if there is none; an empty name: a new one."""
+        """Create a volume, or return the existing one with that name unchanged.
+
+        Args:
+            name: Name of the volume. If empty, an anonymous volume with a random name is created.
+            labels: Labels of a new volume.
+            options: Driver options of a new volume.
+
+        Raises:
+            InvalidArgumentError: If the name is invalid.
+        """
         self._load()
         volume = self._added(VolumeRequest("", name, labels, options))
         self.save()
         return volume
 
     def remove(self, name: str, ended: Collection[str] = ()) -> None:
-        """Delete a volume; its files lie in `deleted` afterwards.
+        """Remove a volume. Its files remain until the caller deletes the paths from `deleted`.
+
+        Args:
+            name: Name of the volume.
+            ended: IDs of exited tasks, whose use of the volume does not prevent its removal.
 
         Raises:
-            NotFound: there is none. Conflict: a task has it that is not in `ended`.
+            NotFoundError: If the volume does not exist.
+            ConflictError: If another task uses it.
         """
         self.find(name)
         if users := [task for task in self.users(name) if task not in ended]:
@@ -150,9 +175,9 @@ class Catalog:
             self.save()
 
     def attach(self, task: str, requested: Sequence[VolumeRequest]) -> dict[str, Volume]:
-        """Return a volume for each target, and keep them all until `release`.
+        """Reserve volumes for a task until `release`, and return them by mount target.
 
-        The same task gets the same volumes when it asks again.
+        Missing volumes are created. Repeating the call for the same task returns the same volumes.
         """
         self._load()
         held = {use.target: use for use in self._uses.get(task, ())}
@@ -163,7 +188,11 @@ class Catalog:
         return {use.target: self._volumes[use.volume] for use in uses}
 
     def release(self, task: str) -> Sequence[str]:
-        """Take a task's volumes from it, and return those that nobody uses now."""
+        """Release a task's volumes and remove its anonymous ones.
+
+        Returns:
+            The names of its other volumes that no task uses any more.
+        """
         self._load()
         uses = self._uses.pop(task, None)
         if uses is None:
@@ -175,19 +204,19 @@ class Catalog:
         return [use.volume for use in idle if use.volume not in own]
 
     def set_being_filled(self, name: str, *, is_being_filled: bool) -> None:
-        """Note that the copy of an image's files begins or has ended."""
+        """Record that copying an image's files into a volume has started or finished."""
         self._volumes[name] = replace(self.find(name), is_being_filled=is_being_filled)
         self.save()
 
     def deleted(self) -> Sequence[Path]:
-        """Return the directories of deleted volumes: whoever has time deletes them."""
+        """Return the leftover directories of removed volumes and of moves, to be deleted."""
         parents = filter(Path.exists, (self._deleted, self._staging))
         return [
             it for parent in parents for it in parent.iterdir() if it.name not in self._open_moves
         ]
 
     def open_staging(self, move: str, size_bytes: int) -> None:
-        """Allow incoming copies for a move, if the disk has room for `size_bytes`."""
+        """Allow incoming copies for a volume move, if the disk has space for `size_bytes`."""
         check_name(move)
         self._load()
         self.save()
@@ -195,14 +224,14 @@ class Catalog:
         self._open_moves.add(move)
 
     def close_staging(self, move: str) -> None:
-        """Hand the copies that were not installed over to `deleted`."""
+        """Close the staging area of a move. `deleted` then returns any copies that remain in it."""
         self._open_moves.discard(move)
 
     def staged(self, move: str, name: str) -> Path:
         """Return the directory for an incoming copy.
 
         Raises:
-            NotFound: If the move's staging area is not open.
+            NotFoundError: If the move's staging area is not open.
         """
         check_name(name)
         if move not in self._open_moves:
@@ -213,7 +242,7 @@ class Catalog:
         """Turn a staged copy into a volume, atomically and durably.
 
         Raises:
-            Conflict: If the name is taken.
+            ConflictError: If the name is taken.
         """
         staged, final = self.staged(move, volume.name).parent, self._directories / volume.name
         if volume.name in self._volumes or final.exists():
@@ -259,7 +288,7 @@ class Catalog:
             try:
                 kept = msgspec.json.decode(self._path.read_bytes(), type=_File)
             except msgspec.MsgspecError as error:
-                raise OSError(f"{self._path} cannot be read: {error}") from error
+                raise OSError(f"failed to parse {self._path}: {error}") from error
         noted = {volume.name: volume for volume in kept.volumes}
         for data in self._directories.glob("*/_data"):
             name = data.parent.name
@@ -278,4 +307,4 @@ class Catalog:
             data = self.data(name)
             if not data.is_dir():
                 data.mkdir(mode=_MODE, parents=True)
-                data.chmod(_MODE)  # whatever the umask
+                data.chmod(_MODE)  # regardless of the umask

@@ -1,4 +1,4 @@
-"""Runs a program of the machine to its end, for what may take long: mounts, copies."""
+"""Runs slow external commands, such as mounts and copies, with a timeout."""
 
 from __future__ import annotations
 
@@ -8,9 +8,15 @@ from asyncio.subprocess import DEVNULL, PIPE
 
 
 async def run(*arguments: str, timeout_s: float, environment: dict[str, str] | None = None) -> str:
-    """Run a program and return why it failed, its first line of errors; empty: it did not.
+    """Run a command to completion, killing it on timeout or cancellation.
 
-    Killed when it takes longer than `timeout_s`, or nobody waits for it any more.
+    Args:
+        *arguments: The command line.
+        timeout_s: Maximum run time.
+        environment: Environment variables, or None to inherit the daemon's.
+
+    Returns:
+        An empty string on success. Otherwise an error message, normally the first line of stderr.
     """
     process = await asyncio.create_subprocess_exec(
         *arguments, stdin=DEVNULL, stdout=DEVNULL, stderr=PIPE, env=environment
@@ -19,7 +25,7 @@ async def run(*arguments: str, timeout_s: float, environment: dict[str, str] | N
         async with asyncio.timeout(timeout_s):
             _, stderr = await process.communicate()
     except TimeoutError:
-        return f"{arguments[0]} did not end within {timeout_s:g} s"
+        return f"{arguments[0]} timed out after {timeout_s:g} s"
     finally:
         if process.returncode is None:
             with contextlib.suppress(ProcessLookupError):
@@ -27,4 +33,4 @@ async def run(*arguments: str, timeout_s: float, environment: dict[str, str] | N
     if process.returncode == 0:
         return ""
     words = stderr.decode(errors="replace").strip()
-    return words.partition("\n")[0] or f"{arguments[0]} failed ({process.returncode})"
+    return words.partition("\n")[0] or f"{arguments[0]} failed with exit code {process.returncode}"

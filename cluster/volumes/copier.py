@@ -107,19 +107,20 @@ def _copy_metadata(source: str, status: os.stat_result, path: str) -> None:
 
 
 def _root(layers: tuple[str, ...]) -> Root:
-    """Return the merged image, to be entered from the working directory that this sets."""
+    """Return a function that enters the merged image. May change the working directory for it."""
     if len(layers) == 1:
         return image_root(layers[0], is_read_only=True)
-    # Options end at 4096 bytes, and an image may have 127 layers: name them from where they are.
+    # Use short relative paths: mount options are limited to 4096 bytes, for up to 127 layers.
     base = os.path.commonpath(layers)
     os.chdir(base)
     options = "lowerdir=" + ":".join(os.path.relpath(layer, base) for layer in layers)
     if not _has_all_ids():
-        options += ",userxattr"  # where the unpacker had to note there what a layer deletes
+        # in a user namespace, layers record deletions in `user.*` attributes
+        options += ",userxattr"
     return image_root(layers[0], options, is_read_only=True)
 
 
 def _has_all_ids() -> bool:
-    """Whether this is the machine's own user namespace, as far as files can tell."""
+    """Return whether all UIDs are mapped, as they are in the initial user namespace."""
     with open("/proc/self/uid_map", encoding="ascii") as file:
         return int(file.read().split()[2]) == _ALL_IDS

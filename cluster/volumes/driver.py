@@ -1,7 +1,7 @@
-"""What the volume driver `local` takes: names, and options as `docker volume create -o` (pure).
+"""Validates volume names and the options of the `local` volume driver (pure).
 
-Other drivers are programs that Docker loads as plugins; there are none here, and whoever asks for
-one learns it before anything is made.
+The options are those of `docker volume create -o`. Docker's volume plugins are not supported, and a
+request for another driver is rejected before anything is created.
 
 Source: moby `volume/local/local_unix.go`, mount(8).
 """
@@ -16,9 +16,9 @@ from cluster.model.errors import InvalidArgumentError, UnimplementedError
 
 DRIVER = "local"
 NAME_LENGTH_MAX = 200
-"""A file's name has 255 bytes at most."""
+"""Length limit of a volume name, which must fit into a file name of 255 bytes."""
 FILE_SYSTEMS = ("cifs", "nfs", "nfs4", "tmpfs")
-"""Those that a volume may be mounted from. Disks belong into /etc/fstab, and are then bound."""
+"""Supported values of the `type` option. Mount local disks in /etc/fstab, and bind them instead."""
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+")
 _OPTIONS = ("type", "device", "o")
 _BIND_FLAGS = {"bind", "rbind", "rw", "ro", "defaults"}
@@ -26,7 +26,7 @@ _BIND_FLAGS = {"bind", "rbind", "rw", "ro", "defaults"}
 
 @dataclass(frozen=True, slots=True)
 class BoundDirectory:
-    """A volume that is a directory of the machine."""
+    """A volume that is backed by an existing host directory (`o=bind`)."""
 
     path: str
     is_read_only: bool = False
@@ -34,18 +34,22 @@ class BoundDirectory:
 
 @dataclass(frozen=True, slots=True)
 class FileSystem:
-    """A volume that is mounted while tasks use it."""
+    """A volume that is backed by a file system, such as NFS, mounted while tasks use it."""
 
     kind: str
-    """One of FILE_SYSTEMS."""
+    """File system type, one of `FILE_SYSTEMS`."""
     device: str
     options: str
-    """As mount(8) has them: `addr=10.0.0.1,rw`."""
+    """Mount options in the format of mount(8), such as `addr=10.0.0.1,rw`."""
 
 
 def check_name(name: str) -> None:
-    """Raise Invalid, in Docker's words, for a name that no volume can have."""
-    if len(name) < 2:  # noqa: PLR2004  (the sentence says it)
+    """Validate a volume name.
+
+    Raises:
+        InvalidArgumentError: If the name is invalid. The message matches Docker's.
+    """
+    if len(name) < 2:  # noqa: PLR2004
         raise InvalidArgumentError(
             "volume name is too short, names should be at least two alphanumeric characters"
         )
@@ -58,19 +62,27 @@ def check_name(name: str) -> None:
 
 
 def check_driver(name: str) -> None:
-    """Raise Unimplemented for a volume driver other than `local`; empty is `local`."""
+    """Check that a volume driver is `local` or empty.
+
+    Raises:
+        UnimplementedError: If it is any other driver.
+    """
     if name not in ("", DRIVER):
         raise UnimplementedError(
-            f'volume driver "{name}" is not offered: volumes are directories of their node, or '
-            f'what driver "{DRIVER}" mounts there (NFS: driver_opts type, o and device)'
+            f'volume driver "{name}" is not supported: use driver "{DRIVER}", '
+            "which can also mount NFS (driver_opts type, o and device)"
         )
 
 
 def backing(options: Mapping[str, str]) -> BoundDirectory | FileSystem | None:
-    """Return what a volume with these driver options holds; None: a directory of its own.
+    """Parse the driver options of a volume into the storage that backs it.
+
+    Returns:
+        A host directory or a file system, or None for an ordinary volume without options.
 
     Raises:
-        Invalid, Unimplemented: nothing can be mounted so.
+        InvalidArgumentError: If an option is unknown, missing or invalid.
+        UnimplementedError: If the options need an unsupported file system, flag or quota.
     """
     for name in options:
         if name == "size":
@@ -84,21 +96,25 @@ def backing(options: Mapping[str, str]) -> BoundDirectory | FileSystem | None:
             raise InvalidArgumentError(f'missing required option: "{name}"')
     kind, device = options["type"].lower(), options["device"]
     words = [word for word in options.get("o", "").split(",") if word]
-    if "bind" in words or "rbind" in words:  # the type is anything then, often `none`
+    if "bind" in words or "rbind" in words:  # the type is then ignored, and is often `none`
         return _bound(device, words)
     if kind not in FILE_SYSTEMS:
         raise UnimplementedError(
-            f'volumes of type "{options["type"]}" are not offered: take {", ".join(FILE_SYSTEMS)}, '
-            "or a directory of the machine (type: none, o: bind, device: /path)"
+            f'volume type "{options["type"]}" is not supported: use {", ".join(FILE_SYSTEMS)}, '
+            "or a host directory (type: none, o: bind, device: /path)"
         )
     if kind.startswith("nfs") and not any(word.startswith("addr=") for word in words):
-        raise InvalidArgumentError('a volume of type "nfs" needs its server: o: "addr=HOST,…"')
+        raise InvalidArgumentError(
+            'missing server address for NFS volume: add "addr=HOST" to option "o"'
+        )
     return FileSystem(kind, device, ",".join(words))
 
 
 def _bound(device: str, words: list[str]) -> BoundDirectory:
     if not device.startswith("/"):
-        raise InvalidArgumentError(f'a bound volume needs an absolute path, not device: "{device}"')
+        raise InvalidArgumentError(
+            f'invalid device "{device}" for a bind volume: expected an absolute path'
+        )
     if unknown := [word for word in words if word not in _BIND_FLAGS]:
-        raise UnimplementedError(f'option "{unknown[0]}" of a bound volume is not offered')
+        raise UnimplementedError(f'mount option "{unknown[0]}" is not supported for bind volumes')
     return BoundDirectory(device, is_read_only="ro" in words)

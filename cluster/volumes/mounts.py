@@ -1,9 +1,10 @@
-"""Makes ready what a task mounts: volumes, directories of the machine, memory.
+"""Prepares the volumes, bind mounts and tmpfs mounts of tasks.
 
-Driven by the runtimes: `prepare` before a task starts, `release` when it is removed. `plan` says
-what is mounted; here it learns what it must know of the machine.
+The runtime calls `TaskMounts.prepare` before a task starts, and `TaskMounts.release` when it is
+removed. This module resolves paths on the host, and the pure `plan` module orders the mounts.
 
-Docker's paths mean this node's own: its socket is the node's API, /var/lib/docker has our volumes.
+Docker's well-known paths are redirected: binding the Docker socket mounts the node's API socket,
+and binding /var/lib/docker mounts the directory with the node's volumes.
 """
 
 from __future__ import annotations
@@ -26,29 +27,32 @@ from cluster.volumes.store import AttachedVolume, VolumeStore
 
 DOCKER_ROOT = Path("/var/lib/docker")
 _SHOWN = ("volumes", "containers")
-"""What programs expect below DOCKER_ROOT; there are no logs of containers in the second."""
+"""Subdirectories that tools expect in `DOCKER_ROOT`. `containers` stays empty: it has no logs."""
 _MOUNTINFO = Path("/proc/self/mountinfo")
 
 
 @dataclass(frozen=True, slots=True)
 class ImageFiles:
-    """What a task's mounts take from its image."""
+    """The image data that is needed to create and fill the volumes of a task."""
 
     layers: tuple[str, ...] = ()
-    """Its directories, topmost first; none: new volumes stay empty."""
+    """Layer directories, topmost first. If there are none, new volumes stay empty."""
     volumes: tuple[str, ...] = ()
-    """Where it wants volumes."""
+    """Paths that the image declares as volumes."""
     owner: tuple[int, int] = (0, 0)
-    """User and group that get an empty volume where there are no layers."""
+    """UID and GID that own an empty volume if there are no layers."""
 
 
 class TaskMounts:
-    """What the tasks of one node mount."""
+    """Prepares and releases the mounts of the tasks on one node."""
 
     def __init__(self, store: VolumeStore, *, socket: Path, private: Sequence[Path]) -> None:
-        """Use the node's volumes.
+        """Configure the sources of mounts.
 
-        socket: the node's API, for tasks that ask for Docker's. private: what no task may see.
+        Args:
+            store: The node's volumes.
+            socket: The node's API socket, which is mounted in place of the Docker socket.
+            private: Host paths that no task may see.
         """
         self._store = store
         self.socket = socket
@@ -57,11 +61,19 @@ class TaskMounts:
     async def prepare(
         self, task: str, mounts: Sequence[Mount], image: ImageFiles
     ) -> tuple[MountPoint, ...]:
-        """Make ready what a task mounts, and return it in order; asked again, it does no more.
+        """Create and fill a task's volumes, check its bind sources, and return the mounts in order.
+
+        Repeating the call for the same task has no further effect.
+
+        Args:
+            task: ID of the task.
+            mounts: The mounts in the task's spec.
+            image: Layers and declared volumes of the task's image.
 
         Raises:
-            ClusterError: something cannot be mounted; the text is for people, in Docker's words.
-            OSError: the disk's trouble.
+            ClusterError: If a mount is invalid or unavailable. The message is Docker's where
+                possible.
+            OSError: If a disk operation fails.
         """
         mounts = with_volumes_of(image.volumes, mounts)
         if not mounts:
@@ -69,7 +81,7 @@ class TaskMounts:
         requested = [_volume_request(mount) for mount in mounts if mount.kind is MountKind.VOLUME]
         volumes = await self._store.attach(task, requested) if requested else {}
         points = await asyncio.to_thread(partial(self._plan, mounts, volumes))
-        for mount in mounts:  # after all that can be refused
+        for mount in mounts:  # copy only after all validation has passed
             if mount.kind is MountKind.VOLUME and not mount.is_not_copied:
                 volume = volumes[mount.target]
                 await self._store.fill(volume, mount.target, image.layers, image.owner)
@@ -79,7 +91,7 @@ class TaskMounts:
         return points
 
     async def release(self, task: str) -> None:
-        """Let a removed task's volumes go, and delete those that nobody named."""
+        """Release the volumes of a removed task, and delete its anonymous ones."""
         await self._store.release(task)
 
     def _plan(
@@ -94,7 +106,7 @@ class TaskMounts:
         return plan(found, sources, private)
 
     def _private_aliases(self) -> list[str]:
-        """Return what no task may see, under all its names."""
+        """Return the node's private paths, including their aliases through other mounts."""
         mountinfo = _MOUNTINFO.read_text(errors="surrogateescape")
         names = {
             name for path in self._private for name in aliases_of(str(path.resolve()), mountinfo)
@@ -104,10 +116,11 @@ class TaskMounts:
         )
 
     def _source(self, mount: Mount, private: Sequence[str]) -> str:
-        """Return the path, without links, of what is bound.
+        """Return the host path of a bind mount's source, with symlinks resolved.
 
         Raises:
-            NotFound: it does not exist. Forbidden: it is the node's own.
+            NotFoundError: If the source does not exist.
+            ForbiddenError: If it is one of the node's private paths.
         """
         if is_engine_socket(mount):
             return str(self.socket.resolve())
@@ -121,7 +134,9 @@ class TaskMounts:
         source = requested.resolve()
         is_private = any(is_in(str(source), path) for path in private)
         if is_private and not source.is_relative_to(docker_root):
-            raise ForbiddenError(f"{mount.source} cannot be mounted: it is the node's own")
+            raise ForbiddenError(
+                f"failed to mount {mount.source}: the path is private to the hivewire daemon"
+            )
         if not source.exists():
             if not mount.creates_source:
                 raise NotFoundError(
@@ -137,7 +152,7 @@ def _volume_request(mount: Mount) -> VolumeRequest:
 
 
 def _as_bind(mount: Mount, volume: AttachedVolume | None) -> Mount:
-    """Return a volume that is a directory of the machine as what it is; other mounts unchanged."""
+    """Convert a volume that is backed by a host directory to a bind mount; keep other mounts."""
     if volume is None or not volume.is_bound:
         return mount
     is_read_only = mount.is_read_only or volume.is_read_only

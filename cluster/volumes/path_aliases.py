@@ -1,6 +1,6 @@
-"""All paths by which a directory is reached, for mounts give it several (pure).
+"""Finds all paths through which mounts expose the same directory (pure).
 
-What no task may see is hidden under every name that the machine has for it.
+The node's private files must be hidden from tasks under each of these paths.
 """
 
 from __future__ import annotations
@@ -13,15 +13,18 @@ _ESCAPES = (("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\"))
 class _Mount(NamedTuple):
     device: str
     root: str
-    """The part of the file system that is mounted: `/` or a directory of it."""
+    """Directory of the file system that is mounted, which is `/` unless this is a bind mount."""
     point: str
 
 
 def aliases_of(path: str, mountinfo: str) -> list[str]:
-    """Return every path where `path`, or a part of it, is to be seen; itself first.
+    """Return `path`, followed by all other paths that expose it or a part of it.
 
-    path: absolute, without links. mountinfo: /proc/self/mountinfo, see proc(5). Paths that a later
-    mount hides are among them.
+    Paths that are covered by a later mount are included.
+
+    Args:
+        path: An absolute path without symlinks.
+        mountinfo: Contents of /proc/self/mountinfo; see proc(5).
     """
     mounts = list(map(_read, mountinfo.splitlines()))
     above = [mount for mount in mounts if is_in(path, mount.point)]
@@ -40,7 +43,7 @@ def aliases_of(path: str, mountinfo: str) -> list[str]:
 
 
 def is_in(path: str, directory: str) -> bool:
-    """Whether `path` is `directory` or below it."""
+    """Return whether `path` is `directory` or lies below it, comparing only the strings."""
     return f"{path}/".startswith(f"{directory.rstrip('/')}/")
 
 

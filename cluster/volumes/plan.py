@@ -1,7 +1,8 @@
-"""A task's mounts in the order in which they are made (pure).
+"""Orders the mounts of a task and computes their options (pure).
 
-Invariants: no target comes before one that is above it; whatever a bind shows of the machine, the
-node's own files are hidden in it.
+Invariants:
+- A mount always comes after the mounts of its parent directories.
+- The node's private files are masked in every bind mount that contains them.
 """
 
 from __future__ import annotations
@@ -18,24 +19,26 @@ _TMPFS_MODE = 0o1777
 
 @dataclass(frozen=True, slots=True)
 class MountPoint:
-    """One mount in a task's file system."""
+    """A resolved mount in a task's file system."""
 
     target: str
     source: str
-    """A path of the machine, without links; empty: new memory."""
+    """Host path without symlinks, or empty for a tmpfs."""
     options: tuple[str, ...]
-    """As mount(8) has them: `rbind`, `rslave`, `ro`; of memory `mode` and `size`."""
+    """Options as in mount(8), such as `rbind`, `rslave`, `ro`, or `size` for a tmpfs."""
     hidden: tuple[str, ...] = ()
-    """What the task does not see of `source`: paths below it, each with a slash in front."""
+    """Paths to mask in the mount, relative to `source` but with a leading slash."""
 
 
 def plan(
     mounts: Sequence[Mount], sources: Mapping[str, str], private: Iterable[str]
 ) -> tuple[MountPoint, ...]:
-    """Return what is to be mounted, in this order.
+    """Return the resolved mounts of a task, in the order in which they must be mounted.
 
-    sources: of binds and volumes by target: paths of the machine, which exist, without links.
-    private: what no task may see, under all its names.
+    Args:
+        mounts: The mounts in the task's spec.
+        sources: Existing, symlink-free host path of each bind mount and volume, by target.
+        private: Host paths that no task may see, including all their aliases.
     """
     points: list[MountPoint] = []
     for mount in sorted(mounts, key=lambda it: normpath(it.target).count("/")):
@@ -50,7 +53,7 @@ def plan(
 
 
 def with_volumes_of(image: Sequence[str], mounts: Sequence[Mount]) -> tuple[Mount, ...]:
-    """Return `mounts` and a volume without a name for each of an image's that none replaces."""
+    """Return `mounts`, plus an anonymous volume for each path in `image` that has no mount yet."""
     taken = {normpath(mount.target) for mount in mounts}
     own = dict.fromkeys(normpath(target) for target in image)
     return (*mounts, *(Mount(MountKind.VOLUME, target) for target in own if target not in taken))

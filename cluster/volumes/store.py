@@ -1,11 +1,12 @@
-"""The volumes of a node, for its API and its tasks; the shell around `catalogue`.
+"""The asynchronous interface to a node's volumes, built on `catalog`.
 
-The store belongs to the daemon, whether the node is in a cluster or not. A thread of its own does
-what waits for the disk, one thing after the other. What takes long, mounts and copies, holds up
-those alone who want the same volume.
+The store belongs to the daemon, whether or not the node is in a cluster. Catalog operations run one
+at a time in a dedicated thread. Slow operations, such as mounts and copies, block only callers that
+need the same volume.
 
-Invariants: a volume is filled from an image before any task sees it, and while it is empty only; a
-copy that was cut off is made again, unless a task has had write access since.
+Invariants:
+- A volume is filled from an image only while it is empty, and before any task sees it.
+- An interrupted copy is repeated, unless a task has had write access since.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from cluster.volumes.commands import run
 from cluster.volumes.driver import BoundDirectory, FileSystem, backing
 
 MOUNT_TIMEOUT_S = 60.0
-"""For a server that does not answer; Docker waits for ever."""
+"""Timeout for mounting a volume whose server does not respond. Docker has no such timeout."""
 COPY_TIMEOUT_S = 3600.0
 
 T = TypeVar("T")
@@ -37,60 +38,79 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class AttachedVolume:
-    """A volume that a task has."""
+    """A volume that is reserved for a task and ready to be mounted."""
 
     name: str
     path: Path
-    """Of its files."""
+    """Host directory that holds the volume's files."""
     is_bound: bool = False
-    """It is a directory of the machine, which has other uses."""
+    """Whether the volume is backed by an existing host directory, which may have other uses."""
     is_read_only: bool = False
 
 
 class VolumeStore:
-    """Named and anonymous volumes. Every method may raise OSError: the disk's trouble."""
+    """Manages the named and anonymous volumes of a node. Methods raise OSError on disk errors."""
 
     def __init__(self, data_root: Path, now: Callable[[], float]) -> None:
-        """Use the node's state directory; nothing is made there before it is needed."""
+        """Use the node's state directory, lazily. `now` returns the Unix time in seconds."""
         self._catalog = Catalog(data_root.resolve(), now)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="volumes")
         self._busy: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        """Held by who mounts or fills a volume."""
+        """Lock for each volume, held while it is mounted, unmounted or filled."""
 
     @property
     def docker_root(self) -> Path:
-        """Return what stands for /var/lib/docker."""
+        """Directory that is mounted in place of /var/lib/docker for tasks that bind that path."""
         return self._catalog.docker_root
 
     def mount_point(self, volume: Volume) -> Path:
-        """Return where a volume's files are on this machine."""
+        """Return the host directory that holds a volume's files."""
         return self._catalog.data(volume.name)
 
     async def volumes(self) -> Sequence[Volume]:
-        """Return all volumes, by name."""
+        """Return all volumes, sorted by name."""
         return await self._in_thread(self._catalog.volumes)
 
     async def find(self, name: str) -> Volume:
-        """Return a volume. Raise NotFound: there is none."""
+        """Return the volume with the given name.
+
+        Raises:
+            NotFoundError: If it does not exist.
+        """
         return await self._in_thread(partial(self._catalog.find, name))
 
     async def users(self, name: str) -> Sequence[str]:
-        """Return the ids of the tasks that have a volume, ended ones included."""
+        """Return the IDs of the tasks that use a volume, including exited ones."""
         return await self._in_thread(partial(self._catalog.users, name))
 
     async def create(
         self, name: str, labels: Mapping[str, str], options: Mapping[str, str]
     ) -> Volume:
-        """Return the volume of this name, made if there is none. An empty name: a new one.
+        """Create a volume, or return the existing one with that name unchanged.
+
+        Args:
+            name: Name of the volume. If empty, an anonymous volume with a random name is created.
+            labels: Labels of a new volume.
+            options: Options of the `local` driver.
 
         Raises:
-            Invalid, Unimplemented: a name or options that no volume can have.
+            InvalidArgumentError: If the name or the options are invalid.
+            UnimplementedError: If the options are not supported.
         """
         backing(options)
         return await self._in_thread(partial(self._catalog.create, name, labels, options))
 
     async def remove(self, name: str, ended: Collection[str] = ()) -> None:
-        """Delete a volume and its files. Raise NotFound; Conflict: a task not in `ended` has it."""
+        """Remove a volume and delete its files.
+
+        Args:
+            name: Name of the volume.
+            ended: IDs of exited tasks, whose use of the volume does not prevent its removal.
+
+        Raises:
+            NotFoundError: If the volume does not exist.
+            ConflictError: If another task uses it.
+        """
         await self._in_thread(partial(self._catalog.remove, name, ended))
         await self._delete_files()
         await self._in_thread(self._catalog.save)  # in case the disk was full until now
@@ -106,11 +126,11 @@ class VolumeStore:
             await self.delete_leftovers()
 
     async def staged(self, move: str, name: str) -> Path:
-        """See `Catalog.staged`."""
+        """Return the staging directory for the incoming copy of volume `name` in a volume move."""
         return await self._in_thread(partial(self._catalog.staged, move, name))
 
     async def install(self, move: str, volume: Volume) -> None:
-        """See `Catalog.install`."""
+        """Atomically turn the staged copy of a volume move into a volume. See `Catalog.install`."""
         await self._in_thread(partial(self._catalog.install, move, volume))
 
     async def delete_leftovers(self) -> None:
@@ -119,18 +139,19 @@ class VolumeStore:
             await self._delete_files()
 
     async def size_bytes(self, name: str) -> int:
-        """Return how much a volume's files hold."""
+        """Return the total size of the files in a volume."""
         return (await asyncio.to_thread(measure_tree, self._catalog.data(name))).size_bytes
 
     async def attach(
         self, task: str, requested: Sequence[VolumeRequest]
     ) -> dict[str, AttachedVolume]:
-        """Return a volume for each target, with its files in their place.
+        """Reserve volumes for a task, create and mount them as needed, and return them by target.
 
-        They stay until `release`. The same task gets the same ones when it asks again.
+        They stay reserved until `release`. Repeating the call for the same task returns the same
+        volumes.
 
         Raises:
-            ClusterError: a volume cannot be had, with the words that the user reads.
+            ClusterError: If a volume is invalid or cannot be mounted.
         """
         volumes = await self._in_thread(partial(self._catalog.attach, task, requested))
         attached: dict[str, AttachedVolume] = {}
@@ -142,16 +163,16 @@ class VolumeStore:
     async def fill(
         self, volume: AttachedVolume, target: str, layers: Sequence[str], owner: tuple[int, int]
     ) -> None:
-        """Bring into an empty volume what an image has at `target`.
+        """Copy an image's files at `target` into a volume, if the volume is empty.
 
         Args:
-            volume: held by a task that has not started yet.
-            target: path in the image.
-            layers: directories of the image, topmost first; none: the volume stays empty.
-            owner: user and group that get the volume then.
+            volume: A volume of a task that has not started yet.
+            target: Path in the image.
+            layers: Directories of the image, topmost first. If there are none, nothing is copied.
+            owner: UID and GID that become the volume's owner if there are no layers.
 
         Raises:
-            FailedPrecondition: it cannot be copied.
+            FailedPreconditionError: If the copy fails.
         """
         async with self._lock_for(volume.name):
             is_being_filled = (await self.find(volume.name)).is_being_filled
@@ -159,7 +180,7 @@ class VolumeStore:
                 return
             if layers:
                 await self._copy(volume, target, layers)
-            elif not volume.is_bound:  # else the directory is somebody's
+            elif not volume.is_bound:  # never change the owner of an existing host directory
                 os.chown(volume.path, *owner)
 
     async def abandon_fill(self, volume: AttachedVolume) -> None:
@@ -170,7 +191,7 @@ class VolumeStore:
                 await self._in_thread(partial(note, volume.name))
 
     async def release(self, task: str) -> None:
-        """Take a task's volumes from it, and delete those that it had for itself."""
+        """Release a task's volumes, unmounting unused ones and deleting anonymous ones."""
         for name in await self._in_thread(partial(self._catalog.release, task)):
             async with self._lock_for(name):
                 data = self._catalog.data(name)
@@ -179,7 +200,7 @@ class VolumeStore:
         await self._delete_files()
 
     def close(self) -> None:
-        """Let go of the thread."""
+        """Shut down the store's worker thread."""
         self._thread.shutdown(wait=False)
 
     async def _in_thread(self, function: Callable[[], T]) -> T:
@@ -189,13 +210,13 @@ class VolumeStore:
         return self._busy.setdefault(name, asyncio.Lock())
 
     async def _mounted(self, volume: Volume) -> AttachedVolume:
-        """Return a volume after mounting it, if it is a file system."""
+        """Mount a volume's file system if it has one, and return the volume's location."""
         data = self._catalog.data(volume.name)
         source = backing(volume.options)
         if isinstance(source, BoundDirectory):
             if not await asyncio.to_thread(os.path.isdir, source.path):
                 raise FailedPreconditionError(
-                    f"failed to mount local volume {volume.name}: {source.path} is no directory"
+                    f"failed to mount local volume {volume.name}: {source.path} is not a directory"
                 )
             return AttachedVolume(volume.name, Path(source.path), True, source.is_read_only)
         if source is not None and not data.is_mount():
@@ -215,7 +236,7 @@ class VolumeStore:
             await self._in_thread(partial(note, is_being_filled=False))
         if failure:
             raise FailedPreconditionError(
-                f"cannot copy {target} of the image to volume {volume.name}: {failure}"
+                f"failed to copy {target} from the image to volume {volume.name}: {failure}"
             )
 
     async def _delete_files(self) -> None:
@@ -224,11 +245,12 @@ class VolumeStore:
 
 
 async def _mount(system: FileSystem, where: Path) -> str:
-    """Mount a volume's file system and return why that failed; empty: it did not."""
+    """Mount a volume's file system. Return an error message, or an empty string on success."""
     options: list[str] = []
     for word in system.options.split(","):
         name, _, host = word.partition("=")
-        # The kernel knows no names; mount(8) would ask a helper, which Docker does not need either.
+        # The kernel needs an IP address. Resolving it here avoids the need for a mount helper, as
+        # in Docker.
         options.append(f"addr={await _address(host)}" if name == "addr" else word)
     return await run(
         "mount", "--internal-only", "--types", system.kind, "--options", ",".join(options),
@@ -241,6 +263,6 @@ async def _address(host: str) -> str:
         found = await asyncio.get_running_loop().getaddrinfo(host, None)
     except OSError as error:
         raise FailedPreconditionError(
-            f"the server {host!r} of a volume is not found: {error}"
+            f"failed to resolve volume server {host!r}: {error}"
         ) from error
     return str(found[0][4][0])

@@ -1,1 +1,1 @@
-"""Volumes, and what tasks mount."""
+"""Tests of `cluster.volumes`."""

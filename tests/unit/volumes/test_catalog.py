@@ -1,4 +1,4 @@
-"""Which volumes there are, who has them, and what a crash leaves."""
+"""The volume catalog: persistence, use by tasks, and crash safety."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def open_catalog(root: Path) -> Catalog:
     return Catalog(root, lambda: 1.0)
 
 
-def test_volumes_are_found_again(tmp_path: Path) -> None:
+def test_volumes_persist_across_reopening(tmp_path: Path) -> None:
     first = open_catalog(tmp_path)
     assert first.volumes() == []
     made = first.create("db", {"a": "b"}, {"type": "tmpfs", "device": "tmpfs"})
@@ -46,7 +46,7 @@ def test_volumes_are_found_again(tmp_path: Path) -> None:
     assert len(first.deleted()) == 1
 
 
-def test_a_task_keeps_its_volumes(tmp_path: Path) -> None:
+def test_volumes_stay_reserved_until_task_releases_them(tmp_path: Path) -> None:
     first = open_catalog(tmp_path)
     requested = [VolumeRequest("/data", "db"), VolumeRequest("/log")]
     held = first.attach("task1", requested)
@@ -63,7 +63,7 @@ def test_a_task_keeps_its_volumes(tmp_path: Path) -> None:
     assert [volume.name for volume in again.volumes()] == ["db"]
 
 
-def test_a_named_volume_without_a_name_outlives_its_tasks(tmp_path: Path) -> None:
+def test_anonymous_volume_outlives_task_when_attached_by_name(tmp_path: Path) -> None:
     catalog = open_catalog(tmp_path)
     name = catalog.create("", {}, {}).name
     catalog.attach("task", [VolumeRequest("/data", name)])
@@ -71,14 +71,14 @@ def test_a_named_volume_without_a_name_outlives_its_tasks(tmp_path: Path) -> Non
     assert catalog.find(name).labels == {ANONYMOUS: ""}
 
 
-def test_directories_that_somebody_brings_are_volumes(tmp_path: Path) -> None:
+def test_directory_without_entry_is_a_volume(tmp_path: Path) -> None:
     data = open_catalog(tmp_path).data("from-docker")
     data.mkdir(parents=True)
     (data / "file").touch()
     assert [volume.name for volume in open_catalog(tmp_path).volumes()] == ["from-docker"]
 
 
-def test_whatever_was_done_survives_a_kill(tmp_path: Path) -> None:
+def test_completed_operations_survive_kill(tmp_path: Path) -> None:
     churn = [sys.executable, "-c", CHURN, str(tmp_path)]
     with subprocess.Popen(churn, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
@@ -90,8 +90,8 @@ def test_whatever_was_done_survives_a_kill(tmp_path: Path) -> None:
     removed = {line[1:].strip() for line in lines if line.startswith("-")}
     catalog = open_catalog(tmp_path)
     found = {volume.labels["number"]: volume for volume in catalog.volumes()}
-    under_way = str(max(map(int, made)) + 1), str(max(map(int, made)))
-    assert made - removed - set(under_way) <= found.keys() <= made - removed | set(under_way)
+    in_flight = str(max(map(int, made)) + 1), str(max(map(int, made)))
+    assert made - removed - set(in_flight) <= found.keys() <= made - removed | set(in_flight)
     for number, volume in found.items():
         if number in made:
             assert (catalog.data(volume.name) / "file").read_text() == number

@@ -21,7 +21,7 @@ from cluster.volumes.driver import BoundDirectory, FileSystem, backing, check_dr
         ({"type": "tmpfs", "device": "tmpfs"}, FileSystem("tmpfs", "tmpfs", "")),
     ],
 )
-def test_what_people_write(options: dict[str, str], expected: object) -> None:
+def test_valid_driver_options_are_parsed(options: dict[str, str], expected: object) -> None:
     assert backing(options) == expected
 
 
@@ -30,28 +30,28 @@ def test_what_people_write(options: dict[str, str], expected: object) -> None:
     [
         ({"o": "bind"}, 'missing required option: "type"'),
         ({"type": "none", "o": "bind"}, 'missing required option: "device"'),
-        ({"type": "none", "device": "/srv"}, 'type "none" are not offered'),
+        ({"type": "none", "device": "/srv"}, 'type "none" is not supported'),
         ({"type": "none", "o": "bind", "device": "srv"}, "absolute path"),
         ({"type": "none", "o": "bind,noexec", "device": "/srv"}, '"noexec"'),
         ({"type": "nfs", "o": "rw", "device": ":/srv"}, "addr=HOST"),
-        ({"type": "ext4", "device": "/dev/sda1"}, '"ext4" are not offered'),
+        ({"type": "ext4", "device": "/dev/sda1"}, '"ext4" is not supported'),
         ({"size": "10G"}, "quota"),
         ({"shared": "true"}, 'invalid option: "shared"'),
     ],
 )
-def test_what_cannot_be_mounted(options: dict[str, str], words: str) -> None:
+def test_invalid_driver_options_are_rejected(options: dict[str, str], words: str) -> None:
     with pytest.raises(ClusterError, match=words):
         backing(options)
 
 
 @pytest.mark.parametrize("name", ["a", "", "a/b", "..", ".a", "a b", "a" * 201, "é1"])
-def test_no_name_leads_elsewhere(name: str) -> None:
+def test_invalid_volume_name_is_rejected(name: str) -> None:
     with pytest.raises(InvalidArgumentError, match="volume name"):
         check_name(name)
 
 
-def test_other_drivers_are_refused_by_name() -> None:
+def test_other_drivers_are_rejected_by_name() -> None:
     check_driver("")
     check_driver("local")
-    with pytest.raises(ClusterError, match='"rexray/dobs" is not offered'):
+    with pytest.raises(ClusterError, match='"rexray/dobs" is not supported'):
         check_driver("rexray/dobs")

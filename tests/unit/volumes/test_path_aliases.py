@@ -1,4 +1,4 @@
-"""All names of a directory, by what is mounted where."""
+"""Finding the aliases of a directory in the mount table."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ VAR = "23 22 8:2 / /var rw - ext4 /dev/sda2 rw"
         ([ROOT, "30 22 8:1 / /host rw - ext4 /dev/sda1 rw"], ["/host/var/lib/hivewire"]),
     ],
 )
-def test_every_mount_that_shows_a_directory_gives_it_a_name(
+def test_each_mount_that_exposes_directory_is_an_alias(
     mounts: list[str], expected: list[str]
 ) -> None:
     assert aliases_of("/var/lib/hivewire", "\n".join(mounts)) == ["/var/lib/hivewire", *expected]

@@ -1,4 +1,4 @@
-"""Which mounts a task gets, and in which order."""
+"""The order and options of a task's mounts."""
 
 from __future__ import annotations
 
@@ -45,18 +45,20 @@ def show(points: tuple[MountPoint, ...]) -> list[str]:
         ),
     ],
 )
-def test_plans(mounts: list[Mount], expected: list[str]) -> None:
+def test_plan_orders_mounts_and_masks_private_paths(
+    mounts: list[Mount], expected: list[str]
+) -> None:
     sources = {mount.target: mount.source for mount in mounts}
     assert show(plan(mounts, sources, PRIVATE)) == expected
 
 
-def test_a_volume_hides_nothing_though_it_lies_among_the_nodes_own_files() -> None:
+def test_volume_is_not_masked_when_inside_private_directory() -> None:
     mount = Mount(MountKind.VOLUME, "/data", "db")
     source = "/var/lib/hivewire/docker/volumes/db/_data"
     assert show(plan([mount], {"/data": source}, PRIVATE)) == [f"/data <- {source} rbind"]
 
 
-def test_an_images_volumes_give_way_to_the_tasks_mounts() -> None:
+def test_task_mount_overrides_image_volume() -> None:
     mounts = with_volumes_of(("/data/", "/log"), [bind("/srv", "/data")])
     assert [(mount.kind, mount.target) for mount in mounts] == [
         (MountKind.BIND, "/data"),

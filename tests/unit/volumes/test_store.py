@@ -1,4 +1,4 @@
-"""Volumes for tasks: filled from images, shared, mounted, let go."""
+"""Filling, sharing, mounting and releasing the volumes of tasks."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def store(tmp_path: Path) -> AsyncGenerator[VolumeStore]:
 
 @pytest.fixture
 def layers(tmp_path: Path) -> list[str]:
-    """Return an image: its upper layer changes a file and deletes another one of the lower."""
+    """Return two layers, of which the upper one replaces a file and adds symlinks."""
     upper, lower = tmp_path / "upper", tmp_path / "lower"
     for layer in (upper, lower):
         (layer / "var/lib/db").mkdir(parents=True)
@@ -48,7 +48,7 @@ async def attach(store: VolumeStore, task: str, name: str, **options: str) -> At
 
 
 @needs_root
-async def test_an_empty_volume_gets_what_the_image_has(
+async def test_empty_volume_is_filled_from_image_once(
     store: VolumeStore, layers: list[str]
 ) -> None:
     os.mknod(f"{layers[0]}/var/lib/db/gone", 0o020000)  # a whiteout (overlayfs.rst)
@@ -67,14 +67,14 @@ async def test_an_empty_volume_gets_what_the_image_has(
 
 
 @needs_root
-async def test_no_link_of_an_image_leads_out_of_it(store: VolumeStore, layers: list[str]) -> None:
+async def test_image_symlink_cannot_copy_host_files(store: VolumeStore, layers: list[str]) -> None:
     volume = await attach(store, "task", "settings")
     await store.fill(volume, "/settings", layers, ROOT)
     assert list(volume.path.iterdir()) == []
 
 
 @needs_root
-async def test_a_copy_that_was_cut_off_is_made_again(
+async def test_interrupted_copy_is_repeated(
     store: VolumeStore, layers: list[str], tmp_path: Path
 ) -> None:
     volume = await attach(store, "task", "db")
@@ -92,7 +92,7 @@ async def test_a_copy_that_was_cut_off_is_made_again(
 
 
 @needs_root
-async def test_a_volume_in_memory_is_shared_while_tasks_have_it(store: VolumeStore) -> None:
+async def test_tmpfs_volume_is_mounted_while_tasks_use_it(store: VolumeStore) -> None:
     options = {"type": "tmpfs", "device": "tmpfs", "o": "size=1m"}
     first = await attach(store, "task1", "cache", **options)
     second = await attach(store, "task2", "cache", **options)
@@ -105,13 +105,13 @@ async def test_a_volume_in_memory_is_shared_while_tasks_have_it(store: VolumeSto
 
 
 @needs_root
-async def test_what_cannot_be_mounted_is_said(store: VolumeStore) -> None:
+async def test_mount_failure_is_reported(store: VolumeStore) -> None:
     options = {"type": "nfs", "device": ":/srv", "o": "addr=127.0.0.1,soft,timeo=1,retrans=0"}
     with pytest.raises(FailedPreconditionError, match="failed to mount local volume remote: mount"):
         await attach(store, "task", "remote", **options)
 
 
-async def test_volumes_without_a_name_go_with_their_task(store: VolumeStore) -> None:
+async def test_anonymous_volume_is_deleted_with_its_task(store: VolumeStore) -> None:
     volume = await attach(store, "task", "")
     (volume.path / "file").write_text("x" * 1000)
     assert await store.size_bytes(volume.name) == 1000
