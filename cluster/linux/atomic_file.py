@@ -1,7 +1,7 @@
-"""Small files that nobody else may read, replaced as a whole.
+"""Atomically replaces small files that only their owner may read.
 
-Invariant: whatever happens, a file holds what one `write_private` wrote, mode 0600. A reader never
-sees half of it, nor does the next process after a crash.
+Invariant: a file always has mode 0600 and the complete content of one `write_private` call. Readers
+never see a partial write, even after a crash.
 """
 
 from __future__ import annotations
@@ -13,15 +13,23 @@ _MODE = 0o600
 
 
 def write_private(path: Path, content: bytes) -> None:
-    """Make or replace a file; it is on disk when this returns. Raises OSError."""
+    """Atomically create or replace a file with mode 0600, and sync it to disk.
+
+    Raises:
+        OSError: If the file cannot be written.
+    """
     write_next(path, content).replace(path)
     sync_directory(path.parent)
 
 
 def write_next(path: Path, content: bytes) -> Path:
-    """Write what is to replace `path` beside it, to disk, and return where. Raises OSError."""
+    """Write and sync a temporary file next to `path`, and return it for the caller to rename.
+
+    Raises:
+        OSError: If the file cannot be written.
+    """
     fresh = next_of(path)
-    fresh.unlink(missing_ok=True)  # its mode, or whose it is, may be anything
+    fresh.unlink(missing_ok=True)  # a leftover file could have any mode or owner
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
     with os.fdopen(os.open(fresh, flags, _MODE), "wb") as file:
         file.write(content)
@@ -31,12 +39,16 @@ def write_next(path: Path, content: bytes) -> Path:
 
 
 def next_of(path: Path) -> Path:
-    """Return where `write_next` writes."""
+    """Return the path of the temporary file that `write_next` creates for `path`."""
     return path.with_name(path.name + ".next")
 
 
 def sync_directory(path: Path) -> None:
-    """Make the names in a directory durable. Raises OSError."""
+    """Sync a directory to disk, so that created, renamed and deleted entries survive a crash.
+
+    Raises:
+        OSError: If the directory cannot be opened or synced.
+    """
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)

@@ -24,12 +24,12 @@ from cluster.linux import syscalls
 from cluster.linux.syscalls import CLONE_NEWNS, MS_BIND, MS_NODEV, MS_NOEXEC, MS_NOSUID, MS_REC
 
 MEMORY_BYTES_MAX = 1024**3
-"""Address space of a helper."""
+"""Limit on the address space of a helper process."""
 ERROR_CHARS_MAX = 500
 FILE_CAPABILITIES = 0b11011
-"""CHOWN, DAC_OVERRIDE, FOWNER and FSETID.
+"""Capability mask for working with files: CHOWN, DAC_OVERRIDE, FOWNER and FSETID.
 
-Not MKNOD, and not DAC_READ_SEARCH, with which open_by_handle_at(2) escapes from any root.
+It excludes MKNOD, and DAC_READ_SEARCH, with which open_by_handle_at(2) escapes from any root.
 """
 CAP_SYS_ADMIN = 1 << 21
 CAP_SETFCAP = 1 << 31
@@ -43,7 +43,7 @@ main(*sys.argv[2:])
 """
 
 Root = Callable[[], None]
-"""Changes the root of the process. See `image_root` and `task_root`."""
+"""A function that changes the root of the process. See `image_root` and `task_root`."""
 
 
 def helper_command(module: str, *arguments: str) -> tuple[str, ...]:
@@ -54,7 +54,7 @@ def helper_command(module: str, *arguments: str) -> tuple[str, ...]:
 
 
 def image_root(directory: str, overlay: str = "", *, is_read_only: bool = False) -> Root:
-    """Return a root made of an image's files, mounted nodev, noexec and nosuid.
+    """Return a function for `confine` that enters an image, mounted nodev, noexec and nosuid.
 
     Args:
         directory: The files, or the mount point if `overlay` is given.
@@ -65,7 +65,7 @@ def image_root(directory: str, overlay: str = "", *, is_read_only: bool = False)
 
 
 def task_root(pid: int, *, changes_mounts: bool = False) -> Root:
-    """Return the root of a running task.
+    """Return a function for `confine` that enters the root file system of a running task.
 
     Args:
         pid: A process of the task.
@@ -91,7 +91,7 @@ def confine(root: Root, capabilities: int, keep: Collection[int] = ()) -> None:
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
     for descriptor in map(int, os.listdir("/proc/self/fd")):  # noqa: PTH208
         if descriptor not in (*_STANDARD_STREAMS, *keep):
-            with contextlib.suppress(OSError):  # the listing's own is already closed
+            with contextlib.suppress(OSError):  # the descriptor of the listing is already closed
                 os.close(descriptor)
     syscalls.set_undumpable()
     syscalls.set_no_new_privileges()

@@ -10,7 +10,7 @@ SPARE_INODES_MIN = 4096
 
 
 def check_space(path: str | os.PathLike[str], needed_bytes: int = 0) -> None:
-    """Check that the file system of `path` keeps its spare room after `needed_bytes` more.
+    """Check that writing `needed_bytes` to the file system of `path` leaves a safety margin.
 
     Raises:
         OSError: ENOSPC if too few bytes or inodes would remain.

@@ -6,7 +6,7 @@ CAPABILITY = "security.capability"
 
 
 def is_allowed(name: str) -> bool:
-    """Return whether to keep an attribute.
+    """Return whether an image may set the extended attribute `name`.
 
     `trusted.overlay.*` and `user.overlay.*` instruct overlayfs, and other `security.*` attributes
     instruct security modules.

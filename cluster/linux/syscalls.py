@@ -1,6 +1,8 @@
-"""The Linux calls that Python 3.11, or some builds of Python, lack; through the C library.
+"""ctypes wrappers for Linux system calls that Python 3.11, or some builds of it, lack.
 
-Lean: see `runtime.launch`. Every function raises OSError with the call's errno.
+On failure, every function raises OSError with the call's errno. The shim uses this module, so the
+import rule of `cluster.runtime.shim` applies to it.
+
 Source: the manual pages mount(2), mount_setattr(2), umount2(2), pivot_root(2), setns(2),
 unshare(2), prctl(2), capset(2), seccomp(2), keyctl(2), openat2(2), adjtimex(2); for
 open_tree and move_mount the kernel's include/uapi/linux/mount.h.
@@ -44,7 +46,7 @@ _CAPABILITY_VERSION_3 = 0x20080522
 
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
 _OPEN_TREE, _MOVE_MOUNT, _OPENAT2, _MOUNT_SETATTR = 428, 429, 437, 442
-"""The same on every processor, as all calls since Linux 5.1."""
+"""System call numbers. Those added since Linux 5.1 are the same on all architectures."""
 _FALLOC_FL_KEEP_SIZE, _RENAME_EXCHANGE = 1, 2
 _AT_FDCWD = -100
 _AT_EMPTY_PATH = 0x1000
@@ -56,15 +58,18 @@ _RESOLVE_NO_MAGICLINKS, _RESOLVE_NO_SYMLINKS, _RESOLVE_IN_ROOT = 2, 4, 16
 _RESOLVE_ATTEMPTS = 128
 _MOUNT_ATTR_RDONLY, _MOUNT_ATTR_NOSUID, _MOUNT_ATTR_NODEV, _MOUNT_ATTR_NOEXEC = 1, 2, 4, 8
 _KEYCTL_AND_SECCOMP = {"x86_64": (250, 317), "ppc64le": (271, 358), "s390x": (280, 348)}
-"""The two calls' numbers by processor; all younger ones share `_GENERIC`."""
+"""Numbers of keyctl and seccomp by architecture. Newer architectures use `_GENERIC`."""
 _GENERIC = (219, 277)
 _KEYCTL_JOIN_SESSION_KEYRING = 1
 _TIMEX_BYTES, _TIME_ERROR = 208, 5
-"""A `struct timex` of zeros asks, and changes nothing."""
+"""Size of `struct timex`, and the unsynchronized clock state. A zeroed struct only queries."""
 _SECCOMP_SET_MODE_FILTER = 1
 _SECCOMP_FILTER_FLAG_SPEC_ALLOW = 4
-"""As runc does: before Linux 5.16 a filter would also slow its process down, against a leak between
-threads of one program (Speculative Store Bypass)."""
+"""Flag that keeps a filter from enabling the Speculative Store Bypass mitigation, as in runc.
+
+Before Linux 5.16, that mitigation is on by default. It slows the process down in order to prevent
+leaks between threads of one program.
+"""
 _INSTRUCTION_BYTES = 8
 _BPF = {"x86_64": 321, "ppc64le": 361, "s390x": 351}.get(os.uname().machine, 280)
 _BPF_PROG_LOAD, _BPF_PROG_ATTACH = 5, 8
@@ -74,12 +79,12 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def unshare(flags: int) -> None:
-    """Leave the namespaces named by `flags` for new ones."""
+    """Move this process into new namespaces of the types in `flags` (unshare(2))."""
     _check(_libc.unshare(ctypes.c_int(flags)), "unshare")
 
 
 def setns(descriptor: int, kind: int) -> None:
-    """Enter the namespace that `descriptor` refers to."""
+    """Join the namespaces of type `kind` that a namespace descriptor or pidfd refers to."""
     _check(_libc.setns(ctypes.c_int(descriptor), ctypes.c_int(kind)), "setns")
 
 
@@ -109,7 +114,11 @@ def preallocate(descriptor: int, size_bytes: int) -> None:
 
 
 def exchange_paths(first: str, second: str) -> None:
-    """Swap two existing files atomically (renameat2(2))."""
+    """Swap two existing files atomically (renameat2(2)).
+
+    Raises:
+        OSError: If the swap fails; ENOSYS if the C library lacks the call.
+    """
     if not hasattr(_libc, "renameat2"):  # musl
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS), first)
     paths = _AT_FDCWD, os.fsencode(first), _AT_FDCWD, os.fsencode(second)
@@ -117,7 +126,15 @@ def exchange_paths(first: str, second: str) -> None:
 
 
 def mount(source: str, target: str, kind: str, flags: int, data: str = "") -> None:
-    """Mount `source` on `target`."""
+    """Mount a file system (mount(2)).
+
+    Args:
+        source: Device, or source path of a bind mount.
+        target: Mount point.
+        kind: File system type. Empty for bind mounts, remounts and propagation changes.
+        flags: A combination of the `MS_*` flags.
+        data: Comma-separated options for the file system.
+    """
     result = _libc.mount(
         os.fsencode(source),
         os.fsencode(target),
@@ -129,17 +146,17 @@ def mount(source: str, target: str, kind: str, flags: int, data: str = "") -> No
 
 
 def unmount(target: str, flags: int = 0) -> None:
-    """Unmount what is mounted on `target`."""
+    """Unmount the topmost file system at `target` (umount2(2))."""
     _check(_libc.umount2(os.fsencode(target), ctypes.c_int(flags)), target)
 
 
 def make_read_only(target: str) -> None:
-    """Make the mount at `target` and all below it read-only; their other flags stay."""
+    """Make the mount at `target` and its submounts read-only, keeping their other flags."""
     _set_mount_attribute(target, _MOUNT_ATTR_RDONLY)
 
 
 def make_nosuid(target: str) -> None:
-    """Give programs at `target` and below no privileges by their files; other flags stay."""
+    """Set nosuid on the mount at `target` and its submounts, keeping their other flags."""
     _set_mount_attribute(target, _MOUNT_ATTR_NOSUID)
 
 
@@ -154,17 +171,23 @@ def make_noexec(target: str) -> None:
 
 
 def open_without_links(path: str, flags: int = os.O_PATH) -> int:
-    """Open `path`, by default only as a location. A symlink anywhere in it fails with ELOOP."""
+    """Open `path`, by default with O_PATH. A symlink in any component fails with ELOOP."""
     return _openat2(_AT_FDCWD, path, flags, _RESOLVE_NO_SYMLINKS)
 
 
 def open_in_mount(directory: int, name: str, flags: int) -> int:
-    """Open `name` relative to `directory`; a link fails with ELOOP, a mount point with EXDEV."""
+    """Open `name` relative to the descriptor `directory`, with the open(2) `flags`.
+
+    A symlink fails with ELOOP, and crossing a mount point with EXDEV.
+    """
     return _openat2(directory, name, flags, _RESOLVE_NO_SYMLINKS | _RESOLVE_NO_XDEV)
 
 
 def open_in_root(root: str, path: str, flags: int) -> int:
-    """Open `path` as if `root` were the root directory. Magic links of /proc fail with ELOOP."""
+    """Open `path` with the open(2) `flags`, resolving it as if `root` were the root directory.
+
+    Magic links in /proc fail with ELOOP.
+    """
     directory = os.open(root, os.O_PATH | os.O_DIRECTORY)
     try:
         return _openat2(directory, path, flags, _RESOLVE_IN_ROOT | _RESOLVE_NO_MAGICLINKS)
@@ -183,7 +206,7 @@ def _openat2(directory: int, path: str, flags: int, resolve: int) -> int:
 
 
 def mount_copy(descriptor: int, target: str, *, is_recursive: bool) -> None:
-    """Mount on `target` what `descriptor` names; recursive: with all that is mounted below it."""
+    """Bind-mount the open path `descriptor` on `target`, with submounts if `is_recursive`."""
     flags = _OPEN_TREE_CLONE | _AT_EMPTY_PATH | os.O_CLOEXEC
     if is_recursive:
         flags |= _AT_RECURSIVE
@@ -191,13 +214,16 @@ def mount_copy(descriptor: int, target: str, *, is_recursive: bool) -> None:
 
 
 def copy_mount(path: str) -> int:
-    """Return a descriptor of a new mount of what is at `path`; `attach_mount` puts it somewhere."""
+    """Return the descriptor of a detached bind mount of `path`, for use with `attach_mount`."""
     flags = _OPEN_TREE_CLONE | os.O_CLOEXEC
     return _call(path, _OPEN_TREE, _AT_FDCWD, os.fsencode(path), flags)
 
 
 def attach_mount(copy: int, target: str) -> None:
-    """Put a new mount on `target`, perhaps in another namespace; closes its descriptor."""
+    """Attach a detached mount at `target` and close its descriptor (move_mount).
+
+    The mount may have been created in another mount namespace.
+    """
     try:
         _call(
             target, _MOVE_MOUNT, copy, b"", _AT_FDCWD, os.fsencode(target), _MOVE_MOUNT_F_EMPTY_PATH
@@ -215,27 +241,27 @@ def _set_mount_attribute(target: str, attribute: int, flags: int = _AT_RECURSIVE
 
 
 def pivot_root(new: str, old: str) -> None:
-    """Make `new` the root file system and put the old one on `old`."""
+    """Make `new` the root mount, and move the previous root to `old` (pivot_root(2))."""
     _check(_libc.pivot_root(os.fsencode(new), os.fsencode(old)), new)
 
 
 def set_name(name: str) -> None:
-    """Show `name`, at most 15 bytes of it, as this process's name."""
+    """Set the process name that `ps` shows. The kernel truncates it to 15 bytes."""
     _check(_libc.prctl(ctypes.c_int(_PR_SET_NAME), os.fsencode(name)), "prctl")
 
 
 def set_undumpable() -> None:
-    """Keep this process's memory and /proc entries from everyone without CAP_SYS_PTRACE."""
+    """Deny access to this process's memory and /proc entries without CAP_SYS_PTRACE."""
     _prctl(_PR_SET_DUMPABLE, 0)
 
 
 def set_no_new_privileges() -> None:
-    """Make set-uid programs and file capabilities without effect, for good."""
+    """Set no_new_privs, which permanently disables setuid bits and file capabilities."""
     _prctl(_PR_SET_NO_NEW_PRIVS, 1)
 
 
 def drop_bounding_capability(capability: int) -> bool:
-    """Take `capability` out of the bounding set; False: the kernel knows none of this number."""
+    """Drop a capability from the bounding set. Return False if the kernel has no such number."""
     try:
         _prctl(_PR_CAPBSET_DROP, capability)
     except OSError as error:
@@ -246,7 +272,10 @@ def drop_bounding_capability(capability: int) -> bool:
 
 
 def set_capabilities(mask: int) -> None:
-    """Make `mask` (bit n: capability n) the effective and permitted set, inherit none."""
+    """Set the effective and permitted capabilities, and clear the inheritable and ambient ones.
+
+    Bit n of `mask` is capability n.
+    """
     _prctl(_PR_CAP_AMBIENT, _PR_CAP_AMBIENT_CLEAR_ALL)
     low, high = mask & 0xFFFFFFFF, mask >> 32
     header = struct.pack("<Ii", _CAPABILITY_VERSION_3, 0)
@@ -255,20 +284,21 @@ def set_capabilities(mask: int) -> None:
 
 
 def is_clock_synchronized() -> bool:
-    """Return whether some program keeps the machine's clock right, as it tells the kernel."""
+    """Return whether the kernel reports the system clock as synchronized, for example by NTP."""
     return int(_libc.adjtimex(ctypes.create_string_buffer(_TIMEX_BYTES))) != _TIME_ERROR
 
 
 def join_new_session_keyring() -> None:
-    """Leave the session keyring, and the keys in it, for an empty one."""
+    """Replace the session keyring with an empty one, giving up access to inherited keys."""
     keyctl, _ = _KEYCTL_AND_SECCOMP.get(os.uname().machine, _GENERIC)
     _call("keyctl", keyctl, _KEYCTL_JOIN_SESSION_KEYRING, None)
 
 
 def load_seccomp_filter(program: bytes) -> None:
-    """Let `program` decide on every system call from now on; privileges must not be regainable.
+    """Apply a seccomp filter to this process permanently. Needs no_new_privs or CAP_SYS_ADMIN.
 
-    program: struct sock_filter, 8 bytes an instruction (see `seccomp.compile_filter`).
+    Args:
+        program: Array of `struct sock_filter`; see `cluster.runtime.seccomp.compile_filter`.
     """
     _, seccomp = _KEYCTL_AND_SECCOMP.get(os.uname().machine, _GENERIC)
     code = ctypes.create_string_buffer(program, len(program))

@@ -1,9 +1,10 @@
-"""Packs and unpacks the tar streams of `cp`, on both of its ends.
+"""Packs and unpacks the tar streams of `docker cp`, in both the client and the daemon.
 
-`tarfile` reads and writes the format. Its extraction is not used: Debian 12's Python has no
-filters, and those of later ones refuse the absolute links that containers are full of.
+`tarfile` reads and writes the format, but its extraction is not used. Debian 12's Python has no
+extraction filters, and the filters of later versions reject the absolute symlinks that are common
+in containers.
 
-Invariant: `unpack_untrusted` changes nothing outside its boundary, whatever the stream holds.
+Invariant: `unpack_untrusted` changes nothing outside its boundary, whatever the stream contains.
 """
 
 from __future__ import annotations
@@ -24,40 +25,64 @@ PIECE_BYTES = 64 * 1024
 
 @dataclass(frozen=True, slots=True)
 class Destination:
-    """Where the entries of a stream go."""
+    """The location, boundary and ownership rules for unpacking a tar stream."""
 
     path: Path
-    """What the entry `top` becomes; absolute, and without links above it."""
+    """Path at which the entry `top` is created.
+
+    It is absolute, and its parents are not symlinks.
+    """
     top: str
-    """All entries are this one or below it; `.`: any."""
+    """Name of the top-level entry, which must contain all others.
+
+    With `.`, any name is accepted.
+    """
     boundary: Path
-    """Links are followed as long as they stay in here."""
+    """Directory that unpacking must not leave. Symlinks are followed only within it."""
     owner: Callable[[tarfile.TarInfo], tuple[int, int]] | None = None
-    """Gives uid and gid of an entry; None: the caller's, and no set-id bits."""
+    """Returns the UID and GID for an entry.
+
+    If None, the caller owns all files, without set-ID bits.
+    """
 
     def place(self, name: str) -> Path:
-        """Return where an entry goes. Raises ValueError: outside."""
+        """Return the path at which to create the entry `name`.
+
+        Raises:
+            ValueError: If the entry is outside of `top`, or resolves outside of `boundary`.
+        """
         relative = PurePosixPath(name.lstrip("/")).relative_to(self.top)
         path = self.path / relative
         path = Path(os.path.realpath(path.parent), path.name)
-        # realpath gives up at a loop of links, and leaves the rest as it is.
+        # At a symlink loop, realpath stops and leaves the remaining components unresolved.
         is_resolved = ".." not in relative.parts and not any(map(Path.is_symlink, path.parents))
         if not is_resolved or not path.is_relative_to(self.boundary):
-            raise ValueError(f"{name!r} leads out of {self.path}")
+            raise ValueError(f"entry {name!r} resolves to a path outside of {self.path}")
         return path
 
 
 def top_of(path: str) -> str:
-    """Return the first entry's name for a path, as Docker has it: `.` for `/a/.`, its content."""
+    """Return the name of the top-level tar entry for `path`, following `docker cp`.
+
+    This is the last path component. For `/a/.`, which copies a directory's contents, it is `.`.
+    """
     name = path.rstrip("/").rpartition("/")[2]
     return "." if name in ("", "..") else name
 
 
 def pack(path: str, top: str, stream: IO[bytes]) -> None:
-    """Write a file or a tree under the name `top`. Raises OSError.
+    """Write a file or a directory tree as a tar stream.
 
-    Links stay links. Left out are devices, sockets, files deleted meanwhile, and the content of
-    /proc and /sys.
+    Symlinks are not followed. Devices, sockets, files that are deleted meanwhile, and the contents
+    of /proc and /sys are skipped.
+
+    Args:
+        path: The file or directory.
+        top: Its name in the archive.
+        stream: Receives the archive.
+
+    Raises:
+        OSError: If a file cannot be read or the stream cannot be written.
     """
     with tarfile.open(fileobj=stream, mode="w|", bufsize=PIECE_BYTES) as archive:
         pending = _add(archive, path, top)
@@ -91,10 +116,10 @@ def _open_regular(path: str, flags: int) -> int:
 
 
 def unpack_untrusted(stream: IO[bytes], destination: Destination) -> None:
-    """Unpack files, directories and links; devices and pipes are left out.
+    """Unpack the files, directories and links of a tar stream, skipping devices and FIFOs.
 
     Raises:
-        OSError: also for a malformed stream. What came before is there.
+        OSError: If the stream is malformed or an entry cannot be created. Earlier entries remain.
     """
     directories: list[tuple[Path, tarfile.TarInfo]] = []
     try:
@@ -106,7 +131,7 @@ def unpack_untrusted(stream: IO[bytes], destination: Destination) -> None:
                     directories.append((path, entry))
                 elif entry.isreg() or entry.issym() or entry.islnk():
                     _make(archive, entry, path, destination)
-        for path, entry in reversed(directories):  # last: they may be read-only
+        for path, entry in reversed(directories):  # done last, because directories may be read-only
             _set_attributes(path, entry, destination)
     except (tarfile.TarError, EOFError, ValueError, OverflowError) as error:
         raise OSError(errno.EINVAL, f"invalid tar archive: {error}") from error
@@ -134,7 +159,7 @@ def _make(
 
 def _set_attributes(path: Path, entry: tarfile.TarInfo, destination: Destination) -> None:
     if destination.owner is not None:
-        with suppress(OSError):  # a node without root lacks most ids
+        with suppress(OSError):  # most IDs are not mapped on a rootless node
             os.lchown(path, *destination.owner(entry))
     if not entry.issym():
         path.chmod(entry.mode & (0o777 if destination.owner is None else 0o7777))

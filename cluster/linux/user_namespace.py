@@ -1,4 +1,4 @@
-"""What an ordinary user may do on this machine."""
+"""Detects the user namespace mappings and the ports that an unprivileged user can use."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ _FIRST_PORT = Path("/proc/sys/net/ipv4/ip_unprivileged_port_start")
 
 
 def user_namespace() -> list[str]:
-    """Return the options of `unshare` by which an ordinary user becomes root; root needs none.
+    """Return the unshare(1) options that map this user to root, or none if it is already root.
 
-    With the further users that /etc/subuid gives, where newuidmap is there to map them: most images
-    change from root to a user of their own.
+    If newuidmap is available, the subordinate IDs in /etc/subuid are mapped too, because most
+    images switch from root to another user.
     """
     if os.geteuid() == 0:
         return []

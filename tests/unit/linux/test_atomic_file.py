@@ -1,4 +1,4 @@
-"""Private files: whole, and nobody else's, whatever was there before."""
+"""Private files are replaced atomically with mode 0600, regardless of leftover files."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from cluster.linux.atomic_file import next_of, write_next, write_private
 
 
-def test_replaces_a_readable_file_by_a_private_one(tmp_path: Path) -> None:
+def test_write_replaces_readable_file_with_private_one(tmp_path: Path) -> None:
     path = tmp_path / "key"
     path.write_bytes(b"old")
     path.chmod(0o644)
@@ -21,7 +21,9 @@ def test_replaces_a_readable_file_by_a_private_one(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_link", [False, True])
-def test_a_leftover_gives_neither_mode_nor_place(tmp_path: Path, *, is_link: bool) -> None:
+def test_leftover_temporary_file_affects_neither_mode_nor_location(
+    tmp_path: Path, *, is_link: bool
+) -> None:
     path, elsewhere = tmp_path / "key", tmp_path / "elsewhere"
     elsewhere.write_bytes(b"")
     leftover = next_of(path)
@@ -38,7 +40,7 @@ def test_a_leftover_gives_neither_mode_nor_place(tmp_path: Path, *, is_link: boo
     assert elsewhere.read_bytes() == b""
 
 
-def test_what_is_there_stays_until_the_next_takes_its_place(tmp_path: Path) -> None:
+def test_old_content_remains_until_rename(tmp_path: Path) -> None:
     path = tmp_path / "key"
     write_private(path, b"old")
     fresh = write_next(path, b"new")
@@ -47,5 +49,5 @@ def test_what_is_there_stays_until_the_next_takes_its_place(tmp_path: Path) -> N
     assert path.read_bytes() == b"new"
 
 
-def test_names_with_suffixes_do_not_share_a_place(tmp_path: Path) -> None:
+def test_temporary_paths_differ_when_suffixes_differ(tmp_path: Path) -> None:
     assert next_of(tmp_path / "node.crt") != next_of(tmp_path / "node.key")

@@ -1,4 +1,4 @@
-"""Tar streams come back as they went, and a hostile one stays inside its destination."""
+"""Tar streams survive a round trip, and a hostile stream stays inside its destination."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PATHS = st.lists(st.sampled_from(["a", "b", "..", "kept", "out"]), max_size=3).m
 KINDS = st.sampled_from([REGTYPE, DIRTYPE, SYMTYPE, LNKTYPE])
 
 
-def test_a_tree_comes_back_without_set_id_bits(tmp_path: Path) -> None:
+def test_round_trip_preserves_tree_except_set_id_bits(tmp_path: Path) -> None:
     tree, copy, stream = tmp_path / "tree", tmp_path / "copy", io.BytesIO()
     (tree / "bin").mkdir(parents=True)
     (tree / "bin/su").write_text("x")
@@ -42,7 +42,7 @@ def test_a_tree_comes_back_without_set_id_bits(tmp_path: Path) -> None:
 @example(
     [(SYMTYPE, "a", "a"), (SYMTYPE, "b", ".."), (SYMTYPE, "c", "a/../b"), (REGTYPE, "c/kept", "")]
 )
-def test_nothing_outside_changes(entries: list[tuple[bytes, str, str]]) -> None:
+def test_unpack_changes_nothing_outside_destination(entries: list[tuple[bytes, str, str]]) -> None:
     stream = io.BytesIO()
     with tarfile.open(fileobj=stream, mode="w") as archive:
         for kind, name, link in entries:
@@ -59,7 +59,7 @@ def test_nothing_outside_changes(entries: list[tuple[bytes, str, str]]) -> None:
         assert set(kept.parent.iterdir()) <= {kept, out}
 
 
-def test_a_file_may_be_deleted_while_its_tree_is_packed(tmp_path: Path) -> None:
+def test_pack_skips_file_deleted_concurrently(tmp_path: Path) -> None:
     class Deleting(io.BytesIO):
         def write(self, data: object) -> int:
             (tmp_path / "b").unlink(missing_ok=True)
