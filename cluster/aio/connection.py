@@ -1,7 +1,7 @@
-"""A connection to one of our servers, counted for its peer, who may hold only so many.
+"""Server connections that count against a per-peer connection limit.
 
-Servers give asyncio a `Connection` for each that comes; it takes a place (see
-`gossip.connection_limit`) and passes on all that happens to the protocol that is chosen for it.
+A server gives asyncio one `Connection` for each accepted socket. The connection occupies a slot in
+a `ConnectionLimit`, and forwards all events to the protocol that is selected for it.
 """
 
 from __future__ import annotations
@@ -16,19 +16,23 @@ from gossip.connections import ConnectionLimit
 
 
 class Connection(asyncio.Protocol):
-    """One connection, from before its handshake to its end: it passes on what it hears."""
+    """A server connection that holds a slot in a connection limit and wraps another protocol."""
 
     def __init__(
         self,
         choose: Callable[[Connection, asyncio.Transport], asyncio.Protocol | None],
         accepted: socket.socket | None = None,
     ) -> None:
-        """choose: returns the protocol that goes on with the connection; None: it is refused.
+        """Create a connection that does not hold a slot yet.
 
-        accepted: the socket, to be able to end the connection while a handshake is under way.
+        Args:
+            choose: Called once the connection is established. Returns the protocol that handles it,
+                or None to reject it.
+            accepted: The accepted socket, which lets `end` close the connection during a TLS
+                handshake.
         """
         self.transport: asyncio.Transport | None = None
-        """None before the handshake, and after the end."""
+        """The transport, or None before the handshake completes and after the connection closes."""
         self.has_received_data = False
         self.deadline: asyncio.TimerHandle | None = None
         self._accepted = accepted
@@ -37,7 +41,10 @@ class Connection(asyncio.Protocol):
         self._protocol = asyncio.Protocol()
 
     def acquire_slot(self, limit: ConnectionLimit[Connection], holder: str) -> None:
-        """Count this connection there and nowhere else; another one may have to end for it."""
+        """Count this connection against `limit` for the peer `holder`, releasing any earlier slot.
+
+        If that exceeds the limit, the connection that the limit selects is closed.
+        """
         self.release_slot()
         self._slot = limit, holder
         surplus = limit.add(holder, self)
@@ -45,25 +52,29 @@ class Connection(asyncio.Protocol):
             surplus.end()
 
     def release_slot(self) -> None:
-        """Count it no more."""
+        """Stop counting this connection against its limit."""
         if self._slot is not None:
             limit, holder = self._slot
             limit.remove(holder, self)
             self._slot = None
 
     def end(self) -> None:
-        """Close it at once."""
-        # One that is closing may have let go of its TLS; CPython 3.11.2 then fails to abort.
+        """Close the connection immediately, discarding buffered data."""
+        # CPython 3.11.2 fails to abort a closing transport that has released its TLS protocol.
         if self.transport is not None and not self.transport.is_closing():
             self.transport.abort()
         elif self.transport is None and self._accepted is not None:
-            with suppress(OSError):  # it has just ended
-                self._accepted.shutdown(socket.SHUT_RDWR)  # asyncio reads its end
+            with suppress(OSError):  # the connection has just closed
+                self._accepted.shutdown(socket.SHUT_RDWR)  # asyncio then reads EOF
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Give the word to the protocol that was chosen."""
+        """Select the protocol for the established connection, or close it if it is rejected.
+
+        Raises:
+            TypeError: If the transport is not a stream transport.
+        """
         if not isinstance(transport, asyncio.Transport):
-            raise TypeError("the server is not a stream server")
+            raise TypeError("invalid transport: expected a stream transport")
         self.transport = transport
         protocol = self._choose(self, transport)
         if protocol is None:
@@ -73,24 +84,24 @@ class Connection(asyncio.Protocol):
             protocol.connection_made(transport)
 
     def data_received(self, data: bytes) -> None:
-        """See `asyncio.Protocol`."""
+        """Record that the peer has sent data, and forward the data to the wrapped protocol."""
         self.has_received_data = True
         self._protocol.data_received(data)
 
     def eof_received(self) -> bool | None:
-        """See `asyncio.Protocol`."""
+        """Forward the peer's EOF to the wrapped protocol."""
         return self._protocol.eof_received()
 
     def pause_writing(self) -> None:
-        """See `asyncio.Protocol`."""
+        """Notify the wrapped protocol that the write buffer is full."""
         self._protocol.pause_writing()
 
     def resume_writing(self) -> None:
-        """See `asyncio.Protocol`."""
+        """Notify the wrapped protocol that the write buffer has drained."""
         self._protocol.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """See `asyncio.Protocol`."""
+        """Release the slot, cancel the deadline and notify the wrapped protocol."""
         self.transport = None
         self.release_slot()
         if self.deadline is not None:
@@ -99,7 +110,7 @@ class Connection(asyncio.Protocol):
 
 
 async def wait_for_shutdown(unix: socket.socket) -> None:
-    """Return when a unix stream socket is shut down in both directions; reads nothing of it."""
+    """Wait until a Unix stream socket is shut down in both directions, without reading it."""
     loop, is_shut_down = asyncio.get_running_loop(), asyncio.Event()
     with select.epoll() as poll:
         poll.register(unix, select.EPOLLHUP)

@@ -1,7 +1,7 @@
 """Keeps a bug that one object triggers from failing a list, a session or a control loop.
 
-Validation is the first defense. If an object raises nevertheless, it is skipped and logged, so that
-the cluster keeps working and an operator can remove it.
+Validation is the first defense. If processing an object still raises an exception, the object is
+skipped and logged, so that the cluster keeps working and an operator can remove it.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Protocol, TypeVar
 logger = logging.getLogger(__name__)
 
 REPORTED_MAX = 4096
-"""Failures that a barrier remembers, in order to log each only once."""
+"""Number of failures that a barrier remembers in order to log each only once."""
 
 
 class _Identified(Protocol):
@@ -36,13 +36,13 @@ class FaultBarrier:
         self._reported = OrderedDict[tuple[str, type[Exception]], None]()
 
     def __call__(self, object_id: str) -> AbstractContextManager[None, bool]:
-        """Return the context in which one object is processed."""
+        """Return a context manager that logs and suppresses exceptions for one object."""
         return _Scope(self, object_id)
 
     def map(
         self, function: Callable[[_Object], _Result], objects: Iterable[_Object]
     ) -> list[_Result]:
-        """Return the results of `function` for the objects for which it does not raise."""
+        """Apply `function` to each object and return the results, skipping objects that fail."""
         results: list[_Result] = []
         for each in objects:
             with self(each.id):
@@ -50,7 +50,7 @@ class FaultBarrier:
         return results
 
     def report(self, object_id: str, error: Exception) -> None:
-        """Log a failure, unless it repeats an earlier one."""
+        """Log a failure, unless the same exception type was already logged for this object."""
         key = (object_id, type(error))
         if key in self._reported:
             return

@@ -1,9 +1,11 @@
-"""The one control loop: observe a view, decide actions, perform them, wait for a change.
+"""The generic control loop: observe the state, decide on actions, perform them, and wait.
 
-Level-triggered: `decide` is given the whole view, never the event that woke the loop, so a lost or
-repeated wake-up changes nothing. `decide` is pure; all I/O is in `perform`, which is given all
-actions of one look (a transaction, where consensus is behind it). What failed is not retried as
-such: the next look still shows the difference, and `decide` asks for it again.
+The loop is level-triggered. `decide` receives the whole state, never the event that woke the loop,
+so a lost or repeated wakeup is harmless. `decide` is pure. All I/O happens in `perform`, which
+receives all actions of one iteration and can commit them as a single Raft transaction.
+
+Failed actions are not retried directly. The next iteration observes the same difference, and
+`decide` returns them again.
 """
 
 from __future__ import annotations
@@ -22,9 +24,9 @@ View = TypeVar("View")
 Action = TypeVar("Action")
 
 RETRY_AFTER_S = 0.2
-"""Seconds until the next look after a failed one."""
+"""Default delay before the next iteration after a failed one."""
 RESYNC_AFTER_S = 30.0
-"""Seconds until the next look when nothing changed: heals what no event told us of."""
+"""Maximum time between iterations, so that changes without an event are still repaired."""
 
 
 def _never(_: object) -> None:
@@ -42,10 +44,18 @@ async def reconcile(
     retry_after_s: float = RETRY_AFTER_S,
     cooldown_s: Callable[[], float] = lambda: 0.0,
 ) -> None:
-    """Run the loop `name` until cancelled.
+    """Run a control loop until canceled. Exceptions from `perform` are logged and retried.
 
-    next_look_s: seconds after which time alone may ask for something, None: never.
-    rest_s: seconds from the end of what was performed until the next look at least.
+    Args:
+        name: Name of the loop in log messages.
+        changed: Event that triggers the next iteration. The loop clears it.
+        observe: Returns the current state.
+        decide: Returns the actions that the state requires. Must be pure.
+        perform: Executes the actions. It is not called if there are none.
+        next_wakeup_s: Returns the delay after which the state may require an action even if it does
+            not change, or None.
+        retry_after_s: Delay before the next iteration if `perform` fails.
+        cooldown_s: Returns the minimum pause after an iteration that had actions.
     """
     while True:
         changed.clear()
@@ -72,9 +82,13 @@ async def _perform(
     try:
         await perform(actions)
     except UnavailableError as error:
-        logger.warning("loop was refused, will retry: loop=%s error=%s", name, error)
+        logger.warning(
+            "control loop request was rejected, will retry: loop=%s error=%s", name, error
+        )
         return False
     except Exception as error:
-        logger.warning("loop failed, will retry: loop=%s error=%r", name, error, exc_info=True)
+        logger.warning(
+            "control loop failed, will retry: loop=%s error=%r", name, error, exc_info=True
+        )
         return False
     return True

@@ -1,10 +1,12 @@
-"""Task groups that treat cancellation as Python 3.13 does, on older versions too.
+"""A task group that handles cancellation like Python 3.13, on older versions too.
 
-A group whose child fails cancels its own task to wake it. Before Python 3.13 it does not always
-take that back (see "Task Groups" in the documentation of asyncio, "Changed in version 3.13"). The
-task then looks as if somebody else had cancelled it, and up to Python 3.11.2 a time-out that passes
-in it later, ours or a library's, is no TimeoutError but the task's end, without a word. And if
-somebody else does cancel the task while its group fails, that is forgotten over the failure.
+When a child fails, a task group cancels its parent task to wake it. Before Python 3.13, this has
+two faults (see "Task Groups" in the asyncio documentation, "Changed in version 3.13"):
+
+- The group does not always call `uncancel`, so the task still looks canceled. Up to Python 3.11.2,
+  any later timeout in that task, even in a library, then silently ends the task instead of raising
+  TimeoutError.
+- An external cancellation that arrives while the group is failing is lost.
 """
 
 from __future__ import annotations
@@ -18,10 +20,10 @@ _IS_NEEDED = sys.version_info < (3, 13)
 
 
 class TaskGroup(asyncio.TaskGroup):
-    """asyncio's, for tasks that go on when their group has failed."""
+    """An `asyncio.TaskGroup` whose parent task can safely continue after a child has failed."""
 
     async def __aenter__(self) -> Self:
-        """See `asyncio.TaskGroup`."""
+        """Enter the group, recording the parent task's number of pending cancellations."""
         self._task = _current_task()
         self._cancelling = self._task.cancelling()
         await super().__aenter__()
@@ -33,7 +35,7 @@ class TaskGroup(asyncio.TaskGroup):
         exc: BaseException | None,
         tb: TracebackType | None,
     ) -> None:
-        """See `asyncio.TaskGroup`."""
+        """Wait for the children, then correct the parent's cancellation state if one failed."""
         was_uncancelled = self._has_cancelled()
         try:
             await super().__aexit__(et, exc, tb)
@@ -42,25 +44,28 @@ class TaskGroup(asyncio.TaskGroup):
                 if self._has_cancelled() and not was_uncancelled:
                     self._task.uncancel()
                 if self._task.cancelling() > self._cancelling:
-                    # Somebody else wants it to end: let it hear that where it waits next.
+                    # An external cancellation is pending. Deliver it at the next await.
                     self._task.uncancel()
                     self._task.cancel()
             raise
 
     def _has_cancelled(self) -> bool:
-        """Tell whether this group has cancelled its task; asyncio keeps that to itself."""
+        """Return whether the group has canceled its parent task.
+
+        asyncio has no public API for it.
+        """
         return bool(vars(self)["_parent_cancel_requested"])
 
 
 def _current_task() -> asyncio.Task[object]:
     task = asyncio.current_task()
     if task is None:
-        raise RuntimeError("a task group needs a task")
+        raise RuntimeError("TaskGroup must be used inside an asyncio task")
     return task
 
 
 def causes(group: BaseExceptionGroup[BaseException]) -> list[BaseException]:
-    """Return what has gone wrong, out of all the task groups that it came through."""
+    """Flatten a nested exception group into its leaf exceptions, in order."""
     found: list[BaseException] = []
     left: list[BaseException] = [group]
     while left:

@@ -1,8 +1,8 @@
-"""Bridges a TLS connection to a plain unix socket, keeping half-closed connections open.
+"""Bridges a TLS connection to a plain Unix socket, keeping half-closed connections open.
 
 `echo x | docker exec -i ...` ends its input with close_notify and still expects output, as TLS 1.3
-allows (RFC 8446, section 6.1). asyncio's TLS closes both directions then, so both the API's TCP
-port and our own client use this instead.
+allows (RFC 8446, section 6.1). asyncio's TLS transport closes both directions at that point, so the
+API's TCP port and the hivewire client use this module instead.
 """
 
 from __future__ import annotations
@@ -17,14 +17,23 @@ from cluster.aio.task_group import TaskGroup
 
 READ_BYTES_MAX = 64 * 1024
 LINGER_S = 5.0
-"""How long the peer may take to close: closing first resets what it has not read yet."""
+"""Time to wait for the peer to close. Closing first could discard data that it has not read."""
 
 
 class TlsBridge:
-    """One connection: `handshake`, then `bridge`. The caller closes both sockets."""
+    """Relays data between a TLS connection and a plain socket.
+
+    Call `handshake`, then `bridge`. The caller closes both sockets.
+    """
 
     def __init__(self, tcp: socket.socket, context: ssl.SSLContext, host: str | None) -> None:
-        """host: the name that the server must prove; None: this side is the server."""
+        """Wrap a connected TCP socket in TLS.
+
+        Args:
+            tcp: The socket, which is made non-blocking.
+            context: TLS settings.
+            host: Server name to verify, or None to act as the server.
+        """
         tcp.setblocking(False)
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         tcp.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -33,7 +42,11 @@ class TlsBridge:
         self._tls = context.wrap_bio(self._incoming, self._outgoing, host is None, host)
 
     async def handshake(self) -> bytes:
-        """Return the peer's certificate (DER). Raises OSError."""
+        """Perform the TLS handshake and return the peer's DER certificate, or empty bytes.
+
+        Raises:
+            OSError: If the handshake fails or the connection closes.
+        """
         while True:
             try:
                 self._tls.do_handshake()
@@ -41,16 +54,17 @@ class TlsBridge:
             except ssl.SSLWantReadError:
                 pass
             finally:
-                await self._flush()  # also the alert that tells the peer why not
+                await self._flush()  # on failure, this sends the TLS alert
             self._incoming.write(await self._receive())
 
     async def bridge(self, plain: socket.socket) -> None:
-        """Copy both ways until either side has gone."""
+        """Relay data in both directions until either side closes the connection."""
         plain.setblocking(False)
         try:
             async with TaskGroup() as group:
                 decrypting = group.create_task(self._decrypt(plain))
-                await asyncio.sleep(0)  # lets it take what came with the handshake, see `_read_all`
+                # read data that arrived with the handshake first; see `_read_all`
+                await asyncio.sleep(0)
                 await self._encrypt(plain)
                 await wait_for_shutdown(plain)
                 self._tcp.shutdown(socket.SHUT_WR)
@@ -62,14 +76,15 @@ class TlsBridge:
         while data := await _receive_plain(plain):
             self._tls.write(data)
             await self._flush()
-        with suppress(ssl.SSLWantReadError):  # the peer's close_notify need not have come
+        with suppress(ssl.SSLWantReadError):  # the peer may not have sent close_notify yet
             self._tls.unwrap()
         await self._flush()
 
     async def _decrypt(self, plain: socket.socket) -> None:
         while True:
             data, is_last = self._read_all()
-            with suppress(ConnectionError):  # it reads no more, but its answer may be under way
+            # the reader has closed, but its response may still be in flight
+            with suppress(ConnectionError):
                 await asyncio.get_running_loop().sock_sendall(plain, data)
             if is_last:
                 break
@@ -79,9 +94,10 @@ class TlsBridge:
             await self._receive()
 
     def _read_all(self) -> tuple[bytes, bool]:
-        """Return what can be decrypted, and whether close_notify has come.
+        """Decrypt all buffered records, and return the data and whether close_notify arrived.
 
-        All of it: OpenSSL fails a connection that has unread records when it sends close_notify.
+        No record may be left, because OpenSSL fails a connection that has unread records when it
+        sends close_notify.
         """
         data = b""
         try:
@@ -93,7 +109,7 @@ class TlsBridge:
         return data, True
 
     async def _receive(self) -> bytes:
-        await asyncio.sleep(0)  # a socket that is always ready would keep the event loop to itself
+        await asyncio.sleep(0)  # an always-ready socket would otherwise starve the event loop
         data = await asyncio.get_running_loop().sock_recv(self._tcp, READ_BYTES_MAX)
         if not data:
             raise ConnectionResetError("the peer closed the connection")
@@ -106,5 +122,5 @@ class TlsBridge:
 async def _receive_plain(plain: socket.socket) -> bytes:
     try:
         return await asyncio.get_running_loop().sock_recv(plain, READ_BYTES_MAX)
-    except ConnectionResetError:  # closed with input unread; all output came before
+    except ConnectionResetError:  # the peer closed with unread input, after all of its output
         return b""

@@ -1,4 +1,4 @@
-"""The control loop: how soon it looks again."""
+"""Timing of the control loop's iterations."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ COOLDOWN_S = 0.5
 
 
 class _Workload:
-    """Wants work at given times, and keeps when it was looked at and when work was done."""
+    """Has work due at given times, and records when it was observed and when the work was done."""
 
     def __init__(self, due_at: Sequence[float]) -> None:
         self.changed = asyncio.Event()
@@ -50,14 +50,14 @@ class _Workload:
 
 
 @virtual
-async def test_work_that_comes_while_the_loop_rests_is_done_together() -> None:
+async def test_work_is_batched_during_cooldown() -> None:
     workload = _Workload([1.0, 1.1, 1.2, 1.3, 2.7])
     await workload.run(5.0)
     assert workload.done == [1.0, 1.5, 1.5, 1.5, 2.7]
 
 
 @virtual
-async def test_a_look_that_asks_for_nothing_is_not_rested_from() -> None:
+async def test_loop_skips_cooldown_when_there_are_no_actions() -> None:
     workload = _Workload([])
     asyncio.get_running_loop().call_at(1.0, workload.changed.set)
     asyncio.get_running_loop().call_at(1.1, workload.changed.set)
@@ -66,7 +66,7 @@ async def test_a_look_that_asks_for_nothing_is_not_rested_from() -> None:
 
 
 @virtual
-async def test_a_refusal_is_one_line_in_the_log_and_what_is_asked_for_comes_later(
+async def test_unavailable_error_is_logged_without_traceback_and_retried(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     class Refused(_Workload):

@@ -1,4 +1,4 @@
-"""Task groups: what a failed or cancelled group leaves of its task's cancellations."""
+"""The parent task's cancellation state after a task group fails or is canceled."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from tests.unit.virtual_time import virtual
 
 async def fail_after(seconds: float) -> None:
     await asyncio.sleep(seconds)
-    raise ValueError("as it is meant to")
+    raise ValueError("expected failure")
 
 
 async def fail_when_cancelled() -> None:
     try:
         await asyncio.sleep(60.0)
     finally:
-        raise ValueError("as it is meant to")
+        raise ValueError("expected failure")
 
 
 async def wait_too_long() -> None:
@@ -29,7 +29,7 @@ async def wait_too_long() -> None:
 
 
 async def is_ended_by_cancelling(work: Coroutine[None, None, None]) -> bool:
-    """Cancel `work` after a second, and tell whether that was its end."""
+    """Cancel `work` after one second, and return whether it ended as canceled."""
     async with asyncio.TaskGroup() as outer:
         task = outer.create_task(work)
         asyncio.get_running_loop().call_later(1.0, task.cancel)
@@ -44,7 +44,7 @@ def cancelling() -> int:
 
 @virtual
 @pytest.mark.parametrize("body_s", [0.0, 2.0])
-async def test_a_time_out_after_a_group_that_failed_is_one(body_s: float) -> None:
+async def test_timeout_raises_timeout_error_after_group_failed(body_s: float) -> None:
     async def fail() -> None:
         async with TaskGroup() as group:
             group.create_task(fail_after(1.0))
@@ -58,7 +58,7 @@ async def test_a_time_out_after_a_group_that_failed_is_one(body_s: float) -> Non
 
 
 @virtual
-async def test_who_is_cancelled_while_its_group_fails_hears_it_later() -> None:
+async def test_cancellation_is_delivered_later_when_group_fails() -> None:
     reached: list[str] = []
 
     async def one() -> None:
@@ -68,14 +68,14 @@ async def test_who_is_cancelled_while_its_group_fails_hears_it_later() -> None:
         except* ValueError:
             reached.append("failure")
         await asyncio.sleep(1.0)
-        reached.append("life goes on")
+        reached.append("continued")
 
     assert await is_ended_by_cancelling(one())
     assert reached == ["failure"]
 
 
 @virtual
-async def test_who_is_cancelled_in_a_group_without_failures_hears_it_once() -> None:
+async def test_cancellation_is_delivered_once_when_group_does_not_fail() -> None:
     reached: list[str] = []
 
     async def one() -> None:
@@ -90,7 +90,7 @@ async def test_who_is_cancelled_in_a_group_without_failures_hears_it_once() -> N
     assert reached == ["tidied up"]
 
 
-def test_the_cause_is_named_from_below_the_task_groups() -> None:
+def test_causes_flattens_nested_groups() -> None:
     disk, port = OSError("no space left on device"), OSError("address in use")
     inner = ExceptionGroup("unhandled errors in a TaskGroup", [disk])
     assert causes(ExceptionGroup("outer", [ExceptionGroup("middle", [inner]), port])) == [
