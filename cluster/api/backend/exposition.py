@@ -105,8 +105,8 @@ def render(families: Iterable[MetricFamily], *, is_openmetrics: bool = False) ->
         families: The metrics, which must have distinct names.
         is_openmetrics: Whether to use OpenMetrics instead of the Prometheus text format.
     """
-    encoder = openmetrics_format if is_openmetrics else text_format
-    return encoder.generate_latest(_Collector(families)).decode()
+    encode = openmetrics_format.generate_latest if is_openmetrics else text_format.generate_latest
+    return encode(_Collector(families)).decode()
 
 
 def _samples(

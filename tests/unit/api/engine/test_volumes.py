@@ -79,7 +79,7 @@ async def test_prune_removes_named_volumes_for_old_clients(engine: Caller) -> No
 
 
 @pytest.mark.parametrize(
-    ("body", "status", "words"),
+    ("body", "status", "message"),
     [
         ({"Name": "x1", "Driver": "rexray/dobs"}, 501, 'volume driver "rexray/dobs"'),
         ({"Name": "a/b"}, 400, "includes invalid characters"),
@@ -123,7 +123,7 @@ def test_mounts_round_trip_through_json() -> None:
 
 
 @pytest.mark.parametrize(
-    ("mount", "words"),
+    ("mount", "message"),
     [
         ({"Type": "npipe"}, '"npipe" are not offered'),
         ({"Type": "cluster"}, '"cluster" are not offered'),
