@@ -49,8 +49,8 @@ def names_to_remove(
         return (*image.tags, *image.digests)
     if tasks and not is_forced and _has_one_name(image):
         raise ConflictError(
-            f'conflict: unable to remove repository reference "{requested}" (must force) - container '
-            f"{tasks[0][:_ID_CHARS]} is using its referenced image {shown}"
+            f'conflict: unable to remove repository reference "{requested}" (must force) - '
+            f"container {tasks[0][:_ID_CHARS]} is using its referenced image {shown}"
         )
     if any(tag.repository == named.repository for tag in image.tags if tag != named):
         return (named,)

@@ -333,7 +333,7 @@ async def test_secrets_and_configs_are_files_at_any_path(
         assert await run(runtime, task) == (Exit(0), expected), root
     made = [etc / "hw-app" for etc in (Path("/etc"), image / "etc")]
     assert not any(path.exists() for path in made), "a mount point stays behind"
-    with pytest.raises(TaskRuntimeError, match="/etc is a directory, so no file can be mounted"):
+    with pytest.raises(TaskRuntimeError, match="a file at /etc: the target is a directory"):
         await run(runtime, replace(script("true"), files=(TaskFile("/etc", b"x"),)))
 
 
@@ -440,7 +440,7 @@ async def test_an_image_shares_nothing_with_the_node(
 ) -> None:
     (tmp_path / "alias").symlink_to(tmp_path)
     for image in ("/", tmp_path, tmp_path / "alias", tmp_path / "shared/keys"):
-        with pytest.raises(TaskRuntimeError, match="cannot be an image: it contains, or lies in"):
+        with pytest.raises(TaskRuntimeError, match="it overlaps the node's private path"):
             await runtime.prepare(execution("sh", image=str(image)))
 
 
@@ -477,7 +477,7 @@ async def test_a_task_is_told_why_its_program_is_not_there(
     program = tmp_path / "program"
     program.write_text("#!/bin/sh\n")
     program.chmod(0o755)
-    with pytest.raises(TaskRuntimeError, match=r"no such file .* folders that the node shares"):
+    with pytest.raises(TaskRuntimeError, match=r"no such file .* share a directory with `--share"):
         await run(runtime, execution(str(program)))
 
 
@@ -489,7 +489,7 @@ async def test_a_program_that_only_others_may_run_is_no_unshared_one(
     program.parent.mkdir(mode=0o700)
     program.write_text("#!/bin/sh\n")
     program.chmod(0o755)
-    with pytest.raises(TaskRuntimeError, match=r"it is there, .* \(`--user` chooses"):
+    with pytest.raises(TaskRuntimeError, match=r"the path exists, .* user with `--user`"):
         await run(runtime, execution(str(program)))
     assert (await run(runtime, replace(execution(str(program)), user="0")))[0] == Exit(0)
 
@@ -537,7 +537,7 @@ async def test_a_fork_bomb_stays_small(runtime: SupervisedRuntime) -> None:
 
 async def test_other_users(runtime: SupervisedRuntime) -> None:
     if not has_other_users():
-        with pytest.raises(TaskRuntimeError, match="cannot run as user 1234"):
+        with pytest.raises(TaskRuntimeError, match="failed to switch to user 1234"):
             await run(runtime, replace(script("true"), user="1234"))
         return
     task = replace(script("id -u; id -g; echo $HOME; touch /etc/hw"), user="nobody")

@@ -306,7 +306,7 @@ async def test_other_hosts_are_refused(outside: Shell, arguments: list[str]) -> 
 async def test_volumes(outside: Shell, tmp_path: Path) -> None:
     store = outside.backend.volumes = VolumeStore(tmp_path, outside.backend.now)
     assert await outside.run("volume", "create", "db", "--label", "a=b") == "db\n"
-    assert '"rexray" is not offered' in await outside.run(
+    assert '"rexray" is not supported' in await outside.run(
         "volume", "create", "-d", "rexray", code=1
     )
     assert await outside.run("volume", "ls") == "DRIVER   VOLUME NAME\nlocal    db\n"

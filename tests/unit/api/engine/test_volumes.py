@@ -144,7 +144,7 @@ def test_mounts_round_trip_through_json() -> None:
                 "Source": "v1",
                 "VolumeOptions": {"DriverConfig": {"Name": "cloudstor:aws"}},
             },
-            'volume driver "cloudstor:aws" is not offered',
+            'volume driver "cloudstor:aws" is not supported',
         ),
     ],
 )
