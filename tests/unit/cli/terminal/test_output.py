@@ -65,6 +65,36 @@ def test_values_in_templates() -> None:
     assert template.render("{{json .}}", value) == '{"M":{"b":true,"a":null},"S":"x"}'
 
 
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ('{{index .Labels "a.b c"}}', "1"),
+        ('{{index .Labels "missing"}}', "<no value>"),
+        ('{{index .Ports 1 "Port"}} {{(index .Ports 0).Port}}', "443 80"),
+        ("{{json (index .Ports 0)}}", '{"Port":80}'),
+        ("{{range .Ports}}{{.Port}}{{.Mode}};{{end}}", "80<no value>;443host;"),
+        ("{{range $k, $v := .Labels}}{{$k}}={{$v}},{{end}}", "a.b c=1,z=2,"),
+        ("{{range $p := .Ports}}{{range $.Labels}}{{$p.Port}}{{.}} {{end}}{{end}}",
+         "801 802 4431 4432 "),
+        ("{{range .Ports}} {{- println .Port -}} {{end}}", "80\n443\n"),
+        ("{{range .Labels.Missing}}x{{end}}", ""),
+    ],
+)  # fmt: skip
+def test_template_supports_index_and_range(text: str, expected: str) -> None:
+    ports = [{"Port": 80}, {"Port": 443, "Mode": "host"}]
+    assert template.render(text, {"Labels": {"z": "2", "a.b c": "1"}, "Ports": ports}) == expected
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["{{end}}", "{{index}}", "{{index .A 1}}", "{{index .A .A}}", "{{(.A}}", "{{.A)}}", "{{$x}}",
+     '{{"a}}', "{{json .A .A}}", "{{if .A}}{{end}}", "{{range .A}}{{else}}{{end}}"],
+)  # fmt: skip
+def test_malformed_template_is_a_usage_error(text: str) -> None:
+    with pytest.raises(click.UsageError):
+        template.render(text, {"A": [1]})
+
+
 def test_ago() -> None:
     now = datetime(2026, 1, 1, 0, 1, 5, tzinfo=UTC)
     assert ago("2026-01-01T00:00:00.123456Z", now) == "About a minute ago"
