@@ -8,6 +8,7 @@ from collections.abc import Mapping
 import click
 
 from cluster.client.errors import EXIT_INTERRUPTED
+from cluster.model.version import VERSION
 
 _COMMANDS: Mapping[str, tuple[str, str]] = {
     "config": ("cluster.cli.commands.secret_config", "config"),
@@ -113,6 +114,13 @@ class _Commands(click.Group):
     default="",
     metavar="NAME",
     help="A context of docker's; else DOCKER_CONTEXT.",
+)
+@click.version_option(
+    VERSION,
+    "-v",
+    "--version",
+    message="hivewire version %(version)s",
+    help="Print version information and quit.",
 )
 def main(host: str, context: str) -> None:
     """Docker Swarm's service networks for processes, without the Docker Engine."""

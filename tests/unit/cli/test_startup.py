@@ -10,6 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from cluster.cli.main import main
+from cluster.model.version import VERSION
 
 SLOW = ("aiohttp", "asyncio", "msgspec", "cryptography", "rich", "pyroute2", "cluster.api")
 
@@ -50,3 +51,7 @@ def test_help_and_usage_errors() -> None:
     assert "Exit codes" in CliRunner().invoke(main, ["--help"]).output
     assert CliRunner().invoke(main, ["nonsense"]).exit_code == 2
     assert CliRunner().invoke(main, ["service", "create"]).exit_code == 2
+
+
+def test_version_option_needs_no_daemon() -> None:
+    assert CliRunner().invoke(main, ["--version"]).output == f"hivewire version {VERSION}\n"
