@@ -8,6 +8,8 @@ answers; 130 interrupted.
 
 Modules:
     commands: The commands of `hivewire`, one module per command group.
+    config_option: The `--config` option of `hivewire daemon`, which reads option defaults from a
+        TOML file.
     main: Entry point: groups of commands, each imported only when it is used.
     provision: Installs hivewire on remote hosts over SSH.
     stack: Deploys a stack and reports its progress.

@@ -9,6 +9,7 @@ from typing import BinaryIO, TextIO
 import click
 
 from cluster.cli.terminal.options import client
+from cluster.cli.terminal.output import echo
 from cluster.linux.atomic_file import write_private
 
 _KEY_HEADER = "Hivewire-Backup-Key"
@@ -29,7 +30,7 @@ def backup(*, file: Path, quiet: bool) -> None:
         write_private(file.absolute(), archive)
     if not quiet:
         key = daemon.get("/hivewire/backup/key").text("Key")
-        click.echo(f"The backup opens with this key alone. Keep it elsewhere:\n\n{key}", err=True)
+        echo(f"The backup opens with this key alone. Keep it elsewhere:\n\n{key}", err=True)
 
 
 @click.command("backup-key")
@@ -37,10 +38,10 @@ def backup(*, file: Path, quiet: bool) -> None:
 def backup_key(*, rotate: bool) -> None:
     """Print the key that this cluster's backups open with."""
     if rotate:
-        click.echo(client().post("/hivewire/backup/key/rotate").text("Key"))
-        click.echo("Save this key. Existing backups still require the previous key.", err=True)
+        echo(client().post("/hivewire/backup/key/rotate").text("Key"))
+        echo("Save this key. Existing backups still require the previous key.", err=True)
     else:
-        click.echo(client().get("/hivewire/backup/key").text("Key"))
+        echo(client().get("/hivewire/backup/key").text("Key"))
 
 
 @click.command()
@@ -57,9 +58,9 @@ def restore(*, file: BinaryIO, key_file: TextIO | None, advertise_addr: str) -> 
         file.read(),
         headers={_KEY_HEADER: key},
     )
-    click.echo(f"Swarm restored: current node ({node_id.text('')}) is its only manager.")
+    echo(f"Swarm restored: current node ({node_id.text('')}) is its only manager.")
     if client().get(f"/nodes/{node_id.text('')}").text("Spec.Availability") == "pause":
-        click.echo(
+        echo(
             "WARNING: this node is paused. A backup contains no volume data: restore the node's "
             "volumes (`hivewire volume ls`), then run "
             "`hivewire node update --availability active self`.",

@@ -6,12 +6,10 @@ the machine could join a cluster.
 
 from __future__ import annotations
 
-import importlib
-
 import click
 
 from cluster.cli.terminal.options import client, format_option
-from cluster.cli.terminal.output import Table, show
+from cluster.cli.terminal.output import Table, echo, show
 from cluster.client.errors import EXIT_ERROR, DaemonUnreachableError
 from cluster.linux.default_paths import default_data_root
 
@@ -31,7 +29,7 @@ def doctor(style: str) -> None:
     try:
         response = client().get("/hivewire/doctor").items()
     except DaemonUnreachableError as error:
-        click.echo(f"{error.format_message()}\nChecking whether one can run here.\n", err=True)
+        echo(f"{error.format_message()}\nChecking whether one can run here.\n", err=True)
         rows = _check_here()
     else:
         rows = [{name: item.text(name) for name in _HEADERS} for item in response]
@@ -42,8 +40,10 @@ def doctor(style: str) -> None:
 
 
 def _check_here() -> list[dict[str, str]]:
-    checks = importlib.import_module("cluster.node.doctor.host_checks")
-    found = checks.check_without_daemon(default_data_root())
+    # Imports the data plane, which is slow and is needed only without a daemon.
+    from cluster.node.doctor.host_checks import check_without_daemon  # noqa: PLC0415
+
+    found = check_without_daemon(default_data_root())
     return [
         {"Verdict": f.verdict.value, "Node": f.node, "Check": f.check, "Text": f.text}
         for f in found

@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
-import sys
+from collections.abc import Iterable
 from datetime import UTC, datetime
 
 import click
 
 from cluster.cli.terminal.options import client, format_option, list_options
-from cluster.cli.terminal.output import Table, short, show, show_objects, time_fields
+from cluster.cli.terminal.output import (
+    Bar,
+    DrawBars,
+    Table,
+    echo,
+    progress_display,
+    short,
+    show,
+    show_objects,
+    time_fields,
+)
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.api import segment
 from cluster.client.errors import CliError, for_each
@@ -19,6 +29,7 @@ _HEADERS = {
     "Repository": "REPOSITORY", "Tag": "TAG", "ImageID": "IMAGE ID", "Created": "CREATED",
     "Size": "SIZE",
 }  # fmt: skip
+_LAYER_STEPS = {"Pulling fs layer": 0, "Extracting": 1, "Pull complete": 2}
 _NONE = "<none>"
 _ALGORITHM = "sha256:"
 
@@ -66,14 +77,41 @@ def pull(*, name: str) -> None:
     """Pull an image before a task needs it."""
     is_tagged = ":" in name.rpartition("/")[2]
     query = {"fromImage": name if is_tagged else f"{name}:latest"}
-    with client().stream("/images/create", query, method="POST") as response:
-        for text in response:
-            line = decode(text)
-            if error := line.text("error"):
-                raise CliError(error)
-            if not line.fields("progressDetail") or sys.stderr.isatty():
-                prefix = f"{line.text('id')}: " if line.text("id") else ""
-                click.echo(prefix + line.text("status"))
+    with (
+        client().stream("/images/create", query, method="POST") as response,
+        progress_display() as draw,
+    ):
+        summary = show_pull(map(decode, response), draw)
+    for line in summary:
+        echo(line)
+
+
+def show_pull(messages: Iterable[JsonObject], draw: DrawBars | None) -> list[str]:
+    """Display the progress messages of a pull, as bars if `draw` is given or else as plain lines.
+
+    Returns:
+        The lines to print after the progress display has closed.
+
+    Raises:
+        CliError: If a message reports an error.
+    """
+    bars: dict[tuple[str, bool], Bar] = {}
+    summary: list[str] = []
+    for message in messages:
+        if error := message.text("error"):
+            raise CliError(error)
+        label, status = message.text("id"), message.text("status")
+        received_bytes = message.number("progressDetail.current")
+        if not label:
+            summary.append(status)
+        elif draw:
+            total = len(_LAYER_STEPS) - 1 if status in _LAYER_STEPS else 0
+            text = f"{human_size(received_bytes)} downloaded" if received_bytes else status
+            bars[label, bool(received_bytes)] = (label, _LAYER_STEPS.get(status, 0), total, text)
+            draw(list(bars.values()))
+        elif not received_bytes:
+            echo(f"{label}: {status}")
+    return summary
 
 
 @image.command()
@@ -103,7 +141,7 @@ def _print_removed(removed: list[JsonObject]) -> None:
     for item in removed:
         for word in ("Untagged", "Deleted"):
             if name := item.text(word):
-                click.echo(f"{word}: {name}")
+                echo(f"{word}: {name}")
 
 
 @image.command()
@@ -117,4 +155,4 @@ def prune(*, is_all: bool, force: bool) -> None:
     query = {"filters": {"dangling": ["false" if is_all else "true"]}}
     pruned = client().post("/images/prune", query)
     _print_removed(pruned.items("ImagesDeleted"))
-    click.echo(f"Total reclaimed space: {human_size(pruned.number('SpaceReclaimed'))}")
+    echo(f"Total reclaimed space: {human_size(pruned.number('SpaceReclaimed'))}")

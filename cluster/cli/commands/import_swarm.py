@@ -7,6 +7,7 @@ from pathlib import Path
 
 import click
 
+from cluster.cli.terminal.output import echo
 from cluster.client.api import Client, segment
 from cluster.client.endpoint import resolve_host
 from cluster.client.errors import ApiError, CliError, DaemonUnreachableError
@@ -64,9 +65,9 @@ def import_swarm(*, host: str, side_by_side: bool, port_offset: int, directory: 
     except OSError as error:
         raise CliError(f"cannot write to {directory}: {error.strerror}") from None
     for note in sorted(bundle.notes, key=lambda note: note.is_blocking):
-        click.echo(f"{'REFUSED' if note.is_blocking else 'differs'}  {note.subject}: {note.text}")
+        echo(f"{'REFUSED' if note.is_blocking else 'differs'}  {note.subject}: {note.text}")
     stacks = ", ".join(sorted(path.name for path in directory.glob("*.yml"))) or "no stack file"
-    click.echo(f"Wrote {stacks}. Next: follow {directory / GUIDE}")
+    echo(f"Wrote {stacks}. Next: follow {directory / GUIDE}")
 
 
 def _read(docker: Client) -> dict[str, object]:

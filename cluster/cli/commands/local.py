@@ -9,6 +9,7 @@ from pathlib import Path
 
 import click
 
+from cluster.cli.terminal.output import Table, echo, is_terminal, show
 from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.local.control import ControlRequest, ControlResponse, ports_at, send_request
@@ -82,12 +83,12 @@ def up(
     except OSError as error:
         raise click.ClickException(f"{directory}: {error.strerror}") from error
     first = layout.nodes[0]
-    click.echo(f"\nTalk to it:\n  export DOCKER_HOST=unix://{layout.socket(first)}")
-    click.echo("  hivewire node ls     (or: docker node ls)")
-    click.echo(f"Published ports answer on {first.host_address} and the other nodes' addresses.")
+    echo(f"\nTalk to it:\n  export DOCKER_HOST=unix://{layout.socket(first)}")
+    echo("  hivewire node ls     (or: docker node ls)")
+    echo(f"Published ports answer on {first.host_address} and the other nodes' addresses.")
     if not is_host_writable:
         user = "`nobody`, or who `--user` names," if os.geteuid() == 0 else "you"
-        click.echo(f"Tasks run as {user} and change no file of this machine (`--host-writable`).")
+        echo(f"Tasks run as {user} and change no file of this machine (`--host-writable`).")
 
 
 @local.command()
@@ -98,7 +99,7 @@ def down(directory: Path) -> None:
         stop(load(directory))
     except ClusterError as error:
         raise click.ClickException(str(error)) from error
-    click.echo("The local cluster is gone.")
+    echo("The local cluster is gone.")
 
 
 @local.command()
@@ -123,14 +124,18 @@ def status(directory: Path, style: str) -> None:
         for n in response.nodes
     ]
     for warning in _warnings(layout, response):
-        click.echo(f"Warning: {warning}.", err=True)
+        echo(f"Warning: {warning}.", err=True)
     names = ("node", "state", "address", "host_address", "socket", "ports")
     if style == "json":
-        click.echo(json.dumps([dict(zip(names, row, strict=True)) for row in rows]))
+        echo(json.dumps([dict(zip(names, row, strict=True)) for row in rows]))
+        return
+    if is_terminal():
+        headers = {name.title(): name.upper().replace("_", " ") for name in names}
+        show(Table(headers, [dict(zip(headers, row, strict=True)) for row in rows]), style)
         return
     width = max(len(n.socket) for n in response.nodes) + 2
     for row in [tuple(name.upper().replace("_", " ") for name in names), *rows]:
-        click.echo(f"{row[0]:6}{row[1]:9}{row[2]:14}{row[3]:14}{row[4]:{width}}{row[5]}".rstrip())
+        echo(f"{row[0]:6}{row[1]:9}{row[2]:14}{row[3]:14}{row[4]:{width}}{row[5]}".rstrip())
 
 
 def _warnings(layout: Layout, response: ControlResponse) -> list[str]:
@@ -163,7 +168,7 @@ def _node_error(layout: Layout, node: LocalNode) -> str:
 def kill(node: str, tasks: bool, directory: Path) -> None:
     """Kill -9 a node's daemon."""
     _command(directory, ControlRequest(do="kill", node=node, tasks=tasks))
-    click.echo(node)
+    echo(node)
 
 
 @local.command(name="start")
@@ -184,7 +189,7 @@ def start_node(node: str, directory: Path) -> None:
             time.sleep(PAUSE_S)
         else:
             break
-    click.echo(node)
+    echo(node)
 
 
 def _command(directory: Path, request: ControlRequest) -> Layout:

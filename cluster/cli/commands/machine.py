@@ -26,6 +26,7 @@ from cluster.cli.provision import host, packages
 from cluster.cli.provision.host import print_step
 from cluster.cli.provision.ssh import RemoteShell, connect
 from cluster.cli.terminal.options import client
+from cluster.cli.terminal.output import echo
 from cluster.cli.terminal.values import duration_ns
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
@@ -193,7 +194,7 @@ def remove(
 def challenges() -> None:
     """Print the nonces that this node has received. `add` and `rm` run this over SSH."""
     for challenge in client().get("/hivewire/challenges").items():
-        click.echo(challenge.text("Nonce"))
+        echo(challenge.text("Nonce"))
 
 
 def _connect(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from cluster.cli.terminal.options import client, format_option, list_options
-from cluster.cli.terminal.output import Table, short, show, show_objects
+from cluster.cli.terminal.output import Table, echo, short, show, show_objects
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.cli.terminal.values import key_values, only_one
 from cluster.client.api import segment
@@ -86,7 +86,7 @@ def create(
         "Options": key_values(options),
         "Labels": key_values(labels),
     })  # fmt: skip
-    click.echo(response.text("Id"))
+    echo(response.text("Id"))
 
 
 @network.command()
@@ -122,7 +122,7 @@ def remove(*, names: tuple[str, ...], force: bool) -> None:
             if not force and daemon.get(path).flag("Ingress"):
                 click.confirm(f"Delete {name}? No port can be published without it.", abort=True)
             daemon.delete(path)
-            click.echo(name)
+            echo(name)
         except ApiError as error:
             if not (force and error.status == 404):  # noqa: PLR2004  (HTTP: not found)
                 raise
@@ -138,4 +138,4 @@ def prune(*, force: bool) -> None:
         click.confirm("Delete all networks that no service uses?", abort=True)
     deleted = client().post("/networks/prune").texts("NetworksDeleted")
     if deleted:
-        click.echo("Deleted Networks:\n" + "\n".join(deleted))
+        echo("Deleted Networks:\n" + "\n".join(deleted))

@@ -9,7 +9,7 @@ import click
 
 from cluster.cli.commands.task import show_tasks
 from cluster.cli.terminal.options import client, format_option, list_options
-from cluster.cli.terminal.output import Table, show, show_objects
+from cluster.cli.terminal.output import Table, echo, show, show_objects
 from cluster.cli.terminal.values import duration_ns, key_values
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.api import Client, segment
@@ -99,7 +99,7 @@ def update(
     if role:
         spec["Role"] = role
     _put_spec(daemon, item, spec)
-    click.echo(name)
+    echo(name)
 
 
 @node.command()
@@ -122,10 +122,10 @@ def _set_roles(names: tuple[str, ...], role: str, done: str) -> None:
     def set_role(name: str) -> None:
         item = _find(daemon, name)
         if item.text("Spec.Role") == role:
-            click.echo(f"Node {name} is already a {role}.")
+            echo(f"Node {name} is already a {role}.")
             return
         _put_spec(daemon, item, {**item.fields("Spec"), "Role": role})
-        click.echo(done.format(name))
+        echo(done.format(name))
 
     for_each(names, set_role)
 
@@ -145,7 +145,7 @@ def remove(*, names: tuple[str, ...], force: bool) -> None:
 
     def delete(name: str) -> None:
         remove_node(daemon, name, force=force)
-        click.echo(name)
+        echo(name)
 
     for_each(names, delete)
 
@@ -157,7 +157,7 @@ def remove_node(daemon: Client, name: str, *, force: bool) -> None:
 
 def _print_warnings(result: JsonObject) -> None:
     for warning in result.texts("Warnings"):
-        click.echo(f"WARNING: {warning}", err=True)
+        echo(f"WARNING: {warning}", err=True)
 
 
 @node.command()

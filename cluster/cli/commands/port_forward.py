@@ -11,6 +11,7 @@ from contextlib import ExitStack, suppress
 import click
 
 from cluster.cli.terminal.options import client
+from cluster.cli.terminal.output import echo
 from cluster.cli.terminal.target import container_path
 from cluster.cli.terminal.values import PORT_MAX
 from cluster.client.api import Client
@@ -45,7 +46,7 @@ def port_forward(*, name: str, ports: tuple[tuple[int, int], ...], address: str)
         for local, remote in ports:
             remotes[stack.enter_context(_listen(address, local))] = remote
         for listener, remote in remotes.items():
-            click.echo(f"Forwarding from {address}:{listener.getsockname()[1]} to {name}:{remote}")
+            echo(f"Forwarding from {address}:{listener.getsockname()[1]} to {name}:{remote}")
         slots = threading.Semaphore(CONNECTIONS_MAX)
         while True:
             for listener in select.select(list(remotes), [], [])[0]:

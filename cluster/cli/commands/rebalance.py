@@ -7,6 +7,7 @@ import time
 import click
 
 from cluster.cli.terminal.options import client, detach_options
+from cluster.cli.terminal.output import echo
 from cluster.cli.terminal.progress import POLL_PERIOD_S
 from cluster.client.api import Client, segment
 from cluster.client.errors import CliError, for_each
@@ -32,7 +33,7 @@ def rebalance(*, names: tuple[str, ...], dry_run: bool, detach: bool, quiet: boo
             f"{name}.{it.number('Slot')}: {it.text('From')} -> {it.text('To')}" for it in moves
         ]
         if not quiet:
-            click.echo("\n".join(lines) or f"{name}: nothing to move")
+            echo("\n".join(lines) or f"{name}: nothing to move")
         if moves and not dry_run and not detach:
             _wait(daemon, name, moves, plan.number("Timeout") / 1e9)
 

@@ -11,7 +11,7 @@ from typing import BinaryIO
 import click
 
 from cluster.cli.terminal.options import client, detach_options, format_option, list_options
-from cluster.cli.terminal.output import Table, short, show, show_objects, time_fields
+from cluster.cli.terminal.output import Table, echo, short, show, show_objects, time_fields
 from cluster.cli.terminal.progress import wait_until_converged
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.cli.terminal.values import key_values
@@ -62,7 +62,7 @@ def create(
     """Create one with the data of FILE; `-` is the standard input."""
     body = {"Name": name, "Labels": key_values(labels), "Data": _encoded(file)}
     templating = {"Templating": {"Name": template_driver}} if template_driver else {}
-    click.echo(client().post(f"{_path()}/create", body={**body, **templating}).text("ID"))
+    echo(client().post(f"{_path()}/create", body={**body, **templating}).text("ID"))
 
 
 def _encoded(file: BinaryIO) -> str:
@@ -93,7 +93,7 @@ def update(*, name: str, file: BinaryIO | None, rollback: bool, detach: bool, qu
         response = daemon.post(f"{path}/rollback", body={})
     else:
         response = daemon.post(f"{path}/replace", body={"Data": _encoded(file)})
-    click.echo(response.text("ID"))
+    echo(response.text("ID"))
     if not detach:
         for service in response.texts("Services"):
             wait_until_converged(daemon, service, quiet=quiet)
@@ -107,7 +107,7 @@ def remove(*, names: tuple[str, ...]) -> None:
 
     def delete(name: str) -> None:
         daemon.delete(_path(name))
-        click.echo(name)
+        echo(name)
 
     for_each(names, delete)
 

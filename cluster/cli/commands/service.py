@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+
 import click
 
 from cluster.cli.commands.file_reference import with_references
@@ -11,7 +13,7 @@ from cluster.cli.commands.task import show_tasks
 from cluster.cli.terminal.hostnames import format_hostnames
 from cluster.cli.terminal.logs import LogStyle, print_logs
 from cluster.cli.terminal.options import client, detach_options, format_option, list_options
-from cluster.cli.terminal.output import Table, image_name, short, show, show_objects
+from cluster.cli.terminal.output import Table, echo, image_name, short, show, show_objects
 from cluster.cli.terminal.progress import wait_until_converged
 from cluster.cli.terminal.target import find_task
 from cluster.cli.terminal.values import filters as parse_filters
@@ -135,9 +137,9 @@ def create(
     spec, headers = images.pinned(new_spec(image, command, with_references(daemon, options)))
     response = daemon.post("/services/create", body=spec, headers=headers)
     service_id = response.text("ID")
-    click.echo(service_id)
+    echo(service_id)
     for warning in response.texts("Warnings"):
-        click.echo(warning, err=True)
+        echo(warning, err=True)
     if not detach:
         wait_until_converged(daemon, service_id, quiet=quiet)
 
@@ -192,7 +194,7 @@ def _scale(daemon: Client, name: str, replicas: int) -> str:
         raise CliError(f"{name}: scale can only be used with replicated mode")
     spec = {**item.fields("Spec"), "Mode": {"Replicated": {"Replicas": replicas}}}
     _post_update(daemon, item, spec, {})
-    click.echo(f"{name} scaled to {replicas}")
+    echo(f"{name} scaled to {replicas}")
     return item.text("ID")
 
 
@@ -234,7 +236,7 @@ def update(*, name: str, rollback: bool, detach: bool, quiet: bool, **options: o
 
             spec, _ = ImageResolver(daemon, "always", has_login=False).pinned(spec)
         _post_update(daemon, item, spec, {})
-    click.echo(name)
+    echo(name)
     if not detach:
         wait_until_converged(daemon, item.text("ID"), quiet=quiet, is_rollback=rollback)
 
@@ -243,8 +245,6 @@ def _prepare(daemon: Client, options: dict[str, object]) -> dict[str, object]:
     """Return the options with the command split, and networks, secrets and configs by id."""
     prepared = with_references(daemon, options)
     if options["args"] is not None:
-        import shlex  # noqa: PLC0415  (used by this option only)
-
         prepared["args"] = shlex.split(str(options["args"]))
     prepared["network_rm"] = tuple(
         daemon.get(f"/networks/{segment(network)}").text("Id")
@@ -260,7 +260,7 @@ def _post_update(
     path = f"/services/{segment(item.text('ID'))}/update"
     response = daemon.post(path, {"version": version, **query}, spec)
     for warning in response.texts("Warnings"):
-        click.echo(warning, err=True)
+        echo(warning, err=True)
 
 
 @service.command()
@@ -271,7 +271,7 @@ def rollback(*, name: str, detach: bool, quiet: bool) -> None:
     daemon = client()
     item = daemon.get(f"/services/{segment(name)}")
     _post_update(daemon, item, item.fields("Spec"), {"rollback": "previous"})
-    click.echo(name)
+    echo(name)
     if not detach:
         wait_until_converged(daemon, item.text("ID"), quiet=quiet, is_rollback=True)
 
@@ -284,7 +284,7 @@ def remove(*, names: tuple[str, ...]) -> None:
 
     def delete(name: str) -> None:
         daemon.delete(f"/services/{segment(name)}")
-        click.echo(name)
+        echo(name)
 
     for_each(names, delete)
 

@@ -13,7 +13,7 @@ import click
 from cluster.cli.commands.service import show_services
 from cluster.cli.commands.task import show_tasks
 from cluster.cli.terminal.options import client, detach_options, format_option, list_options
-from cluster.cli.terminal.output import Table, show
+from cluster.cli.terminal.output import Table, echo, show
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
@@ -87,20 +87,20 @@ def deploy(
     project = _load(files, profiles)
     desired = _checked(translate, project, _stack_name(name, project), _read)
     for note in desired.notes if not quiet else ():
-        click.echo(f"note: {note}", err=True)
+        echo(f"note: {note}", err=True)
     if not desired.services and not prune:
         raise CliError("the file has no services, or only those of other profiles: nothing to do")
     images = ImageResolver(client(), resolve_image, has_login=with_registry_auth)
     deployment = Deployment(client(), desired, images, is_pruned=prune)
     deployment.plan()
     if not quiet or dry_run:
-        click.echo("\n".join(deployment.lines()))
+        echo("\n".join(deployment.lines()))
     if dry_run:
         return
     past = past_failures(client(), desired.name)
     deployment.perform()
     for warning in deployment.warnings:
-        click.echo(warning, err=True)
+        echo(warning, err=True)
     if not detach:
         wait_until_up(client(), desired.name, past, quiet=quiet)
 
@@ -211,7 +211,7 @@ def remove(*, names: tuple[str, ...]) -> None:
             title = item.text("Spec.Name") or item.text("Name")
             try:
                 daemon.delete(f"/{kind}s/{segment(identifier)}")
-                click.echo(f"Removed {kind} {title}")
+                echo(f"Removed {kind} {title}")
             except ApiError as error:
                 failures.append(f"{kind} {title}: {error.reason}")
     if failures:

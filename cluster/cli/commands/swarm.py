@@ -11,6 +11,7 @@ import click
 
 from cluster.cli.commands.backup import backup, backup_key, restore
 from cluster.cli.terminal.options import client
+from cluster.cli.terminal.output import echo
 from cluster.cli.terminal.values import duration_ns
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
@@ -151,9 +152,9 @@ def init(
             ),
         },
     }).text("")  # fmt: skip
-    click.echo(f"Swarm initialized: current node ({node_id}) is now a manager.\n")
+    echo(f"Swarm initialized: current node ({node_id}) is now a manager.\n")
     _print_join_command(daemon, "worker")
-    click.echo("To add a manager to this swarm, run 'hivewire swarm join-token manager'.")
+    echo("To add a manager to this swarm, run 'hivewire swarm join-token manager'.")
     if autolock:
         _print_unlock_key(daemon)
     _warn(daemon)
@@ -193,7 +194,7 @@ def join(
         "Availability": availability,
     })  # fmt: skip
     is_manager = daemon.get("/info").flag("Swarm.ControlAvailable")
-    click.echo(f"This node joined a swarm as a {'manager' if is_manager else 'worker'}.")
+    echo(f"This node joined a swarm as a {'manager' if is_manager else 'worker'}.")
     _warn(daemon)
 
 
@@ -206,7 +207,7 @@ def _warn(daemon: Client) -> None:
         return
     for finding in findings:
         if finding.text("Node") == hostname and finding.text("Verdict") != "ok":
-            click.echo(f"WARNING: {finding.text('Check')}: {finding.text('Text')}", err=True)
+            echo(f"WARNING: {finding.text('Check')}: {finding.text('Text')}", err=True)
 
 
 @swarm.command()
@@ -214,7 +215,7 @@ def _warn(daemon: Client) -> None:
 def leave(*, force: bool) -> None:
     """Leave the cluster; this node's tasks are stopped."""
     client().post("/swarm/leave", {"force": "1"} if force else None)
-    click.echo("Node left the swarm.")
+    echo("Node left the swarm.")
 
 
 @swarm.command("join-token")
@@ -232,9 +233,9 @@ def join_token(role: str, *, quiet: bool, rotate: bool) -> None:
             cluster.fields("Spec"),
         )
         if not quiet:
-            click.echo(f"Successfully rotated {role} join token.\n")
+            echo(f"Successfully rotated {role} join token.\n")
     if quiet:
-        click.echo(daemon.get("/swarm").text(f"JoinTokens.{role.capitalize()}"))
+        echo(daemon.get("/swarm").text(f"JoinTokens.{role.capitalize()}"))
     else:
         _print_join_command(daemon, role)
 
@@ -308,7 +309,7 @@ def update(
         before = cluster.at("Spec.ACME")
         spec["ACME"] = _acme(before, acme_directory, acme_mail, acme_ca, is_agreed=acme_agree)
     daemon.post("/swarm/update", {"version": _version(cluster)}, spec)
-    click.echo("Swarm updated.")
+    echo("Swarm updated.")
     if autolock:
         _print_unlock_key(daemon)
 
@@ -332,7 +333,7 @@ def unlock_key(*, quiet: bool, rotate: bool) -> None:
         query = {"version": _version(cluster), "rotateManagerUnlockKey": "true"}
         daemon.post("/swarm/update", query, cluster.fields("Spec"))
     if quiet:
-        click.echo(daemon.get("/swarm/unlockkey").text("UnlockKey"))
+        echo(daemon.get("/swarm/unlockkey").text("UnlockKey"))
     else:
         _print_unlock_key(daemon)
 
@@ -341,9 +342,7 @@ def _print_unlock_key(daemon: Client) -> None:
     key = daemon.get("/swarm/unlockkey").text("UnlockKey")
     if not key:
         raise CliError("no unlock key is set: `hivewire swarm update --autolock` makes one")
-    click.echo(
-        f"After a restart, only `hivewire swarm unlock` and this key open a manager:\n\n{key}"
-    )
+    echo(f"After a restart, only `hivewire swarm unlock` and this key open a manager:\n\n{key}")
 
 
 @swarm.command()
@@ -380,9 +379,9 @@ def rotate_tls_keys() -> None:
     """
     result = client().post("/hivewire/tls-keys/rotate")
     names = ", ".join(result.texts("Names"))
-    click.echo(f"Ordering new certificates for {names}." if names else "No service uses ACME.")
+    echo(f"Ordering new certificates for {names}." if names else "No service uses ACME.")
     for warning in result.texts("Warnings"):
-        click.echo(f"WARNING: {warning}", err=True)
+        echo(f"WARNING: {warning}", err=True)
 
 
 for command in (backup, backup_key, restore):
@@ -397,6 +396,6 @@ def _print_join_command(daemon: Client, role: str) -> None:
     token = daemon.get("/swarm").text(f"JoinTokens.{role.capitalize()}")
     node_id = daemon.get("/info").text("Swarm.NodeID")
     address = daemon.get(f"/nodes/{segment(node_id)}").text("ManagerStatus.Addr")
-    click.echo(f"To add a {role} to this swarm, run the following command:\n")
+    echo(f"To add a {role} to this swarm, run the following command:\n")
     # As an argument, every user of that machine could read it (ps).
-    click.echo(f"    echo {token} | hivewire swarm join --token - {address}\n")
+    echo(f"    echo {token} | hivewire swarm join --token - {address}\n")

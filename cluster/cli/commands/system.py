@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import json
 from datetime import UTC, datetime
-from importlib.metadata import PackageNotFoundError
-from importlib.metadata import version as package_version
 
 import click
 
 from cluster.cli.terminal import template
 from cluster.cli.terminal.options import client, format_option
+from cluster.cli.terminal.output import echo
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.client.errors import DaemonUnreachableError
 from cluster.client.json_object import JsonObject, decode
 from cluster.model.units import human_size
+from cluster.model.version import VERSION
 
 
 @click.command()
@@ -27,29 +27,20 @@ def version(style: str) -> None:
     except DaemonUnreachableError as error:
         server, problem = None, error
     versions = {
-        "Client": {"Version": _own_version()},
+        "Client": {"Version": VERSION},
         "Server": server.raw() if server is not None else None,
     }
     if style == "json":
-        click.echo(json.dumps(versions))
+        echo(json.dumps(versions))
     elif style:
-        click.echo(template.render(style, versions))
+        echo(template.render(style, versions))
     else:
-        click.echo(f"Client:  {_own_version()}")
+        echo(f"Client:  {VERSION}")
         if server is not None:
-            click.echo(f"Server:  {server.text('Version')}")
-            click.echo(
-                f"API:     {server.text('ApiVersion')} (from {server.text('MinAPIVersion')})"
-            )
+            echo(f"Server:  {server.text('Version')}")
+            echo(f"API:     {server.text('ApiVersion')} (from {server.text('MinAPIVersion')})")
     if problem is not None:
         raise problem
-
-
-def _own_version() -> str:
-    try:
-        return package_version("hivewire")
-    except PackageNotFoundError:
-        return "unknown"
 
 
 @click.command()
@@ -58,14 +49,14 @@ def info(style: str) -> None:
     """Show this node and its cluster."""
     engine = client().get("/info")
     if style == "json":
-        click.echo(json.dumps(engine.raw()))
+        echo(json.dumps(engine.raw()))
     elif style:
-        click.echo(template.render(style, engine.raw()))
+        echo(template.render(style, engine.raw()))
     else:
         for name, value in _lines(engine):
-            click.echo(f"{name + ':':<20}{value}")
+            echo(f"{name + ':':<20}{value}")
         for warning in engine.texts("Warnings"):
-            click.echo(f"WARNING: {warning.removeprefix('WARNING: ')}", err=True)
+            echo(f"WARNING: {warning.removeprefix('WARNING: ')}", err=True)
 
 
 def _lines(engine: JsonObject) -> list[tuple[str, str]]:
@@ -110,7 +101,7 @@ def events(since: str, until: str, filters: tuple[str, ...], style: str) -> None
     with client().stream("/events", query) as response:
         while line := response.readline():
             if line.strip():
-                click.echo(_event(decode(line), style))
+                echo(_event(decode(line), style))
 
 
 def _event(event: JsonObject, style: str) -> str:

@@ -19,7 +19,9 @@ from typing import Any
 
 import click
 
+from cluster.cli.terminal.console import full_screen
 from cluster.cli.terminal.options import client
+from cluster.cli.terminal.output import is_terminal
 from cluster.client.api import Client
 from cluster.client.errors import CliError, DaemonUnreachableError
 from cluster.model.text import printable
@@ -38,9 +40,7 @@ MEASURE_S_MAX = 4.0
 NAME_LENGTH_MIN = 16
 _GAP = "  "
 _RANKS = {"critical": 0, "warning": 1}
-_STYLES = {"critical": "\x1b[1;31m", "warning": "\x1b[33m", "header": "\x1b[7m"}
-_ENTER, _LEAVE = "\x1b[?1049h\x1b[?25l\x1b[?7l", "\x1b[?7h\x1b[?25h\x1b[?1049l"
-"""To the alternate screen without a cursor or wrapping (some characters are wide), and back."""
+_STYLES = {"critical": "bold red", "warning": "yellow", "header": "reverse"}
 _THOUSAND = 1000
 
 
@@ -49,7 +49,7 @@ _THOUSAND = 1000
 def top(*, once: bool) -> None:
     """Show nodes, services, traffic and updates, live; problems first. q quits."""
     daemon = client()
-    if not once and sys.stdout.isatty() and sys.stdin.isatty():
+    if not once and is_terminal() and sys.stdin.isatty():
         daemon.get("/version")
         _show(_Feed(daemon))
         return
@@ -187,32 +187,26 @@ class _Feed:
 
 
 def _show(feed: _Feed) -> None:
-    styles = {"header": _STYLES["header"]} if os.environ.get("NO_COLOR") else _STYLES
-    shown = ""
-    with _full_screen() as keys:
+    shown: object = None
+    with _single_keys() as keys, full_screen() as draw:
         while True:
-            width, height = shutil.get_terminal_size()
-            screen = "\n".join(
-                f"{styles.get(style, '')}{text[: width - 1].ljust(width - 1)}\x1b[0m\x1b[K"
-                for text, style in feed.lines(width - 1, height)
-            )
-            if screen != shown:
-                click.echo(f"\x1b[H{screen}\x1b[J", nl=False)
-                shown = screen
+            size = shutil.get_terminal_size()
+            lines = feed.lines(size.columns - 1, size.lines)
+            if (size, lines) != shown:
+                draw([(text, _STYLES.get(style, "")) for text, style in lines])
+                shown = (size, lines)
             if select.select([keys], [], [], REDRAW_S)[0] and os.read(keys, 1) in b"qQ":
                 return
 
 
 @contextlib.contextmanager
-def _full_screen() -> Generator[int]:
+def _single_keys() -> Generator[int]:
     """Lend the descriptor of a keyboard that gives single keys."""
     keys = sys.stdin.fileno()
     settings = termios.tcgetattr(keys)
     signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(128 + number))
     try:
         tty.setcbreak(keys)
-        click.echo(_ENTER, nl=False)
         yield keys
     finally:
-        click.echo(_LEAVE, nl=False)
         termios.tcsetattr(keys, termios.TCSADRAIN, settings)

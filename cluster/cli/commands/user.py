@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from cluster.cli.terminal.options import client, format_option
-from cluster.cli.terminal.output import Table, show
+from cluster.cli.terminal.output import Table, echo, show
 from cluster.cli.terminal.values import duration_ns
 from cluster.client.api import segment
 from cluster.client.endpoint import CA_FILE, CERTIFICATE_FILE, KEY_FILE, TLS_PORT
@@ -62,7 +62,7 @@ def add(*, name: str, role: str, expiry: int, output: Path | None) -> None:
         host = engine.text("Swarm.NodeAddr")
     url = f"tcp://{f'[{host}]' if ':' in host else host}:{port or TLS_PORT}"
     files = f"ca={CA_FILE},cert={CERTIFICATE_FILE},key={KEY_FILE}"
-    click.echo(
+    echo(
         f"Added {name} ({role}) until {created.text('ExpiresAt')}. "
         f"Hand over {shlex.quote(str(directory))}; in that directory, run:\n\n"
         f'    export DOCKER_HOST={url} DOCKER_TLS_VERIFY=1 DOCKER_CERT_PATH="$PWD"\n\n'
@@ -70,7 +70,7 @@ def add(*, name: str, role: str, expiry: int, output: Path | None) -> None:
         f"    docker context create hive --docker host={url},{files}\n"
     )
     if not port:
-        click.echo(
+        echo(
             "WARNING: this manager does not listen on TCP yet: start it with "
             "`hivewire daemon --api-listen 0.0.0.0:2376`",
             err=True,
@@ -93,6 +93,6 @@ def remove(*, names: tuple[str, ...]) -> None:
 
     def delete(name: str) -> None:
         daemon.delete(f"{_PATH}/{segment(name)}")
-        click.echo(name)
+        echo(name)
 
     for_each(names, delete)

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable
 
 import click
 
 from cluster.cli.terminal.options import client, format_option, list_options
-from cluster.cli.terminal.output import Table, show, show_objects
+from cluster.cli.terminal.output import (
+    Bar,
+    DrawBars,
+    Table,
+    echo,
+    progress_display,
+    show,
+    show_objects,
+)
 from cluster.cli.terminal.values import filters as parse_filters
 from cluster.cli.terminal.values import key_values
 from cluster.client.api import Client, segment
@@ -22,7 +29,6 @@ _CLUSTER_HEADERS = {**_HEADERS, "Node": "NODE", "Owner": "OWNER", "Status": "STA
 BINDINGS_PATH = "/hivewire/volume-bindings"
 _STALE_PATH = "/hivewire/stale-volumes"
 _STALE = "stale copy"
-_BAR_WIDTH = 20
 
 
 @click.group()
@@ -90,7 +96,7 @@ def _remote_volumes(daemon: Client, node: JsonObject, filters: tuple[str, ...]) 
         except CliError as error:
             cause = str(error)
     name = node.text("Description.Hostname")
-    click.echo(printable(f"WARNING: failed to list all volumes of node {name}: {cause}"), err=True)
+    echo(printable(f"WARNING: failed to list all volumes of node {name}: {cause}"), err=True)
     return []
 
 
@@ -108,8 +114,11 @@ def move(*, name: str, node: str, source: str) -> None:
     """
     daemon = client()
     query = {"volume": name, "to": node, "from": source or _only_holder(daemon, name)}
-    with daemon.stream("/hivewire/volume-moves", query, method="POST") as response:
-        show_move(map(decode, response), is_terminal=sys.stdout.isatty())
+    with (
+        daemon.stream("/hivewire/volume-moves", query, method="POST") as response,
+        progress_display() as draw,
+    ):
+        show_move(map(decode, response), draw)
 
 
 def _only_holder(daemon: Client, name: str) -> str:
@@ -125,13 +134,14 @@ def _only_holder(daemon: Client, name: str) -> str:
     return holders[0]["NodeID"]
 
 
-def show_move(events: Iterable[JsonObject], *, is_terminal: bool) -> None:
+def show_move(events: Iterable[JsonObject], draw: DrawBars | None) -> None:
     """Print a move's progress: a bar on a terminal, otherwise a line for every 10 percent.
 
     Raises:
         Failure: If the events do not end with success.
     """
     previous = ("", 0)
+    bars: list[Bar] = []
     for event in events:
         if error := event.text("Error"):
             raise CliError(error)
@@ -139,12 +149,13 @@ def show_move(events: Iterable[JsonObject], *, is_terminal: bool) -> None:
         current, total = event.number("CurrentBytes"), event.number("TotalBytes")
         percent = 100 * current // (total or 1)
         amount = f" {percent:3}% {human_size(current)}/{human_size(total)}" if total else ""
-        if is_terminal and total:
-            bar = ("=" * (_BAR_WIDTH * current // total)).ljust(_BAR_WIDTH)
-            start = "\x1b[A\x1b[2K" if status == previous[0] else f"{status}\n"
-            click.echo(f"{start}[{bar}]{amount}")
+        if draw:
+            if status == previous[0]:
+                del bars[-1:]
+            bars.append((status, current, total, amount.strip()))
+            draw(bars)
         elif (status, percent // 10) != previous:
-            click.echo(status + amount)
+            echo(status + amount)
         previous = (status, percent // 10)
         if event.flag("Done"):
             return
@@ -185,7 +196,7 @@ def release(*, name: str, node: str, force: bool) -> None:
             abort=True,
         )
     daemon.delete(BINDINGS_PATH, {"volume": name, "node": node_id})
-    click.echo(name)
+    echo(name)
 
 
 def _row(item: JsonObject) -> dict[str, str]:
@@ -216,7 +227,7 @@ def create(*, name: str, driver: str, labels: tuple[str, ...], options: tuple[st
         "DriverOpts": key_values(options),
         "Labels": key_values(labels),
     })  # fmt: skip
-    click.echo(response.text("Name"))
+    echo(response.text("Name"))
 
 
 @volume.command()
@@ -241,7 +252,7 @@ def remove(*, names: tuple[str, ...], force: bool, node: str, offline: bool) -> 
 
     def delete(name: str) -> None:
         daemon.delete(f"{prefix}/volumes/{segment(name)}", query)
-        click.echo(name)
+        echo(name)
 
     for_each(names, delete)
 
@@ -257,5 +268,5 @@ def prune(*, is_all: bool, force: bool) -> None:
     query = {"filters": {"all": ["true"]}} if is_all else None
     deleted = client().post("/volumes/prune", query)
     if names := deleted.texts("VolumesDeleted"):
-        click.echo("Deleted Volumes:\n" + "\n".join(names))
-    click.echo(f"Total reclaimed space: {deleted.number('SpaceReclaimed')} bytes")
+        echo("Deleted Volumes:\n" + "\n".join(names))
+    echo(f"Total reclaimed space: {deleted.number('SpaceReclaimed')} bytes")

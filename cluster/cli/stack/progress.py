@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import re
-import shutil
-import sys
 import time
 from dataclasses import dataclass, field
 
-import click
-
+from cluster.cli.terminal.output import DrawBars, echo, progress_display
 from cluster.cli.terminal.progress import (
     FAILED,
     MONITOR_S,
@@ -95,21 +92,34 @@ def wait_until_up(daemon: Client, stack: str, past: frozenset[str], *, quiet: bo
         Failure: a service does not come up; says why.
     """
     try:
-        _wait(daemon, stack, past, is_quiet=quiet)
+        with progress_display(quiet=quiet) as draw:
+            watches = _wait(daemon, stack, past, draw, is_quiet=quiet)
     except KeyboardInterrupt:
         text = f"\nIt goes on in the background: `hivewire stack ps {stack}` shows how far it is."
-        click.echo(text, err=True)
+        echo(text, err=True)
         raise SystemExit(EXIT_INTERRUPTED) from None
+    for name, watch in sorted(watches.items()):
+        if watch.is_one_shot_running and not quiet:
+            echo(_still_runs(name))
 
 
-def _wait(daemon: Client, stack: str, past: frozenset[str], *, is_quiet: bool) -> None:
+def _wait(
+    daemon: Client, stack: str, past: frozenset[str], draw: DrawBars | None, *, is_quiet: bool
+) -> dict[str, _Watch]:
     watches: dict[str, _Watch] = {}
-    screen = _Screen(is_quiet=is_quiet)
+    shown: list[str] = []
     up_since: float | None = None
     while True:
         now = time.monotonic()
         _observe(daemon, stack, watches, past, now)
-        screen.show([_line(name, watch) for name, watch in sorted(watches.items())])
+        if draw:
+            draw([(name, it.status.running, it.status.desired, _summary(it))
+                  for name, it in sorted(watches.items())])  # fmt: skip
+        elif not is_quiet:
+            lines = [f"{name:24} {_summary(it)}" for name, it in sorted(watches.items())]
+            if changed := [line for line in lines if line not in shown]:
+                echo("\n".join(changed))
+            shown = lines
         broken = {name: watch for name, watch in watches.items() if _is_broken(watch, now)}
         if broken:
             raise CliError("\n".join(_reason(name, watch) for name, watch in broken.items()))
@@ -118,10 +128,7 @@ def _wait(daemon: Client, stack: str, past: frozenset[str], *, is_quiet: bool) -
         elif up_since is None:
             up_since = now
         elif now - up_since >= MONITOR_S:
-            screen.say(
-                [_still_runs(n) for n, w in sorted(watches.items()) if w.is_one_shot_running]
-            )
-            return
+            return watches
         time.sleep(POLL_PERIOD_S)
 
 
@@ -204,7 +211,7 @@ def _still_runs(name: str) -> str:
     return f"{name} still runs, and runs once: `mode: replicated-job` would have it waited for"
 
 
-def _line(name: str, watch: _Watch) -> str:
+def _summary(watch: _Watch) -> str:
     status = watch.status
     states = sorted({text for text in status.slots.values() if text != "running"})
     has_ended = status.slots and set(status.slots.values()) == {"complete"}
@@ -212,28 +219,4 @@ def _line(name: str, watch: _Watch) -> str:
     is_job_running = status.is_job and status.slots
     idle = "running" if is_running or is_job_running else watch.waits_for
     doing = "running" if is_running else ", ".join(states) or idle
-    return f"{name:24} {status.running}/{status.desired}  {doing}"
-
-
-class _Screen:
-    """Shows lines in place on a terminal; elsewhere only those that changed."""
-
-    def __init__(self, *, is_quiet: bool) -> None:
-        self._is_quiet = is_quiet
-        self._shown: list[str] = []
-
-    def say(self, lines: list[str]) -> None:
-        """Print lines that stay."""
-        for line in lines if not self._is_quiet else ():
-            click.echo(line)
-
-    def show(self, lines: list[str]) -> None:
-        if self._is_quiet or lines == self._shown:
-            return
-        if sys.stdout.isatty():
-            width = shutil.get_terminal_size().columns
-            click.echo(f"\x1b[{len(self._shown)}A" if self._shown else "", nl=False)
-            click.echo("".join(f"\x1b[2K{line[:width]}\n" for line in lines), nl=False)
-        else:
-            click.echo("".join(f"{line}\n" for line in lines if line not in self._shown), nl=False)
-        self._shown = lines
+    return f"{status.running}/{status.desired}  {doing}"

@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+import os
+import re
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
@@ -15,9 +19,15 @@ from cluster.model.text import printable
 from cluster.model.units import human_duration
 
 ID_LENGTH_SHORT = 12
+STYLED_ROWS_MAX = 100
+"""Longer tables are printed as plain text, because rich would delay them noticeably."""
 _GAP = 3
+_LINE_CONTENT = re.compile(r"[^\n\t]+")
 
 Row = Mapping[str, str]
+Bar = tuple[str, int, int, str]
+"""One line of a progress display: label, completed amount, total amount (0 for no bar), status."""
+DrawBars = Callable[[Sequence[Bar]], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,20 +39,52 @@ class Table:
     rows: Sequence[Row]
 
 
+def is_terminal() -> bool:
+    """Return whether standard output is a terminal that supports control sequences."""
+    return sys.stdout.isatty() and os.environ.get("TERM") not in ("dumb", "unknown")
+
+
+def echo(text: str, *, err: bool = False) -> None:
+    """Print text that may come from the cluster, to standard error if `err` is true.
+
+    On a terminal, control characters other than newline and tab are replaced with spaces.
+    """
+    if (sys.stderr if err else sys.stdout).isatty():
+        text = _LINE_CONTENT.sub(lambda match: printable(match[0]), text)
+    click.echo(text, err=err)
+
+
+def progress_display(*, quiet: bool = False) -> AbstractContextManager[DrawBars | None]:
+    """Return a context that yields a function to draw progress bars.
+
+    It yields None if `quiet` is true or the output is not a terminal.
+    """
+    if quiet or not is_terminal():
+        return nullcontext()
+    from cluster.cli.terminal.console import progress_bars  # noqa: PLC0415  (imports rich)
+
+    return progress_bars()
+
+
 def show(table: Table, style: str, *, quiet: bool = False) -> None:
     """Print a list in the style that `--format` and `--quiet` ask for."""
     template.check(style)
     if quiet and style in ("", "table"):
         for row in table.rows:
-            click.echo(row["ID"])
+            echo(row["ID"])
     elif style == "json":
         for row in table.rows:
-            click.echo(json.dumps(dict(row), ensure_ascii=False))
+            echo(json.dumps(dict(row), ensure_ascii=False))
     elif style in ("", "table"):
         columns = list(table.headers)
         lines = [list(table.headers.values())]
         lines += [[row.get(column, "") for column in columns] for row in table.rows]
-        _print_aligned(lines)
+        if is_terminal() and len(table.rows) <= STYLED_ROWS_MAX:
+            from cluster.cli.terminal.console import print_table  # noqa: PLC0415  (imports rich)
+
+            print_table(columns, lines)
+        else:
+            _print_aligned(lines)
     elif style.startswith("table "):
         columns = template.fields_of(style)
         lines = [[table.headers.get(column, column.upper()) for column in columns]]
@@ -53,7 +95,7 @@ def show(table: Table, style: str, *, quiet: bool = False) -> None:
         _print_aligned(lines)
     else:
         for row in table.rows:
-            click.echo(template.render(style, dict(row)))
+            echo(template.render(style, dict(row)))
 
 
 def show_objects(objects: Sequence[JsonObject], style: str) -> None:
@@ -62,10 +104,10 @@ def show_objects(objects: Sequence[JsonObject], style: str) -> None:
     if style in ("", "json"):
         indent = None if style == "json" else 4
         values = [item.raw() for item in objects]
-        click.echo(json.dumps(values, indent=indent, ensure_ascii=False))
+        echo(json.dumps(values, indent=indent, ensure_ascii=False))
     else:
         for item in objects:
-            click.echo(template.render(style, item.raw()))
+            echo(template.render(style, item.raw()))
 
 
 def _print_aligned(lines: Sequence[Sequence[str]]) -> None:
@@ -75,7 +117,7 @@ def _print_aligned(lines: Sequence[Sequence[str]]) -> None:
     ]
     for line in lines:
         cells = [cell.ljust(widths[i]) for i, cell in enumerate(line[:-1])]
-        click.echo(printable("".join([*cells, *line[-1:]])).rstrip())
+        echo(printable("".join([*cells, *line[-1:]])).rstrip())
 
 
 def short(identifier: str, *, full: bool = False) -> str:

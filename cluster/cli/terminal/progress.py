@@ -7,8 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-import click
-
+from cluster.cli.terminal.output import Bar, DrawBars, echo, progress_display
 from cluster.client.api import Client, segment
 from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
@@ -27,6 +26,8 @@ FAILED = ("failed", "rejected")
 _PAUSED = ("paused", "rollback_paused")
 _ROLLED_BACK = ("rollback_started", "rollback_completed")
 _PENDING = ("new", "allocated", "pending", "assigned", "accepted", "preparing", "ready", "starting")
+_STEPS = (*_PENDING, "running", "complete")
+"""Task states in order. A slot's progress bar shows its position in this sequence."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,9 +151,12 @@ def wait_until_converged(
     """
     stopped = _PAUSED if is_rollback else (*_PAUSED, *_ROLLED_BACK)
     try:
-        _wait(daemon, service_id, stopped, quiet=quiet)
+        with progress_display(quiet=quiet) as draw:
+            _wait(daemon, service_id, stopped, draw, quiet=quiet)
+        if not quiet:
+            echo(f"verify: Service {service_id} converged")
     except KeyboardInterrupt:
-        click.echo(
+        echo(
             "\nOperation continuing in background.\nUse `hivewire service ps "
             f"{service_id}` to check progress.",
             err=True,
@@ -160,7 +164,9 @@ def wait_until_converged(
         raise SystemExit(EXIT_INTERRUPTED) from None
 
 
-def _wait(daemon: Client, service_id: str, stopped: tuple[str, ...], *, quiet: bool) -> None:
+def _wait(
+    daemon: Client, service_id: str, stopped: tuple[str, ...], draw: DrawBars | None, *, quiet: bool
+) -> None:
     converged_at: float | None = None
     shown = ""
     while True:
@@ -183,21 +189,34 @@ def _wait(daemon: Client, service_id: str, stopped: tuple[str, ...], *, quiet: b
             0.0 if status.is_job else service.number("Spec.UpdateConfig.Monitor") / 1e9 or MONITOR_S
         )
         left_s = None if converged_at is None else monitor_s - (now - converged_at)
-        text = _text(status, left_s, service_id)
-        if text != shown and not quiet:
-            click.echo(text)
-            shown = text
+        if draw:
+            draw(_bars(status, left_s, monitor_s))
         if left_s is not None and left_s <= 0:
             return
+        if not draw and not quiet and (text := _text(status, left_s)) != shown:
+            echo(shown := text)
         time.sleep(POLL_PERIOD_S)
 
 
-def _text(status: ServiceProgress, left_s: float | None, service_id: str) -> str:
-    if left_s is not None and left_s <= 0:
-        return f"verify: Service {service_id} converged"
+def _text(status: ServiceProgress, left_s: float | None) -> str:
     lines = [f"overall progress: {status.running} out of {status.desired} tasks"]
     if left_s is not None:
         lines.append("verify: Waiting to verify that tasks are stable...")
     elif len(status.slots) <= SLOTS_SHOWN_MAX:
         lines += [f"{key}/{status.desired}: {text}" for key, text in sorted(status.slots.items())]
     return "\n".join(lines)
+
+
+def _bars(status: ServiceProgress, left_s: float | None, monitor_s: float) -> list[Bar]:
+    summary = f"{status.running} out of {status.desired} tasks"
+    bars = [("overall progress", status.running, status.desired, summary)]
+    if len(status.slots) <= SLOTS_SHOWN_MAX:
+        for key, text in sorted(status.slots.items(), key=lambda item: (len(item[0]), item[0])):
+            step = _STEPS.index(text) if text in _STEPS else 0
+            label = f"{key}/{status.desired}" if key.isdecimal() else key
+            last_step = _STEPS.index("complete" if status.is_job else "running")
+            bars.append((label, step, last_step, text))
+    if left_s is not None and left_s > 0:
+        percent = int(100 * (1 - left_s / monitor_s))
+        bars.append(("verify", percent, 100, "waiting to verify that tasks are stable"))
+    return bars

@@ -30,6 +30,14 @@ class Shell:
         return result.output
 
 
+@pytest.fixture(autouse=True)
+def terminal_settings(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make terminal output independent of the environment that runs the tests."""
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.delenv("NO_COLOR", raising=False)
+
+
 @pytest.fixture
 async def outside(tmp_path: Path) -> AsyncGenerator[Shell]:
     """Return a shell on a node in no cluster."""

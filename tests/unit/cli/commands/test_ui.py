@@ -71,7 +71,7 @@ async def test_top_fits_a_terminal_puts_problems_first_and_quits(shell: Shell, e
         *(sys.executable, "-m", "cluster.cli.main", "-H", f"unix://{shell.socket}", "top"),
         stdin=theirs,
         stdout=theirs,
-        env={**os.environ, "LINES": "11", "COLUMNS": "80"},
+        env={**os.environ, "LINES": "11", "COLUMNS": "80", "TERM": "xterm"},
     )
     os.close(theirs)
     screen = b""

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import socket
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from random import Random
 
@@ -17,6 +18,7 @@ from cluster.aio.reconcile import reconcile
 from cluster.api.admin.volume_client import VolumePeer
 from cluster.api.server import serve
 from cluster.cli.commands.volume import show_move
+from cluster.cli.terminal.console import progress_bars
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 from cluster.control.volume_moves import stop_users
@@ -148,10 +150,13 @@ def test_progress_is_a_bar_only_on_a_terminal(
     events = [
         JsonObject({"Status": "Copying", "CurrentBytes": n, "TotalBytes": 50}) for n in range(50)
     ]
-    with pytest.raises(CliError, match="lost the connection"):
-        show_move(events, is_terminal=is_terminal)
+    display = progress_bars() if is_terminal else nullcontext()
+    with pytest.raises(CliError, match="lost the connection"), display as draw:
+        show_move(events, draw)
     output = capsys.readouterr().out
-    assert ("[====" in output, output.count("%")) == (is_terminal, 50 if is_terminal else 10)
+    percentages = re.findall(r"\d+%", output)
+    assert ("━━━━" in output, len(set(percentages))) == (is_terminal, 50 if is_terminal else 10)
+    assert is_terminal or len(percentages) == 10
 
 
 @given(st.sampled_from([b"", b'{"name":"', b'{"x":' + b"[" * 5000]), st.binary())
