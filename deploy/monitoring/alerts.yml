@@ -178,7 +178,7 @@ groups:
 
       - alert: HivewireCertificateExpiring
         expr: >-
-          min by (job, name) (hivewire_edge_certificate_expiry_timestamp_seconds) - time() < 7 *
+          min by (job, name) (hivewire_proxy_certificate_expiry_timestamp_seconds) - time() < 7 *
           86400
         for: 10m
         labels: {severity: warning}

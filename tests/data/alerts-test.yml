@@ -123,8 +123,8 @@ tests:
       - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireDnsUpstreamFailing", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}
   - interval: 1m
     input_series:
-      - {series: 'hivewire_edge_certificate_expiry_timestamp_seconds{job="hivewire-ok", instance="a"}', values: '2000000x60'}
-      - {series: 'hivewire_edge_certificate_expiry_timestamp_seconds{job="hivewire", instance="a"}', values: '2000000x19 500000x40'}
+      - {series: 'hivewire_proxy_certificate_expiry_timestamp_seconds{job="hivewire-ok", instance="a"}', values: '2000000x60'}
+      - {series: 'hivewire_proxy_certificate_expiry_timestamp_seconds{job="hivewire", instance="a"}', values: '2000000x19 500000x40'}
     promql_expr_test:
       - {eval_time: 20m, expr: 'count by (job) (ALERTS{alertname="HivewireCertificateExpiring", alertstate="firing"})', exp_samples: []}
       - {eval_time: 35m, expr: 'count by (job) (ALERTS{alertname="HivewireCertificateExpiring", alertstate="firing"})', exp_samples: [{labels: '{job="hivewire"}', value: 1}]}

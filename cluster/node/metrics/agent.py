@@ -18,7 +18,7 @@ SESSION: tuple[Metric[ClientStats], ...] = (
     ),
     Metric(
         MetricKind.COUNTER,
-        "hivewire_session_begun_total",
+        "hivewire_session_started_total",
         "Sessions that a manager accepted.",
         lambda s: s.sessions,
     ),
@@ -157,7 +157,7 @@ DRIVER: tuple[Metric[DriverStats], ...] = (
     ),
     Metric(
         MetricKind.COUNTER,
-        "hivewire_driver_forgotten_flows_total",
+        "hivewire_driver_flushed_flows_total",
         "Flows that the kernel was asked to forget: each time it looks at all connections.",
         lambda s: s.forgotten,
     ),

@@ -6,7 +6,8 @@ Raft.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from cluster.api.backend.exposition import Metric, MetricFamily, collect
@@ -36,6 +37,20 @@ CATALOG: tuple[tuple[str, Sequence[Metric[Any]]], ...] = (
 )
 """By subject, for the documentation."""
 
+DEPRECATED_NAMES: Mapping[str, str] = {
+    "hivewire_dispatch_sessions_started_total": "hivewire_dispatch_sessions_begun_total",
+    "hivewire_driver_flushed_flows_total": "hivewire_driver_forgotten_flows_total",
+    "hivewire_gossip_responses_deferred_total": "hivewire_gossip_answers_put_off_total",
+    "hivewire_proxy_certificate_expiry_timestamp_seconds": (
+        "hivewire_edge_certificate_expiry_timestamp_seconds"
+    ),
+    "hivewire_proxy_connections_total": "hivewire_edge_connections_total",
+    "hivewire_proxy_failures_total": "hivewire_edge_failures_total",
+    "hivewire_proxy_requests_total": "hivewire_edge_requests_total",
+    "hivewire_session_started_total": "hivewire_session_begun_total",
+}
+"""Maps each renamed metric to its name in 0.2.0. Both names are exported until 0.4.0."""
+
 
 def families(
     process: ProcessStats,
@@ -60,4 +75,9 @@ def families(
         found += collect(PORT, manager.port)
         found += collect(SESSIONS, manager.sessions)
         found += collect(CLUSTER, manager.state)
-    return found
+    aliases = [
+        replace(family, name=DEPRECATED_NAMES[family.name], help=f"Deprecated: use {family.name}.")
+        for family in found
+        if family.name in DEPRECATED_NAMES
+    ]
+    return found + aliases

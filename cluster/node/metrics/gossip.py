@@ -146,7 +146,7 @@ GOSSIP: tuple[Metric[PeerStats], ...] = (
     ),
     Metric(
         MetricKind.COUNTER,
-        "hivewire_gossip_answers_put_off_total",
+        "hivewire_gossip_responses_deferred_total",
         "Answers not given because one member or host asked for too much at a time (anti-entropy "
         "comes back to them).",
         lambda s: _counters(s).answers_put_off,

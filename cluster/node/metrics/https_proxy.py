@@ -51,28 +51,28 @@ def _expiries(stats: ProxyStats) -> dict[str, float]:
 HTTPS_PROXY: tuple[Metric[ProxyStats], ...] = (
     Metric(
         MetricKind.COUNTER,
-        "hivewire_edge_connections_total",
+        "hivewire_proxy_connections_total",
         "Clients' connections that were admitted; no name: to port 80, and sent to https.",
         lambda s: _by_name(s, lambda route: route.connections),
         ("name",),
     ),
     Metric(
         MetricKind.COUNTER,
-        "hivewire_edge_requests_total",
+        "hivewire_proxy_requests_total",
         "Requests of HTTP/1.1; HTTP/2 and other protocols pass uncounted.",
         lambda s: _by_name(s, lambda route: route.requests),
         ("name",),
     ),
     Metric(
         MetricKind.COUNTER,
-        "hivewire_edge_failures_total",
+        "hivewire_proxy_failures_total",
         "Clients that were not served, or not at once; no name: they asked for none that is known.",
         _failures,
         ("name", "reason"),
     ),
     Metric(
         MetricKind.GAUGE,
-        "hivewire_edge_certificate_expiry_timestamp_seconds",
+        "hivewire_proxy_certificate_expiry_timestamp_seconds",
         "When the certificate ends that this node serves a name with, as Unix time.",
         _expiries,
         ("name",),

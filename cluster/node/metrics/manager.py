@@ -212,7 +212,7 @@ SESSIONS: tuple[Metric[ServerStats], ...] = (
     ),
     Metric(
         MetricKind.COUNTER,
-        "hivewire_dispatch_sessions_begun_total",
+        "hivewire_dispatch_sessions_started_total",
         "Sessions that began.",
         lambda s: s.begun,
     ),

@@ -91,7 +91,7 @@ def test_a_name_on_the_web(layout: Layout) -> None:
     for node in layout.nodes:
         lab.wait_until("both replicas answer", lambda node=node: len(names(node)) == 2)  # type: ignore[misc]
         assert f"Location: https://{NAME}/x".encode() in redirected(layout, node)
-    counted = f'hivewire_edge_requests_total{{name="{NAME}"}}'.encode()
+    counted = f'hivewire_proxy_requests_total{{name="{NAME}"}}'.encode()
     lab.wait_until("requests are counted", lambda: counted in api.call("GET", "/metrics"))
     with pytest.raises(ClusterError, match="is in use"):
         api.call("DELETE", "/secrets/site")

@@ -31,7 +31,7 @@ from cluster.node.manager.runner import ManagerStats
 from cluster.node.member.agent import AgentStats
 from cluster.node.member.conditions import ConditionStats
 from cluster.node.member.https_proxy import ProxyStats
-from cluster.node.metrics.catalog import CATALOG, families
+from cluster.node.metrics.catalog import CATALOG, DEPRECATED_NAMES, families
 from cluster.node.metrics.https_proxy import HTTPS_PROXY, NAMES_MAX
 from cluster.node.metrics.process import ProcessStats, read_process
 from cluster.node.metrics.tunnels import NODES_MAX
@@ -148,10 +148,16 @@ def test_values() -> None:
     assert series["hivewire_raft_refused_total[('reason', 'full')]"] == 2
     assert series["hivewire_session_connected"] == 1
     assert series["hivewire_cluster_state_index"] == 12
-    assert series["hivewire_edge_connections_total[('name', '')]"] == 3
-    assert series["hivewire_edge_failures_total[('name', ''), ('reason', 'unknown_name')]"] == 3
-    assert series["hivewire_edge_failures_total[('name', 'a.org'), ('reason', 'handshake')]"] == 4
-    assert series["hivewire_edge_certificate_expiry_timestamp_seconds[('name', 'a.org')]"] == 1.9e9
+    assert series["hivewire_proxy_connections_total[('name', '')]"] == 3
+    assert series["hivewire_proxy_failures_total[('name', ''), ('reason', 'unknown_name')]"] == 3
+    assert series["hivewire_proxy_failures_total[('name', 'a.org'), ('reason', 'handshake')]"] == 4
+    assert series["hivewire_proxy_certificate_expiry_timestamp_seconds[('name', 'a.org')]"] == 1.9e9
+
+
+def test_renamed_metrics_are_also_exported_under_their_old_names() -> None:
+    samples = {family.name: family.samples for family in everything(Filler())}
+    for name, old_name in DEPRECATED_NAMES.items():
+        assert samples[old_name] == samples[name] != ()
 
 
 def test_many_names_are_few_labels() -> None:
@@ -163,10 +169,10 @@ def test_many_names_are_few_labels() -> None:
     assert {len(family.samples) for family in found} == {NAMES_MAX + 1}
     last = {family.name: family.samples[-1][1] for family in found}
     assert last == {
-        "hivewire_edge_connections_total": 5,
-        "hivewire_edge_requests_total": 5,
-        "hivewire_edge_failures_total": 5,
-        "hivewire_edge_certificate_expiry_timestamp_seconds": 9.0 + NAMES_MAX,
+        "hivewire_proxy_connections_total": 5,
+        "hivewire_proxy_requests_total": 5,
+        "hivewire_proxy_failures_total": 5,
+        "hivewire_proxy_certificate_expiry_timestamp_seconds": 9.0 + NAMES_MAX,
     }
 
 
@@ -219,3 +225,6 @@ def _tables() -> Iterator[str]:
         for metric in metrics:
             labels = ", ".join(f"`{label}`" for label in metric.labels)
             yield f"| `{metric.name}` | {metric.kind} | {labels} | {metric.help} |\n"
+    yield "\n## Deprecated names\n| name until 0.2.0, removed in 0.4.0 | new name |\n|---|---|\n"
+    for name, old_name in DEPRECATED_NAMES.items():
+        yield f"| `{old_name}` | `{name}` |\n"
