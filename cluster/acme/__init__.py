@@ -1,7 +1,7 @@
-"""Orders certificates for names on the web by ACME (RFC 8555).
+"""An ACME client (RFC 8555) that obtains certificates for HTTPS hostnames.
 
-An order is plain data. Each step takes it, asks the authority, and returns what to store before the
-next step: a new leader goes on in the middle.
+An order is plain data. Each step sends requests to the ACME server and returns the state to store
+before the next step, so a new leader can resume the order.
 
 Modules:
     client: Signed requests to an ACME authority (RFC 8555, 6 and 7.3).

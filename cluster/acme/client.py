@@ -1,6 +1,6 @@
-"""Signed requests to an ACME authority (RFC 8555, 6 and 7.3).
+"""Sends signed requests to an ACME server (RFC 8555, sections 6 and 7.3).
 
-The account is found by its key: whoever has the key needs nothing else.
+The account is looked up by its key, so the key is the only state to store.
 
 Invariant: requests go only to the origin of the configured directory, and follow no redirects. A
 server can direct them neither into the manager's network nor to another CA that knows the same key.
@@ -24,20 +24,25 @@ from cluster.aio.http_body import read_limited
 from cluster.model.cluster import Acme
 
 NONCES_MAX = 10
-"""Tries of one request: an authority may refuse any nonce."""
+"""Maximum attempts per request, because a server may reject any nonce (RFC 8555, section 6.5)."""
 REQUEST_S_MAX = 30.0
 RESPONSE_BYTES_MAX = 128 * 1024
 _TRANSIENT = frozenset({"serverInternal", "badNonce"})
 
 
 class AcmeClient:
-    """One account at one authority."""
+    """An HTTP client for one account on one ACME server. Implements `steps.AcmeAccount`."""
 
     def __init__(self, http: aiohttp.ClientSession, settings: Acme, key: bytes) -> None:
-        """Take the account's private key (PEM).
+        """Initialize the client. The account is registered on the first request.
+
+        Args:
+            http: The HTTP session to use.
+            settings: Directory URL, contact address and optional CA certificate of the server.
+            key: The account's private key, in PEM format.
 
         Raises:
-            OSError: the directory's CA certificate cannot be used.
+            OSError: If the CA certificate in `settings` is invalid.
         """
         self.settings, self.account_key = settings, key
         self._http = http
@@ -46,18 +51,18 @@ class AcmeClient:
         self._account = self._nonce = ""
 
     async def new_order(self, names: tuple[str, ...]) -> AcmeResponse:
-        """Order a certificate; see `steps.AcmeAccount`."""
+        """Create an order for a certificate that covers the given DNS names."""
         await self._register()
         wanted = [{"type": "dns", "value": name} for name in names]
         return await self._post(self._directory.new_order, {"identifiers": wanted})
 
     async def post(self, url: str, body: dict[str, object] | None) -> AcmeResponse:
-        """Send a request; see `steps.AcmeAccount`."""
+        """Send a signed POST request to `url`, or a POST-as-GET request if `body` is None."""
         await self._register()
         return await self._post(url, body)
 
     async def _register(self) -> None:
-        """Find the account, or make it."""
+        """Fetch the directory and look up or create the account, unless already done."""
         if self._account:
             return
         async with self._request("GET", self.settings.directory) as response:
@@ -98,7 +103,7 @@ class AcmeClient:
         raise problem
 
     async def _take_nonce(self) -> str:
-        """Return a nonce that was not used yet."""
+        """Return an unused nonce, fetching one if necessary."""
         nonce, self._nonce = self._nonce, ""
         if not nonce:
             async with self._request("HEAD", self._directory.new_nonce) as response:
@@ -140,18 +145,18 @@ async def _read(response: aiohttp.ClientResponse) -> bytes:
 
 
 def _document(data: bytes) -> dict[str, Any]:
-    """Return a JSON object. Raises ValueError: it is none."""
+    """Parse a JSON object. Raises ValueError for any other input."""
     try:
         document = json.loads(data)
     except RecursionError:
         raise ValueError("invalid ACME response: JSON is nested too deeply") from None
     if not isinstance(document, dict):
-        raise ValueError("the authority's answer is no JSON object")  # noqa: TRY004
+        raise ValueError("invalid ACME response: expected a JSON object")  # noqa: TRY004
     return document  # pyright: ignore[reportUnknownVariableType]
 
 
 def _problem_error(response: aiohttp.ClientResponse, data: bytes) -> AcmeError:
-    """Return the authority's problem document (RFC 7807) as an error."""
+    """Convert the server's problem document (RFC 7807) to an exception."""
     try:
         problem = _document(data)
     except ValueError:

@@ -1,6 +1,6 @@
-"""Keys, signatures, and the certificates that answer challenges: the door to `cryptography`.
+"""Keys, JWS signatures and certificates for ACME, using `cryptography` and `joserfc`.
 
-Source: RFC 7515 and 7638 (signatures, thumbprints), RFC 8555 (8.1), RFC 8737 (tls-alpn-01).
+Source: RFC 7515 (JWS), RFC 7638 (JWK thumbprint), RFC 8555 section 8.1, RFC 8737 (TLS-ALPN-01).
 """
 
 from __future__ import annotations
@@ -25,30 +25,36 @@ from joserfc.jwk import ECKey
 
 _ACME_IDENTIFIER = x509.ObjectIdentifier("1.3.6.1.5.5.7.1.31")
 _OCTETS = b"\x04\x20"
-"""DER: 32 bytes follow."""
+"""DER header of a 32-byte OCTET STRING."""
 _COMMON_NAME_MAX = 64
 _CHALLENGE_VALIDITY = timedelta(days=7)
 _CLOCK_SKEW = timedelta(hours=1)
 
 
 def new_key() -> bytes:
-    """Return a new private key, P-256, PEM."""
+    """Generate an ECDSA P-256 private key in PEM format."""
     key = ec.generate_private_key(ec.SECP256R1())
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 
 def base64url(data: bytes) -> str:
-    """Return data as ACME spells it."""
+    """Encode data as base64url without padding, as JWS requires."""
     return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
 
 
 def public_jwk(key: bytes) -> Mapping[str, object]:
-    """Return the public half of a private key."""
+    """Return the public key of a PEM private key as a JSON Web Key."""
     return ECKey.import_key(key).as_dict(private=False)
 
 
 def signed(key: bytes, header: dict[str, object], payload: bytes) -> Mapping[str, object]:
-    """Return a signed request (ES256)."""
+    """Sign a payload with ES256 and return the JWS in flattened JSON serialization.
+
+    Args:
+        key: The account's private key, in PEM format.
+        header: The protected header, including `alg`.
+        payload: The request body, which is empty for POST-as-GET.
+    """
     # ACME adds the header parameters `nonce` and `url`, which strict checking rejects.
     registry = jws.JWSRegistry(algorithms=["ES256"], strict_check_header=False)
     member: jws.HeaderDict = {"protected": header}
@@ -56,18 +62,28 @@ def signed(key: bytes, header: dict[str, object], payload: bytes) -> Mapping[str
 
 
 def key_authorization(token: str, account_key: bytes) -> str:
-    """Return what proves that a challenge was answered by the account that it was made for."""
+    """Return the key authorization of a challenge: its token and the account key's thumbprint."""
     return f"{token}.{ECKey.import_key(account_key).thumbprint()}"
 
 
 def challenge_credential(name: str, authorization: str) -> bytes:
-    """Return key and certificate (PEM) that answer the challenge for a name."""
+    """Return the private key and certificate, in PEM format, for a TLS-ALPN-01 challenge.
+
+    Args:
+        name: The hostname to validate.
+        authorization: The challenge's key authorization.
+    """
     digest = hashlib.sha256(authorization.encode()).digest()
     return self_signed(name, x509.UnrecognizedExtension(_ACME_IDENTIFIER, _OCTETS + digest))
 
 
 def self_signed(name: str, *critical: x509.ExtensionType) -> bytes:
-    """Return a key and its certificate (PEM) for a name, for a few days; critical: extensions."""
+    """Return a new private key and a self-signed certificate, valid for a week, as one PEM text.
+
+    Args:
+        name: The DNS name of the certificate.
+        *critical: Additional extensions, which are marked critical.
+    """
     key, now = new_key(), datetime.now(UTC)
     subject = _subject("hivewire")
     certificate = (
@@ -86,7 +102,7 @@ def self_signed(name: str, *critical: x509.ExtensionType) -> bytes:
 
 
 def signing_request(names: tuple[str, ...], key: bytes) -> bytes:
-    """Return the request for a certificate, DER."""
+    """Return a DER-encoded CSR for the DNS names, signed with the PEM private key."""
     alternatives = x509.SubjectAlternativeName([x509.DNSName(name) for name in names])
     short = [name for name in names if len(name) <= _COMMON_NAME_MAX]
     request = (
@@ -99,10 +115,11 @@ def signing_request(names: tuple[str, ...], key: bytes) -> bytes:
 
 
 def validity(chain: bytes) -> tuple[float, float]:
-    """Return from when until when a certificate (PEM) is valid, unix seconds.
+    """Return the start and end of validity of the first certificate in a PEM chain, in Unix
+    seconds.
 
     Raises:
-        ValueError: there is none.
+        ValueError: If the chain contains no valid certificate.
     """
     certificate = x509.load_pem_x509_certificates(chain)[0]
     ends = certificate.not_valid_before_utc, certificate.not_valid_after_utc
@@ -147,7 +164,7 @@ def check_chain_untrusted(chain: bytes, key: bytes, names: tuple[str, ...], now:
 
 
 def first_certificate(credential: bytes) -> bytes:
-    """Return the first certificate in a PEM text, DER."""
+    """Return the first certificate of a PEM text in DER encoding."""
     return x509.load_pem_x509_certificates(credential)[0].public_bytes(Encoding.DER)
 
 
@@ -158,5 +175,5 @@ def _subject(*names: str) -> x509.Name:
 def _load(key: bytes) -> ec.EllipticCurvePrivateKey:
     loaded = load_pem_private_key(key, None)
     if not isinstance(loaded, ec.EllipticCurvePrivateKey):
-        raise TypeError("not a key of ours")
+        raise TypeError("invalid private key: expected an elliptic curve key")
     return loaded

@@ -1,6 +1,6 @@
-"""Asks a node for what proves that a name is ours, as an authority will.
+"""Checks that a node serves an ACME challenge, in the same way as the CA will.
 
-Source: RFC 8555 (8.3: http-01), RFC 8737 (3: tls-alpn-01).
+Source: RFC 8555 section 8.3 (HTTP-01), RFC 8737 section 3 (TLS-ALPN-01).
 """
 
 from __future__ import annotations
@@ -17,15 +17,19 @@ from dataplane.ingress.responses import CHALLENGE_PATH
 
 PROBE_S_MAX = 3.0
 _PROBE_ERRORS = (OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError)
-"""Nobody answers, or another program does."""
+"""Errors raised when the node is unreachable or another program is listening on the port."""
 
 
 async def answers_challenge(
     address: str, challenge: Challenge, balancers: tuple[str, ...] = ()
 ) -> bool:
-    """Return whether the node at an address answers a challenge.
+    """Return whether the node at `address` serves the correct response to an ACME challenge.
 
-    balancers: who must begin with a PROXY header. The node that asks may be among them.
+    Args:
+        address: IP address of the node.
+        challenge: The challenge to request.
+        balancers: Networks, in CIDR notation, whose connections must start with a PROXY protocol
+            header. The header is sent if this host is in one of them.
     """
     is_http = challenge.type is ChallengeType.HTTP
     try:
@@ -58,7 +62,7 @@ async def _probe_tls(
     _: asyncio.StreamReader, writer: asyncio.StreamWriter, challenge: Challenge
 ) -> bool:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # it is compared instead
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # compared below
     context.set_alpn_protocols([ACME_PROTOCOL])
     await writer.start_tls(context, server_hostname=challenge.name)
     found = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)

@@ -18,7 +18,7 @@ _T = TypeVar("_T")
 
 
 class Directory(msgspec.Struct, frozen=True, rename="camel"):
-    """The server's endpoints."""
+    """The endpoint URLs in an ACME server's directory."""
 
     new_nonce: _Url
     new_account: _Url
@@ -26,7 +26,7 @@ class Directory(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class Problem(msgspec.Struct, frozen=True):
-    """An error (RFC 7807)."""
+    """An error reported by the ACME server (RFC 7807 problem document)."""
 
     detail: str = ""
 
@@ -49,13 +49,13 @@ class OrderStatus(msgspec.Struct, frozen=True):
 
 
 class Identifier(msgspec.Struct, frozen=True):
-    """A hostname."""
+    """The hostname that an authorization applies to."""
 
     value: str
 
 
 class Challenge(msgspec.Struct, frozen=True):
-    """One validation method. Types that we do not use may have no token."""
+    """A validation method that the server offers. Unsupported types may have no token."""
 
     type: str
     url: _Url

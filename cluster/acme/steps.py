@@ -1,8 +1,8 @@
-"""The steps of an ACME order.
+"""The steps of an ACME order: `place_order`, `request_validation`, then `poll_order`.
 
-Each returns the certificate to store before the next step. Repeating a step does no harm.
+Each step returns the certificate object to store before the next one. Steps are safe to repeat.
 
-Source: RFC 8555 (7.1.6, 7.4, 7.5.1).
+Source: RFC 8555, sections 7.1.6, 7.4 and 7.5.1.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from cluster.model.acme_certificate import AcmeCertificate, Challenge, Challenge
 from cluster.model.ids import FileId
 
 INVALID = "invalid"
-"""Kind of the refusal where a name could not be validated."""
+"""The `AcmeError.kind` of a failed hostname validation."""
 _TOKEN = re.compile(r"[A-Za-z0-9_-]{1,256}")
 """base64url (RFC 8555, 8.3). Tokens become part of HTTP requests and responses."""
 RENEWAL_INTERVAL_S_MIN = 60.0
@@ -37,14 +37,18 @@ _DIGEST_BYTES = 16
 
 
 class AcmeError(Exception):
-    """The authority does not do what it was asked."""
+    """The ACME server rejected a request, or an order failed."""
 
     def __init__(
         self, kind: str, detail: str, *, retry_s: float = 0.0, is_transient: bool = False
     ) -> None:
-        """Take the last word of the problem's type (`rateLimited`), and its description.
+        """Initialize the error.
 
-        is_transient: the same request may succeed later.
+        Args:
+            kind: The last component of the problem type, such as `rateLimited`.
+            detail: Human-readable description.
+            retry_s: Delay that the server requested with Retry-After, or 0.
+            is_transient: Whether the same request may succeed later.
         """
         super().__init__(f"{kind}: {detail}")
         self.kind, self.retry_s, self.is_transient = kind, retry_s, is_transient
@@ -52,37 +56,50 @@ class AcmeError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class AcmeResponse:
-    """What an authority answers."""
+    """A successful response from an ACME server, with its `Location` header."""
 
     document: Mapping[str, Any] = field(default_factory=dict[str, Any])
     data: bytes = b""
-    """The same before it was decoded; of a certificate there is no document."""
+    """The raw body. For a body that is not JSON, such as a certificate, `document` is empty."""
     location: str = ""
 
 
 class AcmeAccount(Protocol):
-    """An account at an authority. All calls raise Refused, or OSError and the like: try later."""
+    """An account on an ACME server.
+
+    Requests raise AcmeError if the server rejects them, ValueError if a response is malformed, and
+    OSError, TimeoutError or `aiohttp.ClientError` if the connection fails.
+    """
 
     @property
     def account_key(self) -> bytes:
-        """Return the account's private key, PEM."""
+        """The account's private key, in PEM format."""
         ...
 
     async def new_order(self, names: tuple[str, ...]) -> AcmeResponse:
-        """Order a certificate."""
+        """Create an order for a certificate that covers the given DNS names."""
         ...
 
     async def post(self, url: str, body: dict[str, object] | None) -> AcmeResponse:
-        """Send a request; None: only read what is there."""
+        """Send a signed POST request to `url`, or a POST-as-GET request if `body` is None."""
         ...
 
 
 async def place_order(
     account: AcmeAccount, certificate: AcmeCertificate, now: float, types: Sequence[ChallengeType]
 ) -> AcmeCertificate:
-    """Order a certificate, and make what answers the challenges.
+    """Create an order, and return the certificate with the order and its challenge responses.
 
-    types: of challenges that nodes can answer, the best first. One that has failed comes last.
+    Args:
+        account: The cluster's ACME account.
+        certificate: The certificate to obtain or renew.
+        now: Unix time in seconds.
+        types: Challenge types that the nodes can serve, preferred first. The type that failed most
+            recently is tried last.
+
+    Raises:
+        AcmeError: If the server rejects the order or offers none of the types.
+        ValueError: If a response is malformed.
     """
     types = sorted(types, key=lambda each: each is certificate.failed_challenge)
     response = await account.new_order(certificate.names)
@@ -101,7 +118,13 @@ async def place_order(
 async def request_validation(
     account: AcmeAccount, certificate: AcmeCertificate, order: Order
 ) -> AcmeCertificate:
-    """Ask the authority to validate the names. Every node must have the challenges by now."""
+    """Request validation of an order's challenges, and return the certificate with that recorded.
+
+    Args:
+        account: The cluster's ACME account.
+        certificate: The certificate to obtain or renew.
+        order: Its order. The nodes must already serve the challenges.
+    """
     for challenge in order.challenges:
         await account.post(challenge.url, {})
     return replace(certificate, order=replace(order, is_answered=True))
@@ -110,11 +133,20 @@ async def request_validation(
 async def poll_order(
     account: AcmeAccount, certificate: AcmeCertificate, order: Order, now: float
 ) -> AcmeCertificate:
-    """Look how far the order is, and fetch the certificate if it is issued.
+    """Poll an order, finalize it when it is ready, and download the certificate once issued.
+
+    Args:
+        account: The cluster's ACME account.
+        certificate: The certificate to obtain or renew.
+        order: Its order, for which validation has been requested.
+        now: Unix time in seconds.
+
+    Returns:
+        The issued certificate, or `certificate` unchanged if the order is still in progress.
 
     Raises:
-        Refused: the names could not be validated, or the certificate is unusable.
-        ValueError: a response is malformed.
+        AcmeError: If validation failed or the issued certificate is unusable.
+        ValueError: If a response is malformed.
     """
     document = parse_untrusted((await account.post(order.url, None)).document, OrderStatus)
     match document.status:
@@ -132,7 +164,7 @@ async def poll_order(
 
 
 def credential_id(credential: bytes) -> FileId:
-    """Return what nodes call a credential: other content has another id."""
+    """Return the ID under which a credential is sent to nodes, derived from a hash of its content."""
     return FileId(f"acme-{blake2b(credential, digest_size=_DIGEST_BYTES).hexdigest()}")
 
 
@@ -164,7 +196,7 @@ def _challenge(
     chosen = next((each for each in types if each in offered), None)
     if chosen is None:
         raise AcmeError(
-            "unsupported", f"the authority does not offer {' or '.join(types)} for {name}"
+            "unsupported", f"the ACME server does not offer {' or '.join(types)} for {name}"
         )
     token = offered[chosen].token
     if not _TOKEN.fullmatch(token):
@@ -191,9 +223,9 @@ async def _authorizations(
 
 
 async def _reason(account: AcmeAccount, order: OrderStatus, names: tuple[str, ...]) -> str:
-    """Return why an order is invalid: the first challenge that failed says it."""
+    """Return the error of an invalid order's first failed challenge, or else of the order."""
     for authorization in await _authorizations(account, order.authorizations, names):
         for challenge in authorization.challenges:
             if challenge.error is not None:
                 return f"{authorization.identifier.value}: {challenge.error.detail}"
-    return order.error.detail if order.error else "the authority gives no reason"
+    return order.error.detail if order.error else "the ACME server gave no reason"

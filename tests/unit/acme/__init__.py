@@ -1,1 +1,1 @@
-"""Certificates for names on the web."""
+"""Tests of the ACME client."""

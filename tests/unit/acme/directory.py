@@ -1,4 +1,4 @@
-"""An ACME authority in memory, which validates and issues as it is told."""
+"""A fake in-memory ACME server whose order status is controlled by the test."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ EXPIRES_AT = datetime(2120, 1, 1, tzinfo=UTC)
 
 @dataclass
 class Directory:
-    """What a test lets the authority think of one order."""
+    """A fake ACME account with a single order."""
 
     account_key: bytes = field(default_factory=new_key)
     status: str = "pending"
-    """Of the order."""
+    """Status of the order."""
     validated: set[str] = field(default_factory=set[str])
-    """Names that it remembers."""
+    """Hostnames that already have a valid authorization."""
     requests: list[str] = field(default_factory=list[str])
     chain: bytes = b""
     names: tuple[str, ...] = ()
@@ -46,7 +46,7 @@ class Directory:
             case "authorization":
                 challenge = {"type": "tls-alpn-01", "url": f"challenge {name}", "token": "t"}
                 if self.status == "invalid":
-                    challenge["error"] = {"detail": "nobody answers"}  # type: ignore[assignment]
+                    challenge["error"] = {"detail": "connection refused"}  # type: ignore[assignment]
                 return AcmeResponse(
                     {
                         "status": "valid" if name in self.validated else "pending",
@@ -75,7 +75,7 @@ class Directory:
 
 
 def issue(request: str) -> bytes:
-    """Return the certificate that a signing request asks for, PEM."""
+    """Issue a PEM certificate for a base64url-encoded CSR."""
     asked = x509.load_der_x509_csr(base64.urlsafe_b64decode(request + "=="))
     assert asked.is_signature_valid
     names = asked.extensions.get_extension_for_class(x509.SubjectAlternativeName)

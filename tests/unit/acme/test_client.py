@@ -1,4 +1,4 @@
-"""Requests to an authority that speaks HTTP: nonces, the account, refusals."""
+"""ACME requests over HTTP: nonces, account registration and errors."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from cluster.model.cluster import Acme
 
 
 class Server:
-    """Takes each nonce once, and refuses the first that it gave."""
+    """An ACME server that accepts each nonce once and rejects the first one that it issued."""
 
     def __init__(self) -> None:
         self.nonces = 0
@@ -72,7 +72,7 @@ async def server() -> AsyncGenerator[Server]:
     await made.http.close()
 
 
-async def test_an_account_is_found_by_its_key_and_signs_requests(server: Server) -> None:
+async def test_client_registers_account_and_signs_requests(server: Server) -> None:
     settings = Acme(str(server.http.make_url("/dir")), "a@b.org", is_agreed=True)
     async with aiohttp.ClientSession() as http:
         client = AcmeClient(http, settings, new_key())

@@ -245,7 +245,7 @@ async def test_probe_survives_close_in_the_last_handshake_segment(
 ) -> None:
     pair = self_signed("a.org")
     context = server_context(Credential(pair, pair), ProtocolMode.ACME)
-    context.maximum_version = ssl.TLSVersion.TLSv1_2  # the server speaks last
+    context.maximum_version = ssl.TLSVersion.TLSv1_2  # the server sends the last message
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()

@@ -1,4 +1,4 @@
-"""Orders, step by step, each from what was stored after the one before."""
+"""The steps of an ACME order, each resumed from the stored result of the previous one."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ BOTH = (ChallengeType.TLS_ALPN, ChallengeType.HTTP)
 
 
 def stored(certificate: AcmeCertificate) -> tuple[AcmeCertificate, Order]:
-    """Return what a new leader finds."""
+    """Return the certificate and its order after a round trip through the Raft codec."""
     (change,) = decode_changes(encode_changes([PutCertificate(certificate)]))
     assert isinstance(change, PutCertificate)
     assert change.certificate.order is not None
     return change.certificate, change.certificate.order
 
 
-async def test_an_order_from_the_first_step_to_the_last() -> None:
+async def test_order_completes_when_resumed_after_each_step() -> None:
     directory = Directory()
     placed, order = stored(
         await place_order(directory, AcmeCertificate(NAMES, failures=2), 7.0, BOTH)
@@ -55,7 +55,7 @@ async def test_an_order_from_the_first_step_to_the_last() -> None:
     server_context(Credential(issued.credential, issued.credential), ProtocolMode.HTTP)
 
 
-async def test_names_that_the_authority_remembers_need_no_challenge() -> None:
+async def test_challenge_is_skipped_for_already_authorized_name() -> None:
     placed, order = stored(
         await place_order(Directory(validated={"a.org"}), AcmeCertificate(NAMES), 0, BOTH)
     )
@@ -63,15 +63,15 @@ async def test_names_that_the_authority_remembers_need_no_challenge() -> None:
     assert b"PRIVATE" not in repr(placed).encode()
 
 
-async def test_why_a_name_could_not_be_validated() -> None:
+async def test_failed_validation_reports_the_challenge_error() -> None:
     directory = Directory()
     placed, order = stored(await place_order(directory, AcmeCertificate(NAMES), 0, BOTH))
     directory.status = "invalid"
-    with pytest.raises(AcmeError, match=r"a\.org: nobody answers"):
+    with pytest.raises(AcmeError, match=r"a\.org: connection refused"):
         await poll_order(directory, placed, order, NOW)
 
 
-async def test_what_answers_a_challenge_is_as_rfc_8737_says() -> None:
+async def test_tls_alpn_certificate_has_critical_acme_identifier() -> None:
     directory = Directory()
     _, order = stored(await place_order(directory, AcmeCertificate(NAMES), 0, BOTH))
     credential = order.challenges[0].credential
@@ -84,7 +84,7 @@ async def test_what_answers_a_challenge_is_as_rfc_8737_says() -> None:
     assert isinstance(context, ssl.SSLContext)
 
 
-async def test_the_other_challenge_follows_one_that_failed() -> None:
+async def test_other_challenge_type_is_used_after_a_failure() -> None:
     failed = AcmeCertificate(NAMES, failed_challenge=ChallengeType.TLS_ALPN)
     directory = Directory()
     placed, order = stored(await place_order(directory, failed, 0, BOTH))
@@ -97,7 +97,7 @@ async def test_the_other_challenge_follows_one_that_failed() -> None:
     assert {challenge.type for challenge in order.challenges} == {ChallengeType.TLS_ALPN}
 
 
-def test_a_key_authorization_has_the_thumbprint_of_the_account() -> None:
+def test_key_authorization_contains_account_thumbprint() -> None:
     key = new_key()
     assert {*public_jwk(key)} == {"crv", "kty", "x", "y"}
     token, _, thumbprint = key_authorization("token", key).partition(".")
