@@ -1,6 +1,7 @@
-"""Trust: the cluster's certificate authority, join tokens and TLS contexts.
+"""The cluster's certificate authority (CA), join tokens and TLS contexts.
 
-A node is its certificate, never its address: CN = node id, OU = role, O = cluster id.
+A node is identified by its certificate, never by its address. CN is the node ID, OU the role and O
+the cluster ID.
 
 Modules:
     authority: Issues certificates to nodes: the cluster's CA, as any manager has it.

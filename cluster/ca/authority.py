@@ -1,7 +1,7 @@
-"""Issues certificates to nodes: the cluster's CA, as any manager has it.
+"""The cluster CA, which validates join tokens and issues node certificates on any manager.
 
-The decision is pure: the caller passes the time and the token or the node's role as the replicated
-state has it, and commits the node before it hands the certificate out.
+This module does no I/O. The caller passes the time and the node's role from the replicated state,
+and must commit the node before it returns the certificate.
 """
 
 from __future__ import annotations
@@ -21,21 +21,22 @@ _NODE_ID_BYTES = 16
 
 @dataclass(frozen=True, slots=True)
 class CertificateAuthority:
-    """The cluster's certificate authority."""
+    """The cluster's signing root and join tokens, used to admit nodes and issue certificates."""
 
     cluster: ClusterId
     root: RootCa
     tokens: JoinTokens
     validity_s: float = NODE_CERTIFICATE_VALIDITY_S
-    """Of the certificates it issues."""
+    """Validity period of the node certificates that this CA issues."""
 
     def role_of_token_untrusted(self, token: str) -> Role:
-        """Return the role that `token` lets in.
+        """Return the role that a join token grants.
 
-        Both tokens are always compared, in constant time.
+        The token is always compared with both valid tokens, in constant time.
 
         Raises:
-            Invalid: neither; the text (Swarm's) does not say in what it differs.
+            InvalidArgumentError: If the token is malformed or matches neither. A mismatch has
+                Docker's message, which does not reveal the difference.
         """
         parse_token_untrusted(token)
         is_manager = is_same_token(token.strip(), self.tokens.manager)
@@ -47,10 +48,16 @@ class CertificateAuthority:
         raise InvalidArgumentError("A valid join token is necessary to join this cluster")
 
     def issue_untrusted(self, csr: bytes, *, node: NodeId, role: Role, now: float) -> bytes:
-        """Return a certificate (PEM) for the request.
+        """Issue a node certificate in PEM format.
+
+        Args:
+            csr: The node's certificate signing request, in PEM format.
+            node: The node ID to certify.
+            role: The role to certify.
+            now: Unix time in seconds.
 
         Raises:
-            Invalid: the request is malformed.
+            InvalidArgumentError: If the CSR is invalid.
         """
         try:
             return issue(
@@ -67,7 +74,7 @@ class CertificateAuthority:
 
 
 def authority_of(cluster: Cluster) -> CertificateAuthority:
-    """Return the authority of a replicated cluster object."""
+    """Return the CA defined by the signing root, tokens and settings of a cluster object."""
     return CertificateAuthority(
         cluster=cluster.id,
         root=cluster.signer,
@@ -77,18 +84,18 @@ def authority_of(cluster: Cluster) -> CertificateAuthority:
 
 
 def new_join_tokens(ca_certificate: bytes) -> JoinTokens:
-    """Return fresh tokens of both roles."""
+    """Generate a worker token and a manager token that pin the given PEM root certificate."""
     return JoinTokens(worker=new_token(ca_certificate), manager=new_token(ca_certificate))
 
 
 def node_id_of_request_untrusted(csr: bytes) -> NodeId:
-    """Return the id of the node that joins with this request: a digest of its public key.
+    """Derive a joining node's ID from a hash of the public key in its CSR.
 
-    So a node whose first attempt went through but whose answer was lost becomes the same node when
-    it tries again, instead of leaving a ghost; and no one without its private key can claim its id.
+    A node that retries after a lost response therefore gets the same ID, and the ID cannot be
+    claimed without the private key.
 
     Raises:
-        Invalid: the request is malformed.
+        InvalidArgumentError: If the CSR is invalid.
     """
     try:
         digest = request_digest_untrusted(csr)

@@ -1,13 +1,13 @@
-"""Making, reading and checking certificates: ECDSA P-256 throughout.
+"""Creates, parses and verifies X.509 certificates with ECDSA P-256 keys.
 
-A cluster has one self-signed root. A node's certificate says who it is (CN and a DNS name: node
-id), what it may do (OU: role) and where (O: cluster id). Everything but the public key of a request
-is decided by the authority, so a request's subject and extensions are ignored.
+A cluster has one self-signed root. A node certificate holds the node ID (CN and a DNS name), the
+role (OU) and the cluster ID (O). Only the public key of a CSR is used; its subject and extensions
+are ignored.
 
-Invariants: functions ending in `_untrusted` raise CertificateError whatever they are given, and
-nothing else; no private key is ever part of a message or a `repr`.
+Invariants: functions ending in `_untrusted` raise only CertificateError, for any input. Private
+keys never appear in a message or a `repr`.
 
-Source of the constants: swarmkit ca/certificates.go.
+Source of the constants: SwarmKit ca/certificates.go.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ from cluster.model.node import Role
 ROOT_VALIDITY_S = 20 * 365 * 24 * 3600
 NODE_VALIDITY_S_MIN = 3600
 BACKDATE_S = 3600
-"""Certificates start this long before they are made, for nodes whose clock is behind."""
+"""Time by which certificates are backdated, to tolerate nodes whose clock is behind."""
 PEM_BYTES_MAX = 16 * 1024
-"""Largest certificate or request that is read at all; ours have about 1 KiB."""
+"""Maximum size of a certificate or CSR that is parsed. Node certificates are about 1 KiB."""
 _ORGANIZATIONAL_UNITS = {Role.MANAGER: "hivewire-manager", Role.WORKER: "hivewire-worker"}
 _ROLES = {unit: role for role, unit in _ORGANIZATIONAL_UNITS.items()}
 
@@ -54,26 +54,26 @@ _PARSE_ERRORS = (
 
 @dataclass(frozen=True, slots=True)
 class PeerIdentity:
-    """What a node's certificate says of it."""
+    """The node ID, role, cluster ID and validity period in a node certificate."""
 
     node: NodeId
     role: Role
     cluster: ClusterId
     not_before: float
-    """Unix time, seconds; BACKDATE_S before it was issued."""
+    """Start of validity in Unix seconds, which is `BACKDATE_S` before the time of issue."""
     not_after: float
 
 
 @dataclass(frozen=True, slots=True)
 class CertificateRequest:
-    """A new key of a node and the request for its certificate, PEM."""
+    """A new private key and its certificate signing request (CSR), both in PEM format."""
 
     csr: bytes
     key: bytes = field(repr=False)
 
 
 def new_root_ca(now: float, common_name: str = "hivewire-ca") -> RootCa:
-    """Return a new root that is valid for 20 years from `now` (unix time)."""
+    """Generate a self-signed root CA that is valid for 20 years from `now` (Unix seconds)."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
     builder = (
@@ -92,7 +92,7 @@ def new_root_ca(now: float, common_name: str = "hivewire-ca") -> RootCa:
 
 
 def new_request() -> CertificateRequest:
-    """Return a new key and the request for its certificate."""
+    """Generate a P-256 private key and a CSR for it."""
     key = ec.generate_private_key(ec.SECP256R1())
     csr = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([]))
     signed = csr.sign(key, hashes.SHA256())
@@ -109,10 +109,19 @@ def issue(
     now: float,
     validity_s: float,
 ) -> bytes:
-    """Return a certificate (PEM) for the key of the untrusted request `csr`.
+    """Issue a node certificate in PEM format, valid for both server and client authentication.
+
+    Args:
+        root: The signing CA.
+        csr: An untrusted CSR in PEM format. Only its public key is used.
+        node: The node ID to certify.
+        role: The role to certify.
+        cluster: The cluster ID to certify.
+        now: Unix time in seconds.
+        validity_s: Validity period. It is raised to one hour and ends no later than the root's.
 
     Raises:
-        CertificateError: the request is malformed or its key is not ours to certify.
+        CertificateError: If the CSR is malformed, has a bad signature or does not use P-256.
     """
     subject = x509.Name(
         [
@@ -129,7 +138,19 @@ def issue(
 def issue_for_api(
     root: RootCa, csr: bytes, *, name: str, hosts: Sequence[str] = (), now: float, validity_s: float
 ) -> bytes:
-    """Like `issue`, for a server of the API with these names and addresses; without, for a user."""
+    """Issue a server or client certificate for the API's TCP port, in PEM format.
+
+    Args:
+        root: The signing CA.
+        csr: An untrusted CSR in PEM format. Only its public key is used.
+        name: The common name.
+        hosts: DNS names and IP addresses of a server. If empty, a client certificate is issued.
+        now: Unix time in seconds.
+        validity_s: Validity period, which ends no later than the root's.
+
+    Raises:
+        CertificateError: If the CSR is malformed, has a bad signature or does not use P-256.
+    """
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     usage = ExtendedKeyUsageOID.SERVER_AUTH if hosts else ExtendedKeyUsageOID.CLIENT_AUTH
     return _sign(root, csr, subject, hosts, [usage], now=now, validity_s=validity_s)
@@ -180,7 +201,11 @@ def _general_name(host: str) -> x509.GeneralName:
 
 
 def request_digest_untrusted(csr: bytes) -> bytes:
-    """Return the SHA-256 (32 bytes) of the public key of `csr`, whose owner has signed it."""
+    """Verify a PEM CSR's signature and return the SHA-256 digest of its public key.
+
+    Raises:
+        CertificateError: If the CSR is invalid.
+    """
     key = _request_key_untrusted(csr)
     return sha256(
         key.public_bytes(
@@ -190,17 +215,29 @@ def request_digest_untrusted(csr: bytes) -> bytes:
 
 
 def certificate_digest_untrusted(pem: bytes) -> bytes:
-    """Return the SHA-256 (32 bytes) of the one certificate in `pem`, in DER."""
+    """Return the SHA-256 digest of the DER encoding of the first certificate in `pem`.
+
+    Raises:
+        CertificateError: If the certificate is malformed.
+    """
     return sha256(_load_untrusted(pem).public_bytes(serialization.Encoding.DER)).digest()
 
 
 def canonical_pem_untrusted(pem: bytes) -> bytes:
-    """Return only the certificate of `pem`, whatever else stands around it."""
+    """Return the first certificate in `pem`, re-encoded as PEM without any surrounding text.
+
+    Raises:
+        CertificateError: If the certificate is malformed.
+    """
     return _pem(_load_untrusted(pem))
 
 
 def read_identity_untrusted(certificate: bytes) -> PeerIdentity:
-    """Return what a certificate (PEM or DER) claims; who signed it is not looked at."""
+    """Return the identity in a PEM or DER node certificate, without verifying its signature.
+
+    Raises:
+        CertificateError: If the certificate is malformed or is not a node certificate.
+    """
     return _identity(_load_untrusted(certificate))
 
 
@@ -212,70 +249,82 @@ def _identity(parsed: x509.Certificate) -> PeerIdentity:
         cluster = _only_value(subject, NameOID.ORGANIZATION_NAME)
         start, end = parsed.not_valid_before_utc, parsed.not_valid_after_utc
     except _PARSE_ERRORS as error:
-        raise CertificateError(f"the certificate cannot be read: {error}") from error
+        raise CertificateError(f"failed to parse the certificate: {error}") from error
     if unit not in _ROLES:
-        raise CertificateError(f"the certificate names no role that we know: OU={unit!r}")
+        raise CertificateError(f"invalid certificate subject OU={unit!r}: expected a node role")
     if not is_id(node):
-        raise CertificateError(f"the certificate names no node: CN={node!r}")
+        raise CertificateError(f"invalid certificate subject CN={node!r}: expected a node ID")
     return PeerIdentity(
         NodeId(node), _ROLES[unit], ClusterId(cluster), start.timestamp(), end.timestamp()
     )
 
 
 def check_root_untrusted(root: RootCa, now: float) -> None:
-    """Find out whether somebody's own certificate and key can be a cluster's root.
+    """Verify that a user-supplied certificate and key can serve as the cluster's root CA.
+
+    Args:
+        root: The certificate and its private key.
+        now: Unix time in seconds.
 
     Raises:
-        CertificateError: they cannot.
+        CertificateError: If the certificate is not a self-signed elliptic curve CA, expires within
+            an hour, or does not match the key.
     """
     parsed = _load_untrusted(root.certificate)
     _ec_public_key(parsed)
     if not is_key_of(root.key, root.certificate):
-        raise CertificateError("the key is not the certificate's")
+        raise CertificateError("the private key does not match the certificate")
     try:
         parsed.verify_directly_issued_by(parsed)
         is_ca = parsed.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
         ends_at = parsed.not_valid_after_utc.timestamp()
     except (InvalidSignature, x509.ExtensionNotFound, *_PARSE_ERRORS) as error:
-        raise CertificateError(f"the certificate is no root: {error}") from error
+        raise CertificateError(
+            f"the certificate is not a self-signed CA certificate: {error}"
+        ) from error
     if not is_ca or ends_at < now + NODE_VALIDITY_S_MIN:
-        raise CertificateError("the certificate may not sign others, or not for long enough")
+        raise CertificateError("the certificate is not a CA certificate, or expires within an hour")
 
 
 def issuer_digest(certificate: bytes, ca_certificates: bytes) -> bytes:
-    """Return the SHA-256 (32 bytes) of the PEM text of the root that has signed a certificate.
+    """Return the SHA-256 digest of the PEM text of the root that signed `certificate`.
 
     Raises:
-        CertificateError: none has.
+        CertificateError: If no root in the bundle `ca_certificates` signed it.
     """
     root = _issuer_untrusted(_load_untrusted(certificate), ca_certificates)
     return sha256(_pem(root)).digest()
 
 
 def verify_untrusted(certificate: bytes, ca_certificates: bytes, now: float) -> PeerIdentity:
-    """Return the identity in `certificate` once it is known to be the word of one of the roots.
+    """Verify a node certificate's signature and validity period, and return its identity.
+
+    Args:
+        certificate: The certificate, in PEM or DER format.
+        ca_certificates: PEM bundle of the trusted roots.
+        now: Unix time in seconds.
 
     Raises:
-        CertificateExpired: it is of this CA but its time is over, or has not come.
-        CertificateError: anything else.
+        CertificateExpiredError: If the certificate is trusted but expired or not yet valid.
+        CertificateError: If it is malformed or not signed by a trusted root.
     """
     parsed = _load_untrusted(certificate)
     identity = _identity(parsed)
     try:
         _issuer_untrusted(parsed, ca_certificates)
     except CertificateError as error:
-        raise CertificateError(f"the certificate of node {identity.node}: {error}") from error
+        raise CertificateError(f"invalid certificate of node {identity.node}: {error}") from error
     check_time(identity, now)
     return identity
 
 
 def _issuer_untrusted(parsed: x509.Certificate, ca_certificates: bytes) -> x509.Certificate:
     if len(ca_certificates) > PEM_BYTES_MAX:
-        raise CertificateError(f"{len(ca_certificates)} bytes of roots are too many")
+        raise CertificateError(f"the CA bundle is too large: {len(ca_certificates)} bytes")
     try:
         roots = x509.load_pem_x509_certificates(ca_certificates)
     except _PARSE_ERRORS as error:
-        raise CertificateError(f"this cluster's CA cannot be read: {error}") from error
+        raise CertificateError(f"failed to parse this cluster's CA certificate: {error}") from error
     why: Exception | None = None
     for root in roots:
         try:
@@ -288,10 +337,10 @@ def _issuer_untrusted(parsed: x509.Certificate, ca_certificates: bytes) -> x509.
 
 
 def check_time(identity: PeerIdentity, now: float) -> None:
-    """Return when the certificate is valid at `now`.
+    """Verify that a certificate is valid at `now` (Unix seconds).
 
     Raises:
-        CertificateExpired: it is not.
+        CertificateExpiredError: If it has expired or is not yet valid.
     """
     if now > identity.not_after:
         raise CertificateExpiredError(
@@ -299,22 +348,22 @@ def check_time(identity: PeerIdentity, now: float) -> None:
         )
     if now < identity.not_before:
         raise CertificateExpiredError(
-            f"the certificate of node {identity.node} is valid only from "
-            f"{_moment(identity.not_before)} on: one of the clocks is wrong"
+            f"the certificate of node {identity.node} is not valid before "
+            f"{_moment(identity.not_before)}: check the clocks of both nodes"
         )
 
 
 def is_key_of(key: bytes, certificate: bytes) -> bool:
-    """Return whether the private key (PEM) belongs to the certificate (PEM).
+    """Return whether a PEM private key matches the public key of a PEM certificate.
 
     Raises:
-        CertificateError: one of them cannot be read.
+        CertificateError: If the key or the certificate is malformed.
     """
     return _ec_public_key(_load_untrusted(certificate)) == _load_key(key).public_key()
 
 
 def encrypt_key(key: bytes, passphrase: bytes) -> bytes:
-    """Return a private key (PEM) that only this passphrase opens."""
+    """Encrypt a PEM private key with a passphrase, and return it as PKCS #8 PEM."""
     return _load_key(key).private_bytes(
         serialization.Encoding.PEM,
         serialization.PrivateFormat.PKCS8,
@@ -323,10 +372,10 @@ def encrypt_key(key: bytes, passphrase: bytes) -> bytes:
 
 
 def decrypt_key(key: bytes, passphrase: bytes) -> bytes:
-    """Return the private key (PEM) that `encrypt_key` was given; a plain one as it is.
+    """Decrypt a PEM private key. An unencrypted key is returned unchanged.
 
     Raises:
-        CertificateError: another passphrase, or no key.
+        CertificateError: If the passphrase is wrong or the key is malformed.
     """
     if b"ENCRYPTED" not in key:
         return key
@@ -335,28 +384,28 @@ def decrypt_key(key: bytes, passphrase: bytes) -> bytes:
 
 def _load_untrusted(data: bytes) -> x509.Certificate:
     if len(data) > PEM_BYTES_MAX:
-        raise CertificateError(f"a certificate of {len(data)} bytes is too long")
+        raise CertificateError(f"the certificate is too large: {len(data)} bytes")
     try:
-        # What RFC 5280 forbids, such as a negative serial number, only makes the library warn.
+        # The library only warns about RFC 5280 violations such as a negative serial number.
         with warnings.catch_warnings(action="error", category=CryptographyDeprecationWarning):
             if b"-----BEGIN" in data:
                 return x509.load_pem_x509_certificate(data)
             return x509.load_der_x509_certificate(data)
     except (*_PARSE_ERRORS, CryptographyDeprecationWarning) as error:
-        raise CertificateError(f"the certificate cannot be read: {error}") from error
+        raise CertificateError(f"failed to parse the certificate: {error}") from error
 
 
 def _request_key_untrusted(csr: bytes) -> ec.EllipticCurvePublicKey:
     if len(csr) > PEM_BYTES_MAX:
-        raise CertificateError(f"a certificate request of {len(csr)} bytes is too long")
+        raise CertificateError(f"the certificate request is too large: {len(csr)} bytes")
     try:
         request = x509.load_pem_x509_csr(csr)
         key = request.public_key()
         is_signed = request.is_signature_valid
     except _PARSE_ERRORS as error:
-        raise CertificateError(f"the certificate request cannot be read: {error}") from error
+        raise CertificateError(f"failed to parse the certificate request: {error}") from error
     if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
-        raise CertificateError("the certificate request has another key than ECDSA P-256")
+        raise CertificateError("invalid certificate request: expected an ECDSA P-256 key")
     if not is_signed:
         raise CertificateError("the certificate request is not signed by its own key")
     return key
@@ -366,7 +415,7 @@ def _load_key(pem: bytes, passphrase: bytes | None = None) -> ec.EllipticCurvePr
     try:
         key = serialization.load_pem_private_key(pem, passphrase)
     except _PARSE_ERRORS as error:
-        raise CertificateError("the private key cannot be read") from error
+        raise CertificateError("failed to parse or decrypt the private key") from error
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise CertificateError("the private key is not an elliptic curve key")
     return key
@@ -376,7 +425,7 @@ def _ec_public_key(certificate: x509.Certificate) -> ec.EllipticCurvePublicKey:
     try:
         key = certificate.public_key()
     except _PARSE_ERRORS as error:
-        raise CertificateError(f"the certificate's key cannot be read: {error}") from error
+        raise CertificateError(f"failed to parse the certificate's public key: {error}") from error
     if not isinstance(key, ec.EllipticCurvePublicKey):
         raise CertificateError("the certificate's key is not an elliptic curve key")
     return key
@@ -385,7 +434,7 @@ def _ec_public_key(certificate: x509.Certificate) -> ec.EllipticCurvePublicKey:
 def _only_value(name: x509.Name, oid: x509.ObjectIdentifier) -> str:
     values = name.get_attributes_for_oid(oid)
     if len(values) != 1 or not isinstance(values[0].value, str):
-        raise ValueError(f"the subject has not exactly one {oid.dotted_string}")
+        raise ValueError(f"expected exactly one subject attribute {oid.dotted_string}")
     return values[0].value
 
 

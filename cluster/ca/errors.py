@@ -1,11 +1,11 @@
-"""Errors of certificates; importing this loads no cryptography."""
+"""Certificate exceptions, importable without loading `cryptography`."""
 
 from __future__ import annotations
 
 
 class CertificateError(Exception):
-    """A certificate, key or request that must not be used; the text says why."""
+    """A certificate, private key or CSR is malformed, untrusted or otherwise unusable."""
 
 
 class CertificateExpiredError(CertificateError):
-    """Everything but its time is right."""
+    """An otherwise valid certificate has expired or is not yet valid."""

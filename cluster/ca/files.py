@@ -1,8 +1,8 @@
-"""A node's certificate, key and CA on disk: `ca.crt`, `node.crt`, `node.key`, after Swarm.
+"""Stores a node's `ca.crt`, `node.crt` and `node.key` on disk, similar to SwarmKit.
 
-The directory is 0700, every file 0600. `save` replaces the pair as one: it first writes
-`node.crt.next` and `node.key.next` (both there: the new pair counts), then renames them; `load`
-finishes or undoes what a crash has interrupted. So a key never stands beside another's certificate.
+The directory has mode 0700 and the files 0600. `save` replaces the certificate and key atomically:
+it writes `node.crt.next` and `node.key.next`, which commits the change, and then renames them.
+`load` completes or rolls back an interrupted save, so the key always matches the certificate.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from cluster.linux.atomic_file import next_of, sync_directory, write_next, write
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """By what a node is known, and whom it trusts; all PEM."""
+    """A node's trusted CA bundle, certificate and private key, all in PEM format."""
 
     ca: bytes
     certificate: bytes
@@ -33,7 +33,7 @@ class Credentials:
 
 
 class CertificateDirectory:
-    """One node's `certificates/`."""
+    """The directory that holds a node's CA bundle, certificate and private key."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -41,22 +41,22 @@ class CertificateDirectory:
         self.certificate_path = path / "node.crt"
         self.key_path = path / "node.key"
         self.passphrase = b""
-        """What the key on disk is encrypted with; empty: with nothing."""
+        """Passphrase of the private key on disk. If empty, the key is stored unencrypted."""
 
     def exists(self) -> bool:
-        """Return whether this node has a certificate: whether it ever joined."""
+        """Return whether the directory contains a node certificate."""
         return self.certificate_path.exists()
 
     @property
     def is_encrypted(self) -> bool:
-        """Return whether somebody must say a passphrase before the key can be read."""
+        """Whether the private key on disk requires a passphrase."""
         return self.exists() and b"ENCRYPTED" in self._read(self.key_path)
 
     def save(self, credentials: Credentials) -> None:
-        """Write or replace everything, atomically and synced to disk.
+        """Store the credentials and sync them to disk, replacing certificate and key atomically.
 
         Raises:
-            CertificateError: the key is not the certificate's; nothing was written.
+            CertificateError: If the key does not match the certificate. Nothing is written.
         """
         if not is_key_of(credentials.key, credentials.certificate):
             raise CertificateError("the certificate was issued for another key")
@@ -70,21 +70,23 @@ class CertificateDirectory:
         self._finish()
 
     def load(self, now: float) -> tuple[Credentials, PeerIdentity]:
-        """Return what `save` wrote, and the identity in it.
+        """Load and verify the credentials at `now` (Unix seconds), and return them with their
+        identity.
 
         Raises:
-            CertificateExpired: only its time is wrong (see `load_at_any_time`).
-            CertificateError: missing, unreadable, or not belonging together.
+            CertificateExpiredError: If the certificate has expired or is not yet valid.
+            CertificateError: If a file is missing or malformed, or the files do not match.
         """
         credentials, identity = self.load_at_any_time()
         check_time(identity, now)
         return credentials, identity
 
     def load_at_any_time(self) -> tuple[Credentials, PeerIdentity]:
-        """Return what `load` does, even if it has expired: a manager can renew its own.
+        """Load and verify the credentials like `load`, but accept an expired certificate for
+        renewal.
 
         Raises:
-            CertificateError: missing, unreadable, or not belonging together.
+            CertificateError: If a file is missing or malformed, or the files do not match.
         """
         self._recover()
         credentials = Credentials(
@@ -93,7 +95,9 @@ class CertificateDirectory:
             decrypt_key(self._read(self.key_path), self.passphrase),
         )
         if not is_key_of(credentials.key, credentials.certificate):
-            raise CertificateError(f"{self.key_path} is not the key of {self.certificate_path}")
+            raise CertificateError(
+                f"private key {self.key_path} does not match certificate {self.certificate_path}"
+            )
         try:
             claimed = read_identity_untrusted(credentials.certificate)
             verify_untrusted(credentials.certificate, credentials.ca, claimed.not_after)
@@ -102,7 +106,7 @@ class CertificateDirectory:
         return credentials, claimed
 
     def remove(self) -> None:
-        """Forget everything: this node has left its cluster."""
+        """Delete the CA bundle, certificate and key, including any partly written replacements."""
         for path in (self.ca_path, self.certificate_path, self.key_path):
             for each in (path, next_of(path)):
                 each.unlink(missing_ok=True)
@@ -113,10 +117,12 @@ class CertificateDirectory:
         try:
             return path.read_bytes()
         except OSError as error:
-            raise CertificateError(f"{path} cannot be read: {error.strerror}") from error
+            raise CertificateError(f"failed to read {path}: {error.strerror}") from error
 
     def _recover(self) -> None:
-        """Finish a `save` that was interrupted after its point of no return, undo any other."""
+        """Complete an interrupted `save` if both new files were written, and otherwise roll it
+        back.
+        """
         certificate, key = next_of(self.certificate_path), next_of(self.key_path)
         if not certificate.exists():
             key.unlink(missing_ok=True)

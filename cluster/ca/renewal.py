@@ -1,9 +1,9 @@
 """Renews a node's certificate before it expires.
 
-A certificate is renewed at a random point between 50 and 80 % of its life (swarmkit ca/renewer.go),
-so that nodes that joined together do not come back together; at once when the cluster wishes
-another role of the node than its certificate names, or when it is not valid yet: a clock was ahead
-when it was issued. Failures are retried, ever more slowly.
+Renewal happens at a random point between 50 % and 80 % of the certificate's lifetime (SwarmKit
+ca/renewer.go), so nodes that joined together do not renew together. It happens immediately if the
+desired role or the signing root changes, or if the certificate is not yet valid because the
+issuer's clock was ahead. Failures are retried with exponential backoff.
 """
 
 from __future__ import annotations
@@ -27,16 +27,19 @@ LIFETIME_FRACTION_MAX = 0.8
 RETRY_S_MIN = 1.0
 RETRY_S_MAX = 300.0
 RENEWALS_APART_S = 1.0
-"""Least time between two renewals, whatever role the manager answers with."""
+"""Minimum interval between renewals, in case the manager keeps issuing the wrong role."""
 _SLEEP_S_MAX = 5.0
-"""Longest sleep: the wall clock may jump while we wait."""
+"""Maximum sleep between checks, because the wall clock may jump."""
 
 
 def renew_after_s(identity: PeerIdentity, desired_role: Role, now: float, fraction: float) -> float:
-    """Return the seconds until the certificate is to be renewed; 0: now.
+    """Return the seconds until a certificate is due for renewal, or 0 if it is due now.
 
-    now: unix time. fraction: the point of its life, LIFE_FRACTION_MIN..LIFE_FRACTION_MAX, drawn
-    once per certificate.
+    Args:
+        identity: The identity in the current certificate.
+        desired_role: The node's role in the cluster state.
+        now: Unix time in seconds.
+        fraction: The fraction of its lifetime after which to renew, drawn once per certificate.
     """
     if identity.role is not desired_role or now < identity.not_before:
         return 0.0
@@ -45,7 +48,7 @@ def renew_after_s(identity: PeerIdentity, desired_role: Role, now: float, fracti
 
 
 def retry_after_s(failures: int, rng: Random) -> float:
-    """Return the pause after so many failures in a row (>= 1): doubled each time, with jitter."""
+    """Return the exponential backoff in seconds, with jitter, after `failures` (>= 1) failures."""
     return min(RETRY_S_MAX, RETRY_S_MIN * 2.0 ** min(failures - 1, 30)) * rng.uniform(0.5, 1.0)
 
 
@@ -60,13 +63,17 @@ async def keep_renewed(
     clock: Callable[[], float],
     rng: Random,
 ) -> None:
-    """Renew the certificate in `directory` whenever it is time, until cancelled.
+    """Renew the node's certificate whenever it is due, until canceled.
 
-    wished_role: what the cluster wishes this node to be now. is_issuer_current: whether the root
-    that has signed the certificate still signs. `changed` is set when either may differ.
-    renew: request (PEM) -> certificate (PEM); asks a manager, or on a manager its own authority.
-    on_renewed: called when the new certificate is on disk (reload the TLS contexts here).
-    clock: unix time, seconds.
+    Args:
+        directory: Holds the current credentials and receives the new ones.
+        desired_role: Returns the node's role in the cluster state.
+        is_issuer_current: Returns whether the certificate's issuer is still the signing root.
+        changed: Set by the caller when either of these results may have changed.
+        renew: Given a PEM CSR, returns a PEM certificate from a manager.
+        on_renewed: Called once the new certificate is on disk, to reload the TLS contexts.
+        clock: Returns the Unix time in seconds.
+        rng: Chooses the renewal time and the backoff jitter.
     """
     _, identity = directory.load_at_any_time()
     fraction = rng.uniform(LIFETIME_FRACTION_MIN, LIFETIME_FRACTION_MAX)
@@ -80,7 +87,7 @@ async def keep_renewed(
                 identity = await _renew(directory, renew, clock())
             except (ClusterError, CertificateError, OSError) as error:
                 failures += 1
-                logger.warning("certificate not renewed, will retry: error=%s", error)
+                logger.warning("failed to renew the node certificate, retrying: error=%s", error)
                 await asyncio.sleep(retry_after_s(failures, rng))
                 continue
             fraction = rng.uniform(LIFETIME_FRACTION_MIN, LIFETIME_FRACTION_MAX)
@@ -100,9 +107,11 @@ async def _renew(
 ) -> PeerIdentity:
     request = new_request()
     certificate = await renew(request.csr)
-    credentials, old = directory.load_at_any_time()  # other roots may have come meanwhile
+    credentials, old = directory.load_at_any_time()  # the trusted roots may have changed meanwhile
     identity = verify_untrusted(certificate, credentials.ca, now)
     if identity.node != old.node:
-        raise CertificateError(f"asked for a certificate of {old.node}, got one of {identity.node}")
+        raise CertificateError(
+            f"the renewed certificate is for node {identity.node}, expected {old.node}"
+        )
     directory.save(Credentials(credentials.ca, certificate, request.key))
     return identity

@@ -1,4 +1,4 @@
-"""The root that is to replace a cluster's: made anew, or somebody's own."""
+"""Generates or validates the new root CA for a CA rotation."""
 
 from __future__ import annotations
 
@@ -13,18 +13,19 @@ from cluster.model.errors import InvalidArgumentError
 
 
 def next_root(certificate: bytes, key: bytes, now: float) -> NextCa:
-    """Return the root that a user brings (PEM), checked; both empty: a new one.
+    """Return the validated root CA to rotate to.
 
-    now: unix time, seconds.
+    Args:
+        certificate: A user-supplied root certificate in PEM format, or empty to generate a root.
+        key: The private key of `certificate`, in PEM format.
+        now: Unix time in seconds.
 
     Raises:
-        Invalid: it cannot sign a cluster's certificates.
+        InvalidArgumentError: If the certificate and key cannot serve as a root CA.
     """
     root = RootCa(certificate, key) if certificate else new_root_ca(now)
     try:
         check_root_untrusted(root, now)
         return NextCa(RootCa(canonical_pem_untrusted(root.certificate), root.key))
     except CertificateError as error:
-        raise InvalidArgumentError(
-            f"this cannot be the cluster's root certificate: {error}"
-        ) from error
+        raise InvalidArgumentError(f"invalid root CA certificate: {error}") from error

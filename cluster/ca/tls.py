@@ -1,14 +1,14 @@
-"""Makes TLS 1.3 contexts, and reads the peer's identity from its certificate.
+"""Creates TLS 1.3 contexts, and reads a peer's identity from its certificate.
 
-One server context serves port 2377: a peer without a certificate may come in (it has yet to join),
-one with a foreign certificate may not. Protocols share the port by ALPN. A client asks for a node
-by its id (`server_hostname`), and goes on only if a manager of its own cluster answers.
+One server context serves port 2377, where ALPN selects the protocol. It accepts peers without a
+certificate, which have yet to join, and rejects certificates from other CAs. A client passes the
+node ID as `server_hostname`, and completes the handshake only with a manager of its own cluster.
 
-The server does not let OpenSSL check the time of client certificates: `identity_of` does, so that
-a node that was off for longer than its certificate lived can still renew it (`max_expired_s`).
+`identity_of`, rather than OpenSSL, checks the validity period of client certificates. A node whose
+certificate expired while it was offline can therefore still renew it (`max_expired_s`).
 
-Invariants: no context accepts less than TLS 1.3; only `pinning_context` takes a certificate that
-the cluster's CA has not signed, and nothing secret may be sent through it.
+Invariants: every context requires TLS 1.3. Only `pinning_context` accepts a certificate that the
+cluster CA has not signed, and it must never carry secrets.
 """
 
 from __future__ import annotations
@@ -32,34 +32,37 @@ _NO_CHECK_TIME = ssl.VerifyFlags(0x200000)
 
 
 class PeerRejectedError(ssl.SSLCertVerificationError):
-    """The handshake went well, but the other end is not whom we want to talk to."""
+    """The peer's certificate is signed by a trusted CA, but is not that of a manager of this
+    cluster.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class TlsContexts:
-    """A node's contexts. They outlive its certificate: `reload` makes them use the new one."""
+    """A node's TLS contexts for the control port, Raft and gossip. Call `reload` after a renewal."""
 
     server: ssl.SSLContext
     http: ssl.SSLContext
-    """Client of a manager's HTTP endpoints and sessions."""
+    """Client context for a manager's HTTP endpoints and sessions."""
     raft: ssl.SSLContext
-    """Client of another manager's Raft."""
+    """Client context for Raft connections to other managers."""
     gossip_server: ssl.SSLContext
-    """For any node of the cluster, and only with a certificate."""
+    """Server context for gossip streams. Requires a certificate of any node in the cluster."""
     gossip_client: ssl.SSLContext
-    """To any node of the cluster: whom it talks to follows from the sealed frames."""
+    """Client context for gossip streams. Accepts any node; the encrypted frames identify the peer.
+    """
 
     @property
     def _all(self) -> tuple[ssl.SSLContext, ...]:
         return self.server, self.http, self.raft, self.gossip_server, self.gossip_client
 
     def trust(self, directory: CertificateDirectory) -> None:
-        """Trust the roots that are in `directory` now, too; to trust fewer takes new contexts."""
+        """Add the roots in `directory` to all contexts. Removing a root requires new contexts."""
         for context in self._all:
             context.load_verify_locations(directory.ca_path)
 
     def reload(self, directory: CertificateDirectory) -> None:
-        """Use the certificate that is in `directory` now, for connections made from now on."""
+        """Load the certificate and key in `directory` for all future connections."""
         for context in self._all:
             context.load_cert_chain(
                 directory.certificate_path, directory.key_path, password=directory.passphrase
@@ -67,7 +70,7 @@ class TlsContexts:
 
 
 def tls_contexts(directory: CertificateDirectory, cluster: ClusterId) -> TlsContexts:
-    """Return the contexts of the node whose (loaded and checked) credentials are in `directory`."""
+    """Create a node's TLS contexts from the already verified credentials in `directory`."""
     server = _context(ssl.PROTOCOL_TLS_SERVER)
     server.verify_mode = ssl.CERT_OPTIONAL
     server.verify_flags |= _NO_CHECK_TIME
@@ -92,9 +95,10 @@ def tls_contexts(directory: CertificateDirectory, cluster: ClusterId) -> TlsCont
 
 
 def joining_context(ca_certificate: bytes) -> ssl.SSLContext:
-    """Return the context of a node that has no certificate but knows the CA (PEM) by its token.
+    """Return the client context for a joining node, which has no certificate yet.
 
-    It does not know the id of the node it calls, so any manager of that CA will do.
+    The node does not know the manager's ID, so the context accepts any manager certificate that is
+    signed by `ca_certificate`, the PEM root pinned by the join token.
     """
     context = _client_context(ALPN_HTTP)
     context.check_hostname = False
@@ -104,7 +108,10 @@ def joining_context(ca_certificate: bytes) -> ssl.SSLContext:
 
 
 def pinning_context() -> ssl.SSLContext:
-    """Return a context that trusts anyone: only to fetch a CA whose digest is then checked."""
+    """Return a client context that does not verify the server.
+
+    Use it only to fetch the CA certificate, which must then be checked against the join token.
+    """
     context = _client_context(ALPN_HTTP)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -118,17 +125,21 @@ def identity_of(
     now: float,
     max_expired_s: float = 0.0,
 ) -> PeerIdentity | None:
-    """Return who is at the other end of a server's connection; None: it showed no certificate.
+    """Return the identity of a server connection's client, or None if it sent no certificate.
 
-    The handshake has checked that the cluster's CA signed it.
+    The handshake has already verified that the cluster CA signed the certificate.
 
-    max_expired_s: for how long after its end the certificate is still taken. Any such grace
-    also admits one that is not valid yet, which its node has to replace as well.
+    Args:
+        transport: The TLS transport. The result is None if it is missing or closing.
+        cluster: This node's cluster ID.
+        now: Unix time in seconds.
+        max_expired_s: Grace period after expiry. Any nonzero value also accepts a certificate that
+            is not yet valid, because that too must be renewed.
 
     Raises:
-        CertificateError: the certificate is of another cluster, or its time is over.
+        CertificateError: If the certificate belongs to another cluster or is not valid at `now`.
     """
-    if transport is None or transport.is_closing():  # CPython may have let go of its TLS then
+    if transport is None or transport.is_closing():  # CPython may have freed the TLS object
         return None
     tls = transport.get_extra_info("ssl_object")
     der = None if tls is None else tls.getpeercert(binary_form=True)
@@ -137,8 +148,8 @@ def identity_of(
     identity = read_identity_untrusted(der)
     if identity.cluster != cluster:
         raise CertificateError(
-            f"the certificate of node {identity.node} is of cluster {identity.cluster}, "
-            f"this is {cluster}"
+            f"the certificate of node {identity.node} belongs to cluster {identity.cluster}, "
+            f"but this is cluster {cluster}"
         )
     if max_expired_s:
         now = max(now, identity.not_before)
@@ -147,7 +158,10 @@ def identity_of(
 
 
 def node_of_untrusted(der: bytes, cluster: ClusterId) -> NodeId | None:
-    """Return the node that a certificate names; None: it is of another cluster."""
+    """Return the node ID in a DER certificate, or None if it is invalid or for another cluster.
+
+    The signature is not verified.
+    """
     try:
         identity = read_identity_untrusted(der)
     except CertificateError:
@@ -156,7 +170,7 @@ def node_of_untrusted(der: bytes, cluster: ClusterId) -> NodeId | None:
 
 
 def selected_protocol(transport: asyncio.BaseTransport) -> str | None:
-    """Return the ALPN protocol of a connection, None if the peer asked for none."""
+    """Return the negotiated ALPN protocol of a connection, or None if there is none."""
     tls = transport.get_extra_info("ssl_object")
     protocol = None if tls is None else tls.selected_alpn_protocol()
     return protocol if isinstance(protocol, str) else None
@@ -176,13 +190,13 @@ def _client_context(alpn: str) -> ssl.SSLContext:
 
 def _check_manager(peer: PeerIdentity, cluster: ClusterId | None) -> None:
     if cluster is not None and peer.cluster != cluster:
-        raise PeerRejectedError(f"node {peer.node} is of another cluster, {peer.cluster}")
+        raise PeerRejectedError(f"node {peer.node} belongs to another cluster, {peer.cluster}")
     if peer.role is not Role.MANAGER:
         raise PeerRejectedError(f"node {peer.node} is not a manager")
 
 
 def _checking(check: Callable[[PeerIdentity], None]) -> type[ssl.SSLObject]:
-    """Return a class of TLS connection whose handshake also asks `check`."""
+    """Return an SSLObject subclass that calls `check` with the peer's identity after the handshake."""
 
     class CheckingObject(ssl.SSLObject):
         def do_handshake(self) -> None:

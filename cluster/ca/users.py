@@ -1,7 +1,8 @@
-"""Certificates of the API's TCP port: for its users, and for the managers that serve them.
+"""Creates the TLS server context of the API's TCP port.
 
-They have a root of their own. So no user's certificate is a node's, no worker can pose as the API,
-and replacing the nodes' root shuts no user out.
+API users and servers have a root CA separate from the nodes'. A user certificate therefore cannot
+identify a node, a worker cannot impersonate the API, and rotating the node CA does not lock out
+users.
 """
 
 from __future__ import annotations
@@ -16,7 +17,13 @@ from dataplane.memfd import memfd_create
 
 
 def server_context(root: RootCa, hosts: Iterable[str], now: float) -> ssl.SSLContext:
-    """Return the context of a server with these names and addresses; its key is on no disk."""
+    """Return a mutual TLS server context with a new certificate, whose key is kept only in memory.
+
+    Args:
+        root: The API's root CA, which signs the certificate and verifies clients.
+        hosts: DNS names and IP addresses of the server. Empty and non-ASCII names are skipped.
+        now: Unix time in seconds.
+    """
     request = new_request()
     names = sorted({host for host in hosts if host and host.isascii()})
     certificate = issue_for_api(

@@ -1,4 +1,4 @@
-"""Certificates: what is issued, and that nothing untrusted is taken or escapes as another error."""
+"""Issuing and verifying certificates, including malformed and untrusted input."""
 
 from __future__ import annotations
 
@@ -51,12 +51,12 @@ def certificate(
 
 
 @pytest.mark.parametrize("role", Role)
-def test_an_issued_certificate_says_who_what_and_where(role: Role) -> None:
+def test_issued_certificate_contains_node_role_and_cluster(role: Role) -> None:
     identity = verify_untrusted(certificate(role=role), ROOT.certificate, NOW)
     assert identity == PeerIdentity(NODE, role, CLUSTER, NOW - BACKDATE_S, NOW + 90 * DAY_S)
 
 
-def test_the_certificate_has_what_tls_asks_for() -> None:
+def test_node_certificate_has_san_and_is_not_a_ca() -> None:
     parsed = x509.load_pem_x509_certificate(certificate())
     names = parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert names.get_values_for_type(x509.DNSName) == [NODE]
@@ -72,37 +72,36 @@ def test_validity_is_at_least_an_hour_and_never_beyond_the_root() -> None:
     assert long.not_after == NOW + 20 * 365 * DAY_S
 
 
-def test_time_is_checked_both_ways() -> None:
+def test_expired_and_not_yet_valid_certificates_are_rejected() -> None:
     pem = certificate()
     with pytest.raises(CertificateExpiredError, match=r"expired on 2027-04-15"):
         verify_untrusted(pem, ROOT.certificate, NOW + 91 * DAY_S)
-    with pytest.raises(CertificateExpiredError, match="one of the clocks is wrong"):
+    with pytest.raises(CertificateExpiredError, match="check the clocks of both nodes"):
         verify_untrusted(pem, ROOT.certificate, NOW - 2 * BACKDATE_S)
     check_time(read_identity_untrusted(pem), NOW - BACKDATE_S / 2)
 
 
-def test_another_ca_is_not_ours_even_with_our_name() -> None:
+def test_certificate_from_another_ca_with_same_name_is_rejected() -> None:
     with pytest.raises(CertificateError, match="was not signed by this cluster's CA"):
         verify_untrusted(certificate(root=new_root_ca(NOW)), ROOT.certificate, NOW)
 
 
-def test_a_worker_cannot_issue() -> None:
-    """A node's own certificate does not count as a CA for another."""
+def test_certificate_signed_by_a_node_is_rejected() -> None:
     node_as_root = RootCa(certificate(), REQUEST.key)
     with pytest.raises(CertificateError):
         verify_untrusted(certificate(root=node_as_root), ROOT.certificate, NOW)
 
 
-def test_requests_with_other_keys_are_refused() -> None:
+def test_csr_is_rejected_unless_key_is_p256() -> None:
     keys = (rsa.generate_private_key(65537, 2048), ec.generate_private_key(ec.SECP384R1()))
     for key in keys:
         builder = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([]))
         csr = builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
-        with pytest.raises(CertificateError, match="another key than ECDSA P-256"):
+        with pytest.raises(CertificateError, match="expected an ECDSA P-256 key"):
             certificate(csr=csr)
 
 
-def test_a_request_must_be_signed_by_its_key() -> None:
+def test_csr_with_bad_signature_is_rejected() -> None:
     der = bytearray(x509.load_pem_x509_csr(REQUEST.csr).public_bytes(serialization.Encoding.DER))
     der[-1] ^= 1
     broken = x509.load_der_x509_csr(bytes(der)).public_bytes(serialization.Encoding.PEM)
@@ -110,30 +109,30 @@ def test_a_request_must_be_signed_by_its_key() -> None:
         certificate(csr=broken)
 
 
-def test_requests_are_told_apart_by_key_alone() -> None:
+def test_csr_digest_depends_only_on_the_key() -> None:
     assert request_digest_untrusted(REQUEST.csr) == request_digest_untrusted(b"\n" + REQUEST.csr)
     assert request_digest_untrusted(REQUEST.csr) != request_digest_untrusted(new_request().csr)
 
 
-def test_key_and_certificate_belong_together() -> None:
+def test_is_key_of_matches_only_the_certified_key() -> None:
     assert is_key_of(REQUEST.key, certificate())
     assert not is_key_of(new_request().key, certificate())
-    with pytest.raises(CertificateError, match="private key cannot be read"):
+    with pytest.raises(CertificateError, match="failed to parse or decrypt the private key"):
         is_key_of(b"nothing", certificate())
 
 
-def test_the_digest_ignores_what_stands_around_the_certificate() -> None:
+def test_certificate_digest_ignores_surrounding_text() -> None:
     padded = b"comment\n" + ROOT.certificate + b"\n" + certificate()
     assert certificate_digest_untrusted(padded) == certificate_digest_untrusted(ROOT.certificate)
     assert canonical_pem_untrusted(padded) == ROOT.certificate
 
 
-def test_secrets_are_not_printed() -> None:
+def test_repr_omits_private_keys() -> None:
     assert "PRIVATE" not in repr(ROOT)
     assert "PRIVATE" not in repr(REQUEST)
 
 
-def test_certificates_without_our_subject_are_refused() -> None:
+def test_certificate_without_node_subject_is_rejected() -> None:
     with pytest.raises(CertificateError):
         read_identity_untrusted(ROOT.certificate)
 

@@ -1,4 +1,4 @@
-"""Certificates on disk: modes, atomic replacement at every step, clear errors."""
+"""The certificate directory: file modes, crash recovery and error messages."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_save_and_load(directory: CertificateDirectory) -> None:
     assert "PRIVATE" not in repr(loaded)
 
 
-def test_only_the_owner_may_look(directory: CertificateDirectory) -> None:
+def test_files_are_accessible_only_to_the_owner(directory: CertificateDirectory) -> None:
     assert stat.S_IMODE(directory.path.stat().st_mode) == 0o700
     names = sorted(p.name for p in directory.path.iterdir())
     assert names == ["ca.crt", "node.crt", "node.key"]
@@ -60,7 +60,7 @@ def test_only_the_owner_may_look(directory: CertificateDirectory) -> None:
         assert stat.S_IMODE(path.stat().st_mode) == 0o600
 
 
-def test_before_the_point_of_no_return_the_old_pair_counts(
+def test_old_pair_is_loaded_after_crash_before_commit(
     directory: CertificateDirectory,
 ) -> None:
     (directory.path / "node.crt.next").write_bytes(NEW.certificate)
@@ -73,7 +73,7 @@ def test_before_the_point_of_no_return_the_old_pair_counts(
     assert len(list(directory.path.iterdir())) == 3
 
 
-def test_after_it_the_new_pair_counts(directory: CertificateDirectory) -> None:
+def test_new_pair_is_loaded_after_crash_following_commit(directory: CertificateDirectory) -> None:
     (directory.path / "node.crt.next").write_bytes(NEW.certificate)
     (directory.path / "node.key.next").write_bytes(NEW.key)
     assert directory.load(NOW)[0] == NEW
@@ -83,7 +83,7 @@ def test_after_it_the_new_pair_counts(directory: CertificateDirectory) -> None:
     assert directory.load(NOW)[0] == NEW
 
 
-def test_a_foreign_key_is_never_saved(directory: CertificateDirectory) -> None:
+def test_mismatched_key_is_not_saved(directory: CertificateDirectory) -> None:
     with pytest.raises(CertificateError, match="issued for another key"):
         directory.save(Credentials(OLD.ca, NEW.certificate, OLD.key))
     assert directory.load(NOW)[0] == OLD
@@ -94,21 +94,21 @@ def test_errors_name_the_file_and_the_reason(directory: CertificateDirectory) ->
         directory.load(NOW + 7200)
     assert directory.load_at_any_time()[1].node == NODE
     directory.key_path.write_bytes(NEW.key)
-    with pytest.raises(CertificateError, match=r"node\.key is not the key of .*node\.crt"):
+    with pytest.raises(CertificateError, match=r"node\.key does not match certificate .*node\.crt"):
         directory.load(NOW)
     directory.save(credentials(new_root_ca(NOW)))
     directory.ca_path.write_bytes(ROOT.certificate)
     with pytest.raises(CertificateError, match=r"node\.crt: .* not signed by this cluster's CA"):
         directory.load(NOW)
     directory.ca_path.write_bytes(b"junk")
-    with pytest.raises(CertificateError, match=r"cannot be read"):
+    with pytest.raises(CertificateError, match=r"failed to parse this cluster's CA"):
         directory.load(NOW)
 
 
-def test_removed_is_gone(directory: CertificateDirectory) -> None:
+def test_remove_deletes_credentials_and_is_idempotent(directory: CertificateDirectory) -> None:
     assert directory.exists()
     directory.remove()
     assert not directory.exists()
-    with pytest.raises(CertificateError, match=r"ca\.crt cannot be read: No such file"):
+    with pytest.raises(CertificateError, match=r"failed to read .*ca\.crt: No such file"):
         directory.load(NOW)
     directory.remove()

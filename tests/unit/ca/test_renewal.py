@@ -1,4 +1,4 @@
-"""Renewal: the decision, and the loop over real files."""
+"""Certificate renewal: its timing, and the renewal loop with real files."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ CLUSTER = ClusterId("c" * 25)
 FRESH = PeerIdentity(NODE, Role.WORKER, CLUSTER, NOW - BACKDATE_S, NOW + LIFETIME_S)
 
 
-def test_renewed_at_the_given_part_of_its_life() -> None:
+def test_renewal_is_due_at_given_fraction_of_lifetime() -> None:
     assert renew_after_s(FRESH, Role.WORKER, NOW, 0.5) == pytest.approx(LIFETIME_S / 2)
     assert renew_after_s(FRESH, Role.WORKER, NOW + LIFETIME_S / 2, 0.8) == pytest.approx(
         LIFETIME_S * 0.3
@@ -33,23 +33,23 @@ def test_renewed_at_the_given_part_of_its_life() -> None:
     assert renew_after_s(FRESH, Role.WORKER, NOW + 2 * LIFETIME_S, 0.8) == 0
 
 
-def test_an_hour_long_certificate_is_not_renewed_at_birth() -> None:
+def test_renewal_time_excludes_backdating() -> None:
     short = replace(FRESH, not_after=NOW + 3600)
     assert renew_after_s(short, Role.WORKER, NOW, 0.5) == pytest.approx(1800)
 
 
-def test_another_role_is_wanted_now() -> None:
+def test_renewal_is_immediate_when_role_changes() -> None:
     assert renew_after_s(FRESH, Role.MANAGER, NOW, 0.5) == 0
 
 
-def test_retries_slow_down_and_stay_bounded() -> None:
+def test_retry_backoff_grows_and_is_bounded() -> None:
     rng = Random(3)
     assert 0.5 <= retry_after_s(1, rng) <= 1.0
     assert retry_after_s(10_000, rng) <= RETRY_S_MAX
     assert retry_after_s(6, rng) >= 16
 
 
-async def test_the_loop_renews_for_a_new_role_and_survives_failures(tmp_path: Path) -> None:
+async def test_loop_renews_for_new_role_after_a_failure(tmp_path: Path) -> None:
     root, following = new_root_ca(NOW), new_root_ca(NOW)
     roots = root.certificate + following.certificate
     directory = CertificateDirectory(tmp_path)
@@ -69,7 +69,7 @@ async def test_the_loop_renews_for_a_new_role_and_survives_failures(tmp_path: Pa
         attempts += 1
         if attempts == 1:
             raise UnavailableError("no manager")
-        directory.save(replace(directory.load(NOW)[0], ca=roots))  # the managers say so meanwhile
+        directory.save(replace(directory.load(NOW)[0], ca=roots))  # roots change meanwhile
         return certificate(csr, Role.MANAGER)
 
     async with asyncio.TaskGroup() as group:
@@ -95,7 +95,7 @@ async def test_the_loop_renews_for_a_new_role_and_survives_failures(tmp_path: Pa
 
 
 @virtual
-async def test_a_certificate_from_a_clock_that_was_ahead_is_replaced(tmp_path: Path) -> None:
+async def test_not_yet_valid_certificate_is_renewed(tmp_path: Path) -> None:
     root, directory, now = new_root_ca(NOW), CertificateDirectory(tmp_path), NOW + 2 * LIFETIME_S
     role, renewed = Role.MANAGER, list[PeerIdentity]()
 

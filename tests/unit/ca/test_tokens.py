@@ -1,4 +1,4 @@
-"""Join tokens: format, and clear words for whatever else is typed."""
+"""Join tokens: format, roles and error messages."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ AUTHORITY = CertificateAuthority(
 )
 
 
-def test_a_token_pins_the_ca_and_has_swarms_shape() -> None:
+def test_token_pins_the_ca_and_has_swarm_format() -> None:
     assert len(TOKEN) == TOKEN_LENGTH == 85
     assert TOKEN.startswith("SWMTKN-1-")
     pinned = parse_token_untrusted(f" {TOKEN}\n").ca_digest
@@ -52,21 +52,21 @@ def test_round_trip(digest: bytes, secret: bytes) -> None:
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("", "does not begin with SWMTKN-1-"),
-        ("hello", "does not begin with SWMTKN-1-"),
-        (TOKEN[:60], "cut short, 60 of 85 characters"),
-        (TOKEN[:-1], "cut short, 84 of 85 characters"),
+        ("", "expected the prefix SWMTKN-1-"),
+        ("hello", "expected the prefix SWMTKN-1-"),
+        (TOKEN[:60], "truncated, 60 of 85 characters"),
+        (TOKEN[:-1], "truncated, 84 of 85 characters"),
         (TOKEN + "0", "too long, 86 instead of 85"),
-        (TOKEN.replace("SWMTKN-1-", "SWMTKN-3-"), "version '3' is not known"),
+        (TOKEN.replace("SWMTKN-1-", "SWMTKN-3-"), "unknown version '3'"),
         ("SWMTKN-2-1-" + TOKEN[9:], "FIPS"),
-        (TOKEN[:20] + "-" + TOKEN[21:], "parts are not where they should be"),
-        (TOKEN[:20] + "A" + TOKEN[21:], "CA digest has characters that are no base36 digits"),
-        (TOKEN[:-1] + "!", "secret has characters that are no base36 digits"),
+        (TOKEN[:20] + "-" + TOKEN[21:], "expected the format SWMTKN-1-DIGEST-SECRET"),
+        (TOKEN[:20] + "A" + TOKEN[21:], "CA digest may contain only digits and lowercase letters"),
+        (TOKEN[:-1] + "!", "secret may contain only digits and lowercase letters"),
         ("SWMTKN-1-" + "z" * 50 + "-" + "0" * 25, "CA digest is out of range"),
     ],
-    ids=range(11),  # not the token: it is another one in every process
+    ids=range(11),  # the token is random, so it cannot be the test ID
 )
-def test_what_is_wrong_is_said(text: str, reason: str) -> None:
+def test_malformed_token_error_names_the_reason(text: str, reason: str) -> None:
     with pytest.raises(InvalidArgumentError, match=reason) as caught:
         parse_token_untrusted(text)
     assert str(caught.value).startswith("invalid join token: ")
@@ -74,7 +74,7 @@ def test_what_is_wrong_is_said(text: str, reason: str) -> None:
 
 
 @given(st.text(max_size=100))
-def test_any_text_raises_only_invalid(text: str) -> None:
+def test_arbitrary_text_raises_only_invalid_argument(text: str) -> None:
     with contextlib.suppress(InvalidArgumentError):
         parse_token_untrusted(text)
     with contextlib.suppress(InvalidArgumentError):
@@ -94,7 +94,7 @@ def test_the_token_decides_the_role() -> None:
     assert tokens.worker not in repr(AUTHORITY)
 
 
-def test_the_same_key_is_the_same_node() -> None:
+def test_node_id_is_derived_from_the_key() -> None:
     request = new_request()
     node = node_id_of_request_untrusted(request.csr)
     assert is_id(node)
@@ -104,8 +104,8 @@ def test_the_same_key_is_the_same_node() -> None:
     assert read_identity_untrusted(pem).node == node
 
 
-def test_a_malformed_request_is_invalid() -> None:
-    with pytest.raises(InvalidArgumentError, match="certificate request cannot be read"):
+def test_malformed_csr_raises_invalid_argument() -> None:
+    with pytest.raises(InvalidArgumentError, match="failed to parse the certificate request"):
         AUTHORITY.issue_untrusted(b"x", node=NodeId("n" * 25), role=Role.WORKER, now=NOW)
-    with pytest.raises(InvalidArgumentError, match="certificate request cannot be read"):
+    with pytest.raises(InvalidArgumentError, match="failed to parse the certificate request"):
         node_id_of_request_untrusted(b"x")
