@@ -1,4 +1,4 @@
-"""One daemon: the composition root, where all the parts of a node meet.
+"""The daemon's composition root, which wires together all components of a node.
 
 Modules:
     cleanup: Stops what a daemon has left running, and takes its networks down.

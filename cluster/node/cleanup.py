@@ -1,7 +1,7 @@
-"""Stops what a daemon has left running, and takes its networks down.
+"""Stops the tasks and removes the networks that a stopped daemon has left behind.
 
-The packages run this module when they are removed; the daemon has stopped by then. What is on the
-disk stays: a later daemon finds the node as after a restart of the machine.
+The deb and rpm packages run this module on removal, after stopping the daemon. The data root is
+kept, so a later daemon sees the same state as after a reboot.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from dataplane.plan import NodePlan
 from dataplane.sidecar.spawn import kill
 
 GRACE_S = 10.0
-"""Between a task's stop signal and its end by force: Docker's default."""
+"""Time between a task's stop signal and SIGKILL, which is Docker's default."""
 
 
 async def clean(config: NodeConfig) -> None:
-    """Stop all tasks of a node, and remove its networks and its run directory.
+    """Stop all tasks of a node, remove its networks, and delete the run root if it is the default.
 
     Raises:
-        DriverError: the kernel has kept some of the networks.
+        DriverError: If some networks could not be removed.
     """
     await _stop_tasks(config.data_root / TASKS_DIRECTORY)
     await KernelDriver(config.run_root).apply(NodePlan())
@@ -49,7 +49,7 @@ async def _stop_tasks(directory: Path) -> None:
         for task in tasks:
             group.create_task(runtime.stop(task, signal="", grace_s=GRACE_S))
     await runtime.close()
-    for task in tasks:  # their parent stays: daemons of a local cluster use it, too
+    for task in tasks:  # keep the parent cgroup, which local clusters also use
         cgroups.remove(task)
 
 
@@ -66,7 +66,7 @@ def configured_directories() -> NodeConfig:
 
 
 def main() -> None:
-    """Clean up after the daemon that runs with the usual directories."""
+    """Clean up after the daemon that uses the default configuration file."""
     config = configured_directories()
     if config.run_root.exists():
         with hold_data_root(config.data_root):

@@ -1,8 +1,8 @@
-"""The composition root: one daemon, in a cluster or not.
+"""Starts the daemon, serves the API and shuts down on SIGTERM.
 
-`run_daemon` serves the API until SIGTERM. The node's membership comes and goes below it: it is
-loaded at the start, made by `swarm init` or `swarm join`, and ended by `swarm leave`. Tasks are not
-the daemon's: they run on when it stops, and it adopts them when it starts.
+The API runs whether or not the node is in a cluster. Membership is loaded at startup, created by
+`swarm init` or `swarm join`, and ended by `swarm leave`. Tasks keep running when the daemon stops,
+and the next daemon adopts them.
 """
 
 from __future__ import annotations
@@ -37,14 +37,17 @@ from dataplane.kernel.netns import run_in_namespace
 logger = logging.getLogger(__name__)
 
 EXIT_STORAGE = 70
-"""The disk holds nonsense where this node keeps who it is (sysexits.h, EX_SOFTWARE)."""
+"""Exit code for a corrupt membership file or certificate (EX_SOFTWARE in sysexits.h)."""
 EXIT_CONFIG = 78
-"""This daemon cannot run as asked (sysexits.h, EX_CONFIG)."""
+"""Exit code for a configuration or host that the daemon cannot run with (EX_CONFIG)."""
 LOCK_FILE = "daemon.lock"
 
 
 def run_daemon(config: NodeConfig) -> None:
-    """Run a node until SIGTERM or SIGINT."""
+    """Run a node until SIGTERM or SIGINT.
+
+    On a fatal error, logs it and exits with `EXIT_STORAGE` or `EXIT_CONFIG`.
+    """
     try:
         if problems := [*preflight.missing(), *seccomp.missing()]:
             raise FailedPreconditionError("; ".join(problems))
@@ -52,7 +55,7 @@ def run_daemon(config: NodeConfig) -> None:
             config.node_namespace, lambda: [*preflight.degraded(), *firewalls.dropping()]
         )
         for limitation in [*limitations, *missing_programs()]:
-            logger.warning("%s", limitation)
+            logger.warning("host check reported a problem: detail=%s", limitation)
         for name, value in tables.raise_limits(os.cpu_count() or 1).items():
             logger.info("kernel limit raised: name=%s value=%d", name, value)
         files_max = open_files.raise_limit()
@@ -65,11 +68,11 @@ def run_daemon(config: NodeConfig) -> None:
                 rootless.release(config.run_root)
     except* (CorruptMembershipError, CertificateError) as failures:
         for failure in causes(failures):
-            logger.critical("this node cannot go on: %s", failure)
+            logger.critical("failed to load the node's identity: error=%s", failure)
         sys.exit(EXIT_STORAGE)
     except* (OSError, ClusterError) as errors:
         for error in causes(errors):
-            logger.critical("this node cannot run: %s", error)
+            logger.critical("failed to run the daemon: error=%s", error)
         sys.exit(EXIT_CONFIG)
 
 
@@ -99,14 +102,14 @@ async def _run(config: NodeConfig, files_max: int) -> None:
         await node.announce_restart()
         for task in tasks:
             task.cancel()
-    logger.info("stopped; tasks go on running")
+    logger.info("daemon stopped; tasks keep running")
 
 
 def _group(config: NodeConfig) -> int | None:
-    """Return the numeric id of the group that may use the API.
+    """Return the GID of the API socket's group, or None if no group is configured.
 
     Raises:
-        Invalid: there is no such group.
+        InvalidArgumentError: If the group does not exist.
     """
     if not config.socket_group:
         return None
@@ -114,7 +117,7 @@ def _group(config: NodeConfig) -> int | None:
         return grp.getgrnam(config.socket_group).gr_gid
     except KeyError as error:
         raise InvalidArgumentError(
-            f"there is no group {config.socket_group!r} on this machine"
+            f"invalid socket group {config.socket_group!r}: no such group on this host"
         ) from error
 
 
@@ -125,10 +128,10 @@ def _make_directories(config: NodeConfig) -> None:
 
 @contextmanager
 def hold_data_root(data_root: Path) -> Generator[None]:
-    """Hold the data root's lock.
+    """Lock the data root against other daemons for the duration of the context.
 
     Raises:
-        BlockingIOError: another daemon holds it.
+        BlockingIOError: If another daemon holds the lock.
     """
     descriptor = os.open(data_root / LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o600)
     try:

@@ -1,10 +1,7 @@
-"""One node as its API sees it: in a cluster or not, coming and going.
+"""Implements the API's `Backend` by delegating to the components that are currently running.
 
-`lives` holds the membership that is on disk, makes one and ends it. All else answers from what
-there is.
-
-Half of a daemon's code is for members of a cluster only. The functions that need it import it, so
-that a daemon answers at once where there is no cluster yet.
+The member, its agent and its manager can be absent or replaced at any `await`; `lifecycle` starts
+and stops them. The protocols in `cluster.api.backend` define the full contracts.
 """
 
 from __future__ import annotations
@@ -60,17 +57,21 @@ from dataplane.kernel.netns import run_in_namespace
 
 
 class Node:
-    """Implements `cluster.api.backend.interfaces.Backend`."""
+    """The API backend of a daemon, whether or not it is in a cluster."""
 
     def __init__(self, config: NodeConfig, files_max: int) -> None:
-        """`files_max`: how many files and sockets this process may open."""
+        """Detect the host's features and open the image and volume stores.
+
+        Args:
+            config: The daemon's settings.
+            files_max: Number of file descriptors that the node may use.
+        """
         self._config = config
         self._files_max = files_max
         self._cgroups = Cgroups.detect()
         features = find_features(self._cgroups, is_rootless=config.node_namespace is not None)
         self._engine_info = description.describe(config, features=features)
         self.images = ImageStore(config.image_root, _registry(config.registry_relay))
-        """See `Backend`."""
         self._rng = secrets.SystemRandom()
         self.volumes = VolumeStore(config.data_root, self.now)
         self._lifecycle = MembershipLifecycle(
@@ -78,34 +79,37 @@ class Node:
         )
 
     async def run(self) -> None:
-        """Hold whatever membership there is, until cancelled.
+        """Run the cluster membership, whenever there is one, until canceled.
 
         Raises:
-            CorruptMembershipError, CertificateError: this node cannot go on.
+            CorruptMembershipError: If the membership file is unreadable.
+            CertificateError: If this node's certificate or key is unusable.
         """
         await self._lifecycle.run()
 
     async def announce_restart(self) -> None:
-        """See `ClusterMember.announce_restart`."""
+        """Announce a daemon restart, so that the cluster keeps this node's tasks and traffic
+        meanwhile.
+        """
         if self._member is not None:
             await self._member.announce_restart()
 
-    # What the API asks (see `Backend`).
-
     def membership(self) -> Membership:
-        """See `Backend`."""
+        """Return this node's swarm state, as shown by `docker info`."""
         return self._lifecycle.membership()
 
     async def wait_until_ready(self) -> None:
-        """See `Backend`."""
+        """Wait a few seconds at most for a starting or restarting member to become ready."""
         await self._lifecycle.wait_for_restart()
 
     def engine_info(self) -> EngineInfo:
-        """See `Backend`."""
+        """Return the host information, which is constant while the daemon runs."""
         return self._engine_info
 
     async def warnings(self) -> Sequence[str]:
-        """See `Backend`."""
+        """Return the `docker info` warnings: missing programs, firewall rules and resource
+        pressure.
+        """
         node = self._config.node_namespace
         dropping = await asyncio.to_thread(run_in_namespace, node, firewalls.dropping)
         warnings = [*missing_programs(), *dropping]
@@ -114,22 +118,28 @@ class Node:
         return warnings
 
     def snapshot(self) -> Snapshot:
-        """See `Backend`."""
+        """Return this manager's possibly stale copy of the cluster state, or an empty one on a
+        worker.
+        """
         member = self._member
         return member.manager.replica.snapshot() if member and member.manager else Snapshot()
 
     async def fresh_snapshot(self) -> Snapshot:
-        """See `Backend`."""
+        """Return the cluster state with all committed changes, or an empty one on a worker.
+
+        Raises:
+            UnavailableError: If there is no quorum.
+        """
         member = self._member
         manager = None if member is None else member.manager
         if manager is None:
             return Snapshot()
         await manager.raft.read_barrier()
-        return manager.replica.snapshot()  # of the same: another life may have begun
+        return manager.replica.snapshot()  # not `self.snapshot()`: the member may have restarted
 
     @contextmanager
     def watch(self) -> Generator[asyncio.Event]:
-        """See `Backend`."""
+        """Yield an event that is set when the cluster state changes or a member starts."""
         member = self._member
         if member is None:
             yield self._lifecycle.present
@@ -141,7 +151,12 @@ class Node:
             yield changed
 
     async def propose(self, changes: Sequence[Change]) -> int:
-        """See `Backend`."""
+        """Commit the changes as one transaction and return its Raft index.
+
+        Raises:
+            UnavailableError: If this node is not a manager or there is no quorum.
+            ConflictError: If an object's expected version is outdated.
+        """
         member = self._member
         if member is None or member.manager is None:
             raise UnavailableError("this node is not a swarm manager")
@@ -149,27 +164,39 @@ class Node:
 
     @contextlib.asynccontextmanager
     async def ask_managers(self, path: str) -> AsyncGenerator[Reply]:
-        """See `Backend`."""
+        """Forward a read-only API request to a manager and yield the response.
+
+        Raises:
+            UnavailableError: If no manager is known or reachable.
+        """
         member = self._member
         if member is None or member.agent is None:
-            raise UnavailableError("this node has no managers yet")
+            raise UnavailableError("this node is not connected to a manager yet")
         async with member.agent.managers.get(path) as reply:
             yield reply
 
     async def connect_node(self, node: NodeId) -> socket.socket:
-        """See `Backend`."""
+        """Return a socket that is connected to another node's API through a reverse tunnel.
+
+        Raises:
+            UnavailableError: If this node is not a manager or the other node is unreachable.
+        """
         member = self._member
         if member is None or member.manager is None:
             raise UnavailableError("this node is not a swarm manager")
         return await member.manager.nodes.connect(node)
 
     def local_tasks(self) -> LocalTasks | None:
-        """See `Backend`."""
+        """Return access to the tasks on this node, or None if the agent is not running."""
         member = self._member
         return None if member is None or member.agent is None else member.agent.local_tasks()
 
     async def change_container(self, request: ContainerRequest) -> None:
-        """See `Backend`."""
+        """Commit a change to a standalone container of this node, through a manager if necessary.
+
+        Raises:
+            UnavailableError: If this node is not in a cluster or no quorum is reachable.
+        """
         member = self._member
         if member is None or member.agent is None:
             raise UnavailableError(
@@ -183,7 +210,11 @@ class Node:
         await self.propose(decide(snapshot, member.record.node, request, self.now()))
 
     async def request_removal(self, removal: VolumeRemoval) -> RemovalPermit:
-        """See `Backend`."""
+        """Return the cluster's decision on whether this node may delete one of its volumes.
+
+        Raises:
+            UnavailableError: If this node is locked or starting, or no quorum is reachable.
+        """
         member = self._member
         if member is None or member.agent is None:
             raise UnavailableError("this node is locked or still starting")
@@ -195,27 +226,29 @@ class Node:
         return permit
 
     def raft_view(self) -> RaftView:
-        """See `Backend`."""
+        """Return the Raft leader and the reachability of each voter, or an empty view on a worker."""
         member = self._member
         return member.manager.raft_view() if member and member.manager else RaftView()
 
     def gossip(self) -> LocalGossip | None:
-        """See `Backend`."""
+        """Return the gossip peer with display names for IDs, or None if gossip is not running."""
         member = self._member
         return None if member is None or member.agent is None else member.agent.gossip()
 
     def agent_view(self) -> AgentView | None:
-        """See `Backend`."""
+        """Return the agent's state for the dashboard, or None if the agent is not running."""
         member = self._member
         return None if member is None or member.agent is None else member.agent.view()
 
     async def tunnels(self) -> LocalTunnels | None:
-        """See `Backend`."""
+        """Return the state of the WireGuard tunnels, or None if there are none."""
         member = self._member
         return None if member is None or member.agent is None else await member.agent.tunnels()
 
     async def run_diagnostics(self) -> list[Finding]:
-        """See `Backend`."""
+        """Run the checks of `hivewire doctor` and return their findings. Takes a few seconds at
+        most.
+        """
         found = await asyncio.to_thread(
             check_host, self._engine_info.hostname, self._config.node_namespace
         )
@@ -237,71 +270,81 @@ class Node:
         return found
 
     async def prepare_shutdown(self, move_timeout_s: float) -> None:
-        """See `Backend`."""
+        """Stop this node's tasks in an orderly way before the host shuts down.
+
+        Args:
+            move_timeout_s: Maximum wait for a service's last replica to move to another node.
+        """
         if self._member is not None and self._member.shutdown is not None:
             await self._member.shutdown.prepare(move_timeout_s)
 
     async def cancel_shutdown(self) -> None:
-        """See `Backend`."""
+        """Cancel a prepared shutdown, so that this node accepts tasks again."""
         if self._member is not None and self._member.shutdown is not None:
             await self._member.shutdown.cancel()
 
     async def metrics(self) -> list[MetricFamily]:
-        """See `Backend`."""
+        """Return the current metrics of all running components."""
         member = self._member
         agent = None if member is None or member.agent is None else member.agent.stats()
         manager = None if member is None or member.manager is None else member.manager.stats()
         return families(read_process(), agent, manager, await self.tunnels())
 
     async def swarm_init(self, request: InitRequest) -> NodeId:
-        """See `Backend`."""
+        """Create a cluster with this node as its manager, and return the node ID."""
         return await self._lifecycle.init(request)
 
     async def swarm_join(self, request: JoinRequest) -> None:
-        """See `Backend`."""
+        """Join an existing cluster and wait until this node is ready."""
         await self._lifecycle.join(request)
 
     async def swarm_leave(self, *, force: bool) -> None:
-        """See `Backend`."""
-        del force  # the API has asked for it where it matters
+        """Stop all tasks and leave the cluster. The API has already checked `force`."""
+        del force
         await self._lifecycle.leave()
 
     async def swarm_unlock(self, key: str) -> None:
-        """See `Backend`."""
+        """Unlock a locked manager with the cluster's unlock key (`SWMKEY-1-...`)."""
         await self._lifecycle.unlock(key)
 
     def backup_key(self) -> str:
-        """See `Backend`."""
+        """Return the key that encrypts the cluster's backups, formatted as `HWKEY-1-...`.
+
+        Raises:
+            UnavailableError: If this node does not have the cluster state.
+        """
         cluster = self.snapshot().cluster
         if cluster is None:
-            raise UnavailableError("this node does not have the cluster's state")
+            raise UnavailableError("this node does not have the cluster state: use a manager")
         return format_key(cluster.effective_backup_key)
 
     async def backup(self) -> bytes:
-        """See `Backend`."""
+        """Return an encrypted backup of this manager.
+
+        Raises:
+            UnavailableError: If this node is not a manager or there is no quorum.
+        """
         member = self._member
         if member is None:
-            raise UnavailableError("this node is in no cluster")
+            raise UnavailableError("this node is not part of a swarm")
         return await member.backup()
 
     async def restore(self, request: RestoreRequest) -> NodeId:
-        """See `Backend`."""
+        """Restore a manager from a backup, and return its node ID."""
         return await self._lifecycle.restore(request)
 
     def new_join_token(self, cluster: Cluster) -> str:
-        """See `Backend`."""
+        """Return a random join token that pins the cluster's current signing CA."""
         return new_token(cluster.signer.certificate)
 
     def now(self) -> float:
-        """See `Backend`."""
+        """Return the Unix time in seconds."""
         return time.time()  # noqa: TID251  (the one place where the wall clock is read)
 
     @property
     def rng(self) -> Random:
-        """See `Backend`."""
+        """The node's cryptographically secure random number generator."""
         return self._rng
-
-    # Inside.
 
     @property
     def _member(self) -> ClusterMember | None:

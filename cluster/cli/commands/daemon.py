@@ -46,29 +46,29 @@ def _interval_ns(text: str) -> int:
 @click.option(
     "--data-root",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Where the node's state lives.",
+    help="Directory for the node's persistent state.",
 )
 @click.option(
     "--run-root",
     "--exec-root",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Where sockets and network namespaces live.",
+    help="Directory for sockets and network namespaces.",
 )
 @click.option(
     "--listen",
     "socket_path",
     type=click.Path(path_type=Path),
     metavar="PATH",
-    help="The API's unix socket. [hivewire.sock in the run root]",
+    help="Unix socket of the API. [default: hivewire.sock in the run root]",
 )
-@click.option("--socket-group", default="", help="Group that may use the API.")
-@click.option("--hostname", help="Name of this node. [the machine's]")
+@click.option("--socket-group", default="", help="Group that may access the API socket.")
+@click.option("--hostname", help="Name of this node. [default: the host's name]")
 @click.option(
     "--profile",
     type=click.Choice([p.value for p in Profile]),
     default=Profile.LAN.value,
     show_default=True,
-    help="Timing of failure detection.",
+    help="Failure detection timing: lan, or local for nodes that share one host.",
 )
 @click.option(
     "--gossip-port",
@@ -82,7 +82,7 @@ def _interval_ns(text: str) -> int:
     "--metrics-listen",
     type=host_and_port,
     metavar="HOST:PORT",
-    help="Serve /metrics here too, to anybody. [only on the API's socket]",
+    help="Also serve /metrics on this TCP address, without authentication.",
 )
 @click.option(
     "--api-listen",
@@ -90,21 +90,27 @@ def _interval_ns(text: str) -> int:
     metavar="HOST:PORT",
     envvar="HIVEWIRE_API_LISTEN",
     show_envvar=True,
-    help="As a manager, serve the API here too, with mutual TLS (`hivewire user add`).",
+    help=(
+        "On a manager, also serve the API on this TCP address with mutual TLS (see `hivewire "
+        "user add`)."
+    ),
 )
 @click.option(
     "--api-name",
     "api_names",
     multiple=True,
     metavar="NAME",
-    help="Another DNS name or address by which users call this manager.",
+    help="Additional DNS name or IP address for the certificate of --api-listen. Repeatable.",
 )
 @click.option(
     "--published-port-min",
     type=int,
     default=1,
     show_default=True,
-    help="Warn of published ports below: they do not answer where the user is.",
+    help=(
+        "Warn when a service publishes a port below this one, for hosts that cannot bind lower "
+        "ports."
+    ),
 )
 @click.option(
     "--share",
@@ -112,7 +118,10 @@ def _interval_ns(text: str) -> int:
     type=click.Path(path_type=Path, file_okay=False, resolve_path=True),
     multiple=True,
     metavar="DIR",
-    help="Let tasks of image `host` read DIR, though it is below /home, /root, /mnt, /run or /tmp.",
+    help=(
+        "Allow tasks of image `host` to read DIR even if it is under /home, /root, /mnt, /run or "
+        "/tmp. Repeatable."
+    ),
 )
 @click.option(
     "--hide",
@@ -120,14 +129,16 @@ def _interval_ns(text: str) -> int:
     type=click.Path(path_type=Path, resolve_path=True),
     multiple=True,
     metavar="PATH",
-    help="Let no task see PATH. The node's own files are always hidden.",
+    help="Hide PATH from all tasks. The node's own files are always hidden. Repeatable.",
 )
 @click.option(
     "--host-writable/--no-host-writable",
     "is_host_writable",
     is_flag=True,
-    help="Let tasks of image `host` see and change all files of this machine that their user may: "
-    "whoever can create services rules the machine then.",
+    help=(
+        "Let tasks of image `host` read and write every host file that their user can access. "
+        "Anyone who can create a service then controls this host."
+    ),
 )
 @click.option(
     "--ui-actions/--no-ui-actions",
@@ -135,24 +146,30 @@ def _interval_ns(text: str) -> int:
     is_flag=True,
     envvar="HIVEWIRE_UI_ACTIONS",
     show_envvar=True,
-    help="Let the page of `hivewire ui` scale, restart, roll back and drain.",
+    help=(
+        "Allow the dashboard (`hivewire ui`) to scale, restart and roll back services and drain "
+        "nodes."
+    ),
 )
 @click.option(
     "--image-root",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Where images are; nodes of one machine may share it. [images in the data root]",
+    help=(
+        "Directory of the image store, which nodes on one host may share. [default: images in "
+        "the data root]"
+    ),
 )
 @click.option(
     "--registry-relay",
     type=click.Path(path_type=Path),
     metavar="PATH",
-    help="Socket of who asks registries for this node. [it asks them itself]",
+    help="Unix socket of a relay that contacts registries for this node. [default: connect directly]",
 )
 @click.option(
     "--backup-dir",
     type=click.Path(path_type=Path, file_okay=False, exists=True),
     metavar="DIR",
-    help="Write backups of the cluster here, while this node is a manager (`swarm backup`).",
+    help="On a manager, write scheduled cluster backups to DIR (see `hivewire swarm backup`).",
 )
 @click.option(
     "--backup-every",
@@ -171,7 +188,13 @@ def _interval_ns(text: str) -> int:
     help="Number of scheduled backups to keep.",
 )
 @click.option("--node-namespace", type=click.Path(path_type=Path), hidden=True)
-@click.option("--label", "labels", multiple=True, metavar="KEY=VALUE", help="Engine label.")
+@click.option(
+    "--label",
+    "labels",
+    multiple=True,
+    metavar="KEY=VALUE",
+    help="Engine label for placement constraints. Repeatable.",
+)
 @click.option(
     "--log-level",
     type=click.Choice(_LEVELS),
@@ -215,7 +238,11 @@ def daemon(
     log_level: str,
     log_format_name: str,
 ) -> None:
-    """Run a node until it is told to stop (SIGTERM); its tasks go on running."""
+    """Run a node in the foreground.
+
+    SIGTERM stops the daemon and leaves its tasks running. Options can also be set in a
+    configuration file (see --config); flags and environment variables override it.
+    """
     log_format.configure(log_level, LogFormat(log_format_name))
     if config_path != NO_FILE and node_namespace is None:  # a rootless daemon has logged this
         logger.info("configuration file loaded: path=%s", config_path)
@@ -267,20 +294,23 @@ def daemon(
 def _enter_namespaces(
     config_path: Path, data_root: Path, run_root: Path, port_min: int
 ) -> NoReturn:
-    """Begin again as root of namespaces of this user's, who has these places and ports."""
+    """Re-execute the daemon as root of this user's user namespace.
+
+    The resolved paths are passed as flags, because the new process would use root's defaults.
+    """
     own = ["--data-root", str(data_root), "--run-root", str(run_root)]
     own += ["--published-port-min", str(port_min), "--config", str(config_path)]
     command = [sys.executable, "-P", "-m", "cluster.cli.main", *sys.argv[1:], *own]
     try:
-        data_root.mkdir(mode=0o700, parents=True, exist_ok=True)  # the run root may be in there
+        data_root.mkdir(mode=0o700, parents=True, exist_ok=True)  # may contain the run root
         rootless.enter(run_root, [*command, "--node-namespace"])
     except (OSError, ClusterError) as error:
-        logger.critical("this node cannot run: %s", error)
+        logger.critical("failed to start the daemon: error=%s", error)
         sys.exit(os.EX_CONFIG)
 
 
 def _path(socket_path: Path | None) -> Path | None:
-    """Return the path in `unix:///path` or `/path`."""
+    """Return the socket path without its optional `unix://` prefix."""
     if socket_path is None:
         return None
     text = str(socket_path)

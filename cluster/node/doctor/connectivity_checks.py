@@ -1,8 +1,9 @@
-"""Checks how this node gets on with the managers, and with each other node.
+"""Checks connectivity between this node and the managers and other nodes.
 
-Asks what the daemon knows already, and tries the ports: a request to each manager, a connection to
-each node's gossip port, datagrams of full size through the tunnels, a handshake in encrypted ones.
-Takes a second, and some more where there is trouble. The `judge_…` functions are pure.
+Combines the daemon's current state with active probes: a request to each manager, a TCP connection
+to each gossip port, full-size packets through the VXLAN tunnels, and a handshake on WireGuard
+tunnels. Takes about a second, or a few seconds if probes time out. The `diagnose_*` functions are
+pure.
 """
 
 from __future__ import annotations
@@ -29,13 +30,13 @@ from dataplane.kernel.netns import run_in_namespace
 from gossip.peer import MemberView, State
 
 CheckResult = tuple[str, Severity, str]
-"""What was checked, and the result, as in a `Finding`."""
+"""The check name, severity and text of a `Finding`."""
 
 CLOCK_SKEW_WARNING_S, CLOCK_SKEW_S_MAX = 2.0, 10.0
-"""From where on that is worth a warning, and trouble: gossip calls clocks wrong then."""
+"""Clock skew that causes a warning, and that fails the check. Gossip also reports the latter."""
 CONNECT_S = 2.0
 CONNECTIONS_MAX = 50
-"""That are tried at once."""
+"""Maximum number of concurrent connection attempts."""
 HANDSHAKE_S, HANDSHAKE_POLL_S = 2.0, 0.1
 SESSION_S, SESSION_POLL_S = 2.0, 0.05
 
@@ -47,10 +48,14 @@ async def check_cluster(
     now: Callable[[], float],
     namespace: Path | None,
 ) -> list[Finding]:
-    """Return how a member of a cluster, this node, gets on with all others.
+    """Probe all other nodes and return findings about this node's connectivity to them.
 
-    device: that has this node's data-path address. now: Unix time.
-    namespace: see `NodeConfig.node_namespace`.
+    Args:
+        member: This node's running membership.
+        hostname: This node's name.
+        device: Interface that has the data-path address, or "" if none has it.
+        now: Returns the Unix time in seconds.
+        namespace: The node's network namespace, or None for that of this process.
     """
     found = [
         Finding(hostname, "cluster", Severity.ERROR, error)
@@ -62,13 +67,13 @@ async def check_cluster(
         return found
     if not device:
         text = (
-            f"none of this machine's interfaces has {member.record.address}. That is right behind "
-            "address translation, where this node does not reach others that are behind one as well"
+            f"address {member.record.address} is not on any local interface. This is expected "
+            "behind NAT, but this node cannot reach other nodes that are also behind NAT"
         )
         found.append(Finding(hostname, "address", Severity.WARNING, text))
     found.append(Finding(hostname, *diagnose_session(await _wait_for_session(agent))))
     if member.manager is not None and member.manager.raft_view().leader is None:
-        text = "they have no leader: start so many managers that more than half of them run"
+        text = "the cluster has no leader: start enough managers to restore a majority"
         found.append(Finding(hostname, "managers", Severity.ERROR, text))
     others = [node for node in agent.info.nodes if node.id != member.record.node]
     views = {} if agent.peer is None else {view.node_id: view for view in agent.peer.members()}
@@ -95,7 +100,7 @@ async def check_cluster(
 
 
 def summarize(hostname: str, results: Iterable[CheckResult]) -> list[Finding]:
-    """Return one finding for all that is well with a node, and one for each thing that is not."""
+    """Return one finding that combines a node's passed checks, and one for each other check."""
     results = list(results)
     found = [Finding(hostname, *each) for each in results if each[1] is not Severity.OK]
     passed = "; ".join(text for _, verdict, text in results if verdict is Severity.OK)
@@ -103,100 +108,120 @@ def summarize(hostname: str, results: Iterable[CheckResult]) -> list[Finding]:
 
 
 def diagnose_session(session: ClientStats) -> CheckResult:
-    """Return whether this node has a manager."""
+    """Return the check result for this node's session with a manager."""
     if session.manager is not None:
-        return "managers", Severity.OK, "this node has a session with one"
+        return "managers", Severity.OK, "connected to a manager"
     if not session.last_error:
-        return "managers", Severity.OK, "this node begins a session with one"
-    text = f"this node has a session with none, and goes on alone: {session.last_error}"
+        return "managers", Severity.OK, "connecting to a manager"
+    text = f"not connected to any manager; existing tasks keep running: {session.last_error}"
     return "managers", Severity.ERROR, text
 
 
 def diagnose_clock(ahead_s: float) -> CheckResult:
-    """Return whether a manager's clock and this node's agree; ahead_s: the manager's."""
+    """Return the check result for a manager whose clock is `ahead_s` seconds ahead of this node's."""
     if abs(ahead_s) < CLOCK_SKEW_WARNING_S:
-        return "clock", Severity.OK, "its clock agrees"
+        return "clock", Severity.OK, "clocks are in sync"
     verdict = Severity.WARNING if abs(ahead_s) < CLOCK_SKEW_S_MAX else Severity.ERROR
     direction = "ahead of" if ahead_s > 0 else "behind"
     text = (
-        f"its clock is {abs(ahead_s):.0f} s {direction} this node's. Where it is wrong, as root: "
-        "`timedatectl set-ntp true`, or install chrony"
+        f"its clock is {abs(ahead_s):.0f} s {direction} this node's. On the host with the "
+        "wrong time, run `timedatectl set-ntp true` as root, or install chrony"
     )
     return "clock", verdict, text
 
 
 def diagnose_member(node: NodeInfo, view: MemberView | None) -> CheckResult:
-    """Return whether a node answers this one."""
+    """Return the check result for a node's gossip state; `view` is None if it was never seen."""
     hint = _firewall_hint("udp", node.gossip_port)
     if view is None or view.state in (State.DEAD, State.LEFT):
-        text = f"does not answer. There: start the machine, or `hivewire daemon`; {hint}"
+        text = (
+            "does not respond to gossip. Start that host or its daemon (`hivewire daemon`), and "
+            f"{hint}"
+        )
         return "gossip", Severity.ERROR, text
     if view.state is State.SUSPECT:
-        return "gossip", Severity.WARNING, "has not answered for some seconds"
+        return "gossip", Severity.WARNING, "has not responded to gossip for several seconds"
     if view.is_relay_only:
-        text = f"answers other nodes, and not this one. Here and there: {hint}"
+        text = f"responds to other nodes, but not directly to this one. On both hosts, {hint}"
         return "gossip", Severity.ERROR, text
     if view.round_trip_s is None:
-        return "gossip", Severity.OK, "lives"
-    return "gossip", Severity.OK, f"answers in {view.round_trip_s * 1000:.1f} ms"
+        return "gossip", Severity.OK, "alive"
+    return "gossip", Severity.OK, f"responds in {view.round_trip_s * 1000:.1f} ms"
 
 
 def diagnose_stream(node: NodeInfo, *, is_open: bool) -> list[CheckResult]:
-    """Return what is wrong with a node's gossip port for streams."""
+    """Return a failed check if the node's gossip port accepts no TCP connection, otherwise nothing."""
     if is_open:
         return []
-    text = f"takes no connections for gossip. There: {_firewall_hint('tcp', node.gossip_port)}"
+    text = (
+        "gossip port does not accept TCP connections. On that host, "
+        f"{_firewall_hint('tcp', node.gossip_port)}"
+    )
     return [("gossip", Severity.ERROR, text)]
 
 
 def diagnose_path(
     node: NodeInfo, paths: PathMtus | None, port: int, device: str
 ) -> list[CheckResult]:
-    """Return what the way to a node carries, if that was measured."""
+    """Return the check result for the path MTU to a node, or nothing if it was not measured.
+
+    Args:
+        node: The other node.
+        paths: Results of the path MTU probes, or None if they are unavailable.
+        port: UDP port of VXLAN, named in the remedy.
+        device: Local data-path interface, named in the remedy.
+    """
     if paths is None or node.index not in paths.measured:
         return []
     longest = paths.measured[node.index]
     if longest >= paths.required:
-        return [("data", Severity.OK, f"{longest} bytes pass")]
+        return [("data", Severity.OK, f"path MTU {longest}")]
     if longest:
         remedy = f"ip link set {device or 'DEVICE'} mtu {longest}"
         text = (
-            f"datagrams of {longest} bytes pass, and none of {paths.required}: large packets are cut "
-            f"or lost. As root, here and likewise there: `{remedy}`"
+            f"path MTU is {longest} instead of {paths.wanted}, so large packets are "
+            f"fragmented or lost. On both hosts, lower the interface's MTU as root: `{remedy}`"
         )
     else:
         text = (
-            "nothing comes back through the tunnel: networks and published ports do not reach it. "
-            f"Here and there: {_firewall_hint('udp', port)}; and let pings through. "
-            "`hivewire doctor` there may name the rule that drops them"
+            "no reply through the VXLAN tunnel, so overlay networks and published ports "
+            "cannot reach this node. "
+            f"On both hosts, {_firewall_hint('udp', port)}, and allow ICMP echo. "
+            "`hivewire doctor` on that host may identify the rule that drops the packets"
         )
     return [("data", Severity.ERROR, text)]
 
 
 def diagnose_tunnel(node: NodeInfo, tunnels: LocalTunnels | None, port: int) -> list[CheckResult]:
-    """Return whether encrypted networks reach a node, if it shares any with this one."""
+    """Return the check result for the WireGuard tunnel to a node, or nothing if there is no tunnel.
+
+    Args:
+        node: The other node.
+        tunnels: State of this node's tunnels, or None if it has no encrypted network.
+        port: UDP port of WireGuard, named in the remedy.
+    """
     if tunnels is None or node.id not in tunnels.by_node:
         return []
     state = tunnels.state(node.id)
     if state is TunnelState.OPEN:
-        return [("encryption", Severity.OK, "the encrypted tunnel is open")]
-    since = "ever" if state is TunnelState.SILENT else "any more"
+        return [("encryption", Severity.OK, "WireGuard tunnel is up")]
+    problem = "never succeeded" if state is TunnelState.SILENT else "has expired"
     text = (
-        f"no handshake with node {node.hostname} {since}: encrypted networks do not reach it. "
-        f"Here and there: {_firewall_hint('udp', port)}"
+        f"WireGuard handshake with node {node.hostname} {problem}, so encrypted networks "
+        f"cannot reach it. On both hosts, {_firewall_hint('udp', port)}"
     )
     return [("encryption", Severity.ERROR, text)]
 
 
 def _firewall_hint(protocol: str, port: int) -> str:
-    """Return how to open a port."""
+    """Return advice on opening a port in the firewall."""
     command = f"iptables -I INPUT -p {protocol} --dport {port} -j ACCEPT"
     name = f"{port}/{protocol}"
-    return f"let {name} through the firewalls, as with `{command}` or `ufw allow {name}`"
+    return f"allow {name} in the firewall, for example with `{command}` or `ufw allow {name}`"
 
 
 async def _wait_for_session(agent: Agent) -> ClientStats:
-    """Return how the session is, once it is there or had time to be: each join begins two."""
+    """Wait briefly for a session and return its statistics. A node reconnects just after joining."""
     for _ in range(int(SESSION_S / SESSION_POLL_S)):
         if agent.client.stats().manager is not None:
             break
@@ -207,17 +232,19 @@ async def _wait_for_session(agent: Agent) -> ClientStats:
 async def _check_managers(
     agent: Agent, others: Iterable[NodeInfo], now: Callable[[], float]
 ) -> Mapping[NodeId, list[CheckResult]]:
-    """Return what other managers' ports and clocks are like."""
+    """Return the results of the control port and clock checks for each other manager."""
 
     async def ask(node: NodeInfo) -> list[CheckResult]:
         try:
-            # Whole seconds are told: in the middle, half a second is missing.
+            # The time is truncated to whole seconds, so add the average error.
             theirs = (
                 await agent.managers.fetch_time(ManagerAddress(node.id, node.manager_address)) + 0.5
             )
         except ClusterError as error:
             port = int(node.manager_address.rpartition(":")[2])
-            text = f"{error}. There: start `hivewire daemon`; {_firewall_hint('tcp', port)}"
+            text = (
+                f"{error}. On that host, start `hivewire daemon` and {_firewall_hint('tcp', port)}"
+            )
             return [("managers", Severity.ERROR, text)]
         return [diagnose_clock(theirs - now())]
 
@@ -227,7 +254,7 @@ async def _check_managers(
 
 
 async def _try_streams(nodes: Iterable[NodeInfo]) -> Mapping[NodeId, bool]:
-    """Return whose gossip ports take connections."""
+    """Return, for each node, whether its gossip port accepts a TCP connection."""
     slots = asyncio.Semaphore(CONNECTIONS_MAX)
 
     async def connects(node: NodeInfo) -> bool:
@@ -245,7 +272,7 @@ async def _try_streams(nodes: Iterable[NodeInfo]) -> Mapping[NodeId, bool]:
 
 
 async def _wait_for_tunnels(agent: Agent, alive: AbstractSet[NodeId]) -> LocalTunnels | None:
-    """Return how the encrypted tunnels are once all nodes that live had time to answer."""
+    """Wait briefly for handshakes with all live nodes, and return the state of the tunnels."""
     tunnels = await agent.tunnels()
     for _ in range(int(HANDSHAKE_S / HANDSHAKE_POLL_S)):
         if tunnels is None or all(

@@ -1,7 +1,7 @@
-"""Checks this machine: before it joins a cluster, and whenever an operator asks.
+"""Checks whether this host meets the requirements of a node.
 
-Driven by `hivewire doctor`, by itself or in the daemon. Changes nothing; blocks for a second, while
-the kernel is tried in a namespace that ends with the trial.
+`hivewire doctor` runs these checks in the daemon, or directly if no daemon is running. They change
+nothing. They block for about a second while kernel features are probed in a temporary namespace.
 """
 
 from __future__ import annotations
@@ -26,41 +26,48 @@ from dataplane.kernel.netns import run_in_namespace
 from dataplane.plan import VXLAN_PORT
 
 Ports = Mapping[tuple[str, int], str]
-"""Protocol and number -> the program that listens; empty: not known."""
+"""Maps (protocol, port) to the name of the listening program, or "" if it is unknown."""
 
 _PORT_REMEDIES: Mapping[tuple[str, int], str] = {
-    ("tcp", CONTROL_PORT): "give `swarm init` or `swarm join` --listen-addr 0.0.0.0:PORT",
+    ("tcp", CONTROL_PORT): "pass --listen-addr 0.0.0.0:PORT to `swarm init` or `swarm join`",
     ("tcp", GOSSIP_PORT): "start `hivewire daemon` with --gossip-port PORT",
     ("udp", GOSSIP_PORT): "start `hivewire daemon` with --gossip-port PORT",
-    ("udp", VXLAN_PORT): "give `swarm init` --data-path-port PORT",
-    ("udp", ENCRYPTED_PATH_PORT): "give `swarm init` --encrypted-path-port PORT",
+    ("udp", VXLAN_PORT): "pass --data-path-port PORT to `swarm init`",
+    ("udp", ENCRYPTED_PATH_PORT): "pass --encrypted-path-port PORT to `swarm init`",
 }
-"""A node's ports, and how to choose others."""
+"""The default ports of a node, each with the way to choose another port."""
 _GOSSIP = (("tcp", GOSSIP_PORT), ("udp", GOSSIP_PORT))
 _TUNNELS = (("udp", VXLAN_PORT), ("udp", ENCRYPTED_PATH_PORT))
 
 
 def check_host(hostname: str, node: Path | None = None) -> list[Finding]:
-    """Return what a node has here, and what it lacks; node: see `NodeConfig.node_namespace`."""
+    """Return findings on the kernel, firewall, container tools, encryption, cgroups and clock.
+
+    Args:
+        hostname: This node's name.
+        node: The network namespace of a rootless node, or None.
+    """
     found = run_in_namespace(node, lambda: list(_check_all(is_rootless=node is not None)))
     return [Finding(hostname, check, verdict, text) for check, verdict, text in found]
 
 
 def check_without_daemon(data_root: Path) -> list[Finding]:
-    """Return the same of a machine where no daemon runs, and whether one can start."""
+    """Return findings on a host where no daemon is running, including disk space and free ports."""
     hostname = socket.gethostname()
     found = check_host(hostname)
     found += conditions.diagnose_samples(hostname, conditions.measure(data_root, None))
     is_member = (data_root / state_file.FILE_NAME).exists()
     if is_member:
-        text = "this machine is in a cluster, and its daemon does not run: start `hivewire daemon`"
+        text = (
+            "this host is a cluster member, but its daemon is not running: start `hivewire daemon`"
+        )
         found.append(Finding(hostname, "cluster", Severity.ERROR, text))
-    # In a member, what the tasks need runs on, and has the ports of the tunnels.
+    # On a member, the tunnels outlive the daemon and still hold their ports.
     return [*found, *_check_ports(hostname, _TUNNELS if is_member else ())]
 
 
 def check_before_joining(hostname: str, config: NodeConfig) -> list[Finding]:
-    """Return whether other programs have ports that a daemon will need; nothing for a member."""
+    """Return findings on port conflicts that would prevent joining, or none if already a member."""
     if (config.data_root / state_file.FILE_NAME).exists():
         return []
     return _check_ports(hostname, () if config.gossip_port == GOSSIP_PORT else _GOSSIP)
@@ -70,66 +77,70 @@ def _check_ports(hostname: str, ignored: Container[tuple[str, int]]) -> list[Fin
     try:
         ports = listening_programs()
     except OSError as error:
-        text = f"cannot find out who has the ports that a node needs: {error}"
+        text = f"failed to list listening ports: {error}"
         return [Finding(hostname, "ports", Severity.WARNING, text)]
     ports = {port: program for port, program in ports.items() if port not in ignored}
     return [Finding(hostname, "ports", *each) for each in diagnose_ports(ports)]
 
 
 def diagnose_ports(ports: Ports) -> list[tuple[Severity, str]]:
-    """Return which of a node's ports other programs have."""
+    """Return a failure for each node port that another program uses, or a single OK result."""
     taken = [
-        f"{program} has port {number}/{protocol}: stop it, or {_PORT_REMEDIES[protocol, number]}"
+        (
+            f"port {number}/{protocol} is in use by {program}: stop that program, or "
+            f"{_PORT_REMEDIES[protocol, number]}"
+        )
         for (protocol, number), program in sorted(ports.items())
-        # The kernel's tunnels share their ports, with Docker's and others', too.
+        # Kernel tunnels have no program, and share their ports with Docker's and other tunnels.
         if program and (protocol, number) in _PORT_REMEDIES
     ]
     if taken:
         return [(Severity.ERROR, text) for text in taken]
     names = ", ".join(f"{number}/{protocol}" for protocol, number in _PORT_REMEDIES)
-    return [(Severity.OK, f"no other program has {names}")]
+    return [(Severity.OK, f"no other program uses {names}")]
 
 
 def _check_all(*, is_rootless: bool) -> Iterator[tuple[str, Severity, str]]:
     if missing := [*preflight.missing(), *seccomp.missing()]:
         yield from (("kernel", Severity.ERROR, text) for text in missing)
     else:
-        yield "kernel", Severity.OK, "has all that a node needs"
+        yield "kernel", Severity.OK, "all required features are available"
     yield from (("kernel", Severity.WARNING, text) for text in preflight.degraded())
     if dropping := firewalls.dropping():
         yield from (("firewall", Severity.ERROR, text) for text in dropping)
     else:
-        yield "firewall", Severity.OK, "drops nothing that a node forwards"
+        yield "firewall", Severity.OK, "no rule drops forwarded task traffic"
     if programs := missing_programs():
         yield from (("images", Severity.WARNING, text) for text in programs)
     else:
-        yield "images", Severity.OK, "this machine can run container images"
-    if not is_rootless:  # it is in encrypted networks only, and has no choice
+        yield "images", Severity.OK, "this host can run container images"
+    if not is_rootless:  # a rootless node always uses userspace WireGuard
         yield "encryption", *_check_encryption()
     if Cgroups.detect().version:
-        yield "limits", Severity.OK, "tasks can have limits for memory and processors"
+        yield "limits", Severity.OK, "memory and CPU limits are supported"
     else:
-        text = "tasks have no limits for memory and processors: the daemon may make no cgroups"
+        text = "memory and CPU limits are not enforced: the daemon cannot create cgroups"
         yield "limits", Severity.WARNING, text
     if syscalls.is_clock_synchronized():
-        yield "clock", Severity.OK, "is kept right"
+        yield "clock", Severity.OK, "synchronized"
     else:
         text = (
-            "nobody keeps it right; certificates are refused where it is wrong. As root: "
-            "`timedatectl set-ntp true`, or install chrony"
+            "not synchronized; clock skew makes certificate validation fail. Run "
+            "`timedatectl set-ntp true` as root, or install chrony"
         )
         yield "clock", Severity.WARNING, text
 
 
 def _check_encryption() -> tuple[Severity, str]:
     if encryption.has_wireguard():
-        return Severity.OK, "the kernel encrypts networks that ask for it"
+        return Severity.OK, "encrypted networks use kernel WireGuard"
     if encryption.can_seal():
         return Severity.WARNING, (
-            "a process encrypts networks that ask for it, at half a gigabit a second: start this "
-            "machine with a kernel that has WireGuard (those of Debian, Ubuntu and Fedora do)"
+            "encrypted networks use userspace WireGuard, which reaches about 0.5 Gbit/s. For "
+            "more throughput, boot a kernel with WireGuard, such as that of Debian, Ubuntu "
+            "or Fedora"
         )
     return Severity.WARNING, (
-        "this machine can be in no encrypted network: it has neither WireGuard nor /dev/net/tun. "
-        "As root: `modprobe tun`, then restart the daemon"
+        "encrypted networks are unavailable: this host has neither kernel WireGuard nor "
+        "/dev/net/tun. Run `modprobe tun` as root, then restart the daemon"
     )

@@ -1,8 +1,8 @@
-"""Orders the certificates that services need for their names on the web, on the leader.
+"""The leader's loop that orders and renews ACME certificates for HTTPS hostnames.
 
-Driven by the replicated state. Each step of an order is committed before the next, so a new leader
-goes on in the middle. Before the authority is asked to validate a name, the leader asks every node
-that is up for the challenge, as the authority will: a failed validation ends the order, and counts.
+Each step of an order is committed before the next, so a new leader can resume it. Before it
+requests validation, the leader probes the challenge on every node that is up, because a failed
+validation ends the order and counts against the CA's rate limits.
 """
 
 from __future__ import annotations
@@ -40,17 +40,19 @@ from cluster.store.replica import Replica
 logger = logging.getLogger(__name__)
 
 PROPAGATION_S_MAX = 60.0
-"""So long an order waits for all nodes. Then it goes on: another program may have port 443 on one,
-or a firewall may be in between, and the authority needs only those that the name leads to."""
+"""Maximum wait for all nodes to serve a challenge. Validation then proceeds anyway: the probe may
+be blocked by a firewall or another program on port 443, and the CA contacts only the nodes that
+the hostname resolves to.
+"""
 ORDER_S_MAX = 3600.0
 """An order that is still incomplete after this time is abandoned."""
 _REQUEST_ERRORS = (aiohttp.ClientError, OSError, TimeoutError, ValueError, LookupError)
-"""Nobody answers, or not as RFC 8555 says."""
+"""Errors raised when the ACME server is unreachable or its response violates RFC 8555."""
 Probe = Callable[[str, Challenge], Awaitable[bool]]
 
 
 class AcmeCertificates:
-    """The leader's loop for certificates; cancelled when it does not lead any more."""
+    """Orders and renews ACME certificates while this manager is the leader."""
 
     def __init__(
         self,
@@ -59,16 +61,21 @@ class AcmeCertificates:
         clock: Callable[[], float],
         probe: Probe | None = None,
     ) -> None:
-        """Get ready.
+        """Initialize the loop without starting it.
 
-        clock: unix time, seconds. probe: tells whether the node at an address answers a challenge.
+        Args:
+            replica: This manager's copy of the cluster state.
+            proposer: Commits changes through Raft.
+            clock: Returns the Unix time in seconds.
+            probe: Returns whether the node at an address serves a challenge. Defaults to a network
+                probe.
         """
         self._replica, self._proposer, self._clock = replica, proposer, clock
         self._probe = probe or self._answers
         self._client: AcmeClient | None = None
 
     async def run(self) -> None:
-        """Order and renew until cancelled."""
+        """Order, renew and delete certificates until canceled."""
         timeout = aiohttp.ClientTimeout(total=REQUEST_S_MAX)
         with self._replica.watch() as changed:
             async with aiohttp.ClientSession(timeout=timeout) as http:
@@ -102,10 +109,10 @@ class AcmeCertificates:
                 _log(changed, self._clock())
 
     async def _cluster_with_key(self) -> Cluster:
-        """Return the cluster, with a private key for its accounts."""
+        """Return the cluster object, after creating its ACME account key if it has none."""
         cluster = self._replica.snapshot().cluster
         if cluster is None:
-            raise UnavailableError("the cluster is not made yet")
+            raise UnavailableError("the cluster is not initialized yet")
         if not cluster.acme_key:
             cluster = replace(cluster, acme_key=new_key())
             await self._proposer.propose([PutCluster(cluster, expect=cluster.meta.version)])
@@ -114,9 +121,9 @@ class AcmeCertificates:
     async def _step(
         self, http: aiohttp.ClientSession, cluster: Cluster, certificate: AcmeCertificate
     ) -> AcmeCertificate:
-        """Return the certificate after its next step, or after trouble with it."""
+        """Run the next step of an order, and return the certificate with the result or the error."""
         now = self._clock()
-        client, self._client = self._client, None  # after trouble, the account is looked for again
+        client, self._client = self._client, None  # after an error, look up the account again
         try:
             if client is None or client.settings != cluster.spec.acme:
                 client = AcmeClient(http, cluster.spec.acme, cluster.acme_key)
@@ -139,7 +146,17 @@ class AcmeCertificates:
     async def advance(
         self, account: AcmeAccount, certificate: AcmeCertificate, now: float
     ) -> AcmeCertificate:
-        """Return the certificate after its next step."""
+        """Run the next step of a certificate's order, and return the updated certificate.
+
+        Args:
+            account: The cluster's ACME account.
+            certificate: The stored certificate, with or without an order in progress.
+            now: Unix time in seconds.
+
+        Raises:
+            AcmeError: If the server rejects a request, validation fails or the order times out.
+            ValueError: If a response is malformed.
+        """
         order = certificate.order
         if order is None:
             types = usable_challenges(self._replica.snapshot())
@@ -153,7 +170,9 @@ class AcmeCertificates:
             return certificate
         if missing:
             names = ",".join(node.description.hostname for node in missing)
-            logger.warning("nodes do not answer challenges, going on without: nodes=%s", names)
+            logger.warning(
+                "some nodes do not serve the ACME challenge, validating anyway: nodes=%s", names
+            )
         return await request_validation(account, certificate, order)
 
     async def _answers(self, address: str, challenge: Challenge) -> bool:
@@ -162,9 +181,9 @@ class AcmeCertificates:
         return await answers_challenge(address, challenge, balancers)
 
     async def _missing(self, challenges: tuple[Challenge, ...]) -> list[Node]:
-        """Return the nodes that are up and do not answer the challenges yet.
+        """Return the nodes that are up but do not serve the challenges yet.
 
-        A node has all challenges of an order or none, so one of them is asked for.
+        A node receives all challenges of an order together, so only one of them is probed.
         """
         nodes = self._replica.snapshot().nodes.values()
         up = [n for n in nodes if n.address and n.state is not NodeState.DOWN]
@@ -176,7 +195,10 @@ class AcmeCertificates:
 
 
 def usable_challenges(snapshot: Snapshot) -> tuple[ChallengeType, ...]:
-    """Return how names can be validated, the better way first; port 80 may be a service's."""
+    """Return the usable ACME challenge types, preferred first.
+
+    HTTP-01 is omitted if a service publishes port 80.
+    """
     ports = (port for service in snapshot.services.values() for port in service.spec.ports)
     if any((port.protocol, port.published_port) == ("tcp", REDIRECT_PORT) for port in ports):
         return (ChallengeType.TLS_ALPN,)
@@ -187,7 +209,7 @@ def _log(after: AcmeCertificate, now: float) -> None:
     names = ",".join(after.names)
     if after.error:
         logger.warning(
-            "certificate failed, will retry: names=%s retry_s=%.0f error=%s",
+            "failed to obtain certificate, retrying: names=%s retry_s=%.0f error=%s",
             names,
             after.retry_at - now,
             after.error,
@@ -195,6 +217,6 @@ def _log(after: AcmeCertificate, now: float) -> None:
     elif after.order is None:
         logger.info("certificate issued: names=%s", names)
     elif after.order.is_answered:
-        logger.info("certificate ordered, the authority validates: names=%s", names)
+        logger.info("certificate ordered, waiting for ACME validation: names=%s", names)
     else:
-        logger.info("certificate ordered, nodes get the challenges: names=%s", names)
+        logger.info("certificate ordered, distributing challenges to nodes: names=%s", names)

@@ -1,4 +1,4 @@
-"""Writes backups of this manager at regular times, and keeps the last ones."""
+"""Writes scheduled backups on a manager and deletes the oldest ones."""
 
 from __future__ import annotations
 
@@ -15,16 +15,19 @@ from cluster.node.storage.config import BackupPlan
 logger = logging.getLogger(__name__)
 
 RETRY_S = 60.0
-"""After a backup that could not be made or written."""
+"""Delay before a failed backup is retried."""
 _PATTERN = "hivewire-*.backup"
 
 
 async def keep_backups(
     plan: BackupPlan, make: Callable[[], Awaitable[bytes]], clock: Callable[[], float]
 ) -> None:
-    """Write what `make` returns whenever one is due by the files that are there, until cancelled.
+    """Write a backup whenever the newest file is older than the interval, until canceled.
 
-    clock: unix time, seconds.
+    Args:
+        plan: Directory, interval and number of backups to keep.
+        make: Returns the content of an encrypted backup file.
+        clock: Returns the Unix time in seconds.
     """
     while True:
         wait_s = plan.every_s - (clock() - _newest_at(plan.directory))
@@ -37,13 +40,13 @@ async def keep_backups(
                 logger.info("backup written: path=%s", path)
                 continue
             except (ClusterError, OSError) as error:
-                logger.warning("no backup, will retry: error=%s", error)
+                logger.warning("failed to write backup, retrying: error=%s", error)
                 wait_s = RETRY_S
         await asyncio.sleep(min(wait_s, plan.every_s))
 
 
 def name_of(now: float) -> str:
-    """Return the name of a file made at `now`; names sort by time."""
+    """Return the file name of a backup taken at Unix time `now`. Names sort chronologically."""
     return f"hivewire-{datetime.fromtimestamp(now, UTC):%Y-%m-%dT%H-%M-%SZ}.backup"
 
 

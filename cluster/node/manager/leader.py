@@ -1,4 +1,4 @@
-"""The control loops of the manager that leads: pure decisions, run by `cluster.aio.reconcile`."""
+"""Runs the control loops of `cluster.control` while this manager is the Raft leader."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ from cluster.store.replica import Replica
 logger = logging.getLogger(__name__)
 
 LIVENESS_PERIOD_S = 0.5
-"""Seconds between two looks at the heartbeats."""
+"""Interval between checks of node heartbeats."""
 LIVENESS_REST_S = 0.1
-"""Least time between two writes of node states, which workers can provoke."""
+"""Minimum interval between writes of node states, because workers can trigger them."""
 
 
 class Leader:
-    """Runs the loops while this manager leads; cancelled when it does not."""
+    """The task, liveness, key and volume-move loops. Canceled when leadership is lost."""
 
     def __init__(
         self,
@@ -43,10 +43,15 @@ class Leader:
         clock: Callable[[], float],
         rng: Random,
     ) -> None:
-        """Get ready.
+        """Initialize the loops without starting them.
 
-        evidence: when this leader began (unix seconds) -> what is known of the nodes' lives.
-        clock: unix time, seconds. rng: a source of secrets, too: a `SystemRandom` or as good.
+        Args:
+            replica: This manager's copy of the cluster state.
+            proposer: Commits changes through Raft.
+            liveness_inputs: Given the Unix time at which this leadership began, returns the current
+                heartbeat and gossip data.
+            clock: Returns the Unix time in seconds.
+            rng: Also generates keys, so it must be cryptographically secure (`SystemRandom`).
         """
         self._replica = replica
         self._proposer = proposer
@@ -54,13 +59,13 @@ class Leader:
         self._clock = clock
         self._rng = rng
         self._alive: tuple[object, float] = (None, 0.0)
-        """The nodes that were last looked at for their heartbeats, and when, unix seconds."""
+        """The node table at the last liveness check, and the Unix time of that check."""
 
     async def run(self) -> None:
-        """Lead until cancelled. The replica must have all that was committed before."""
+        """Run the loops until canceled. The replica must have applied all earlier commits."""
         monotonic = asyncio.get_running_loop().time
         begun = monotonic()
-        logger.info("leading: index=%d", self._replica.snapshot().index)
+        logger.info("became leader: index=%d", self._replica.snapshot().index)
         tasks = IncrementalBatch(self._rng, FaultBarrier("control"))
         monitor = LivenessMonitor()
         leases = MoveLeases()
@@ -69,9 +74,9 @@ class Leader:
             now = self._clock()
             nodes, checked_at = self._alive
             if snapshot.nodes is nodes and 0 <= now - checked_at < LIVENESS_PERIOD_S:
-                return ()  # a task has changed
+                return ()  # woken by a change that does not affect nodes
             self._alive = (snapshot.nodes, now)
-            started_at = now - (monotonic() - begun)  # the wall clock may have been set since
+            started_at = now - (monotonic() - begun)  # robust against wall clock steps
             return monitor.decide(snapshot, self._liveness_inputs(started_at), now)
 
         with (
@@ -141,9 +146,9 @@ class Leader:
 
     def _decide_keys(self, snapshot: Snapshot) -> Sequence[Change]:
         if rotation := ca_rotation.decide(snapshot, new_join_tokens):
-            logger.info("the next step of replacing the root certificate")
+            logger.info("advancing root CA rotation")
             return rotation
         missing = allocation_key.decide(snapshot, self._rng.randbytes(SECRET_BYTES))
         if missing:
-            logger.info("allocation key made")
+            logger.info("allocation signing key created")
         return missing

@@ -1,8 +1,8 @@
-"""Hands leadership over when no majority of managers reports to this leader.
+"""Transfers leadership when no majority of managers reports to this leader.
 
-Raft's connections are made once and stay. A leader whose clock jumped, or whose firewall lets no
-new connection in, keeps them, and refuses or never sees all else: then no manager can report which
-nodes it sees, and healthy nodes would be DOWN everywhere. Another manager leads better.
+Raft connections are long-lived. A leader whose clock has jumped, or whose firewall blocks new
+connections, keeps them but receives nothing else. Without liveness reports from the other managers
+it would mark healthy nodes DOWN.
 """
 
 from __future__ import annotations
@@ -17,20 +17,21 @@ from cluster.model.errors import ClusterError
 logger = logging.getLogger(__name__)
 
 REPORT_TIMEOUT_S = 5.0
-"""How old a report may be: they come once a second, and one that is lost takes 3 s."""
+"""Maximum age of a liveness report. Reports are sent every second; a lost one takes 3 s to fail."""
 REPORT_TIMEOUT_S_MAX = 320.0
 CHECK_S = 1.0
 MISSES_MAX = 2
-"""Looks in a row that find too few reports. More than one: after a standstill of this process, what
-came meanwhile is not read yet."""
+"""Consecutive failed checks before a transfer. More than one, because reports may still be unread
+just after this process was paused.
+"""
 
 
 class LeaderHealthCheck:
-    """What one manager does about being a leader that is not reported to.
+    """Transfers leadership when no majority of managers sends liveness reports to this leader.
 
-    Each time it hands over, it is twice as patient the next time, until it has been heard: where
-    two managers cannot report to each other, neither can tell whose fault it is, and leadership
-    that goes to and fro would keep the silence of nodes from ever being noticed.
+    The timeout doubles with each transfer until a majority reports again. If two managers cannot
+    reach each other, neither can determine which is at fault, and constant leader changes would
+    prevent failed nodes from ever being detected.
     """
 
     def __init__(
@@ -39,12 +40,13 @@ class LeaderHealthCheck:
         reporting: Callable[[float], Collection[str]],
         hand_over: Callable[[], Awaitable[None]],
     ) -> None:
-        """Take what it needs.
+        """Initialize the check without starting it.
 
         Args:
-            others: returns the other voters.
-            reporting: returns the managers that have reported within so many seconds.
-            hand_over: lets another manager lead; may raise ClusterError.
+            others: Returns the IDs of the other voters.
+            reporting: Returns the IDs of the managers that reported within the given number of
+                seconds.
+            hand_over: Transfers leadership to another manager. May raise ClusterError.
         """
         self._others = others
         self._reporting = reporting
@@ -52,7 +54,7 @@ class LeaderHealthCheck:
         self._timeout_s = REPORT_TIMEOUT_S
 
     async def lead(self) -> None:
-        """Hand over whenever no majority reports here; run this while leading, until cancelled."""
+        """Run the check until canceled. Call this only while this manager is the leader."""
         await asyncio.sleep(self._timeout_s)
         misses = 0
         while True:
@@ -65,14 +67,22 @@ class LeaderHealthCheck:
             if misses >= MISSES_MAX:
                 misses = 0
                 self._timeout_s = min(2.0 * self._timeout_s, REPORT_TIMEOUT_S_MAX)
-                logger.warning("handing over: managers do not report here: %s", sorted(silent))
+                logger.warning(
+                    "no liveness reports from a majority, transferring leadership: silent=%s",
+                    ",".join(sorted(silent)),
+                )
                 try:
                     await self._hand_over()
                 except ClusterError as error:
-                    logger.warning("nobody took over: error=%s", error)
+                    logger.warning("failed to transfer leadership: error=%s", error)
             await asyncio.sleep(CHECK_S)
 
 
 def is_majority_reporting(others: int, silent: int) -> bool:
-    """Tell whether a leader and those of the `others` that it hears are a majority of managers."""
+    """Return whether the leader and the managers that report to it form a majority.
+
+    Args:
+        others: Number of voters besides the leader.
+        silent: Number of those voters without a recent report.
+    """
     return is_majority(1 + others - silent, 1 + others)

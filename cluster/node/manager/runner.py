@@ -1,4 +1,4 @@
-"""A manager's part of a node: consensus, port 2377, sessions, and the loops while it leads."""
+"""Runs a manager: Raft, the control port (2377), node sessions and the leader's loops."""
 
 from __future__ import annotations
 
@@ -54,18 +54,18 @@ logger = logging.getLogger(__name__)
 
 RAFT_JOIN_RETRY_S = 0.5
 LOCK_CHECK_S = 1.0
-"""Least time between two looks at the cluster's unlock key."""
+"""Minimum interval between checks of the cluster's unlock key."""
 QUORUM_LOSS_S = 10.0
 """Time without a leader that is too long for an ordinary election."""
 QUORUM_RECOVERY_S = 20.0
 """Time after a loss of quorum in which a new leader marks the missing nodes DOWN."""
 DISK_WAIT_S_MAX = 1.0
-"""A manager whose log waits longer for the disk learns nothing of what the leader decides."""
+"""Disk latency above which this manager's state is stale, so it stops sending liveness reports."""
 
 
 @dataclass(frozen=True, slots=True)
 class ManagerStats:
-    """What the parts of a manager count, and the state that it has."""
+    """Statistics of a manager's components, and its copy of the cluster state."""
 
     raft: NodeStats
     port: PortStats
@@ -74,7 +74,7 @@ class ManagerStats:
 
 
 class Manager:
-    """One manager. `run` it; everything else may be used once `ready` is set."""
+    """The manager role of a node. Call `run`, and use the other methods once `ready` is set."""
 
     def __init__(
         self,
@@ -93,11 +93,21 @@ class Manager:
     ) -> None:
         """Restore the replicated state from disk.
 
-        dead, unseen: see `LivenessInputs`. locate: host where a node may be that is not
-        where it was. clock: unix time, seconds. backend: answers what workers may ask of the API.
+        Args:
+            keystore: Provides the data root and the encryption key of the Raft log.
+            record: This node's membership.
+            fd_budget: Limits on connections and sessions.
+            contexts: This node's TLS contexts.
+            peers: Client for the other managers.
+            dead: Returns the nodes that gossip has declared dead.
+            unseen: Returns the nodes that gossip has not seen since the daemon started.
+            locate: Returns another host to try for a manager that may have moved, or "".
+            clock: Returns the Unix time in seconds.
+            rng: Cryptographically secure random number generator.
+            backend: Serves the read-only API requests that workers forward.
 
         Raises:
-            StorageFailure: the log is damaged.
+            StorageError: If the Raft log is corrupt.
         """
         self._keystore = keystore
         self._data_root = keystore.root
@@ -110,7 +120,7 @@ class Manager:
         self._clock = clock
         self._rng = rng
         self.ready = asyncio.Event()
-        """Set once this manager has a vote and has caught up."""
+        """Set once this manager is a Raft voter and has caught up with the leader."""
         self.replica = Replica()
         directory = keystore.root / RAFT_DIRECTORY
         disk = ReservedDirectory(directory)
@@ -129,7 +139,11 @@ class Manager:
         )
         self.proposer = Proposer(self.raft)
         if fd_budget.sessions < INDEX_MAX:
-            logger.warning("serves %d nodes at most; %s", fd_budget.sessions, open_files.REMEDY)
+            logger.warning(
+                "the open file limit restricts node sessions: sessions_max=%d remedy=%r",
+                fd_budget.sessions,
+                open_files.REMEDY,
+            )
         admission = Admission(
             replica=self.replica,
             propose=self.proposer.propose,
@@ -179,11 +193,11 @@ class Manager:
         self.admission = admission
 
     async def run(self) -> None:
-        """Manage until cancelled.
+        """Run the manager until canceled.
 
         Raises:
-            StorageFailure: the disk failed: the process must end, so that another one leads.
-            OSError: the control port cannot be opened.
+            StorageError: If the disk fails. The manager must stop so that another can lead.
+            OSError: If the control port cannot be opened.
         """
         host, _, port = self._record.listen.rpartition(":")
         await self._port.open(host.strip("[]"), int(port))
@@ -202,7 +216,7 @@ class Manager:
             await self._port.close()
 
     def stats(self) -> ManagerStats:
-        """Return what is counted."""
+        """Return the current statistics of this manager's components."""
         return ManagerStats(
             raft=self.raft.stats(),
             port=self._port.stats(),
@@ -211,7 +225,7 @@ class Manager:
         )
 
     def raft_view(self) -> RaftView:
-        """Return the consensus group as this manager sees it."""
+        """Return the Raft leader and the reachability of each voter, as seen by this manager."""
         stats = self.raft.stats()
         connected = set(stats.mesh.sessions_out) | {self._record.node}
         return RaftView(
@@ -225,7 +239,10 @@ class Manager:
         )
 
     async def has_quorum_with_peers(self) -> bool:
-        """Return whether it is part of a majority of several managers; waits to find out."""
+        """Return whether there are several managers and a majority is reachable.
+
+        Without a majority, this waits until a Raft read times out.
+        """
         if len(self.raft.members()) <= 1:
             return False
         try:
@@ -253,14 +270,16 @@ class Manager:
         return Join({str(node): _split(address) for node, address in self._record.managers})
 
     async def _become_member(self) -> None:
-        """Return once this manager has a vote, its own state, and a leader above it."""
+        """Wait until this manager is a voter and has caught up; commit a new cluster's first
+        objects.
+        """
         while not await self._has_vote():
             try:
                 await self._request_raft_join()
                 await self.raft.read_barrier()
                 break
             except ClusterError as error:
-                logger.info("not a voting manager yet, will retry: error=%s", error)
+                logger.info("failed to join Raft as a voter, retrying: error=%s", error)
                 await asyncio.sleep(RAFT_JOIN_RETRY_S)
         first = load_bootstrap(self._data_root)
         if first:
@@ -269,7 +288,7 @@ class Manager:
             delete_bootstrap(self._data_root)
 
     async def _apply_autolock(self) -> None:
-        """Seal this node's secrets as the cluster wishes, from when it knows that."""
+        """Keep this node's secrets encrypted or unencrypted according to the autolock setting."""
         with self.replica.watch() as changed:
             while True:
                 changed.clear()
@@ -277,18 +296,20 @@ class Manager:
                 try:
                     self._keystore.lock_with(cluster.unlock_key if cluster else b"")
                 except OSError as error:
-                    logger.warning("secrets not sealed anew, will retry: error=%s", error)
+                    logger.warning(
+                        "failed to apply the autolock setting, retrying: error=%s", error
+                    )
                 await asyncio.sleep(LOCK_CHECK_S)
                 await changed.wait()
 
     async def _has_vote(self) -> bool:
-        """Return whether this manager votes; what its own log says may be over."""
+        """Return whether a majority confirms this manager as a voter; its own log may be outdated."""
         if not self.raft.is_member:
             return False
         try:
             await self.raft.read_barrier()
         except ClusterError as error:
-            logger.info("no majority of managers yet: error=%s", error)
+            logger.info("waiting for a majority of managers: error=%s", error)
             return False
         return True
 
@@ -304,7 +325,7 @@ class Manager:
                 refusals.append(str(error))
             else:
                 return
-        raise UnavailableError("; ".join(refusals) or "no manager is known")
+        raise UnavailableError("; ".join(refusals) or "no other manager is known")
 
     async def _add_voter(self, identity: PeerIdentity, address: str) -> tuple[ManagerAddress, ...]:
         await self.raft.add_member(identity.node, _split(address))
@@ -318,17 +339,19 @@ class Manager:
         if now - self._had_leader_at >= QUORUM_LOSS_S:
             self._recovering_until = now + QUORUM_RECOVERY_S
         if leader is None:
-            raise UnavailableError("there is no leader to report to")
+            raise UnavailableError("failed to send the liveness report: there is no leader")
         self._had_leader_at = now
         if self.raft.disk_wait_s > DISK_WAIT_S_MAX:
-            raise UnavailableError("the disk of this manager does not answer")
+            raise UnavailableError(
+                "failed to send the liveness report: this manager's disk is stalled"
+            )
         address = self.raft.members().get(leader)
         if leader != self._record.node and address is not None:
             manager = ManagerAddress(NodeId(leader), host_port(*address))
             await self._peers.report_sightings(manager, report)
 
     async def _lead(self) -> None:
-        """Run the leader's loops whenever this manager leads."""
+        """Run the leader's loops during each term in which this manager is the leader."""
         with self.raft.watch_leadership() as changed:
             while True:
                 changed.clear()
@@ -342,7 +365,7 @@ class Manager:
                             changed.clear()
                         leading.cancel()
                         health_check.cancel()
-                    logger.info("no longer leading: term=%d", term)
+                    logger.info("lost leadership: term=%d", term)
                 else:
                     await changed.wait()
 
@@ -352,7 +375,7 @@ class Manager:
                 await self.raft.read_barrier()
                 break
             except UnavailableError:
-                logger.info("leader without a majority yet: term=%d", self.raft.term)
+                logger.info("waiting for a majority to confirm leadership: term=%d", self.raft.term)
         leader = Leader(
             replica=self.replica,
             proposer=self.proposer,

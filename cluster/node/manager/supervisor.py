@@ -1,11 +1,11 @@
-"""Keeps a manager on this node, which stops alone: agent, names and data plane go on without it.
+"""Restarts the manager after a failure, while the agent, DNS and data plane keep running.
 
-A manager whose disk is full, or refuses it otherwise, must not vote on: another one has to lead. So
-it is stopped, and a new one begins with what is on the disk once that takes data again. One whose
-vote was taken back begins anew, with nothing.
+A manager that cannot write to its disk must stop voting so that another can lead. It is restarted
+from the state on disk once writes succeed again. A manager that was removed from Raft restarts with
+an empty state.
 
-Invariant: there are never two managers at a time; of the old one nothing is being written any more
-when the next one reads.
+Invariant: at most one manager runs at a time, and its writes have finished before the next one
+reads the disk.
 """
 
 from __future__ import annotations
@@ -24,36 +24,38 @@ from cluster.node.storage.bootstrap import delete_manager_state
 logger = logging.getLogger(__name__)
 
 RETRY_S = 5.0
-"""Between two looks at a disk that has refused the manager."""
+"""Interval between write tests after a disk failure."""
 FREE_BYTES_MIN = 1024 * 1024
-"""What the disk must take first: with less, the manager would stop again soon, and its elections
-disturb the others."""
+"""Free space required for a restart. With less, the manager would soon fail again and cause
+disruptive elections.
+"""
 _PROBE_FILE = "room"
 
 
 class ManagerSupervisor:
-    """This node's part as a manager. `run` it."""
+    """Runs this node's manager and restarts it after disk failures or removal from Raft."""
 
     def __init__(self, new_manager: Callable[[], Manager], data_root: Path) -> None:
-        """Get ready.
+        """Initialize the supervisor without starting a manager.
 
         Args:
-            new_manager: makes one from what is on the disk; raises StorageFailure or OSError.
-            data_root: what must take data before a manager that has stopped is back.
+            new_manager: Creates a manager from the state on disk. May raise StorageError or
+                OSError.
+            data_root: Directory that must be writable before a failed manager is restarted.
         """
         self._new_manager = new_manager
         self._data_root = data_root
         self.manager: Manager | None = None
-        """None: it has not begun yet, or has stopped."""
+        """The running manager, or None before the first start and after a failure."""
         self.error = ""
-        """Why it has stopped, for people; empty: it has not."""
+        """Human-readable reason why the manager stopped, or "" if it has not failed."""
         self.started = asyncio.Event()
-        """Set when `manager` or `error` is there."""
+        """Set after the first attempt to create a manager, successful or not."""
         self.ready = asyncio.Event()
-        """Set once a manager had a vote."""
+        """Set once a manager has become a voter. Never cleared."""
 
     async def run(self) -> None:
-        """Manage whenever the disk allows it, until cancelled."""
+        """Run the manager, restarting it when necessary, until canceled."""
         while True:
             can_begin = False
             try:
@@ -61,7 +63,10 @@ class ManagerSupervisor:
                 self.started.set()
                 await self._run(self.manager)
             except* VoterRemovedError as removal:
-                logger.info("%s; beginning anew", causes(removal)[0])
+                logger.info(
+                    "removed from Raft, restarting the manager with an empty state: reason=%s",
+                    causes(removal)[0],
+                )
                 delete_manager_state(self._data_root)
                 can_begin = True
             except* (StorageError, OSError) as failures:
@@ -78,22 +83,23 @@ class ManagerSupervisor:
             group.create_task(manager.run())
             await manager.ready.wait()
             if self.error:
-                logger.info("the manager of this node is back")
+                logger.info("manager recovered")
             self.error = ""
             self.ready.set()
 
     def _record_failure(self, failures: list[BaseException]) -> None:
         error = (
-            f"the manager of this node has stopped: {'; '.join(map(str, failures))}; its tasks go "
-            "on, and it is back by itself once its disk takes data"
+            f"the manager on this node has stopped: {'; '.join(map(str, failures))}; tasks "
+            "keep running, and the manager restarts automatically when the disk is writable "
+            "again"
         )
         if error != self.error:
-            logger.error("%s", error)
+            logger.error("manager failed: error=%s", error)
         self.error = error
 
 
 def has_free_space(directory: Path) -> bool:
-    """Return whether a directory's disk takes `FREE_BYTES_MIN`; waits for it."""
+    """Return whether `FREE_BYTES_MIN` can be written and synced in `directory`. Blocks."""
     path = directory / _PROBE_FILE
     try:
         with path.open("wb", buffering=0) as file:

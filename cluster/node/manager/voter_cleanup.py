@@ -1,7 +1,7 @@
-"""Takes votes back, on the leader: those of managers that were demoted or removed.
+"""The leader's loop that removes demoted and deleted managers from Raft.
 
-A manager is what its node object says. It asks for its vote itself when it becomes one
-(`manager`); one that is not wished any more may be dead, so the leader acts.
+The role in the node object is authoritative. A promoted node requests its own Raft membership, but
+a demoted node may be down, so the leader removes it.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ from cluster.store.replica import Replica
 logger = logging.getLogger(__name__)
 
 RETRY_S = 1.0
-"""After a vote could not be taken back: the others may have no majority without it."""
+"""Delay before a failed removal is retried. The remaining voters may lack a majority."""
 
 
 def stale_voters(snapshot: Snapshot, members: AbstractSet[str]) -> list[NodeId]:
-    """Return the members of Raft that are to be managers no more (pure)."""
-    if snapshot.cluster is None:  # it is being founded
+    """Return the Raft members that no longer have the manager role, sorted by ID (pure)."""
+    if snapshot.cluster is None:  # the cluster is still being initialized
         return []
     managers = {n.id for n in snapshot.nodes.values() if n.spec.role is Role.MANAGER}
     return sorted(map(NodeId, members - managers))
 
 
 async def remove_stale_voters(replica: Replica, raft: RaftNode) -> None:
-    """Keep Raft's members to the managers of the replicated state, until cancelled."""
+    """Remove Raft members that no longer have the manager role, until canceled."""
     with replica.watch() as changed:
         while True:
             changed.clear()
@@ -41,9 +41,13 @@ async def remove_stale_voters(replica: Replica, raft: RaftNode) -> None:
             for node in stale_voters(replica.snapshot(), raft.members().keys()):
                 try:
                     await raft.remove_member(node)
-                    logger.info("no manager any more: node=%s", node)
+                    logger.info("removed former manager from Raft: node=%s", node)
                 except ClusterError as error:
-                    logger.warning("vote not taken back, will retry: node=%s error=%s", node, error)
+                    logger.warning(
+                        "failed to remove former manager from Raft, retrying: node=%s error=%s",
+                        node,
+                        error,
+                    )
                     retry_s = RETRY_S
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(retry_s):

@@ -1,10 +1,9 @@
-"""Chooses the addresses that a node listens on and advertises.
+"""Chooses and validates the addresses that a node listens on and advertises.
 
-All of them must be this machine's own: the node speaks to itself by the address that it tells the
-others, and sends the overlay's packets from it. (Swarm also takes an advertised address that is
-translated to this machine's; until our data path knows two addresses, that would be half a node.)
+Listen and data-path addresses must belong to this host. The advertised address may be a NAT address
+that forwards to it.
 
-Source: moby daemon/cluster/listen_addr.go, texts included.
+Source: moby daemon/cluster/listen_addr.go, including several error messages.
 """
 
 from __future__ import annotations
@@ -24,19 +23,23 @@ from dataplane.addressing import GATEWAY_POOL_PREFIX_LENGTH, GATEWAY_POOLS, conf
 _PORT_MAX = 65535
 
 Interfaces = Mapping[str, tuple[str, ...]]
-"""The IPv4 addresses of every interface that has one, primary ones first; loopback included."""
+"""Maps each interface, including loopback, to its IPv4 addresses, primary address first."""
 
 
 def split_address(
     text: str, interfaces: Interfaces, *, label: str, allow_nat: bool = False
 ) -> tuple[str, int]:
-    """Return (IP address, port) of `host[:port]` or `interface[:port]`; the port's default: 2377.
+    """Parse `address[:port]` or `interface[:port]` into (IP address, port).
 
-    An interface means its first address. may_be_translated: any address will do, if it leads here.
+    Args:
+        text: The user's input. An interface stands for its first address. The default port is 2377.
+        interfaces: This host's addresses.
+        label: Name of the setting, for error messages.
+        allow_nat: Also accept addresses that do not belong to this host.
 
     Raises:
-        Invalid: neither an address of this machine, nor 0.0.0.0, nor an interface with an address,
-            or an impossible port.
+        InvalidArgumentError: If the port is invalid, or the host part is not a local address,
+            0.0.0.0 or an interface with an address.
     """
     host, colon, digits = text.rpartition(":")
     if not colon:
@@ -52,18 +55,23 @@ def split_address(
         ) from error
     is_own = str(address) in chain(*interfaces.values())
     if not (is_own or address.is_unspecified or address.is_loopback or allow_nat):
-        raise InvalidArgumentError(f"{label} {address} is not on any interface of this machine")
+        raise InvalidArgumentError(f"{label} {address} is not on any interface of this host")
     return str(address), int(digits)
 
 
 def choose_advertised(
     requested: str, listen: tuple[str, int], interfaces: Interfaces
 ) -> tuple[str, int]:
-    """Return the (address, port) that the other nodes are told.
+    """Return the (address, port) to advertise to other nodes.
+
+    Args:
+        requested: Value of `--advertise-addr`, or "" to choose automatically.
+        listen: The listen address and port.
+        interfaces: This host's addresses.
 
     Raises:
-        Invalid: what was asked for is no address, or nothing was asked for and there is more than
-            one address, or none, to choose.
+        InvalidArgumentError: If `requested` is invalid, or it is empty and the host does not have
+            exactly one non-loopback interface to choose.
     """
     if requested:
         address, port = split_address(
@@ -94,16 +102,21 @@ def choose_advertised(
 
 
 def choose_data_path(requested: str, advertised: str, interfaces: Interfaces) -> str:
-    """Return the address that encapsulated traffic leaves from and comes to.
+    """Return the local address for encapsulated overlay traffic.
+
+    Args:
+        requested: Value of `--data-path-addr`, or "" to use `advertised`.
+        advertised: The advertised address.
+        interfaces: This host's addresses.
 
     Raises:
-        Invalid: it is not an address of this machine.
+        InvalidArgumentError: If `requested` has a port or is not an address of this host.
     """
     if not requested:
         return advertised
     if ":" in requested:
         raise InvalidArgumentError(
-            f"invalid data path address {requested!r}: it has no port of its own"
+            f"invalid data path address {requested!r}: expected an address without a port"
         )
     address, _ = split_address(requested, interfaces, label="data path address")
     if ipaddress.IPv4Address(address).is_unspecified:
@@ -114,38 +127,42 @@ def choose_data_path(requested: str, advertised: str, interfaces: Interfaces) ->
 def choose_gateway_pool(
     requested: str, address_pools: Sequence[str], in_use: Sequence[ipaddress.IPv4Network]
 ) -> str:
-    """Return the gateway pool of a new cluster: what was asked for, or the first that is free.
+    """Return the gateway address pool of a new cluster, in CIDR notation.
 
-    address_pools: where overlay subnets come from; they must keep room beside it.
+    Args:
+        requested: Value of `--gateway-addr-pool`, or "" for the first free default pool.
+        address_pools: Pools for overlay subnets. Those no larger than a gateway pool must not
+            overlap it.
+        in_use: Networks that this host already uses.
 
     Raises:
-        Invalid: this machine uses what was asked for, or a part of every pool that we know.
+        InvalidArgumentError: If the requested pool, or every default pool, overlaps a used network.
     """
     small = [ipaddress.IPv4Network(text) for text in address_pools]
     taken = [*in_use, *(p for p in small if p.prefixlen >= GATEWAY_POOL_PREFIX_LENGTH)]
     if requested:
         if other := conflicting_network(ipaddress.IPv4Network(requested), taken):
             raise InvalidArgumentError(
-                f"gateway address pool {requested} overlaps {other}, which is in use already"
+                f"gateway address pool {requested} overlaps {other}, which is already in use"
             )
         return requested
     free = [pool for pool in GATEWAY_POOLS if conflicting_network(pool, taken) is None]
     if not free:
         raise InvalidArgumentError(
-            "this machine uses a part of every range that the nodes' gateway subnets could come "
-            "from: name a free one with `hivewire swarm init --gateway-addr-pool`, a "
-            f"/{GATEWAY_POOL_PREFIX_LENGTH}"
+            "every default gateway address pool overlaps a network of this host: specify a "
+            f"free /{GATEWAY_POOL_PREFIX_LENGTH} with `hivewire swarm init "
+            "--gateway-addr-pool`"
         )
     return str(free[0])
 
 
 def device_of(address: str, interfaces: Interfaces) -> str:
-    """Return the interface that has the address; empty: none has."""
+    """Return the name of the interface that has `address`, or "" if none has it."""
     return next((name for name, held in interfaces.items() if address in held), "")
 
 
 def is_dns_name(address: str) -> bool:
-    """Return whether the host of `host:port` is a name, which may lead elsewhere some day."""
+    """Return whether the host part of `host:port` is a DNS name rather than an IP address."""
     try:
         ipaddress.ip_address(address.rpartition(":")[0].strip("[]"))
     except ValueError:
@@ -154,16 +171,16 @@ def is_dns_name(address: str) -> bool:
 
 
 def is_behind_nat(address: str, interfaces: Interfaces) -> bool:
-    """Return whether an address can lead to this machine by address translation only."""
+    """Return whether `address` is not local, so that it can reach this host only through NAT."""
     is_loopback = ipaddress.IPv4Address(address).is_loopback
     return not (is_loopback or device_of(address, interfaces))
 
 
 def follow(record: MembershipRecord, interfaces: Interfaces) -> MembershipRecord:
-    """Return the record with the addresses that its devices have now.
+    """Return the membership record updated to the current addresses of its interfaces.
 
     Raises:
-        Invalid: the node cannot be reached any more: a device has no address.
+        InvalidArgumentError: If an address is gone and its interface has no other.
     """
     address, device = _follow(record.address, record.device, interfaces)
     data_address, data_device = _follow(record.data_address, record.data_device, interfaces)
@@ -181,24 +198,29 @@ def follow(record: MembershipRecord, interfaces: Interfaces) -> MembershipRecord
 def _follow(address: str, device: str, interfaces: Interfaces) -> tuple[str, str]:
     if holder := device_of(address, interfaces):
         return address, holder
-    if ipaddress.IPv4Address(address).is_loopback or not device:  # or it was translated before
+    if ipaddress.IPv4Address(address).is_loopback or not device:  # no device: behind NAT
         return address, device
     if held := interfaces.get(device):
         return held[0], device
     raise InvalidArgumentError(
-        f"no interface of this machine has the address {address} any more, by which the cluster "
-        f"reaches this node, and {device or 'its interface'} has no other: give the address back, "
-        "or leave the swarm and join with another --advertise-addr"
+        f"this node's cluster address {address} is no longer on any interface, and "
+        f"{device or 'its interface'} has no other address: restore the address, or leave the "
+        "swarm and join again with another --advertise-addr"
     )
 
 
 def move(
     record: MembershipRecord, request: InitRequest, interfaces: Interfaces
 ) -> MembershipRecord:
-    """Return the record of a manager that goes on alone, with the addresses that the request names.
+    """Return the membership record of a manager that becomes the only manager of its cluster.
+
+    Args:
+        record: The manager's previous membership.
+        request: Addresses that it specifies replace those in `record`.
+        interfaces: This host's addresses.
 
     Raises:
-        Invalid: addresses that make no sense here.
+        InvalidArgumentError: If a requested address is invalid for this host.
     """
     host, _, digits = record.listen.rpartition(":")
     listen = host, int(digits)
@@ -224,22 +246,27 @@ def move(
 
 
 def check_port_free(host: str, port: int, *, protocol: str, option: str = "") -> None:
-    """Find out whether a port (`tcp` or `udp`) can be had: a node that cannot have it cannot live.
+    """Verify that a port which the node needs can be bound.
 
-    option: what names another port.
+    Args:
+        host: Local IPv4 address.
+        port: Port number.
+        protocol: "tcp" or "udp".
+        option: The flag that selects another port, for the error message.
 
     Raises:
-        Conflict: somebody else has it.
+        ConflictError: If the port cannot be bound.
     """
     kind = socket.SOCK_DGRAM if protocol == "udp" else socket.SOCK_STREAM
     with socket.socket(socket.AF_INET, kind) as probe:
         if protocol == "tcp":
-            # As the listeners do: connections that linger from before are in nobody's way.
+            # Like the real listeners, ignore connections in TIME_WAIT.
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((host, port))
         except OSError as error:
             raise ConflictError(
-                f"port {port}/{protocol} of {host} is taken ({error.strerror}): end what listens "
-                f"there, or name another one{option and f' by {option}'}"
+                f"port {port}/{protocol} on {host} is unavailable ({error.strerror}): stop "
+                "the program "
+                f"that uses it, or choose another port{option and f' with {option}'}"
             ) from error

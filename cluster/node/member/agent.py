@@ -1,4 +1,4 @@
-"""The agent of every node, manager or not: session, gossip, tasks and data plane."""
+"""The agent that runs on every member: manager session, gossip, tasks and data plane."""
 
 from __future__ import annotations
 
@@ -61,19 +61,19 @@ logger = logging.getLogger(__name__)
 WORKER_DIRECTORY = "worker"
 TASKS_DIRECTORY = "tasks"
 REGISTER_AGAIN_S = 10.0
-"""Least time between two registrations for news of the machine: each is a write to Raft."""
+"""Minimum interval between re-registrations, because each one is a Raft write."""
 KEEPALIVE_S = 25
-"""Behind address translation, which forgets in 30 s at the earliest (WireGuard's advice)."""
+"""WireGuard's recommended keepalive interval behind NAT, where mappings last at least 30 s."""
 INVALIDATE_S = 60.0
-"""Between two times that the driver takes nothing for granted (see `Driver.invalidate`)."""
+"""Interval at which the driver discards its cached kernel state (see `Driver.invalidate`)."""
 FIRST_RECORDS_S = 2.0
-"""Longest wait of a restarted daemon for its tasks before it speaks to the others."""
+"""Maximum time that a restarted daemon waits for its tasks' records before it starts gossip."""
 FIRST_RECORDS_POLL_S = 0.01
 
 
 @dataclass(frozen=True, slots=True)
 class AgentStats:
-    """What the parts of an agent count."""
+    """Statistics of the agent's components."""
 
     session: ClientStats
     driver: DriverStats
@@ -81,12 +81,12 @@ class AgentStats:
     proxy: ProxyStats
     conditions: ConditionStats
     gossip: PeerStats | None
-    """None, here and below: a manager has not told the cluster's facts yet."""
+    """None until the first cluster information arrives from a manager, as is `worker`."""
     worker: WorkerStats | None
 
 
 class Agent:
-    """One node's agent. `run` it."""
+    """Runs a member's manager session, gossip peer, tasks and data plane."""
 
     def __init__(
         self,
@@ -104,18 +104,30 @@ class Agent:
         clock: Callable[[], float],
         rng: Random,
     ) -> None:
-        """Get ready; nothing runs yet.
+        """Create the components and load the saved worker state, without starting anything.
 
-        describe: says what this machine is, as of now. on_facts: is told the cluster's facts.
+        Args:
+            config: The daemon's settings.
+            keystore: Holds the gossip secret.
+            record: This node's membership.
+            describe: Returns the current description of this node.
+            cgroups: The cgroup hierarchy for tasks.
+            images: This node's image store.
+            volumes: This node's volume store.
+            contexts: This node's TLS contexts.
+            peers: Client for the managers.
+            on_cluster_info: Called with each update of the cluster information.
+            clock: Returns the Unix time in seconds.
+            rng: Cryptographically secure random number generator.
         """
         self._config = config
         self._record = record
         self._contexts = contexts
         self.managers = ManagerConnections(peers, record, self._gossip_address, rng)
         self._needs_registration = asyncio.Event()
-        """There is more to say at registration than was said."""
+        """Set when the node's description has changed since it last registered."""
         self._address_error = ""
-        """Why the others cannot reach this node; empty: they can."""
+        """The reason why other nodes cannot reach this node, or "" if they can."""
         self._on_cluster_info = on_cluster_info
         self._clock = clock
         self._rng = rng
@@ -145,7 +157,7 @@ class Agent:
         self.has_rebooted = saved.predates(self._boot_id)
         self._is_restart = saved.assignment is not None
         self.info = saved.info or ClusterInfo(record.cluster)
-        """The cluster's facts, as a manager told them last."""
+        """The latest cluster information received from a manager."""
         self._network_names = _network_names(saved.assignment or Assignment())
         self._running = asyncio.Event()
         self.peer: Peer | None = None
@@ -172,10 +184,10 @@ class Agent:
         self._session: asyncio.Task[None] | None = None
         self._disconnected_at: float | None = clock()
         self.has_session = asyncio.Event()
-        """Set once a manager has told this node what it is to run."""
+        """Set once the first assignment has arrived from a manager."""
 
     async def run(self) -> None:
-        """Take part until cancelled; tasks run on afterwards."""
+        """Run the agent until canceled. Cancellation leaves the tasks running."""
         async with TaskGroup() as group:
             self._session = group.create_task(self.client.run())
             group.create_task(self.monitor.run(self.client.report_conditions))
@@ -197,39 +209,41 @@ class Agent:
                 await _wait_until_published(worker)
             group.create_task(
                 peer.run(
-                    ("0.0.0.0", self._config.gossip_port),  # noqa: S104  (identity is the key)
+                    ("0.0.0.0", self._config.gossip_port),  # noqa: S104 - peers authenticate by key
                     (self._record.address, self._config.gossip_port),
                 )
             )
             self._running.set()
 
     async def set_address_error(self, reason: str) -> None:
-        """Take why the others cannot reach this node; empty: they can.
+        """Record why other nodes cannot reach this node, or clear the error with "".
 
-        It has no session meanwhile: the managers must not take it for ready.
+        While the error is set, the node has no session, so that the managers do not consider it
+        ready.
         """
         self._address_error = reason
         if reason:
             await self.client.hang_up()
 
     def announce(self) -> None:
-        """Register again soon: there is more to say of this node."""
+        """Schedule a re-registration, which sends the node's current description to the managers."""
         self._needs_registration.set()
 
     async def close(self) -> None:
-        """Let go of everything without touching what runs."""
+        """Release the driver's and the runtime's resources, leaving tasks and networks running."""
         await self.driver.close()
         await self.runtime.close()
 
     async def leave(self) -> None:
-        """Stop every task, take the data plane down and say goodbye.
+        """Stop all tasks, remove the data plane and leave gossip.
 
-        The session ends first: managers that heard of stopped tasks would assign new ones here.
+        The session is closed first, because the managers would otherwise replace the stopped tasks
+        on this node.
         """
         if self._session is not None:
             self._session.cancel()
         if self._info.done():
-            # It starts with what it remembers, tasks included: they are to be stopped as well.
+            # Wait for startup, so that tasks adopted from the saved state are stopped too.
             await self._running.wait()
         if self.worker is not None:
             await self.worker.leave()
@@ -244,18 +258,18 @@ class Agent:
         return frozenset(NodeId(m.node_id) for m in self.peer.members() if m.state in gone)
 
     def unseen_nodes(self) -> frozenset[NodeId]:
-        """Return the nodes that gossip has not heard since this daemon started."""
+        """Return the nodes that gossip has not seen since this daemon started."""
         members = () if self.peer is None else self.peer.members()
         seen = {it.node_id for it in members}
         return frozenset(node.id for node in self.info.nodes if node.id not in seen)
 
     @property
     def gateway_pool(self) -> str:
-        """Return the cluster's gateway pool; empty: a manager has not told it yet."""
+        """The cluster's gateway address pool in CIDR notation, or "" if it is not known yet."""
         return self._info.result().gateway_pool if self._info.done() else ""
 
     def stats(self) -> AgentStats:
-        """Return what is counted."""
+        """Return the current statistics of the agent's components."""
         return AgentStats(
             session=self.client.stats(),
             driver=self.driver.stats(),
@@ -267,12 +281,12 @@ class Agent:
         )
 
     async def tunnels(self) -> LocalTunnels | None:
-        """See `Backend`."""
+        """Return the state of the WireGuard tunnels, or None if there are none or the query fails."""
         now = self._clock()
         try:
             found = await self.driver.tunnels(now)
         except OSError as error:
-            logger.warning("cannot ask how the encrypted tunnels are: error=%s", error)
+            logger.warning("failed to query the WireGuard tunnels: error=%s", error)
             return None
         if found is None:
             return None
@@ -287,14 +301,16 @@ class Agent:
         )
 
     def gossip(self) -> LocalGossip | None:
-        """Return what gossip says, and how people call what it speaks of."""
+        """Return the gossip peer with display names for node and network IDs, or None during
+        startup.
+        """
         if self.peer is None:
             return None
         names = self._network_names | {node.id: node.hostname for node in self.info.nodes}
         return LocalGossip(self.peer, names)
 
     def view(self) -> AgentView | None:
-        """See `Backend.agent_view`."""
+        """Return the agent's state for the dashboard, or None during startup."""
         if self.worker is None:
             return None
         config, scopes = self._config, self.worker.reading().endpoints
@@ -308,7 +324,7 @@ class Agent:
         )
 
     def local_tasks(self) -> LocalTasks | None:
-        """See `Backend`."""
+        """Return access to the tasks on this node, or None during startup."""
         if self.worker is None:
             return None
         worker = self.worker
@@ -316,10 +332,10 @@ class Agent:
             worker.assignment(), self.runtime, worker.health, worker.execute, worker.subnet
         )
 
-    # What the session brings (dispatch.client.Agent).
+    # Callbacks of the manager session.
 
     async def informed(self, info: ClusterInfo) -> None:
-        """Take the cluster's facts."""
+        """Apply new cluster information from the manager."""
         if not self._info.done():
             self._info.set_result(info)
         self.managers.update(info)
@@ -328,7 +344,7 @@ class Agent:
         self._apply_cluster_info(info)
 
     async def assigned(self, assignment: Assignment) -> None:
-        """Take everything that this node is to run."""
+        """Apply a complete assignment: the tasks that this node should run and their dependencies."""
         await self._running.wait()
         if self.worker is not None:
             self.worker.set_assignment(assignment)
@@ -337,10 +353,8 @@ class Agent:
         self.has_session.set()
 
     async def dial_back(self, ticket: str) -> None:
-        """Connect the session's manager to this node's API."""
+        """Open a reverse tunnel from the session's manager to this node's API."""
         await self.managers.dial_back(ticket, self._config.api_socket)
-
-    # Inside.
 
     @property
     def _worker_directory(self) -> Path:
@@ -353,7 +367,7 @@ class Agent:
         return await self.managers.open_session(manager)
 
     def _gossip_address(self, node: str) -> str:
-        """Return the address that a node gossips from; empty: nobody has heard it."""
+        """Return the address that a node gossips from, or "" if it is unknown."""
         members = () if self.peer is None else self.peer.members()
         return next((m.address for m in members if m.node_id == node and m.address), "")
 
@@ -377,21 +391,23 @@ class Agent:
         )
 
     def _proxy_ports(self) -> frozenset[tuple[str, int]]:
-        """Return the ports of a TLS proxy that outlived the previous daemon, if it responds."""
+        """Return the ports of an HTTPS proxy that outlived the previous daemon, if it responds."""
         try:
             return proxy_ports(self._config.run_root)
         except OSError as error:
-            logger.warning("failed to query the TLS proxy: error=%s", error)
+            logger.warning("failed to query the HTTPS proxy: error=%s", error)
             return frozenset()
 
     async def _invalidate(self) -> None:
-        """Let the driver compare with the kernel itself now and then: somebody may have meddled."""
+        """Periodically make the driver reread the kernel state, to detect external changes."""
         while True:
             await asyncio.sleep(INVALIDATE_S)
             await self.driver.invalidate()
 
     async def _register_again(self) -> None:
-        """Begin another session when the managers should know more of this machine."""
+        """Reconnect whenever the description changes, because it is sent only when a session
+        starts.
+        """
         while True:
             await self._needs_registration.wait()
             self._needs_registration.clear()
@@ -402,7 +418,7 @@ class Agent:
         await self._dns.apply(plan, is_early=is_early)
 
     def _open_resolver(self, sandbox_id: str) -> Sockets:
-        """Return a resolver's sockets in a sandbox, whose firewall leads to them."""
+        """Open the DNS listening sockets in a sandbox. Its nftables rules redirect queries to them."""
         return self.driver.run_in_sandbox(
             sandbox_id, lambda: open_listening_sockets(RESOLVER_LISTENER)
         )
@@ -411,7 +427,7 @@ class Agent:
         self.client.report({task: status})
 
     def _apply_cluster_info(self, info: ClusterInfo) -> None:
-        """Bring gossip and worker up to date with the cluster's facts."""
+        """Pass the cluster information to gossip and the worker."""
         if self.peer is None or self.worker is None:
             return
         self.peer.set_list(gossip_keys.member_entries(info))
@@ -424,9 +440,10 @@ def _network_names(assignment: Assignment) -> dict[str, str]:
 
 
 async def _wait_until_published(worker: Worker) -> None:
-    """Wait for the tasks of an earlier daemon to be adopted, but not for long.
+    """Wait, with a timeout, until the worker has published the records of its adopted tasks.
 
-    A new life in gossip hides the records of the one before: what runs is to be published with it.
+    A new gossip incarnation hides the previous one's records, so it must start with those of the
+    running tasks.
     """
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(FIRST_RECORDS_S):

@@ -1,4 +1,4 @@
-"""One membership: the agent that every node has, and the manager's part where it is one."""
+"""Runs a cluster member: the agent, certificate renewal and, on a manager, the manager."""
 
 from __future__ import annotations
 
@@ -41,17 +41,17 @@ from cluster.volumes.store import VolumeStore
 logger = logging.getLogger(__name__)
 
 LEAVE_RAFT_S = 5.0
-"""How long a leaving manager tries to take its vote back."""
+"""Timeout for a leaving manager to remove itself from Raft."""
 ANNOUNCE_RESTART_S = 5.0
 """How long a stopping daemon waits for the managers to record its restart; covers an election."""
 RELAY_RESTART_S = 0.3
 """Time for a stopping manager to send its new state to the nodes that are connected to it."""
 SAVE_RETRY_S = 5.0
-"""Before the membership is written again where the disk has refused it."""
+"""Delay before a failed write of the membership file is retried."""
 
 
 class ClusterMember:
-    """This node in its cluster. `run` it; `manager` and `agent` are there while it runs."""
+    """The components that run while this node is in a cluster. `run` creates and starts them."""
 
     def __init__(
         self,
@@ -69,10 +69,22 @@ class ClusterMember:
         backend: Backend,
         restart_member: Callable[[], None],
     ) -> None:
-        """Get ready; nothing runs yet.
+        """Store the dependencies without starting anything.
 
-        backend: answers other nodes, where this one manages. begin_anew: called when another life
-        must begin: this node has another role, or trusts others.
+        Args:
+            config: The daemon's settings.
+            fd_budget: Limits on a manager's connections and sessions.
+            record: This node's membership.
+            keystore: This node's certificates and keys, unlocked.
+            describe: Returns the current description of this node.
+            cgroups: The cgroup hierarchy for tasks.
+            images: This node's image store.
+            volumes: This node's volume store.
+            clock: Returns the Unix time in seconds.
+            rng: Cryptographically secure random number generator.
+            backend: On a manager, serves the API requests that workers forward.
+            restart_member: Called when this instance must be replaced, because the node's role has
+                changed or a root CA is no longer trusted.
         """
         self.record = record
         self.agent: Agent | None = None
@@ -92,20 +104,22 @@ class ClusterMember:
         self._backend = backend
         self._restart_member = restart_member
         self.started = asyncio.Event()
-        """Set once `agent` is there, and `manager` on one."""
+        """Set once `agent` exists and, on a manager, the first attempt to create `manager` is done.
+        """
         self.error = ""
-        """Why this node takes no part any more, for people; empty: it does."""
+        """Human-readable reason why this node no longer participates in the cluster, or ""."""
         self.address_error = ""
-        """What is wrong with this machine's addresses, for people; empty: nothing."""
+        """Human-readable description of a problem with this host's addresses, or ""."""
         self._unsaved = asyncio.Event()
-        """`record` is newer than what is on the disk."""
+        """Set while `record` is newer than the membership file."""
         self._saving: asyncio.Task[None] | None = None
 
     async def run(self) -> None:
-        """Take part until cancelled.
+        """Run the member's components until canceled.
 
         Raises:
-            CertificateError, OSError: this node cannot go on.
+            CertificateError: If this node's certificate or key is unusable.
+            OSError: If a required port or file cannot be opened.
         """
         credentials, identity = self._certificates.load_at_any_time()
         contexts = tls_contexts(self._certificates, self.record.cluster)
@@ -150,7 +164,7 @@ class ClusterMember:
                 if self._config.backups is not None:
                     group.create_task(keep_backups(self._config.backups, self.backup, self._clock))
             else:
-                self._keystore.lock_with(b"")  # it may have been a locked manager
+                self._keystore.lock_with(b"")  # a demoted manager may still have autolock on
                 delete_manager_state(self._config.data_root)
             group.create_task(self.agent.run())
             group.create_task(self._stop_when_removed(self.agent))
@@ -162,22 +176,22 @@ class ClusterMember:
 
     @property
     def is_manager(self) -> bool:
-        """Whether this node is a manager by its certificate, even if it cannot manage now."""
+        """Whether this node's certificate has the manager role, even if the manager has stopped."""
         return self._supervisor is not None
 
     @property
     def manager(self) -> Manager | None:
-        """This node's manager; None: it is none, or its manager has stopped."""
+        """The running manager, or None on a worker or while the manager is stopped."""
         return None if self._supervisor is None else self._supervisor.manager
 
     @property
     def manager_error(self) -> str:
-        """Why this node's manager has stopped, while all else goes on; empty: it has not."""
+        """The reason why the manager has stopped while the agent keeps running, or ""."""
         return "" if self._supervisor is None else self._supervisor.error
 
     @property
     def is_ready(self) -> bool:
-        """Whether this node does all that it is in the cluster for."""
+        """Whether the agent has started and the manager, if any, is ready or has failed."""
         if not self.started.is_set() or self.agent is None:
             return False
         if self._supervisor is None or self.manager_error:
@@ -185,7 +199,7 @@ class ClusterMember:
         return self.manager is not None and self.manager.ready.is_set()
 
     async def wait_until_ready(self) -> None:
-        """Return when a manager has a vote, and a worker its first assignment."""
+        """Wait for the first assignment and, on a manager, until it is a Raft voter."""
         await self.started.wait()
         if self._supervisor is not None:
             await self._supervisor.ready.wait()
@@ -193,16 +207,16 @@ class ClusterMember:
             await self.agent.has_session.wait()
 
     def update_record(self, record: MembershipRecord) -> None:
-        """Go by `record` from now on; it is on the disk as soon as that takes it."""
+        """Use `record` immediately, and save it in the background, retrying on errors."""
         if record != self.record:
             self.record = record
             self._unsaved.set()
 
     async def backup(self) -> bytes:
-        """Return a sealed backup (see `backup`) of this manager, with all that was committed.
+        """Return an encrypted backup of this manager that includes all committed changes.
 
         Raises:
-            Unavailable: it is none, or has no majority.
+            UnavailableError: If this node is not a manager, has no quorum or has not caught up.
         """
         manager = self.manager
         if manager is None:
@@ -210,7 +224,9 @@ class ClusterMember:
         await manager.raft.read_barrier()
         cluster = manager.replica.snapshot().cluster
         if cluster is None:
-            raise UnavailableError("this manager has not caught up with the others yet, try again")
+            raise UnavailableError(
+                "this manager has not received the cluster state yet; try again later"
+            )
         remains, encode = manager.raft.remains(), manager.replica.dump()
         credentials, _ = self._certificates.load_at_any_time()
         secret = self._keystore.read(GOSSIP_SECRET)
@@ -222,9 +238,9 @@ class ClusterMember:
         return await asyncio.to_thread(make)
 
     async def leave(self) -> None:
-        """Stop this node's tasks and say goodbye; the caller then cancels `run`."""
+        """Stop this node's tasks and leave gossip and Raft. The caller must then cancel `run`."""
         if self._saving is not None:
-            self._saving.cancel()  # the caller forgets the record
+            self._saving.cancel()  # the caller deletes the membership file
         if self.agent is not None:
             await self.agent.leave()
         if self.manager is not None and len(self.manager.raft.members()) > 1:
@@ -232,7 +248,9 @@ class ClusterMember:
                 await self.manager.raft.remove_member(self.record.node, timeout_s=LEAVE_RAFT_S)
 
     async def announce_restart(self) -> None:
-        """Ask the cluster to keep this node's tasks and traffic while the daemon is stopped."""
+        """Announce a daemon restart, so that the cluster keeps this node's tasks and traffic
+        meanwhile.
+        """
         agent = self.agent
         if agent is None or self.error or len(agent.info.nodes) <= 1:
             return
@@ -249,27 +267,33 @@ class ClusterMember:
                 await asyncio.sleep(RELAY_RESTART_S)
 
     async def close(self) -> None:
-        """Let go of everything without touching what runs."""
+        """Release the agent's resources, leaving tasks and networks running."""
         if self.agent is not None:
             await self.agent.close()
 
     async def set_address_error(self, reason: str, *, is_cut_off: bool) -> None:
-        """Take what is wrong with this machine's addresses; empty: nothing.
+        """Record or clear a problem with this host's addresses.
 
-        is_cut_off: the others cannot reach it.
+        Args:
+            reason: Description of the problem, or "" if there is none.
+            is_cut_off: Whether the problem makes this node unreachable. If so, its session is
+                closed.
         """
         if reason and reason != self.address_error:
-            logger.error("wrong addresses: %s", reason)
+            logger.error("invalid network configuration: error=%s", reason)
         elif self.address_error and not reason:
-            logger.info("the addresses are right again")
+            logger.info("network configuration is valid again")
         self.address_error = reason
         if self.agent is not None:
             await self.agent.set_address_error(reason if is_cut_off else "")
 
     async def _stop_when_removed(self, agent: Agent) -> None:
-        """Stop everything once the managers have removed this node: its tasks run elsewhere."""
+        """Stop all tasks and the manager once this node has been removed from the cluster."""
         await agent.client.removed.wait()
-        self.error = "this node was removed from the swarm: leave it, and join again"
+        self.error = (
+            "this node was removed from the swarm: run `docker swarm leave --force`, then join "
+            "again"
+        )
         logger.error("removed from the cluster, stopping all tasks: node=%s", self.record.node)
         await agent.leave()
         if self._supervisor_task is not None:
@@ -296,10 +320,10 @@ class ClusterMember:
     async def _renew(
         self, peers: ManagerClient, identity: PeerIdentity, csr: bytes, role: Role
     ) -> bytes:
-        """Return a certificate for the request, from whoever may issue one with the wished role."""
+        """Return a certificate for the CSR, issued by this node's own manager or by another one."""
         manager = self.manager
-        # A manager is its own authority: a cluster that was off until all certificates had expired
-        # can ask nobody else. One that is to be none any more may be behind.
+        # A manager issues its own certificate, so that a cluster can recover after all certificates
+        # have expired. A demoted manager uses another manager, because its own state may be stale.
         if (
             manager is not None
             and manager.replica.snapshot().cluster is not None
@@ -319,13 +343,13 @@ class ClusterMember:
         trust.update(info)
 
     async def _save_record(self) -> None:
-        """Keep the record on the disk, as soon as that takes it."""
+        """Write the membership file after each change, retrying on errors."""
         while True:
             await self._unsaved.wait()
             self._unsaved.clear()
             try:
                 state_file.save(self._config.data_root, self.record)
             except OSError as error:
-                logger.warning("membership not saved, will retry: error=%s", error)
+                logger.warning("failed to save the membership file, retrying: error=%s", error)
                 await asyncio.sleep(SAVE_RETRY_S)
                 self._unsaved.set()

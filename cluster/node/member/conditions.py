@@ -81,7 +81,7 @@ class ConditionMonitor:
         self._observe(measure(data_root, namespace))
 
     async def run(self, report: Callable[[frozenset[Condition]], None]) -> None:
-        """Call `report` with the conditions after each measurement, until canceled."""
+        """Measure periodically and pass the current conditions to `report`, until canceled."""
         while True:
             report(self.stats.conditions)
             await asyncio.sleep(SAMPLE_INTERVAL_S)
@@ -103,9 +103,9 @@ def diagnose_samples(
     """Yield a finding for the disk and each table that was measured (pure).
 
     Args:
-        hostname: This machine's name.
+        hostname: This node's name.
         samples: Current measurements.
-        reported: The conditions that the node reports, which outlast a shortage.
+        reported: The conditions that the node reports, which persist briefly after recovery.
     """
     for condition, check in _CHECKS.items():
         own = [it for it in samples if CONDITION_OF[it.resource] is condition]
@@ -115,7 +115,10 @@ def diagnose_samples(
             verdict = Severity.ERROR if condition is Condition.DISK_PRESSURE else Severity.WARNING
             text = f"{condition}: {usage}. {_remedy(condition, own[0].limit)}"
         elif condition in reported:
-            verdict, text = Severity.WARNING, f"{condition} lasts until more is free: {usage}"
+            verdict, text = (
+                Severity.WARNING,
+                f"{condition} remains set until usage drops further: {usage}",
+            )
         else:
             verdict, text = Severity.OK, usage
         yield Finding(hostname, check, verdict, text)
@@ -125,7 +128,7 @@ def diagnose_nodes(nodes: Iterable[Node]) -> Iterator[Finding]:
     """Yield a warning for each of the other nodes that reports a condition (pure)."""
     for node in nodes:
         if conditions := current_conditions(node):
-            text = f"{describe_conditions(conditions)}. There: `hivewire doctor`"
+            text = f"{describe_conditions(conditions)}. Run `hivewire doctor` on that node"
             yield Finding(node_name(node), "conditions", Severity.WARNING, text)
 
 

@@ -1,4 +1,4 @@
-"""Describes the machine that a node runs on."""
+"""Collects the host information that a node reports to the API and the managers."""
 
 from __future__ import annotations
 
@@ -18,13 +18,15 @@ from dataplane.kernel.listeners import listening_programs
 from dataplane.kernel.uplink import own_addresses, own_networks
 
 _EPHEMERAL_PORT_MIN = 32768
-"""Linux's default (ip_local_port_range)."""
+"""Start of Linux's default ephemeral port range (`ip_local_port_range`)."""
 
 
 def describe(config: NodeConfig, *, features: frozenset[Feature]) -> EngineInfo:
-    """Return the facts of this machine; they do not change while the daemon runs.
+    """Return the host information that is constant while the daemon runs.
 
-    features: what the runtime can do here.
+    Args:
+        config: The daemon's settings.
+        features: The runtime features that this host supports.
     """
     return EngineInfo(
         engine_id=config.hostname,
@@ -45,9 +47,13 @@ def describe(config: NodeConfig, *, features: frozenset[Feature]) -> EngineInfo:
 
 
 def describe_node(engine: EngineInfo, run_root: Path, address: str = "") -> NodeDescription:
-    """Return the same facts as a node registers them, with the networks that it uses now.
+    """Return the description that this node registers, with its current networks and used ports.
 
-    run_root: this node's. address: that it names to others; empty: as they see it.
+    Args:
+        engine: The constant host information from `describe`.
+        run_root: This node's run root, used to exclude the HTTPS proxy's ports.
+        address: The advertised address, or "" if the manager determines it. A node behind NAT does
+            not support unencrypted networks.
     """
     interfaces = own_addresses()
     features = engine.features
@@ -70,7 +76,7 @@ def describe_node(engine: EngineInfo, run_root: Path, address: str = "") -> Node
 
 
 def _listening(run_root: Path) -> tuple[ListeningPort, ...]:
-    """Return the ports that programs of this machine listen on, but for clients' passing ones."""
+    """Return the ports that other programs on this host listen on, except ephemeral UDP ports."""
     try:
         found, own = listening_programs(), proxy_ports(run_root)
     except OSError:

@@ -1,7 +1,7 @@
-"""Makes this node a member of a cluster, its own or another, and forgets that it was one.
+"""Creates, joins or restores a cluster membership on disk, and deletes it.
 
-Driven by `node`, one call at a time. Each call leaves a membership on the disk, with the node's key
-and certificates, or changes nothing.
+`lifecycle` serializes the calls. Each call either stores a complete membership, with the node's key
+and certificates, or leaves the node outside any cluster.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from dataplane.kernel.uplink import own_addresses, own_networks
 
 
 class Enrollment:
-    """Writes this node's membership."""
+    """Creates and deletes this node's membership file, key and certificates."""
 
     def __init__(
         self,
@@ -42,7 +42,15 @@ class Enrollment:
         clock: Callable[[], float],
         rng: Random,
     ) -> None:
-        """clock: tells the Unix time, seconds."""
+        """Store the dependencies without accessing the disk.
+
+        Args:
+            config: The daemon's settings.
+            keystore: Storage for this node's certificates and keys.
+            engine: Host information for the node's description.
+            clock: Returns the Unix time in seconds.
+            rng: Generates the IDs of a new cluster.
+        """
         self._config = config
         self._keystore = keystore
         self._certificates = keystore.certificates
@@ -52,10 +60,12 @@ class Enrollment:
         self._pending_request: CertificateRequest | None = None
 
     def create_cluster(self, request: InitRequest) -> NodeId:
-        """Make a new cluster of this one node, and return its id.
+        """Create a cluster with this node as its only manager, and return the node's ID.
 
         Raises:
-            Invalid: addresses that make no sense here. FailedPrecondition: a port is taken.
+            InvalidArgumentError: If an address or address pool is invalid for this host.
+            ConflictError: If a required port is in use.
+            FailedPreconditionError: If encryption is required but this host does not support it.
         """
         interfaces = own_addresses()
         listen = addresses.split_address(request.listen_address, interfaces, label="listen address")
@@ -102,11 +112,13 @@ class Enrollment:
         return made.node.id
 
     async def join_cluster(self, request: JoinRequest) -> None:
-        """Have a manager admit this node.
+        """Request admission from a manager, and store the issued certificate and the membership.
 
         Raises:
-            Invalid: a bad token or address. FailedPrecondition: a port is taken.
-            Unavailable: no manager answered.
+            InvalidArgumentError: If the token or an address is invalid.
+            ConflictError: If a required port is in use.
+            ForbiddenError: If the node created by an earlier attempt has been removed.
+            UnavailableError: If no manager responds.
         """
         interfaces = own_addresses()
         listen = addresses.split_address(request.listen_address, interfaces, label="listen address")
@@ -122,8 +134,8 @@ class Enrollment:
                 request.data_path_address, advertised, interfaces
             )
         self._check_gossip_port()
-        # The same key until a join went well: an attempt whose answer was lost is the same
-        # node when it is made again.
+        # Reuse the key until a join succeeds. The node ID derives from it, so a retry after a lost
+        # response does not create a second node.
         csr = self._pending_request or new_request()
         self._pending_request = csr
         try:
@@ -141,7 +153,7 @@ class Enrollment:
                 availability=request.availability,
                 clock=self._clock,
             )
-        except ForbiddenError:  # that attempt's node was removed meanwhile: the next is another
+        except ForbiddenError:  # the earlier attempt's node was removed, so use a new key
             self._pending_request = None
             raise
         response = joined.response
@@ -149,9 +161,9 @@ class Enrollment:
             response.address, interfaces
         ):
             raise InvalidArgumentError(
-                f"managers see this machine at {response.address}, which is on none of its "
-                "interfaces: behind address translation a node can be in encrypted networks only, "
-                "so make the cluster with `hivewire swarm init --encrypt`"
+                f"the managers see this host at {response.address}, which is not on any of "
+                "its interfaces: a node behind NAT supports only encrypted networks, so "
+                "create the cluster with `hivewire swarm init --encrypt`"
             )
         self._check_data_port(response.data_path_port, response.encrypted_path_port)
         self._pending_request = None
@@ -176,17 +188,19 @@ class Enrollment:
         )
 
     def restore(self, request: RestoreRequest) -> NodeId:
-        """Make this node the manager that a backup was made of, alone, and return its id.
+        """Restore a manager from a backup as the cluster's only manager, and return its node ID.
 
         Raises:
-            Invalid: a wrong key, a damaged backup, or addresses that make no sense here.
-            FailedPrecondition, Conflict: a port is taken; the disk failed.
+            InvalidArgumentError: If the key is wrong, the backup is corrupt or an address is
+                invalid.
+            ConflictError: If a required port is in use.
+            FailedPreconditionError: If the Raft state cannot be written.
         """
         backup = open_untrusted(request.data, request.key)
         interfaces = own_addresses()
         record, advertise = backup.record, request.advertise_address
         if not advertise and addresses.is_behind_nat(record.address, interfaces):
-            listen = ("0.0.0.0", record.control_port)  # noqa: S104  (as by `swarm init`)
+            listen = ("0.0.0.0", record.control_port)  # noqa: S104 - the default of `swarm init`
             advertise, _ = addresses.choose_advertised("", listen, interfaces)
         init_request = InitRequest(advertise_address=advertise)
         record = addresses.move(record, init_request, interfaces)
@@ -198,14 +212,17 @@ class Enrollment:
         try:
             recovery.restore(self._keystore, record, backup, self._clock())
         except StorageError as failure:
-            raise FailedPreconditionError(f"the backup was not restored: {failure}") from failure
+            raise FailedPreconditionError(f"failed to restore the backup: {failure}") from failure
         self._keystore.write(GOSSIP_SECRET, backup.gossip_secret)
         self._certificates.save(backup.credentials)
         state_file.save(data_root, record)
         return record.node
 
     def discard_identity(self, record: MembershipRecord) -> None:
-        """Throw away who a locked manager was: it can stop its tasks then, and leave."""
+        """Replace a locked manager's secrets with a throwaway worker certificate.
+
+        The member can then start without the unlock key, stop its tasks and leave the cluster.
+        """
         throwaway_ca, request, now = new_root_ca(self._clock()), new_request(), self._clock()
         certificate = issue(
             throwaway_ca,
@@ -220,13 +237,13 @@ class Enrollment:
         self._certificates.save(Credentials(throwaway_ca.certificate, certificate, request.key))
 
     def delete(self) -> None:
-        """Forget the membership, and with it the key."""
+        """Delete the membership file, the certificates, the private key and the gossip secret."""
         state_file.delete(self._config.data_root)
         self._certificates.remove()
         self._keystore.delete(GOSSIP_SECRET)
 
     def clear_leftovers(self) -> None:
-        """Forget what an earlier membership has left on disk."""
+        """Delete the worker state and manager state of a previous membership."""
         shutil.rmtree(self._config.data_root / "worker", ignore_errors=True)
         bootstrap.delete_manager_state(self._config.data_root)
 
@@ -235,14 +252,15 @@ class Enrollment:
         return replace(described, gossip_key=gossip_keys.load(self._keystore).public)
 
     def _check_gossip_port(self) -> None:
-        anywhere = "0.0.0.0"  # noqa: S104  (as gossip listens: identity is the key)
+        anywhere = "0.0.0.0"  # noqa: S104 - gossip listens on all addresses
         for protocol in ("udp", "tcp"):
             addresses.check_port_free(anywhere, self._config.gossip_port, protocol=protocol)
 
     def _check_data_port(self, clear: int, encrypted: int) -> None:
-        """Find out whether the overlay's UDP port can be had; another VXLAN device may have it.
+        """Verify that the UDP port of the data path is free; another VXLAN device may be using it.
 
-        A node without root has its VXLAN devices in a network of its own: only the other counts.
+        A rootless node has its VXLAN devices in its own namespace, so only its WireGuard port is
+        checked.
         """
         is_rootless = self._config.node_namespace is not None
         port = encrypted if is_rootless else clear

@@ -1,6 +1,6 @@
-"""The edge of this node: it gets what the worker plans, and is asked what it has counted.
+"""Configures this node's HTTPS proxy and polls its statistics.
 
-Clients that got no replica are named in the log, for their 503 does not reach the operator.
+Requests that reach no replica are logged by hostname, because only the client sees the 503.
 """
 
 from __future__ import annotations
@@ -26,50 +26,59 @@ from dataplane.kernel.node import prepare_for_edge
 logger = logging.getLogger(__name__)
 
 POLL_S = 10.0
-"""Between two times that the edge is asked for its numbers: scrapes must not wait for it."""
+"""Interval between polls of the proxy's statistics. They are cached so that scrapes never wait."""
 WARNING_INTERVAL_S = 600.0
-"""Between two warnings of the same name and reason."""
+"""Minimum interval between warnings for the same hostname and reason."""
 WARNINGS_MAX = 20
-"""At one look."""
+"""Maximum number of warnings per poll."""
 _NO_TLS_NODE = "failed to forward to a node that terminates TLS"
 _WARNINGS = {
     Failure.CREDENTIAL: "failed to load the certificate, its key or the client CA",
-    Failure.NO_REPLICA: "no task of the service serves",
-    Failure.CONNECTION_REFUSED: f"its tasks do not listen on the port of label {LABEL}.port",
-    Failure.CONNECTION_TIMEOUT: f"its tasks do not answer on the port of label {LABEL}.port",
+    Failure.NO_REPLICA: "the service has no available task",
+    Failure.CONNECTION_REFUSED: f"connection to task refused, check the label {LABEL}.port",
+    Failure.CONNECTION_TIMEOUT: f"connection to task timed out, check the label {LABEL}.port",
 }
 
 
 @dataclass(frozen=True, slots=True)
 class ProxyStats:
-    """What the edge counts, at most `POLL_S` ago."""
+    """Statistics of the HTTPS proxy, at most `POLL_S` seconds old."""
 
     routes: tuple[RouteStats, ...] = ()
     expiries: Mapping[str, float] = field(default_factory=dict[str, float])
-    """Until when the certificate of each name is valid, Unix time."""
+    """Expiry of each hostname's certificate, in Unix seconds."""
 
 
 class HttpsProxy:
-    """The daemon's part of the edge. `run` it."""
+    """The daemon's handle on the HTTPS proxy sidecar."""
 
     def __init__(self, run_root: Path, node_namespace: Path | None = None) -> None:
-        """Use the run directory; nothing happens before `apply`. See `NodeConfig`."""
+        """Initialize the handle. The proxy is not started before `apply`.
+
+        Args:
+            run_root: Directory of the proxy's control socket.
+            node_namespace: Network namespace for the proxy, or None for that of the daemon.
+        """
         self._node = node_namespace
         self._controller = ProxyController(run_root, self._start)
         self._routes: tuple[RouteStats, ...] = ()
         self._expiries: dict[str, float] = {}
         self._ports: tuple[ProxyPort, ...] = ()
         self._warned: dict[tuple[str, Failure], float] = {}
-        """When, by name and reason."""
+        """Monotonic time of the last warning, by hostname and reason."""
 
     async def apply(self, routes: HttpsRoutes, contents: Contents) -> None:
-        """Let the edge do this; contents: secrets that are here.
+        """Configure the proxy with the given routes. Does nothing if a required secret is missing.
+
+        Args:
+            routes: The desired ports and routes.
+            contents: The secrets available on this node, which hold the certificates and keys.
 
         Raises:
-            OSError: it cannot be done now.
+            OSError: If the proxy cannot be started or configured. The caller should retry.
         """
         if not secrets_named(routes.ports) <= contents.keys():
-            return  # they went with their service: the next plan has no route for it
+            return  # the secrets were removed with their service; the next plan drops the route
         if routes.ports:
             run_in_namespace(self._node, prepare_for_edge)
         found = credentials(routes.ports, contents)
@@ -77,13 +86,13 @@ class HttpsProxy:
         self._ports, self._expiries = routes.ports, expiries(routes.ports, found)
 
     async def run(self) -> None:
-        """Keep the edge, and ask for its numbers again and again."""
+        """Supervise the proxy and poll its statistics until canceled."""
         async with TaskGroup() as group:
             group.create_task(self._controller.run())
             group.create_task(self._poll_stats())
 
     async def routes(self) -> tuple[RouteStats, ...]:
-        """Return what the edge has counted until now."""
+        """Query the proxy and return the current counters of each route."""
         return await self._controller.stats() if self._ports else ()
 
     async def _poll_stats(self) -> None:
@@ -91,11 +100,16 @@ class HttpsProxy:
             await asyncio.sleep(POLL_S)
             before = self._routes
             self._routes = await self.routes()
-            if before:  # else nobody knows since when it counts
+            if before:  # the first poll has no baseline
                 self.warn(new_failures(before, self._routes), asyncio.get_running_loop().time())
 
     def warn(self, found: Mapping[tuple[str, Failure], int], now: float) -> None:
-        """Log whose clients got no replica; now: monotonic seconds."""
+        """Log rate-limited warnings about clients that reached no replica.
+
+        Args:
+            found: Number of affected clients, by hostname and reason.
+            now: Monotonic time in seconds.
+        """
         self._warned = {k: at for k, at in self._warned.items() if at > now - WARNING_INTERVAL_S}
         new = [key for key in found if key not in self._warned]
         routes = (route for port in self._ports for route in port.routes)
@@ -110,17 +124,18 @@ class HttpsProxy:
         return run_in_namespace(self._node, lambda: ProxyClient.start(directory))
 
     def stats(self) -> ProxyStats:
-        """Return what is counted."""
+        """Return the statistics from the last poll."""
         return ProxyStats(self._routes, self._expiries)
 
 
 def new_failures(
     before: Iterable[RouteStats], after: Iterable[RouteStats]
 ) -> dict[tuple[str, Failure], int]:
-    """Return how many clients of which names got no replica between two looks, and why.
+    """Return the number of clients that reached no replica between two polls, by hostname and
+    reason.
 
-    Names with a space are for who validates them: there are no replicas. Those that begin with a
-    colon are ports, not names on the web.
+    ACME challenge routes (names with a space) and port routes (names that start with a colon) are
+    skipped.
     """
     known = {(route.port, route.name): route.failures for route in before}
     found = {
@@ -142,7 +157,7 @@ def expiries(ports: tuple[ProxyPort, ...], found: Mapping[str, Credential]) -> d
     for name, credential in found.items():
         try:
             ends[name] = validity(credential.chain)[1]
-        except ValueError:  # the edge counts it, too
+        except ValueError:  # the proxy reports this as a failure
             continue
     routes = (route for port in ports for route in port.routes)
     return {route.name: ends[route.credential] for route in routes if route.credential in ends}

@@ -1,9 +1,8 @@
-"""Holds this node's membership: one `ClusterMember` after another, as long as the disk has one.
+"""Starts, restarts and stops the `ClusterMember` to match the membership on disk.
 
-A life ends, and the next begins, whenever the node is to have another role, address, trust or vote;
-its tasks go on meanwhile. `init` and `join` make a membership (`enrolment`), `leave` ends it.
-
-What only members of a cluster need is imported by the functions that need it (see `node`).
+The member restarts when the node's role, address, trusted CAs or voter status changes. Tasks keep
+running meanwhile. `init`, `join` and `restore` create a membership through `enrollment`, and
+`leave` deletes it.
 """
 
 from __future__ import annotations
@@ -40,23 +39,24 @@ from dataplane.kernel.uplink import address_changes, own_addresses, own_networks
 logger = logging.getLogger(__name__)
 
 JOIN_TIMEOUT_S = 20.0
-"""Swarm's: then the join goes on in the background (moby daemon/cluster/swarm.go)."""
+"""Time after which a join continues in the background, as in moby daemon/cluster/swarm.go."""
 INIT_TIMEOUT_S = 20.0
 RESTART_WAIT_S = 3.0
-"""How long who asks waits for a manager that begins anew."""
+"""Maximum time that an API request waits for a restarting member."""
 ADDRESSES_SETTLE_S = 0.5
-"""An address that is replaced is gone for a moment."""
+"""Delay after an address change, because an interface briefly has no address during a replacement.
+"""
 ALREADY_IN_SWARM = (
     'This node is already part of a swarm. Use "docker swarm leave" to leave this swarm '
     "and join another one."
 )
 
 NewMember = Callable[[MembershipRecord, KeyStore, Callable[[], None]], ClusterMember]
-"""(membership, the node's secrets, what to call when another life must begin) -> its member."""
+"""Creates a member from its record, the key store and a callback that requests a restart."""
 
 
 class MembershipLifecycle:
-    """This node as a member. `run` it."""
+    """Runs a `ClusterMember` while this node is in a cluster, and implements init, join and leave."""
 
     def __init__(
         self,
@@ -66,33 +66,42 @@ class MembershipLifecycle:
         clock: Callable[[], float],
         rng: Random,
     ) -> None:
-        """clock: unix time, seconds."""
+        """Initialize the lifecycle without accessing the disk.
+
+        Args:
+            config: The daemon's settings.
+            engine: Host information for the node's description.
+            new_member: Creates the member for each start or restart.
+            clock: Returns the Unix time in seconds.
+            rng: Generates the IDs of a new cluster.
+        """
         self.member: ClusterMember | None = None
         self.present = asyncio.Event()
-        """Set while there is a member."""
+        """Set while `member` is not None."""
         self._config = config
         self._new_member = new_member
         self._clock = clock
         self._keystore = KeyStore(config.data_root)
         self._enrollment = Enrollment(config, self._keystore, engine, clock, rng)
         self._locked: MembershipRecord | None = None
-        """The membership that nothing can be done with before the manager is unlocked."""
+        """The membership of a manager that is waiting for `swarm unlock`."""
         self._restarting: MembershipRecord | None = None
-        """The membership whose next life is about to begin."""
+        """The membership whose member is being restarted."""
         self._changed = asyncio.Event()
-        """The membership on disk has come or gone, or its next life is to begin."""
+        """Set when the membership on disk was created or deleted, or the member must restart."""
         self._absent = asyncio.Event()
-        """There is none."""
+        """Set while there is no membership, or it is locked."""
         self._absent.set()
         self._joining = asyncio.Lock()
         self._pending_work: tuple[Callable[[], None], asyncio.Future[None]] | None = None
-        """What is to be done before the next life."""
+        """Work to run before the next member starts, and the future that receives its result."""
 
     async def run(self) -> None:
-        """Hold whatever membership there is, until cancelled.
+        """Run a member whenever there is an unlocked membership on disk, until canceled.
 
         Raises:
-            CorruptMembershipError, CertificateError: this node cannot go on.
+            CorruptMembershipError: If the membership file is unreadable.
+            CertificateError: If this node's certificate or key is unusable.
         """
         while True:
             self._changed.clear()
@@ -100,7 +109,7 @@ class MembershipLifecycle:
             record = state_file.load(self._config.data_root)
             if record is None or self._keystore.is_locked:
                 if record is not None:
-                    logger.warning("this manager is locked: `docker swarm unlock` opens it")
+                    logger.warning("this manager is locked: run `docker swarm unlock`")
                 self._locked, self._restarting = record, None
                 self._absent.set()
                 await self._changed.wait()
@@ -108,10 +117,8 @@ class MembershipLifecycle:
             self._locked = None
             await self._run_member(self._new_member(record, self._keystore, self._changed.set))
 
-    # What the API asks (see `Backend`).
-
     def membership(self) -> Membership:
-        """See `Backend`."""
+        """Return this node's swarm state, as shown by `docker info`."""
         member = self.member
         if self._locked is not None:
             return Membership(LocalState.LOCKED, self._locked.node, address=self._locked.address)
@@ -132,12 +139,18 @@ class MembershipLifecycle:
         )
 
     async def wait_for_restart(self) -> None:
-        """See `Backend`."""
+        """Wait up to `RESTART_WAIT_S` seconds for the member to become ready."""
         with contextlib.suppress(UnavailableError):
             await self._wait_until_ready(RESTART_WAIT_S)
 
     async def init(self, request: InitRequest) -> NodeId:
-        """See `Backend`."""
+        """Create a cluster, or force a new one from this manager's state, and return the node ID.
+
+        Raises:
+            FailedPreconditionError: If the node is already in a cluster, or cannot force a new one.
+            UnavailableError: If the node is locked or does not become ready in time.
+            ClusterError: See `Enrollment.create_cluster`.
+        """
         if request.is_forced:
             return await self._force_new_cluster(request)
         async with self._enrolling():
@@ -147,14 +160,26 @@ class MembershipLifecycle:
             return node
 
     async def join(self, request: JoinRequest) -> None:
-        """See `Backend`."""
+        """Join an existing cluster and wait until this node is ready.
+
+        Raises:
+            FailedPreconditionError: If the node is already in a cluster.
+            UnavailableError: If the node is not ready in time. The join continues in the
+                background.
+            ClusterError: See `Enrollment.join_cluster`.
+        """
         async with self._enrolling():
             await self._enrollment.join_cluster(request)
             self._changed.set()
             await self._wait_until_ready(JOIN_TIMEOUT_S)
 
     async def restore(self, request: RestoreRequest) -> NodeId:
-        """See `Backend`."""
+        """Restore a manager from a backup, wait until it is ready, and return its node ID.
+
+        Raises:
+            FailedPreconditionError: If the node is already in a cluster.
+            ClusterError: See `Enrollment.restore`.
+        """
         async with self._enrolling():
             node = await asyncio.to_thread(self._enrollment.restore, request)
             self._changed.set()
@@ -162,7 +187,7 @@ class MembershipLifecycle:
             return node
 
     async def leave(self) -> None:
-        """See `Backend`."""
+        """Stop all tasks and delete the membership. Also works on a locked manager."""
         if self._locked is not None:
             self._enrollment.discard_identity(self._locked)
             self._changed.set()
@@ -179,13 +204,16 @@ class MembershipLifecycle:
         self._enrollment.clear_leftovers()
 
     async def unlock(self, key: str) -> None:
-        """See `Backend`."""
+        """Unlock a locked manager and wait until it is ready. Does nothing if it is not locked.
+
+        Raises:
+            InvalidArgumentError: If the key is wrong.
+            UnavailableError: If the manager is not ready in time.
+        """
         if self._locked is not None:
             self._keystore.open(key)
             self._changed.set()
             await self._wait_until_ready(INIT_TIMEOUT_S)
-
-    # Inside.
 
     async def _run_pending_work(self) -> None:
         if self._pending_work is None:
@@ -198,8 +226,8 @@ class MembershipLifecycle:
             done.set_exception(error)
 
     async def _run_member(self, member: ClusterMember) -> None:
-        """Hold a member until its life is over."""
-        with contextlib.suppress(InvalidArgumentError):  # `_follow_addresses` says it
+        """Run a member until it must stop or restart."""
+        with contextlib.suppress(InvalidArgumentError):  # `_follow_addresses` reports it
             member.update_record(addresses.follow(member.record, own_addresses()))
         self.member, self._restarting = member, None
         self._absent.clear()
@@ -222,12 +250,14 @@ class MembershipLifecycle:
             raise UnavailableError(LOCKED)
         if member is None or not member.is_manager:
             raise FailedPreconditionError(
-                "--force-new-cluster is for a manager that has lost the others: this node is none"
+                "--force-new-cluster requires a manager that has lost quorum, and this node "
+                "is not a manager"
             )
         if member.manager is not None and await member.manager.has_quorum_with_peers():
             raise FailedPreconditionError(
-                "a majority of the managers answers, so nothing is lost: `docker node demote` makes"
-                " a worker of a manager, `docker node rm --force` removes a dead one"
+                "--force-new-cluster is not needed, because a majority of managers is "
+                "reachable: use `docker node demote` to demote a manager, or `docker node rm "
+                "--force` to remove a dead one"
             )
 
         record = addresses.move(member.record, request, own_addresses())
@@ -238,14 +268,14 @@ class MembershipLifecycle:
         return record.node
 
     async def _run_while_stopped(self, work: Callable[[], None]) -> None:
-        """Do something to what is on the disk, in a thread, while this node takes no part."""
+        """Stop the member, run `work` in a thread, and start a new member."""
         done = asyncio.get_running_loop().create_future()
         self._pending_work = (work, done)
         self._changed.set()
         await done
 
     async def _follow_addresses(self, member: ClusterMember) -> None:
-        """Begin anew with the machine's new addresses whenever it gets others."""
+        """Restart the member whenever its addresses on this host change."""
         await member.started.wait()
         async for _ in address_changes():
             await asyncio.sleep(ADDRESSES_SETTLE_S)
@@ -257,11 +287,11 @@ class MembershipLifecycle:
             await member.set_address_error(self._gateway_pool_conflict(member), is_cut_off=False)
             if record != member.record:
                 logger.warning(
-                    "this machine's address changed: address=%s data_address=%s",
+                    "node address changed: address=%s data_address=%s",
                     record.address,
                     record.data_address,
                 )
-                self._changed.set()  # `run` takes them, and needs no room on the disk for that
+                self._changed.set()  # the restart picks up the addresses, even if the disk is full
 
     @contextlib.asynccontextmanager
     async def _enrolling(self) -> AsyncGenerator[None]:
@@ -271,7 +301,9 @@ class MembershipLifecycle:
             yield
 
     def _gateway_pool_conflict(self, member: ClusterMember) -> str:
-        """Return why this machine should not be in its cluster, by the networks that it uses."""
+        """Return an error message if a network of this host overlaps the gateway pool, otherwise
+        "".
+        """
         pool = "" if member.agent is None else member.agent.gateway_pool
         try:
             if pool:

@@ -1,4 +1,4 @@
-"""Prepares a node for the shutdown of its machine, and tells the managers about a recent reboot.
+"""Prepares a node for a host shutdown, and reports a recent reboot to the managers.
 
 Invariants: tasks are stopped with or without managers, because every wait for other nodes is
 bounded. The announcement is not saved, so the next daemon withdraws it.
@@ -26,16 +26,18 @@ logger = logging.getLogger(__name__)
 MANAGER_TIMEOUT_S = 5.0
 """Longest wait for the managers to commit a report; covers an election."""
 JUST_REBOOTED_S = 180.0
-"""How long a rebooted node leaves room for others; as long as the hold after a cold start."""
+"""Time for which a node reports a recent reboot, which limits the replicas scheduled on it. Equal
+to the scheduler's delay after a cold start.
+"""
 SUCCESSORS_MAX = 2
-"""Managers to which a leader offers its leadership."""
+"""Maximum number of managers to which a leader tries to transfer leadership."""
 RELAY_S = 0.3
-"""Time for the other nodes to learn of the announcement once this node has."""
+"""Time for the announcement to reach the other nodes after it has reached this one."""
 POLL_S = 0.05
 
 
 class ShutdownCoordinator:
-    """The shutdown and reboot state of one member."""
+    """Performs a member's orderly shutdown, and tracks whether its host has just rebooted."""
 
     def __init__(self, node: NodeId, agent: Agent, manager: Callable[[], Manager | None]) -> None:
         self.has_begun = False
@@ -45,13 +47,13 @@ class ShutdownCoordinator:
         self._has_just_rebooted = agent.has_rebooted
 
     def annotate(self, description: NodeDescription) -> NodeDescription:
-        """Return the node's description with this state added."""
+        """Return the node description with the shutdown and reboot flags set."""
         return replace(
             description, is_shutting_down=self.has_begun, has_just_rebooted=self._has_just_rebooted
         )
 
     async def run(self) -> None:
-        """Run as long as the agent does."""
+        """Clear the reboot flag after `JUST_REBOOTED_S`, then wait until canceled with the agent."""
         try:
             if self._has_just_rebooted:
                 await self._agent.has_session.wait()
@@ -69,7 +71,7 @@ class ShutdownCoordinator:
             move_timeout_s: How long the last serving replica of a service may take to move.
 
         Raises:
-            Unavailable: If the shutdown was canceled meanwhile.
+            UnavailableError: If the shutdown was canceled meanwhile.
         """
         agent = self._agent
         if not self.has_begun:
@@ -87,7 +89,7 @@ class ShutdownCoordinator:
         logger.info("ready for shutdown")
 
     async def cancel(self) -> None:
-        """Accept tasks again. Those that have begun to stop are replaced."""
+        """Cancel the shutdown and accept tasks again. Tasks that are already stopping are replaced."""
         if not self.has_begun:
             return
         logger.info("shutdown canceled")
@@ -140,7 +142,7 @@ class ShutdownCoordinator:
                 logger.info("leadership handed over: to=%s", successor)
 
     async def _wait(self, condition: Callable[[], bool], timeout_s: float) -> bool:
-        """Return whether the condition held in time. Raises Unavailable after `cancel`."""
+        """Return whether the condition became true in time. Raises UnavailableError after `cancel`."""
         clock = asyncio.get_running_loop().time
         deadline = clock() + timeout_s
         while self.has_begun:

@@ -1,6 +1,7 @@
-"""Keeps this node's certificate, its role in it, and the roots that it trusts as managers wish.
+"""Keeps this node's certificate, role and trusted root CAs in sync with the cluster state.
 
-Another role, or fewer roots, takes new TLS contexts: then the node begins anew, tasks untouched.
+A new role or the removal of a root CA requires new TLS contexts, so the member restarts. Tasks keep
+running.
 """
 
 from __future__ import annotations
@@ -23,11 +24,13 @@ from cluster.model.node import NodeDescription, Role
 logger = logging.getLogger(__name__)
 
 RESTART_JITTER_S = 5.0
-"""All nodes hear at once that an old root is over: so long they take to begin anew, one by one."""
+"""Maximum random delay before restarting after a root CA is removed, so that nodes do not all
+restart at once.
+"""
 
 
 class TrustManager:
-    """One life's certificate and contexts. `run` it."""
+    """Renews a member's certificate and updates its TLS contexts."""
 
     def __init__(
         self,
@@ -42,11 +45,18 @@ class TrustManager:
         clock: Callable[[], float],
         rng: Random,
     ) -> None:
-        """Get ready.
+        """Initialize the manager without starting renewal.
 
-        credentials, identity: what is in `certificates` now.
-        renew: (request, wished role) -> certificate, both PEM. announce: called when the managers
-        should hear what is trusted now. begin_anew: called when this life is over.
+        Args:
+            certificates: This node's certificate directory.
+            credentials: The current content of `certificates`.
+            identity: The identity in the current certificate.
+            contexts: The TLS contexts to update.
+            renew: Given a PEM CSR and the desired role, returns a PEM certificate.
+            announce: Called when the managers should receive the node's new trust state.
+            restart_member: Called when new TLS contexts are required.
+            clock: Returns the Unix time in seconds.
+            rng: Provides jitter for renewals and restarts.
         """
         self._certificates = certificates
         self._contexts = contexts
@@ -58,13 +68,14 @@ class TrustManager:
         self._rng = rng
         self._credentials = credentials
         self._role = identity.role
-        """What the managers wish, as is the next; empty: they have not said."""
+        """The desired role, according to the managers."""
         self._issuer: bytes = b""
+        """Digest of the root CA that should sign this node's certificate; empty until known."""
         self._changed = asyncio.Event()
         self._has_fewer_roots = asyncio.Event()
 
     async def run(self) -> None:
-        """Renew whenever it is time, until cancelled."""
+        """Renew the certificate when due and react to removed root CAs, until canceled."""
         async with TaskGroup() as group:
             group.create_task(self._drop_roots())
             group.create_task(
@@ -81,12 +92,12 @@ class TrustManager:
             )
 
     def annotate(self, node: NodeDescription) -> NodeDescription:
-        """Return what the managers are told of this node, with what it trusts."""
+        """Return the node description with digests of this node's trusted roots and of its issuer."""
         trusted = sha256(self._credentials.ca).digest()
         return replace(node, trusted=trusted, issuer=self._own_issuer())
 
     def update(self, info: ClusterInfo) -> None:
-        """Obey the managers."""
+        """Apply the desired role, issuer and root CAs from the cluster information."""
         role = next((node.role for node in info.nodes if node.id == self._identity.node), None)
         desired = (role or self._role, info.issuer)
         if desired != (self._role, self._issuer):
@@ -100,7 +111,7 @@ class TrustManager:
         try:
             self._certificates.save(following)
         except OSError as error:
-            logger.warning("roots not saved: error=%s", error)
+            logger.warning("failed to save the root CA certificates: error=%s", error)
             return
         self._credentials = following
         if before in roots:
@@ -112,7 +123,7 @@ class TrustManager:
     async def _drop_roots(self) -> None:
         await self._has_fewer_roots.wait()
         await asyncio.sleep(self._rng.uniform(0.0, RESTART_JITTER_S))
-        logger.info("an old root certificate is over")
+        logger.info("previous root CA is no longer trusted, reconnecting")
         self._restart_member()
 
     def _is_issuer_current(self) -> bool:
@@ -127,5 +138,5 @@ class TrustManager:
             self._contexts.reload(self._certificates)
             self._announce()
             return
-        logger.info("this node has a new role: role=%s", renewed.role)
+        logger.info("node role changed: role=%s", renewed.role)
         self._restart_member()

@@ -1,4 +1,4 @@
-"""A daemon's metrics for Prometheus, each read from one component's `stats()`.
+"""The daemon's Prometheus metrics, each read from one component's `stats()`.
 
 Modules:
     agent: Metrics of what every node does (pure).

@@ -1,4 +1,4 @@
-"""Metrics of what every node does (pure)."""
+"""Metrics of the session, tasks, network driver and DNS on every node (pure)."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ SESSION: tuple[Metric[ClientStats], ...] = (
     Metric(
         MetricKind.GAUGE,
         "hivewire_session_connected",
-        "1 while this node has a session with a manager.",
+        "1 if this node has a session with a manager, otherwise 0.",
         lambda s: int(s.manager is not None),
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_session_started_total",
-        "Sessions that a manager accepted.",
+        "Sessions that a manager accepted from this node.",
         lambda s: s.sessions,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_session_failures_total",
-        "Sessions that ended or could not begin.",
+        "Sessions with a manager that ended or failed to open.",
         lambda s: s.failures,
     ),
     Metric(
@@ -40,44 +40,45 @@ WORKER: tuple[Metric[WorkerStats], ...] = (
     Metric(
         MetricKind.GAUGE,
         "hivewire_worker_tasks",
-        "Tasks assigned to this node by state; states that no task is in are 0.",
+        "Tasks assigned to this node, by state.",
         lambda s: {state.name.lower(): s.tasks.get(state, 0) for state in TaskState},
         ("state",),
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_worker_adopted_total",
-        "Tasks that ran already when the daemon started.",
+        "Tasks that were already running when the daemon started.",
         lambda s: s.adopted,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_worker_drains_total",
-        "Tasks taken out of the load balancing before they were stopped.",
+        "Tasks removed from load balancing before they were stopped.",
         lambda s: s.drains,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_worker_drains_timed_out_total",
-        "Of these, how many were stopped before every node had said that it sends no more.",
+        "Tasks stopped before all nodes had confirmed their removal from load balancing.",
         lambda s: s.drains_timed_out,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_worker_plans_total",
-        "Times that a plan of the data plane was applied.",
+        "Times that this node applied its desired network state (plan).",
         lambda s: s.plan.plans,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_worker_plan_failures_total",
-        "Plans that could not be applied, or only without a part; they are tried again.",
+        "Attempts to apply the desired network state that failed fully or partly. They are "
+        "retried.",
         lambda s: s.plan.failures,
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_worker_plan_apply_seconds",
-        "How long the last plan took to apply.",
+        "Duration of the last application of the desired network state.",
         lambda s: s.plan.last_apply_ms / 1000,
     ),
     Metric(
@@ -89,37 +90,37 @@ WORKER: tuple[Metric[WorkerStats], ...] = (
     Metric(
         MetricKind.COUNTER,
         "hivewire_worker_records_refused_total",
-        "Times that gossip would not take a record of this node.",
+        "Records of this node that the local gossip layer refused to publish.",
         lambda s: s.plan.refused,
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_worker_records_malformed",
-        "Records of other nodes that cannot be read, at the last look.",
+        "Gossip records from other nodes that cannot be decoded.",
         lambda s: s.plan.malformed,
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_worker_records_unsigned",
-        "Records of other nodes that the managers have not allocated to them, at the last look.",
+        "Gossip records from other nodes that lack a valid allocation signature from the managers.",
         lambda s: s.plan.unsigned,
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_worker_conflicts",
-        "Addresses, names, virtual IPs and ports that several records claim, in the last plan.",
+        "IP addresses, DNS names, VIPs and ports that more than one gossip record claims.",
         lambda s: s.plan.conflicts,
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_worker_sandboxes_broken",
-        "Tasks' network namespaces that are not as planned.",
+        "Task network namespaces that could not be configured.",
         lambda s: s.plan.broken,
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_worker_live_nodes",
-        "Other nodes that the data plane takes for live.",
+        "Other nodes that the data plane considers reachable.",
         lambda s: s.plan.live_nodes,
     ),
 )
@@ -128,43 +129,44 @@ DRIVER: tuple[Metric[DriverStats], ...] = (
     Metric(
         MetricKind.COUNTER,
         "hivewire_driver_applications_total",
-        "Times that the kernel was made equal to a plan.",
+        "Times that the network driver reconciled the kernel with the desired state.",
         lambda s: s.applications,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_driver_operations_total",
-        "Changes to the kernel's state that this took.",
+        "Changes that the network driver made to the kernel's state.",
         lambda s: s.operations,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_driver_failures_total",
-        "Changes that the kernel refused.",
+        "Network changes that the kernel rejected.",
         lambda s: s.failures,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_driver_observations_total",
-        "Times that the kernel was asked what is there.",
+        "Times that the network driver read the current state from the kernel.",
         lambda s: s.observations,
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_driver_apply_seconds",
-        "How long the last application took.",
+        "Duration of the network driver's last reconciliation.",
         lambda s: s.last_apply_ms / 1000,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_driver_flushed_flows_total",
-        "Flows that the kernel was asked to forget: each time it looks at all connections.",
+        "Conntrack deletion requests. Each one makes the kernel scan the whole table.",
         lambda s: s.forgotten,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_driver_dropped_flows_total",
-        "Flows to endpoints that are gone which are remembered, for there were too many to forget.",
+        "Conntrack deletions for removed endpoints that were skipped because too many were "
+        "pending.",
         lambda s: s.dropped,
     ),
 )
@@ -173,43 +175,43 @@ DNS: tuple[Metric[DnsStats], ...] = (
     Metric(
         MetricKind.GAUGE,
         "hivewire_dns_sandboxes",
-        "Sandboxes in which 127.0.0.11 answers.",
+        "Task network namespaces in which the embedded DNS server (127.0.0.11) listens.",
         lambda s: s.sandboxes,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_dns_queries_total",
-        "Queries received.",
+        "DNS queries received from tasks.",
         lambda s: s.queries,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_dns_answered_total",
-        "Queries answered from the cluster's names.",
+        "DNS queries answered from the cluster's own records.",
         lambda s: s.answered,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_dns_forwarded_total",
-        "Queries sent on to the machine's own resolvers.",
+        "DNS queries forwarded to upstream resolvers.",
         lambda s: s.forwarded,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_dns_malformed_total",
-        "Packets that are no query.",
+        "Packets that were not valid DNS queries.",
         lambda s: s.malformed,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_dns_upstream_failures_total",
-        "Exchanges with one of these resolvers that failed.",
+        "Failed DNS exchanges with an upstream resolver.",
         lambda s: s.upstream_failures,
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_dns_in_flight",
-        "Queries sent on and not answered yet.",
+        "Forwarded DNS queries that are waiting for a response.",
         lambda s: s.in_flight,
     ),
 )

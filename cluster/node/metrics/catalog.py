@@ -1,7 +1,7 @@
-"""All metrics of a daemon, and their values now.
+"""Lists all metrics of the daemon and collects their current values.
 
-What a daemon does not do has no values: without a cluster there is no gossip, and on a worker no
-Raft.
+Components that are not running export nothing: there are no gossip metrics outside a cluster, and
+no Raft metrics on a worker.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ CATALOG: tuple[tuple[str, Sequence[Metric[Any]]], ...] = (
     ("Tasks and data plane", (*WORKER, *DRIVER)),
     ("Tunnels of encrypted networks", TUNNELS),
     ("DNS", DNS),
-    ("Names on the web", HTTPS_PROXY),
+    ("HTTPS proxy", HTTPS_PROXY),
     ("Raft", RAFT),
     ("Control port and sessions (managers)", (*PORT, *SESSIONS)),
-    ("The cluster, as a manager sees it", CLUSTER),
+    ("Cluster state (managers)", CLUSTER),
 )
-"""By subject, for the documentation."""
+"""All metrics, grouped by the section headings of the metrics reference."""
 
 DEPRECATED_NAMES: Mapping[str, str] = {
     "hivewire_dispatch_sessions_started_total": "hivewire_dispatch_sessions_begun_total",
@@ -58,7 +58,14 @@ def families(
     manager: ManagerStats | None,
     tunnels: LocalTunnels | None = None,
 ) -> list[MetricFamily]:
-    """Return all metrics of which there are values."""
+    """Return the metrics of all running components, followed by their deprecated aliases.
+
+    Args:
+        process: Resource usage of the daemon.
+        agent: Statistics of the agent, or None outside a cluster.
+        manager: Statistics of the manager, or None on a worker.
+        tunnels: WireGuard tunnel state, or None if the node has no encrypted network.
+    """
     found = collect(PROCESS, process)
     if agent is not None:
         found += collect(CONDITIONS, agent.conditions)

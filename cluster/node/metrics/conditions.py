@@ -1,4 +1,4 @@
-"""Metrics of a node's conditions, and of the resources behind them (pure)."""
+"""Metrics of node conditions and of the resource usage that triggers them (pure)."""
 
 from __future__ import annotations
 
@@ -17,15 +17,16 @@ CONDITIONS: tuple[Metric[ConditionStats], ...] = (
     Metric(
         MetricKind.GAUGE,
         "hivewire_node_resource_used",
-        "Use of `disk_bytes` and `disk_inodes` on the data root's file system, reserved blocks "
-        "included, and of `conntrack_entries` and `neighbor_entries`.",
+        "Usage of `disk_bytes` and `disk_inodes` on the data root's file system, including "
+        "reserved blocks, and of `conntrack_entries` and `neighbor_entries`.",
         lambda s: {it.resource.value: it.used for it in s.samples if it.limit},
         ("resource",),
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_node_resource_limit",
-        "Limit of each of these resources. An unlimited resource has neither series.",
+        "Limit of each resource in `hivewire_node_resource_used`. Unlimited resources are omitted "
+        "from both.",
         lambda s: {it.resource.value: it.limit for it in s.samples if it.limit},
         ("resource",),
     ),

@@ -37,7 +37,7 @@ GOSSIP: tuple[Metric[PeerStats], ...] = (
     Metric(
         MetricKind.GAUGE,
         "hivewire_gossip_members",
-        "Members that this node knows of in each state, itself included.",
+        "Gossip members by state, including this node.",
         lambda s: {
             "alive": s.machine.alive,
             "suspect": s.machine.suspect,
@@ -49,94 +49,100 @@ GOSSIP: tuple[Metric[PeerStats], ...] = (
     Metric(
         MetricKind.GAUGE,
         "hivewire_gossip_members_relay_only",
-        "Members that answer only through others: their address, or the way there, is wrong.",
+        "Members that respond only to indirect probes, which indicates a wrong address or a "
+        "blocked network path.",
         lambda s: s.machine.relay_only,
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_gossip_health_score",
-        "Lifeguard's score of this node's own health: 0 is healthy, 7 the worst.",
+        "Local health score of this node (Lifeguard), from 0 (healthy) to 7 (overloaded or "
+        "isolated).",
         lambda s: s.machine.health,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_suspicions_total",
-        "Suspicions that began here, this node's and others'.",
+        "Times that this node marked a member as suspect, after its own probe or another node's "
+        "report.",
         lambda s: _counters(s).suspicions,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_deaths_total",
-        "Members that this node declared dead when their suspicion ended.",
+        "Members that this node declared dead after the suspicion timeout.",
         lambda s: _counters(s).deaths,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_identity_conflicts_total",
-        "Times that a member was back in a life that had ended: two machines have its disk.",
+        "Times that a member reappeared with an outdated incarnation, which indicates two hosts "
+        "with copies of one data root.",
         lambda s: _counters(s).identity_conflicts,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_stalls_total",
-        "Times that this node's timers were late by more than a probe interval: it slept.",
+        "Times that gossip timers fired more than one probe interval late, because the daemon was "
+        "paused or overloaded.",
         lambda s: _counters(s).stalls,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_probes_total",
-        "Members probed.",
+        "Failure detection probes sent to other members.",
         lambda s: _counters(s).probes,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_probes_failed_total",
-        "Probes that neither the member nor a helper answered.",
+        "Probes that received neither a direct nor an indirect acknowledgment.",
         lambda s: _counters(s).probes_failed,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_probes_relayed_total",
-        "Probes that only a helper could answer: the direct path is broken.",
+        "Probes that were acknowledged only through another member, because the direct path "
+        "failed.",
         lambda s: _counters(s).probes_relayed,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_packets_received_total",
-        "Datagrams received, bad ones included.",
+        "Gossip datagrams received, including invalid ones.",
         lambda s: _counters(s).datagrams_in,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_packets_sent_total",
-        "Datagrams sent.",
+        "Gossip datagrams sent.",
         lambda s: _counters(s).datagrams_out,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_received_bytes_total",
-        "Bytes received in datagrams and streams, without the headers of UDP, TCP and IP.",
+        "Bytes received in gossip datagrams and streams, excluding IP, UDP and TCP headers.",
         lambda s: _counters(s).bytes_in,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_sent_bytes_total",
-        "Bytes sent in datagrams and streams, without the headers of UDP, TCP and IP.",
+        "Bytes sent in gossip datagrams and streams, excluding IP, UDP and TCP headers.",
         lambda s: _counters(s).bytes_out,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_packets_bad_total",
-        "Packets dropped: malformed, unauthentic (not sealed by its sender for this node), "
-        "stranger (of a node that the managers do not list, or for another node), replayed.",
+        "Gossip packets dropped, by reason: `malformed`, `unauthentic` (authentication failed), "
+        "`stranger` (unknown sender or wrong recipient), `replayed`.",
         _bad_packets,
         ("reason",),
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_signatures_total",
-        "Signatures made and checked, and checks put off because there were too many at a time "
-        "(anti-entropy comes back to them).",
+        "Signature operations: `made`, `checked`, and `put_off` (verification deferred to "
+        "anti-entropy by the rate limit).",
         lambda s: {
             "made": _counters(s).signed,
             "checked": _counters(s).checked,
@@ -147,67 +153,67 @@ GOSSIP: tuple[Metric[PeerStats], ...] = (
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_responses_deferred_total",
-        "Answers not given because one member or host asked for too much at a time (anti-entropy "
-        "comes back to them).",
+        "Gossip responses withheld because a member or host exceeded its rate limit. Anti-entropy "
+        "sends the data later.",
         lambda s: _counters(s).answers_put_off,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_refused_total",
-        "Records refused: forged (their node did not sign them), quota (more than one node may "
-        "publish).",
+        "Gossip records rejected, by reason: `forged` (not signed by their owner), `quota` (the "
+        "owner exceeded its limit).",
         _refused,
         ("reason",),
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_clocks_ahead_total",
-        "Records stamped more than ten seconds ahead of this node's clock: one of the two is "
-        "wrong.",
+        "Gossip records with a timestamp more than ten seconds in the future, which indicates "
+        "clock skew.",
         lambda s: _counters(s).clocks_ahead,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_socket_errors_total",
-        "Datagrams that could not be sent, and errors reported for the socket.",
+        "Send and receive errors on the gossip UDP socket.",
         lambda s: {"send": s.shell.send_errors, "receive": s.shell.receive_errors},
         ("direction",),
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_gossip_queue_length",
-        "Updates that wait to be disseminated.",
+        "Gossip updates waiting to be broadcast.",
         lambda s: s.machine.queued,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_queue_dropped_total",
-        "Updates that were dropped because the queue was full; anti-entropy brings them.",
+        "Gossip updates dropped because the queue was full. Anti-entropy delivers them later.",
         lambda s: s.machine.queue_dropped,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_oversized_total",
-        "Messages that fit no datagram; anti-entropy carries them over a stream.",
+        "Gossip messages too large for a datagram. Anti-entropy delivers them over a stream.",
         lambda s: _counters(s).oversized,
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_gossip_scopes",
-        "Scopes (networks) that this node takes part in.",
+        "Gossip scopes (one per network) that this node has joined.",
         lambda s: s.machine.scopes,
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_gossip_records",
-        "Records held, deleted and hidden ones included.",
+        "Gossip records stored on this node, including deleted and hidden ones.",
         lambda s: s.machine.records,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_updates_total",
-        "Records that came by dissemination: new, known already, or refused (of an unknown owner, "
-        "a scope this node is not in, a full log).",
+        "Records received by broadcast: `new`, `known` (duplicate), or `refused` (unknown owner, "
+        "scope not joined, or log full).",
         lambda s: {
             "new": _counters(s).updates_new,
             "known": _counters(s).updates_known,
@@ -218,10 +224,9 @@ GOSSIP: tuple[Metric[PeerStats], ...] = (
     Metric(
         MetricKind.HISTOGRAM,
         "hivewire_gossip_convergence_lag_seconds",
-        "Age of new records when they came here: unix time of this node minus the time that the "
-        "owner stamped on the record, so clocks that disagree add to it. Path eager: by "
-        "dissemination. Path repair: by anti-entropy, in a delta to a log known in part; whole "
-        "logs, as a newcomer gets them, are not counted.",
+        "Time from a record's creation to its arrival on this node, including clock skew. Path "
+        "`eager` is broadcast; `repair` is an anti-entropy delta. Full transfers to a joining "
+        "node are not counted.",
         lambda s: {
             "eager": _histogram(_counters(s).lag_eager),
             "repair": _histogram(_counters(s).lag_repaired),
@@ -231,59 +236,59 @@ GOSSIP: tuple[Metric[PeerStats], ...] = (
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_digest_rounds_total",
-        "Anti-entropy exchanges that this node began.",
+        "Anti-entropy exchanges started by this node.",
         lambda s: _counters(s).syncs,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_digest_rounds_repeated_total",
-        "Of these, how many because nobody answered the one before.",
+        "Anti-entropy exchanges started because the previous one received no response.",
         lambda s: _counters(s).syncs_repeated,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_digest_rounds_equal_total",
-        "Exchanges that found no difference.",
+        "Anti-entropy exchanges that found no difference.",
         lambda s: _counters(s).syncs_equal,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_digest_repairs_total",
-        "Deltas that brought something new: what dissemination had missed, or a newcomer lacked.",
+        "Anti-entropy deltas that contained records missing on this node.",
         lambda s: _counters(s).repairs,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_deltas_received_total",
-        "Stretches of logs received from anti-entropy.",
+        "Deltas (parts of record logs) received through anti-entropy.",
         lambda s: _counters(s).deltas_in,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_deltas_refused_total",
-        "Deltas that did not join on to what is held, or did not fit.",
+        "Anti-entropy deltas rejected because they left a gap in the local log or exceeded its "
+        "capacity.",
         lambda s: _counters(s).deltas_refused,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_snapshots_received_total",
-        "Whole logs received from anti-entropy.",
+        "Complete record logs received through anti-entropy.",
         lambda s: _counters(s).snapshots_in,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_streams_total",
-        "TLS streams that this node opened (out), and accepted (in).",
+        "Gossip TLS streams that this node opened (`out`) or accepted (`in`).",
         lambda s: {"out": _counters(s).streams_out, "in": s.shell.streams_in},
         ("direction",),
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_gossip_streams_failed_total",
-        "Streams that came to nothing: failed (not sent whole), refused (too many at a time), "
-        "shed (before their handshake: too many waited for it), "
-        "broken (junk, time-out or a failed handshake on an accepted one), "
-        "astray (another node than the one meant was there).",
+        "Failed gossip streams, by reason: `failed` (not sent completely), `refused` (too many "
+        "open), `shed` (too many pending handshakes), `broken` (invalid data, timeout or "
+        "handshake failure on an inbound stream), `astray` (a different node answered).",
         lambda s: {
             "failed": _counters(s).streams_failed,
             "refused": s.shell.streams_refused,

@@ -1,6 +1,6 @@
-"""Metrics of names on the web, as this node's edge serves them (pure).
+"""Metrics of this node's HTTPS proxy (pure).
 
-Labels are names that services have, never what clients ask for.
+Label values are configured hostnames only, so clients cannot create new series.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from cluster.node.member.https_proxy import ProxyStats
 from dataplane.ingress.messages import RouteStats
 
 NAMES_MAX = 1000
-"""That are shown one by one, in alphabetical order."""
+"""Maximum number of hostnames with their own series, chosen in alphabetical order."""
 OTHERS = "others"
-"""What the rest is added up as. No host on the web is called so."""
+"""Label value that aggregates the remaining hostnames. It is not a valid HTTPS hostname."""
 
 
 def _shown(names: Iterable[str]) -> Mapping[str, str]:
-    """Return the label for each name; those of challenges have a space, and none."""
+    """Return the label value of each hostname, omitting ACME challenge routes (names with a space)."""
     ordered = sorted(name for name in set(names) if " " not in name)
     return {name: name if at < NAMES_MAX else OTHERS for at, name in enumerate(ordered)}
 
@@ -52,28 +52,30 @@ HTTPS_PROXY: tuple[Metric[ProxyStats], ...] = (
     Metric(
         MetricKind.COUNTER,
         "hivewire_proxy_connections_total",
-        "Clients' connections that were admitted; no name: to port 80, and sent to https.",
+        "Client connections accepted by the HTTPS proxy, by hostname. An empty name counts "
+        "redirects from port 80.",
         lambda s: _by_name(s, lambda route: route.connections),
         ("name",),
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_proxy_requests_total",
-        "Requests of HTTP/1.1; HTTP/2 and other protocols pass uncounted.",
+        "HTTP/1.1 requests handled by the HTTPS proxy. HTTP/2 and other protocols are not counted.",
         lambda s: _by_name(s, lambda route: route.requests),
         ("name",),
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_proxy_failures_total",
-        "Clients that were not served, or not at once; no name: they asked for none that is known.",
+        "Failures of the HTTPS proxy to serve a client, including those that a retry resolved. "
+        "The name is empty if the client requested no known hostname.",
         _failures,
         ("name", "reason"),
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_proxy_certificate_expiry_timestamp_seconds",
-        "When the certificate ends that this node serves a name with, as Unix time.",
+        "Expiry of the certificate that this node serves for a hostname, as Unix time.",
         _expiries,
         ("name",),
     ),

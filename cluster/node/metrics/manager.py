@@ -1,4 +1,4 @@
-"""Metrics of a manager (pure)."""
+"""Metrics of Raft, the control port, node sessions and the cluster state (pure)."""
 
 from __future__ import annotations
 
@@ -53,67 +53,67 @@ RAFT: tuple[Metric[NodeStats], ...] = (
     Metric(
         MetricKind.GAUGE,
         "hivewire_raft_leader",
-        "1 on the manager that leads.",
+        "1 if this manager is the Raft leader, otherwise 0.",
         lambda s: int(s.is_leader),
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_raft_leader_known",
-        "1 while this manager knows a leader.",
+        "1 if this manager knows the current Raft leader, otherwise 0.",
         lambda s: int(s.leader_id is not None),
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_raft_members",
-        "Managers with a vote, as this one knows them.",
+        "Voting managers in this manager's Raft configuration.",
         lambda s: s.members,
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_raft_term",
-        "Current term; one that keeps growing means elections without end.",
+        "Current Raft term. Continuous growth indicates repeated elections.",
         lambda s: s.core.term,
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_raft_commit_index",
-        "Index of the last entry known to be committed.",
+        "Index of the last Raft log entry known to be committed.",
         lambda s: s.core.commit_index,
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_raft_applied_index",
-        "Index of the last entry that is part of the state here.",
+        "Index of the last Raft log entry applied to this manager's state.",
         lambda s: s.core.applied_index,
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_raft_snapshot_index",
-        "Index of the last entry in the snapshot on disk; 0: there is none.",
+        "Index of the last entry in the Raft snapshot on disk, or 0 if there is no snapshot.",
         lambda s: s.core.snapshot_index,
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_raft_log_entries",
-        "Entries in the log on disk.",
+        "Entries in the Raft log on disk.",
         lambda s: s.core.log_entries,
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_raft_log_bytes",
-        "Their size.",
+        "Total size of the entries in the Raft log on disk.",
         lambda s: s.core.log_bytes,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_raft_syncs_total",
-        "Times that the log was flushed to disk.",
+        "Times that the Raft log was flushed to disk.",
         lambda s: s.core.syncs,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_raft_sync_seconds_total",
-        "Time spent on that.",
+        "Time spent flushing the Raft log to disk.",
         lambda s: s.core.sync_seconds,
     ),
     Metric(
@@ -125,38 +125,38 @@ RAFT: tuple[Metric[NodeStats], ...] = (
     Metric(
         MetricKind.COUNTER,
         "hivewire_raft_prevotes_started_total",
-        "Times that this manager asked whether it could be elected.",
+        "Raft pre-vote rounds started by this manager.",
         lambda s: s.core.prevotes_started,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_raft_snapshots_installed_total",
-        "Snapshots received from a leader because the log had moved on.",
+        "Snapshots received from the leader because this manager was behind the compacted log.",
         lambda s: s.core.snapshots_installed,
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_raft_sessions",
-        "Connections with other managers: opened here (out) and there (in).",
+        "Outbound (`out`) and inbound (`in`) Raft connections with other managers.",
         lambda s: {"out": len(s.mesh.sessions_out), "in": len(s.mesh.sessions_in)},
         ("direction",),
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_raft_dials_failed_total",
-        "Connections to other managers that could not be opened.",
+        "Failed attempts to connect to another manager.",
         lambda s: s.mesh.dials_failed,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_raft_malformed_total",
-        "Messages of other managers that cannot be read.",
+        "Raft messages from other managers that could not be decoded.",
         lambda s: s.mesh.malformed,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_raft_refused_total",
-        "Connections between managers that were refused, by reason.",
+        "Raft connections that were rejected, by reason.",
         lambda s: {str(reason).lower(): n for reason, n in s.mesh.refused.items()},
         ("reason",),
     ),
@@ -172,33 +172,34 @@ PORT: tuple[Metric[PortStats], ...] = (
     Metric(
         MetricKind.COUNTER,
         "hivewire_control_accepted_total",
-        "Connections that came.",
+        "TCP connections accepted on the control port.",
         lambda s: s.accepted,
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_control_handshakes",
-        "TLS handshakes under way.",
+        "TLS handshakes in progress on the control port.",
         lambda s: s.handshakes,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_control_shed_total",
-        "Connections closed before their handshake was done, because there were too many: "
-        "the oldest of the address that had most.",
+        "Connections closed because too many handshakes were pending. The oldest one from the "
+        "busiest address is closed first.",
         lambda s: s.shed,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_control_handshakes_failed_total",
-        "Connections of garbage, with a foreign certificate, or without a handshake in time.",
+        "TLS handshakes on the control port that failed because of invalid data, an untrusted "
+        "certificate or a timeout.",
         lambda s: s.handshakes_failed,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_control_refused_total",
-        "Connections closed after the handshake: too many of one node, or in all, or not allowed "
-        "to speak Raft.",
+        "Connections closed after the handshake because of a per-node or total limit, or because "
+        "the peer may not use Raft.",
         lambda s: s.refused,
     ),
 )
@@ -213,49 +214,49 @@ SESSIONS: tuple[Metric[ServerStats], ...] = (
     Metric(
         MetricKind.COUNTER,
         "hivewire_dispatch_sessions_started_total",
-        "Sessions that began.",
+        "Node sessions that this manager accepted.",
         lambda s: s.begun,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_dispatch_malformed_total",
-        "Sessions ended because the node sent what no node can have sent.",
+        "Sessions closed because the node sent an invalid message.",
         lambda s: s.malformed,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_dispatch_silent_total",
-        "Sessions ended because the node was silent for too long.",
+        "Sessions closed because the node's heartbeats timed out.",
         lambda s: s.silent,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_dispatch_assignments_sent_total",
-        "Assignments sent to nodes, whole ones and differences.",
+        "Full and incremental task assignments sent to nodes.",
         lambda s: s.assignments_sent,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_dispatch_statuses_total",
-        "Task statuses of nodes that became part of the cluster's state.",
+        "Task status updates from nodes that were committed to the cluster state.",
         lambda s: s.statuses.statuses,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_dispatch_status_proposals_total",
-        "Raft proposals that this took.",
+        "Raft proposals made to commit task status updates.",
         lambda s: s.statuses.proposals,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_dispatch_status_retries_total",
-        "Of these, how many had to be made again.",
+        "Raft proposals of task status updates that were retried.",
         lambda s: s.statuses.retries,
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_dispatch_statuses_waiting",
-        "Task statuses that wait to be proposed.",
+        "Task status updates waiting to be proposed to Raft.",
         lambda s: s.statuses.waiting,
     ),
 )
@@ -264,13 +265,13 @@ CLUSTER: tuple[Metric[Snapshot], ...] = (
     Metric(
         MetricKind.GAUGE,
         "hivewire_cluster_state_index",
-        "Raft index of the last change in this manager's copy of the cluster's state.",
+        "Raft index of the last change in this manager's copy of the cluster state.",
         lambda s: s.index,
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_cluster_nodes",
-        "Nodes by what the managers believe of them.",
+        "Nodes in the cluster, by state.",
         _nodes,
         ("state",),
     ),
@@ -284,25 +285,25 @@ CLUSTER: tuple[Metric[Snapshot], ...] = (
     Metric(
         MetricKind.GAUGE,
         "hivewire_cluster_networks",
-        "Overlay networks.",
+        "Overlay networks in the cluster.",
         lambda s: len(s.networks),
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_cluster_services",
-        "Services.",
+        "Services in the cluster.",
         lambda s: len(s.services),
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_cluster_services_degraded",
-        "Services with fewer running tasks than they should have; jobs are not counted.",
+        "Services with fewer running tasks than desired, excluding jobs.",
         _degraded,
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_cluster_tasks",
-        "Tasks by state, ended ones that are kept as history included.",
+        "Tasks in the cluster by state, including the task history.",
         _tasks,
         ("state",),
     ),

@@ -1,4 +1,4 @@
-"""Metrics of the daemon's process, by the names that all Prometheus clients give them."""
+"""Metrics of the daemon process, with the standard names of Prometheus client libraries."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from cluster.model.version import VERSION
 
 @dataclass(frozen=True, slots=True)
 class ProcessStats:
-    """What the kernel says of this process."""
+    """Resource usage of the daemon process."""
 
     cpu_s: float
     resident_bytes: int
     started_at: float
-    """Unix time, seconds."""
+    """Start time of the process, in Unix seconds."""
     open_files: int
 
 
 def read_process() -> ProcessStats:
-    """Return what the kernel says of this process."""
+    """Return the current resource usage of this process."""
     process = psutil.Process()
     return ProcessStats(
         cpu_s=time.process_time(),
@@ -37,32 +37,32 @@ PROCESS: tuple[Metric[ProcessStats], ...] = (
     Metric(
         MetricKind.INFO,
         "hivewire_build_info",
-        "The daemon's version.",
+        "Version of the daemon, in the `version` label.",
         lambda _: {VERSION: 1},
         ("version",),
     ),
     Metric(
         MetricKind.COUNTER,
         "process_cpu_seconds_total",
-        "Processor time that the daemon has used; its tasks' is not in it.",
+        "User and system CPU time of the daemon, excluding its tasks.",
         lambda s: s.cpu_s,
     ),
     Metric(
         MetricKind.GAUGE,
         "process_resident_memory_bytes",
-        "Memory of the daemon that is resident.",
+        "Resident memory size (RSS) of the daemon.",
         lambda s: s.resident_bytes,
     ),
     Metric(
         MetricKind.GAUGE,
         "process_start_time_seconds",
-        "When the daemon started, as Unix time.",
+        "Start time of the daemon, as Unix time.",
         lambda s: s.started_at,
     ),
     Metric(
         MetricKind.GAUGE,
         "process_open_fds",
-        "Files and sockets that the daemon has open.",
+        "Open file descriptors of the daemon.",
         lambda s: s.open_files,
     ),
 )

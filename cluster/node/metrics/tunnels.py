@@ -1,7 +1,7 @@
-"""Metrics of the tunnels of encrypted networks (pure).
+"""Metrics of the WireGuard tunnels of encrypted networks (pure).
 
-There are values for each node at the other end, so their number is limited: a scraper reads them
-from every node.
+Every node exports series for each of its peers, so their number is capped to avoid quadratic
+growth.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from cluster.api.backend.local_node import LocalTunnels
 from dataplane.driver import Tunnel
 
 NODES_MAX = 200
-"""That have values of their own: the first by id."""
+"""Maximum number of peers with their own series, chosen in order of node ID."""
 _LABELS = ("node", "hostname")
 
 
@@ -32,8 +32,9 @@ TUNNELS: tuple[Metric[LocalTunnels], ...] = (
     Metric(
         MetricKind.GAUGE,
         "hivewire_tunnel_nodes",
-        "Nodes that share an encrypted network with this one: answered, or silent (no handshake "
-        "with them, ever: UDP port 7947 is blocked, or their daemon has just got new keys).",
+        "Nodes that share an encrypted network with this node: `answered` (a WireGuard handshake "
+        "has succeeded) or `silent` (none has: UDP port 7947 is blocked, or the peer has new "
+        "keys).",
         lambda s: {
             "answered": sum(t.handshake_at is not None for t in s.by_node.values()),
             "silent": sum(t.handshake_at is None for t in s.by_node.values()),
@@ -43,34 +44,35 @@ TUNNELS: tuple[Metric[LocalTunnels], ...] = (
     Metric(
         MetricKind.GAUGE,
         "hivewire_tunnel_last_handshake_timestamp_seconds",
-        "When this node and another last agreed on keys, as Unix time; 0: never.",
+        "Time of the last WireGuard handshake with a node, as Unix time, or 0 if there was none.",
         _each(lambda tunnel: round(tunnel.handshake_at or 0)),
         _LABELS,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_tunnel_received_bytes_total",
-        "Bytes that came through the tunnel from a node, with WireGuard's headers.",
+        "Bytes received from a node through its tunnel, including WireGuard headers.",
         _each(lambda tunnel: tunnel.received_bytes),
         _LABELS,
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_tunnel_sent_bytes_total",
-        "Bytes sent to a node through its tunnel, with WireGuard's headers and handshakes.",
+        "Bytes sent to a node through its tunnel, including WireGuard headers and handshakes.",
         _each(lambda tunnel: tunnel.sent_bytes),
         _LABELS,
     ),
     Metric(
         MetricKind.GAUGE,
         "hivewire_tunnel_by_kernel",
-        "1 where the kernel encrypts, 0 where a process of hivewire does: much slower.",
+        "1 if this node uses kernel WireGuard, 0 if it uses the slower userspace implementation.",
         lambda s: int(s.is_kernel),
     ),
     Metric(
         MetricKind.COUNTER,
         "hivewire_tunnel_dropped_total",
-        "Packets and datagrams that this process dropped, by reason; the kernel tells of none.",
+        "Packets dropped by userspace WireGuard, by reason. Kernel WireGuard does not report "
+        "drops.",
         lambda s: dict(s.dropped),
         ("reason",),
     ),

@@ -1,4 +1,4 @@
-"""Identifies the current boot, so that a daemon can tell a reboot from its own restart."""
+"""Identifies the current boot, so that a reboot can be distinguished from a daemon restart."""
 
 from __future__ import annotations
 

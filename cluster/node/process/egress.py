@@ -1,8 +1,7 @@
-"""Lets tasks of a node without root reach the machine's network: pasta(1), which outlives daemons.
+"""Gives the tasks of a rootless node outbound network access through pasta(1).
 
-Driven by `keep`. Level-triggered: where the device that pasta makes is missing, another is started.
-
-Source: pasta(1).
+pasta outlives the daemon. `keep` is level-triggered: it starts a new pasta whenever the interface
+that pasta creates is missing.
 """
 
 from __future__ import annotations
@@ -18,27 +17,27 @@ from dataplane.kernel.netns import run_in_namespace
 logger = logging.getLogger(__name__)
 
 UPLINK = "uplink"
-"""Device of pasta's in the node's network."""
+"""Name of pasta's interface in the node's network namespace."""
 POLL_S = 1.0
-"""Between two looks whether it is there."""
+"""Interval between checks that the interface exists."""
 RETRY_S = 30.0
-"""Before the next attempt where one has failed: a machine may have no network for long."""
+"""Delay after a failed start. It is long because the host may be offline for a long time."""
 _DEFAULT_ROUTE = "00000000"
 _MTU_MAX = 65520
-"""Of pasta's."""
+"""The largest MTU that pasta supports."""
 
 
 def open_first(node: Path) -> None:
-    """Open the way out unless it is, before networks are made: they get its MTU.
+    """Start pasta in the network namespace `node`, unless it is already running.
 
-    node: the node's network namespace.
+    Call this before creating networks, because they inherit the MTU of pasta's interface.
     """
     if not is_open(node):
         _start_pasta(node)
 
 
 async def keep(node: Path) -> None:
-    """Open the way out again whenever it is gone, until cancelled; it goes on then."""
+    """Restart pasta whenever it exits, until canceled. Cancellation leaves pasta running."""
     was_open = is_open(node)
     while True:
         await asyncio.sleep(POLL_S if was_open else RETRY_S)
@@ -46,12 +45,12 @@ async def keep(node: Path) -> None:
             was_open = True
             continue
         if was_open:
-            logger.warning("pasta has ended, starting another")
+            logger.warning("pasta exited, restarting it")
         was_open = await asyncio.to_thread(_start_pasta, node)
 
 
 def is_open(node: Path) -> bool:
-    """Return whether pasta serves the node."""
+    """Return whether pasta's interface exists in the network namespace `node`."""
     try:
         run_in_namespace(node, lambda: socket.if_nametoindex(UPLINK))
     except OSError:
@@ -60,26 +59,27 @@ def is_open(node: Path) -> bool:
 
 
 def _start_pasta(node: Path) -> bool:
-    """Start pasta, by which tasks reach the machine's network, but nothing on the machine itself.
-
-    Returns whether it serves.
-    """
+    """Start pasta without access to the host's loopback services, and return whether it succeeded."""
     nothing = (word for option in ("-t", "-u", "-T", "-U") for word in (option, "none"))
     command = ["pasta", "--quiet", "--config-net", "--no-map-gw", *nothing]
     command += ["--ns-ifname", UPLINK, "--mtu", str(_uplink_mtu()), "--netns", str(node)]
     try:
         started = subprocess.run(command, capture_output=True, text=True, check=False)
     except OSError as error:
-        logger.warning("tasks cannot reach the network, will retry: error=%s", error)
+        logger.warning(
+            "failed to start pasta, tasks have no outbound access, retrying: error=%s", error
+        )
         return False
     if started.returncode:
         stderr = " ".join(started.stderr.split())
-        logger.warning("tasks cannot reach the network, will retry: pasta says: %s", stderr)
+        logger.warning(
+            "failed to start pasta, tasks have no outbound access, retrying: error=%s", stderr
+        )
     return started.returncode == 0
 
 
 def _uplink_mtu() -> int:
-    """Return the MTU of the machine's default route (proc(5), /proc/net/route)."""
+    """Return the MTU of the interface of the host's default route (/proc/net/route)."""
     for line in Path("/proc/net/route").read_text().splitlines()[1:]:
         device, destination, *_ = line.split()
         if destination == _DEFAULT_ROUTE:

@@ -1,15 +1,14 @@
-"""The budget of descriptors: how many files and sockets each part of a daemon may hold at a time.
+"""Divides the daemon's file descriptor limit among its components.
 
-`divide_fd_limit` divides what the process may open (see `open_files`):
-
-| part | share |
+| use | share |
 |---|---|
-| own files, tasks, sandboxes, dial-backs: what no stranger can open | a quarter |
-| gossip's handshakes and streams | as `gossip.transport` says |
-| clients of the API, and readers of metrics over TCP | as `api.server` says |
-| port 2377 | the rest, but no more than `PortLimits` says |
+| files, tasks, sandboxes and reverse tunnels (not openable by remote peers) | a quarter |
+| gossip handshakes and streams | the limits in `gossip.transport` |
+| API clients and metrics scrapers | the limits in `cluster.api.server` |
+| control port (2377) | the rest, up to the defaults of `PortLimits` |
 
-Invariant: the sum is no more than the limit, so no connections keep a daemon from its own files.
+Invariant: the shares never exceed the limit, so incoming connections cannot prevent the daemon from
+opening its own files.
 """
 
 from __future__ import annotations
@@ -23,23 +22,24 @@ from gossip.transport import HANDSHAKES_MAX, STREAMS_MAX
 
 @dataclass(frozen=True, slots=True)
 class FdBudget:
-    """What is not the same on every machine."""
+    """The shares of the file descriptor limit that depend on the host's RLIMIT_NOFILE."""
 
     own: int
     port: PortLimits
     sessions: int
-    """Nodes that may have their session with this manager. Below `port.workers`, so that one too
-    many can be told to go to another manager."""
+    """Maximum number of node sessions on this manager. It is below `port.workers`, so that an
+    additional node can still connect and be redirected to another manager.
+    """
 
     @property
     def total(self) -> int:
-        """Return how many descriptors a daemon may come to hold."""
+        """The maximum number of file descriptors that the daemon can hold with this budget."""
         gossip = 3 * HANDSHAKES_MAX + 2 * STREAMS_MAX
         return self.own + gossip + CONNECTIONS_MAX + METRICS_CONNECTIONS_MAX + self.port.total
 
 
 def divide_fd_limit(limit: int) -> FdBudget:
-    """Return the budget of a process that may have `limit` descriptors, at least 1024."""
+    """Return the budget for a process that may open `limit` file descriptors (at least 1024)."""
     most = PortLimits()
     own = limit // 4
     rest = limit - FdBudget(own, PortLimits(0, 0, 0, 0, 0), 0).total

@@ -1,10 +1,8 @@
-"""Logs the errors of our HTTP servers: one line each, and not too many.
+"""Shortens and rate-limits the log records that clients of the HTTP servers can cause.
 
-aiohttp logs every malformed request, and every answer whose caller has hung up meanwhile, as an
-exception of its own. What was wrong is all that helps; anything else that it logs is a bug of ours
-and keeps its traceback.
-
-Anybody can be refused a thousand times a second: without a limit his lines would fill the disk.
+aiohttp logs a traceback for every malformed request and every client that disconnects early. These
+become single INFO lines. Any other exception is a bug and keeps its traceback. The rate limit
+prevents unauthenticated clients from filling the disk.
 """
 
 from __future__ import annotations
@@ -18,9 +16,10 @@ from aiohttp.http_exceptions import HttpProcessingError
 from gossip.timers import TokenBucket
 
 _REASON_CHARS_MAX = 100
-"""Of the first line; aiohttp quotes what the stranger has sent below it."""
+"""Maximum length of the reason. Only its first line is kept; aiohttp quotes client data below it.
+"""
 LINES, LINES_PER_S = 500, 2.0
-"""Lines about callers that are logged at once, and for each second that passes: 30 MB a day."""
+"""Burst size and sustained rate of client-caused log lines, which allows about 30 MB per day."""
 CLIENT_LOGGERS = (
     "aiohttp.server",
     "cluster.dispatch.handlers",
@@ -30,7 +29,7 @@ CLIENT_LOGGERS = (
 
 
 class RateLimitedLog(logging.Filter):
-    """Passes on only so many lines that are no warnings, and says how many it has left out."""
+    """A log filter that rate-limits records of level INFO and below."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         super().__init__()
@@ -39,7 +38,7 @@ class RateLimitedLog(logging.Filter):
         self._suppressed = 0
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """See `logging.Filter`."""
+        """Return whether to emit the record, adding the number of records suppressed before it."""
         if record.levelno > logging.INFO:
             return True
         if not self._budget.take(1, now=self._clock()):
@@ -59,9 +58,9 @@ class _ClientErrorFilter(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         error = record.exc_info[1] if record.exc_info else None
         if isinstance(error, HttpProcessingError):
-            _make_line(record, "malformed request refused", error.message)
+            _make_line(record, "malformed request rejected", error.message)
         elif isinstance(error, ConnectionResetError):
-            _make_line(record, "a caller did not wait for its answer", str(error))
+            _make_line(record, "client disconnected before the response", str(error))
         return True
 
 
@@ -74,7 +73,7 @@ def _make_line(record: logging.LogRecord, message: str, detail: str) -> None:
 
 
 def install_filters() -> None:
-    """Let the servers of this process log so from now on."""
+    """Install the shortening and rate-limiting filters on the loggers of the HTTP servers."""
     logging.getLogger("aiohttp.server").addFilter(_ClientErrorFilter())
     lines = RateLimitedLog(time.monotonic)
     for name in CLIENT_LOGGERS:

@@ -1,10 +1,8 @@
-"""Keeps a daemon's memory small: settings of the C library's allocator.
+"""Tunes malloc, the garbage collector and TLS buffers to reduce memory use and CPU time.
 
-`before_imports` is to be called before anything heavy is imported, `after_start` when the daemon
-begins to serve, and `settle` once its node has found its place. Nothing here changes what the
-daemon does.
+Call `before_imports` before importing the daemon, and `after_start` when it begins to serve.
 
-Source: mallopt(3), malloc_trim(3), madvise(2), proc(5); asyncio.sslproto for its buffers.
+Source: mallopt(3), malloc_trim(3), and `asyncio.sslproto` for the buffer size.
 """
 
 from __future__ import annotations
@@ -17,24 +15,26 @@ from collections.abc import Generator
 from contextlib import contextmanager
 
 _M_ARENA_MAX = -8
-"""malloc.h."""
+"""The mallopt(3) parameter M_ARENA_MAX, from malloc.h."""
 _CA_VARIABLES = ("SSL_CERT_FILE", "SSL_CERT_DIR")
-"""Where OpenSSL looks for them (SSL_CTX_set_default_verify_paths(3))."""
+"""Environment variables that locate OpenSSL's CA bundle (SSL_CTX_set_default_verify_paths(3))."""
 _YOUNG_OBJECTS_MAX = 10_000
-"""Containers made and not freed before cycles among them are looked for; CPython's 700 are all
-reached by one batch of commits. Of garbage in cycles it lets about 1 MB lie."""
+"""Net container allocations that trigger a garbage collection. A single batch of commits exceeds
+CPython's default of 700. This value leaves about 1 MB of cyclic garbage uncollected.
+"""
 _YOUNG_COLLECTIONS = 20
-"""Collections of one generation to one of the next older."""
+"""Collections of one generation per collection of the next older one."""
 _TLS_BUFFER_BYTES = 32 * 1024
-"""What a TLS connection receives into: two records of the largest size (RFC 8446, 5.1). asyncio
-takes 256 KiB, all of it resident, and an idle manager has ten connections."""
+"""Receive buffer per TLS connection: two maximum-size records (RFC 8446, section 5.1). asyncio's
+default keeps 256 KiB resident for every connection.
+"""
 
 
 def before_imports() -> None:
-    """Keep one heap for all threads, and small buffers for all TLS connections.
+    """Limit malloc to one arena, shrink TLS buffers and pause garbage collection.
 
-    Until `after_start`, cycles are not looked for: what imports make stays, and going through it
-    again and again takes a seventh of the time that a daemon needs to start.
+    Collection stays off until `after_start`, because imported objects are never garbage and
+    scanning them slows down startup.
     """
     gc.disable()
     ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
@@ -43,11 +43,11 @@ def before_imports() -> None:
 
 @contextmanager
 def without_system_ca_bundle() -> Generator[None]:
-    """Hide the machine's list of certificate authorities while modules are imported.
+    """Hide the system's CA bundle from OpenSSL for the duration of the context.
 
-    aiohttp reads it when it is imported (2 MB, and 0.15 s on a slow machine), for requests to
-    public servers. A daemon makes none in this way: it trusts its cluster's authority only, and
-    managers that order certificates read the list then.
+    aiohttp parses the bundle at import time for its default TLS contexts, which delays startup and
+    uses 2 MB. The daemon never uses those contexts: it trusts only the cluster CA, and the ACME
+    client loads the bundle itself.
     """
     kept = {name: os.environ.get(name) for name in _CA_VARIABLES}
     os.environ.update(dict.fromkeys(_CA_VARIABLES, os.devnull))
@@ -62,10 +62,9 @@ def without_system_ca_bundle() -> Generator[None]:
 
 
 def after_start() -> None:
-    """Give back what start-up has left behind; what it has made is never garbage.
+    """Free startup garbage, freeze the surviving objects and resume garbage collection.
 
-    What comes later rarely is: cycles are looked for less often than CPython does by itself, which
-    takes a tenth of a busy manager's time.
+    The thresholds are higher than CPython's, whose frequent collections slow down a busy manager.
     """
     gc.collect()
     gc.freeze()

@@ -1,6 +1,6 @@
-"""How many files and sockets this process may open (getrlimit(2), RLIMIT_NOFILE).
+"""Raises the daemon's limit on open files (RLIMIT_NOFILE, see getrlimit(2)).
 
-`fd_budget` shares them out among the parts of a member.
+`fd_limits` divides this limit among the daemon's components.
 """
 
 from __future__ import annotations
@@ -10,22 +10,22 @@ import resource
 from cluster.model.errors import FailedPreconditionError
 
 LIMIT_MIN = 1024
-"""The lowest that any Linux sets by itself."""
+"""The lowest default limit of any Linux distribution."""
 LIMIT_MAX = 65_536
-REMEDY = "raise LimitNOFILE in the daemon's unit, or `ulimit -Hn`"
+REMEDY = "raise LimitNOFILE in the systemd unit, or the hard limit (`ulimit -Hn`)"
 
 
 def raise_limit() -> int:
-    """Let this process open as many as it may, up to `LIMIT_MAX`; return how many.
+    """Raise the soft limit on open files to the hard limit, at most `LIMIT_MAX`, and return it.
 
     Raises:
-        FailedPrecondition: they are too few for a daemon.
+        FailedPreconditionError: If the hard limit is below `LIMIT_MIN`.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     limit = LIMIT_MAX if hard == resource.RLIM_INFINITY else min(hard, LIMIT_MAX)
     if limit < LIMIT_MIN:
         raise FailedPreconditionError(
-            f"this process may open {limit} files, a daemon needs {LIMIT_MIN}: {REMEDY}"
+            f"the open file limit is {limit}, but the daemon needs at least {LIMIT_MIN}: {REMEDY}"
         )
     if soft < limit:
         resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))

@@ -1,14 +1,14 @@
-"""Gives an ordinary user's daemon the namespaces that it needs (as rootless Docker does).
+"""Creates and enters the namespaces of a rootless daemon, as rootless Docker does.
 
-| namespace | who is in it |
+| namespace | contents |
 |---|---|
-| user, mount | the daemon, its tasks, everything that they mount |
-| network | the node: sandboxes, networks, and a way out by pasta(1) |
+| user, mount | the daemon, its tasks and their mounts |
+| network | the node's sandboxes and networks, with outbound access through pasta(1) |
 
-A process that only sleeps holds them, so that tasks run on when the daemon ends and the next daemon
-finds them; it ends with the daemon of a node that is in no cluster. The daemon itself stays in the
-machine's network, where it reaches the other nodes as any program does; it makes all else in the
-node's (`NodeConfig.node_namespace`), and keeps the way out (`way_out`).
+A sleeping holder process keeps the namespaces alive, so tasks survive a daemon restart. The holder
+exits with the daemon only if the node is not in a cluster. The daemon stays in the host's network
+namespace to reach other nodes, and creates all networks in the node's namespace
+(`NodeConfig.node_namespace`).
 
 Source: user_namespaces(7), unshare(1), nsenter(1), pasta(1).
 """
@@ -35,11 +35,11 @@ from dataplane.kernel.preflight import user_namespace_trouble
 logger = logging.getLogger(__name__)
 
 HOLDER_FILE = "namespaces.pid"
-"""In the run directory; locked by the process whose pid it has."""
+"""File in the run root that contains the holder's PID and is locked by the holder."""
 NODE_FILE = "node"
-"""Beside it: the node's network namespace, for who is in the mount namespace."""
+"""Bind mount of the node's network namespace in the run root, visible in the mount namespace."""
 CHECK_S = 1.0
-"""Between two looks whether somebody holds them."""
+"""Interval between checks that the holder process is running."""
 _START_S_MAX = 10.0
 _POLL_S = 0.01
 _NEEDED = 1 << 12 | 1 << 21
@@ -48,23 +48,27 @@ _HOLD = 'mount --bind /proc/self/ns/net "$0" && exec sleep infinity'
 
 
 def has_capabilities() -> bool:
-    """Return whether this process may make a node where it is."""
+    """Return whether this process has CAP_NET_ADMIN and CAP_SYS_ADMIN, which a node requires."""
     status = Path("/proc/self/status").read_text()
     found = next(line for line in status.splitlines() if line.startswith("CapEff:"))
     return int(found.split()[1], 16) & _NEEDED == _NEEDED
 
 
 def enter(run_root: Path, command: Sequence[str]) -> NoReturn:
-    """Replace this process by `command` in this user's namespaces, which are made if need be.
+    """Execute `command` in this user's namespaces, creating them if necessary. Never returns.
 
-    command: gets the path of the node's network namespace as its last argument.
+    Args:
+        run_root: Directory for the holder's PID file and the namespace mount.
+        command: The path of the node's network namespace is appended as its last argument.
 
     Raises:
-        FailedPrecondition: this machine does not let an ordinary user have them, or lacks pasta.
-        OSError: the run directory cannot be had, or a program is missing.
+        FailedPreconditionError: If unprivileged user namespaces are disabled or pasta is missing.
+        OSError: If the run root cannot be created or a program is missing.
     """
     if shutil.which("pasta") is None:
-        raise FailedPreconditionError("tasks reach the network by pasta: install the package passt")
+        raise FailedPreconditionError(
+            "rootless mode requires pasta for outbound traffic: install the package passt"
+        )
     run_root.mkdir(mode=0o700, parents=True, exist_ok=True)
     node = run_root.resolve() / NODE_FILE
     with (run_root / HOLDER_FILE).open("a+") as file:
@@ -74,35 +78,38 @@ def enter(run_root: Path, command: Sequence[str]) -> NoReturn:
 
 
 async def keep(run_root: Path) -> None:
-    """Let another process hold the namespaces when theirs has ended, until cancelled; from inside.
+    """Restart the holder process whenever it exits, until canceled. Must run inside the namespaces.
 
-    Else the next daemon would make new ones, and reach none of the tasks.
+    Without a holder, the next daemon would create new namespaces and lose access to the running
+    tasks.
     """
     while True:
         await asyncio.sleep(CHECK_S)
         try:
             await asyncio.to_thread(_hold_again, run_root)
         except (OSError, FailedPreconditionError) as error:
-            logger.warning("nobody holds this node's namespaces, will retry: error=%s", error)
+            logger.warning(
+                "failed to restart the namespace holder process, retrying: error=%s", error
+            )
 
 
 def _hold_again(run_root: Path) -> None:
     with (run_root / HOLDER_FILE).open("a+") as file:
         if not _find_holder(file):
-            logger.warning("the process that held this node's namespaces was killed: replacing it")
+            logger.warning("namespace holder process exited, restarting it")
             _hold(file, ["nsenter", f"--net={run_root.resolve() / NODE_FILE}", "sleep", "infinity"])
 
 
 def release(run_root: Path) -> None:
-    """End what holds the namespaces, from inside: nothing is left that runs in them."""
-    delete_namespace(run_root / NODE_FILE)  # pasta ends with it
+    """Delete the network namespace and stop the holder process. Must run inside the namespaces."""
+    delete_namespace(run_root / NODE_FILE)  # this also stops pasta
     with (run_root / HOLDER_FILE).open("a+") as file:
         if holder := _find_holder(file):
             os.kill(holder, signal.SIGTERM)
 
 
 def working_directory() -> str:
-    """Return where relative paths begin; `/` where this user may not be, as after su(1)."""
+    """Return the working directory, or `/` if it is deleted or inaccessible, as after su(1)."""
     try:
         directory = str(Path.cwd())
     except FileNotFoundError:
@@ -111,7 +118,7 @@ def working_directory() -> str:
 
 
 def _find_holder(file: TextIO) -> int:
-    """Return the pid of the process that holds the namespaces; 0: there is none."""
+    """Return the holder's PID. If there is no holder, lock the file and return 0."""
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -121,10 +128,7 @@ def _find_holder(file: TextIO) -> int:
 
 
 def _start_holder(file: TextIO, node: Path) -> int:
-    """Make the namespaces and start the process that holds them; return its pid.
-
-    node: where the network namespace is mounted.
-    """
+    """Create the namespaces, mount the network namespace at `node`, and return the holder's PID."""
     if problem := user_namespace_trouble():
         raise FailedPreconditionError(problem)
     remove_stale_files(node.parent)
@@ -134,10 +138,10 @@ def _start_holder(file: TextIO, node: Path) -> int:
 
 
 def remove_stale_files(run_root: Path) -> None:
-    """Remove by what the next daemon would find processes and networks of earlier namespaces.
+    """Remove the sockets and namespace mounts left in the run root by earlier namespaces.
 
-    It reaches none of them. The sidecars, which run as other users, may live on; they end with
-    this, and so does pasta.
+    A new daemon cannot enter those namespaces. Removing the files also stops pasta and any
+    surviving sidecars, which run under other user IDs.
     """
     for path in (run_root / NODE_FILE, *run_root.glob("*.sock")):
         path.unlink(missing_ok=True)
@@ -145,10 +149,7 @@ def remove_stale_files(run_root: Path) -> None:
 
 
 def _hold(file: TextIO, command: Sequence[str]) -> int:
-    """Start what becomes the process that holds the namespaces and the locked file.
-
-    Returns its pid once it does.
-    """
+    """Start the holder with the locked file, wait until it sleeps, and record and return its PID."""
     holder = subprocess.Popen(
         command,
         cwd="/",
@@ -162,7 +163,7 @@ def _hold(file: TextIO, command: Sequence[str]) -> int:
     while Path(f"/proc/{holder.pid}/comm").read_text().strip() != "sleep":
         if holder.poll() is not None or time.monotonic() > deadline:
             holder.kill()
-            raise FailedPreconditionError("the namespaces of this user's node cannot be made")
+            raise FailedPreconditionError("failed to create the namespaces for the rootless daemon")
         time.sleep(_POLL_S)
     file.truncate(0)
     file.write(str(holder.pid))

@@ -1,4 +1,4 @@
-"""Tells systemd when this daemon serves (sd_notify(3)); its unit has `Type=notify`."""
+"""Notifies systemd that the daemon is ready (sd_notify(3)), for a unit with `Type=notify`."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ _VARIABLE = "NOTIFY_SOCKET"
 
 
 def notify_ready() -> None:
-    """Say that the API answers, if whoever started this daemon waits for that.
+    """Send `READY=1` to the service manager, if NOTIFY_SOCKET is set.
 
-    Nothing that is started later gets the variable: a task could speak for the daemon.
+    The variable is removed, so that tasks cannot send notifications on the daemon's behalf.
 
     Raises:
-        OSError: nobody takes it.
+        OSError: If the notification cannot be sent.
     """
     path = os.environ.pop(_VARIABLE, "")
     if not path:

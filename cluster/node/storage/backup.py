@@ -1,8 +1,8 @@
-"""A backup: everything that one manager is, in one sealed file.
+"""Encodes and decodes backups: the complete state of one manager in an encrypted file.
 
-It holds the cluster's state with its CA and secrets, and the manager's own identity, so that nodes
-know the manager that is restored from it, wherever it then runs. It is encrypted with the cluster's
-backup key, which changes only with `swarm backup-key --rotate`.
+A backup holds the cluster state, including the CA and secrets, and the manager's own identity, so
+nodes recognize the restored manager on any host. It is encrypted with the cluster's backup key,
+which changes only with `swarm backup-key --rotate`.
 """
 
 from __future__ import annotations
@@ -25,45 +25,46 @@ from cluster.state.codec import CorruptStateError, decode_snapshot
 
 _KEY_START = "HWKEY-1-"
 _KEY_DIGITS = 50
-"""Base36 digits of 256 bits."""
+"""Number of base-36 digits that encode 256 bits."""
 
 
 @dataclass(frozen=True, slots=True)
 class Backup:
-    """What is in the file."""
+    """The decrypted content of a backup file."""
 
     made_at: float
-    """Unix time, seconds."""
+    """Creation time in Unix seconds."""
     record: MembershipRecord
     credentials: Credentials
     gossip_secret: bytes = field(repr=False)
     remains: RecoveredState
     state: bytes = field(repr=False)
-    """The replicated state (`cluster.state.codec`)."""
+    """The replicated state, encoded by `cluster.state.codec`."""
 
 
 def format_key(key: bytes) -> str:
-    """Return the key as people keep it."""
+    """Return a backup key in its printable form, `HWKEY-1-` followed by base-36 digits."""
     return _KEY_START + base36(int.from_bytes(key), _KEY_DIGITS)
 
 
 def encrypt_backup(backup: Backup, key: bytes) -> bytes:
-    """Return the file."""
+    """Return the content of a backup file, encrypted with the raw backup key."""
     return seal_file(FileKind.BACKUP, key, msgspec.msgpack.encode(backup))
 
 
 def open_untrusted(data: bytes, key: str) -> Backup:
-    """Return what is in a file, checked.
+    """Decrypt and validate a backup file, given the key in its printable form.
 
     Raises:
-        Invalid: another key, another file, or a damaged one.
+        InvalidArgumentError: If the key is malformed or wrong, or the file is not an intact backup.
     """
     digits = key.strip().removeprefix(_KEY_START)
     try:
         secret = int(digits, 36).to_bytes(32)
     except (ValueError, OverflowError):
         raise InvalidArgumentError(
-            f"the key of a backup begins with {_KEY_START}: that is none"
+            f"invalid backup key: expected {_KEY_START} followed by {_KEY_DIGITS} letters and "
+            "digits"
         ) from None
     try:
         content = open_file(FileKind.BACKUP, secret, "the file", data)
@@ -71,7 +72,7 @@ def open_untrusted(data: bytes, key: str) -> Backup:
         decode_snapshot(backup.state)
         is_whole = is_key_of(backup.credentials.key, backup.credentials.certificate)
     except (StorageError, msgspec.MsgspecError, CorruptStateError, CertificateError) as error:
-        raise InvalidArgumentError(f"this backup cannot be used: {error}") from error
+        raise InvalidArgumentError(f"invalid backup: {error}") from error
     if not is_whole:
-        raise InvalidArgumentError("this backup cannot be used: its key is not its certificate's")
+        raise InvalidArgumentError("invalid backup: its private key does not match its certificate")
     return backup

@@ -1,4 +1,4 @@
-"""Makes the first objects of a new cluster, and the files of a node that joins one."""
+"""Creates the initial objects of a new cluster, and manages a manager's files on disk."""
 
 from __future__ import annotations
 
@@ -25,7 +25,9 @@ from cluster.state.changes import ABSENT, Change, PutCluster, PutNetwork, PutNod
 from cluster.state.codec import decode_changes, encode_changes
 
 BOOTSTRAP_FILE = "bootstrap"
-"""The first transaction of a new cluster, until it is committed: only here is the CA's key then."""
+"""File that holds a new cluster's first transaction, and the only copy of the CA key, until the
+transaction is committed.
+"""
 RAFT_DIRECTORY = "raft"
 DATA_KEY_BYTES = 32
 FIRST_INDEX = 1
@@ -33,13 +35,13 @@ FIRST_INDEX = 1
 
 @dataclass(frozen=True, slots=True)
 class NewCluster:
-    """What `swarm init` makes."""
+    """The credentials and initial objects that `swarm init` creates."""
 
     credentials: Credentials
     node: Node
     cluster: Cluster
     changes: tuple[Change, ...]
-    """The first transaction."""
+    """The first transaction, which stores the cluster, its first node and the ingress network."""
 
 
 def new_cluster(
@@ -53,7 +55,18 @@ def new_cluster(
     now: float,
     rng: Random,
 ) -> NewCluster:
-    """Return a cluster of this one node, nothing written yet."""
+    """Create the CA, keys and initial objects of a one-node cluster, without writing to disk.
+
+    Args:
+        request: The options of `swarm init`.
+        description: Description of the first node.
+        address: The node's advertised IP address.
+        control_port: The node's advertised control port.
+        data_address: The node's data-path IP address.
+        gossip_port: The node's gossip port.
+        now: Unix time in seconds.
+        rng: Generates object IDs. Keys come from the system's secure generator.
+    """
     root = new_root_ca(now)
     meta = Meta(created_at=now, updated_at=now)
     cluster = Cluster(
@@ -101,12 +114,12 @@ def new_cluster(
 
 
 def save_bootstrap(data_root: Path, changes: tuple[Change, ...]) -> None:
-    """Keep the first transaction until it is committed."""
+    """Write a new cluster's first transaction to disk, where it stays until it is committed."""
     write_private(data_root / BOOTSTRAP_FILE, encode_changes(changes))
 
 
 def load_bootstrap(data_root: Path) -> tuple[Change, ...]:
-    """Return the first transaction if it was never seen committed, else nothing."""
+    """Return the saved first transaction, or an empty tuple if there is none."""
     try:
         return decode_changes((data_root / BOOTSTRAP_FILE).read_bytes())
     except FileNotFoundError:
@@ -114,20 +127,20 @@ def load_bootstrap(data_root: Path) -> tuple[Change, ...]:
 
 
 def delete_bootstrap(data_root: Path) -> None:
-    """Delete the kept transaction: it is committed, the CA's key is in Raft now."""
+    """Delete the saved first transaction. Call this only after it has been committed to Raft."""
     (data_root / BOOTSTRAP_FILE).unlink(missing_ok=True)
     sync_directory(data_root)
 
 
 def delete_manager_state(data_root: Path) -> None:
-    """Delete what only managers have: the cluster's state, with its secrets and the CA's key."""
-    for name in (DATA_KEY, BOOTSTRAP_FILE):  # without its key, the rest cannot be read
+    """Delete this node's copy of the cluster state, including the secrets and the CA key."""
+    for name in (DATA_KEY, BOOTSTRAP_FILE):  # first, because the log is unreadable without its key
         (data_root / name).unlink(missing_ok=True)
     shutil.rmtree(data_root / RAFT_DIRECTORY, ignore_errors=True)
 
 
 def data_key(keystore: KeyStore) -> bytes:
-    """Return the key that this manager's log is encrypted with, made when there is none."""
+    """Return the encryption key of this manager's Raft log, creating it if necessary."""
     key = keystore.read(DATA_KEY)
     if not key:
         key = secrets.token_bytes(DATA_KEY_BYTES)

@@ -1,4 +1,4 @@
-"""The settings of one node, frozen when the daemon starts."""
+"""The daemon's settings, which are fixed at startup."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ CONTROL_PORT = 2377
 
 
 class Profile(StrEnum):
-    """Timing of failure detection: for machines on a network, or processes on one machine."""
+    """Failure detection timing: `LAN` for separate hosts, `LOCAL` for daemons on one host."""
 
     LAN = "lan"
     LOCAL = "local"
@@ -22,66 +22,70 @@ class Profile(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class BackupPlan:
-    """Where a manager writes backups by itself."""
+    """The directory, interval and retention of a manager's scheduled backups."""
 
     directory: Path
     every_s: float = 24 * 3600.0
     kept: int = 7
-    """How many; older ones are deleted."""
+    """Number of backups to keep. Older ones are deleted."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeConfig:
-    """What a daemon is told when it starts."""
+    """The daemon's settings, from its flags, environment variables and configuration file."""
 
     data_root: Path = field(default_factory=default_data_root)
     run_root: Path = field(default_factory=default_run_root)
     socket_path: Path | None = None
-    """The API's unix socket; None: `hivewire.sock` in `run_root`."""
+    """Unix socket of the API, or None for `hivewire.sock` in `run_root`."""
     socket_group: str = ""
-    """Group that may use the API beside the owner; empty: the owner's."""
+    """Group that may access the API socket, or "" for the daemon's own group."""
     hostname: str = field(default_factory=socket.gethostname)
     profile: Profile = Profile.LAN
     gossip_port: int = GOSSIP_PORT
     metrics_listen: tuple[str, int] | None = None
-    """Where anybody may read the metrics; None: only on the API's socket."""
+    """TCP address that serves metrics without authentication, or None to disable it."""
     api_listen: tuple[str, int] | None = None
-    """Where users reach the API, with mutual TLS, while this node is a manager; None: nowhere."""
+    """TCP address on which a manager serves the API with mutual TLS, or None to disable it."""
     api_names: tuple[str, ...] = ()
-    """Names and addresses that they use, beside this node's own."""
+    """Additional DNS names and IP addresses for the API's server certificate."""
     published_port_min: int = 1
-    """Lower published ports do not answer where the user is: whoever asks for one is warned."""
+    """Lowest published port that is reachable on the host. Publishing a lower one causes a warning.
+    """
     shared: tuple[Path, ...] = ()
-    """Folders that tasks of image `host` may read, though they lie among people's own files."""
+    """Directories that tasks of image `host` may read, although they are in a private location such
+    as /home.
+    """
     hidden: tuple[Path, ...] = ()
-    """What no task may see, beside this node's own files."""
+    """Paths hidden from all tasks, in addition to the node's own files."""
     is_host_writable: bool = False
-    """Tasks of image `host` see and change the machine's files as any program of their user's."""
+    """Whether tasks of image `host` may read and write every host file that their user can access.
+    """
     allows_ui_actions: bool = False
-    """The live page may scale, restart, roll back and drain."""
+    """Whether the dashboard may scale, restart and roll back services and drain nodes."""
     labels: tuple[tuple[str, str], ...] = ()
     """Engine labels, for placement constraints."""
     shared_images: Path | None = None
-    """Where the images are that this node has in common with others of this machine; None: its own
-    are in the data root."""
+    """Image store shared with other nodes on this host, or None for one in the data root."""
     node_namespace: Path | None = None
-    """Network namespace that networks and published ports are made in; None: the daemon's."""
+    """Network namespace for networks and published ports, or None for the daemon's own."""
     backups: BackupPlan | None = None
-    """None: it writes none."""
+    """Schedule of automatic backups, or None to disable them."""
     registry_relay: Path | None = None
-    """Socket of who asks registries for this node; None: it does so itself."""
+    """Unix socket of a relay that contacts registries for this node, or None to connect directly.
+    """
 
     @property
     def api_socket(self) -> Path:
-        """Return the path that the API listens on."""
+        """The path of the API's Unix socket."""
         return self.socket_path or self.run_root / API_SOCKET_NAME
 
     @property
     def image_root(self) -> Path:
-        """Return the directory of the images."""
+        """The directory of the image store."""
         return self.shared_images or self.data_root / "images"
 
     @property
     def private(self) -> tuple[Path, ...]:
-        """Return everything that no task may see: keys, state, and the way to rule the cluster."""
+        """All paths hidden from tasks: the node's keys, state and API socket, and `hidden`."""
         return (self.data_root, self.run_root, self.api_socket, self.image_root, *self.hidden)

@@ -1,8 +1,8 @@
-"""Whose gossip counts: this node's secret, and the public keys that the managers list.
+"""Loads this node's gossip keys, and lists the public keys of the other members.
 
-The secret is made once, beside the node's certificate, and outlives that: records and packets would
-otherwise have to be signed and sealed anew with each renewal. Who loses it makes another, and tells
-the managers its new public keys when its session begins.
+The secret is created once and is independent of the node's certificate, so a renewal does not
+require signing all records again. If the secret is lost, the node creates a new one and sends the
+new public keys when its next session starts.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _SECRET_BYTES = 32
 
 
 def load(keystore: KeyStore) -> SecretKeys:
-    """Return this node's keys; makes their secret if there is none that can be read."""
+    """Return this node's gossip keys, generating a new secret if none is readable."""
     try:
         secret = keystore.read(GOSSIP_SECRET)
     except OSError:
@@ -30,13 +30,16 @@ def load(keystore: KeyStore) -> SecretKeys:
         secret = secrets.token_bytes(_SECRET_BYTES)
         try:
             keystore.write(GOSSIP_SECRET, secret)
-        except OSError as error:  # a full disk, at the first start after an upgrade
-            logger.warning("secret not kept, the next start makes another: error=%s", error)
+        except OSError as error:  # for example, the disk is full
+            logger.warning(
+                "failed to save the gossip key; a new key will be generated on restart: error=%s",
+                error,
+            )
     return SecretKeys(secret)
 
 
 def member_entries(info: ClusterInfo) -> list[MemberEntry]:
-    """Return the nodes that gossip; one of an older version has no key for it."""
+    """Return the gossip member list: all nodes that have an address and a gossip key."""
     return [
         MemberEntry(node.id, node.address, node.gossip_port, node.data_address, node.gossip_key)
         for node in info.nodes

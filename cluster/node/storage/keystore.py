@@ -1,11 +1,11 @@
-"""This node's own secrets on its disk: plain, or sealed while the cluster locks its managers.
+"""Stores this node's private keys on disk, encrypted while the cluster has autolock enabled.
 
-A random key seals them. That key is in the file `lock`, sealed with the cluster's unlock key, so
-that another unlock key changes one file. A manager that starts finds that file, and can do nothing
-before somebody brings the unlock key: `swarm unlock`.
+The secrets are encrypted with a random key. The file `lock` holds that key, encrypted with the
+cluster's unlock key, so rotating the unlock key changes only one file. A manager that finds this
+file at startup waits for `swarm unlock`.
 
-Invariant: while any secret is sealed, `lock` is there. What a crash interrupts, the next `open` or
-`lock_with` completes.
+Invariant: `lock` exists while any secret is encrypted. If a crash interrupts a change, the next
+`open` or `lock_with` completes it.
 """
 
 from __future__ import annotations
@@ -25,35 +25,37 @@ LOCK_FILE = "lock"
 CERTIFICATES_DIRECTORY = "certificates"
 GOSSIP_SECRET = "gossip.secret"  # noqa: S105  (a file's name)
 DATA_KEY = "raft.key"
-"""Key of a manager's log and snapshots."""
+"""Name of the file with the encryption key of a manager's Raft log and snapshots."""
 
 
 class KeyStore:
-    """The secrets in one data root."""
+    """The certificates and secret keys in a data root, optionally protected by the unlock key."""
 
     def __init__(self, data_root: Path) -> None:
-        """Look at nothing yet."""
+        """Initialize the store without accessing the disk."""
         self.certificates = CertificateDirectory(data_root / CERTIFICATES_DIRECTORY)
         self.root = data_root
         self._key = b""
-        """What secrets are sealed with; empty: they are plain, or nobody has opened them yet."""
+        """Key that encrypts the secrets. Empty if they are unencrypted or the store is still
+        locked.
+        """
         self._unlock_key = b""
 
     @property
     def is_locked(self) -> bool:
-        """Whether nothing can be read before `open`."""
+        """Whether the secrets are encrypted and `open` has not been called yet."""
         if self._key or not (self.root / LOCK_FILE).exists():
             return False
-        # What `lock_with` has only begun, or almost undone, locks nothing.
+        # After an interrupted `lock_with`, the lock file may exist while no secret is encrypted.
         return self.certificates.is_encrypted or any(
             _is_encrypted(self._content(name)) for name in (GOSSIP_SECRET, DATA_KEY)
         )
 
     def open(self, unlock_key: str) -> None:
-        """Make the secrets readable for this process.
+        """Unlock the store for this process with the unlock key (`SWMKEY-1-...`).
 
         Raises:
-            Invalid: that is not the key; in Swarm's words.
+            InvalidArgumentError: If the key is wrong. The message matches Docker's.
         """
         try:
             wanted = parse_unlock_key(unlock_key)
@@ -67,10 +69,11 @@ class KeyStore:
         self._unlock_key = wanted
 
     def lock_with(self, unlock_key: bytes) -> None:
-        """Seal everything so that this key opens it; empty: have it plain. Again: no effect.
+        """Protect all secrets with the raw `unlock_key`, or decrypt them if it is empty.
+        Idempotent.
 
         Raises:
-            OSError: the disk failed; what is there can be read as before.
+            OSError: If a write fails. The secrets remain readable.
         """
         if unlock_key == self._unlock_key:
             return
@@ -85,22 +88,39 @@ class KeyStore:
         self._unlock_key = unlock_key
 
     def discard(self) -> None:
-        """Throw away all that is sealed: nobody has the key. Raises OSError."""
+        """Delete all secrets, the certificates and the lock file, for when the unlock key is lost.
+
+        Raises:
+            OSError: If a file cannot be deleted.
+        """
         self.certificates.remove()
         self.delete(GOSSIP_SECRET, DATA_KEY, LOCK_FILE)
 
     def read(self, name: str) -> bytes:
-        """Return a secret; empty: there is none. Raises OSError."""
+        """Return the decrypted secret in the file `name`, or empty bytes if it does not exist.
+
+        Raises:
+            OSError: If the file is unreadable.
+            StorageError: If the secret cannot be decrypted.
+        """
         content = self._content(name)
         return _decrypt(content, self._key) if _is_encrypted(content) else content
 
     def write(self, name: str, secret: bytes) -> None:
-        """Keep a secret. Raises OSError."""
+        """Store a secret atomically in the file `name`, encrypted if autolock is enabled.
+
+        Raises:
+            OSError: If the write fails.
+        """
         content = seal_file(FileKind.SECRET, self._key, secret) if self._key else secret
         write_private(self.root / name, content)
 
     def delete(self, *names: str) -> None:
-        """Remove secrets. Raises OSError."""
+        """Delete the named secrets, ignoring those that do not exist.
+
+        Raises:
+            OSError: If a file cannot be deleted.
+        """
         for name in names:
             (self.root / name).unlink(missing_ok=True)
         sync_directory(self.root)
@@ -114,7 +134,7 @@ class KeyStore:
         self.certificates.passphrase = key.hex().encode()
 
     def _reencrypt(self, key: bytes) -> None:
-        """Write everything anew, sealed with this key; empty: plain."""
+        """Rewrite all secrets encrypted with `key`, or unencrypted if it is empty."""
         held = {name: self.read(name) for name in (GOSSIP_SECRET, DATA_KEY)}
         credentials = None
         if self.certificates.exists():
@@ -128,7 +148,7 @@ class KeyStore:
 
 
 def _decrypt(encrypted: bytes, key: bytes) -> bytes:
-    """Return what is sealed. Raises StorageFailure: another key, or damage."""
+    """Decrypt a secret. Raises StorageError if the key is wrong or the data is corrupt."""
     return open_file(FileKind.SECRET, key, "the secret", encrypted)
 
 

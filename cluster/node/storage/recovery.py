@@ -1,7 +1,7 @@
-"""Makes this manager the only one of its cluster: with what it has, or from a backup.
+"""Rebuilds Raft with this node as the only manager, from its own state or from a backup.
 
-Id, CA, keys and objects of the cluster stay, so workers come back by themselves, and so do the
-other managers, each with an empty disk. Runs while the node takes no part in a cluster.
+The cluster keeps its ID, CA, keys and objects, so workers reconnect automatically. The other
+managers rejoin with an empty state. The member must be stopped while these functions run.
 """
 
 from __future__ import annotations
@@ -39,12 +39,16 @@ logger = logging.getLogger(__name__)
 
 
 def force_new_cluster(keystore: KeyStore, record: MembershipRecord, now: float) -> None:
-    """Rewrite what this manager has on its disk, so that it leads a cluster of one manager.
+    """Rewrite this manager's Raft state on disk so that it is the only voter.
 
-    record: where it is reached from now on. now: unix time, seconds.
+    Args:
+        keystore: Provides the data root and the encryption key of the Raft log.
+        record: The membership to store, with the manager's new addresses.
+        now: Unix time in seconds.
 
     Raises:
-        FailedPrecondition: it does not have the cluster's state; nothing has changed.
+        FailedPreconditionError: If this manager has no usable copy of the cluster state. Nothing is
+            changed in that case.
     """
     replica = Replica()
     try:
@@ -59,16 +63,24 @@ def force_new_cluster(keystore: KeyStore, record: MembershipRecord, now: float) 
         state_file.save(keystore.root, record)
     except StorageError as failure:
         raise FailedPreconditionError(
-            f"this manager cannot begin anew: {failure}; do it on another one"
+            f"failed to force a new cluster: {failure}; try another manager"
         ) from failure
-    logger.warning("this manager is the only one now: index=%d", remains.index)
+    logger.warning(
+        "forced a new cluster with this node as the only manager: index=%d", remains.index
+    )
 
 
 def restore(keystore: KeyStore, record: MembershipRecord, backup: Backup, now: float) -> None:
-    """Write the consensus of a manager that begins with what is in a backup.
+    """Write the Raft state of a single-manager cluster from a backup.
+
+    Args:
+        keystore: Provides the data root and the encryption key of the Raft log.
+        record: The restored manager's membership, with its new addresses.
+        backup: The decrypted backup.
+        now: Unix time in seconds.
 
     Raises:
-        StorageFailure: the disk failed.
+        StorageError: If the state cannot be written.
     """
     replica = Replica()
     found(
@@ -89,10 +101,15 @@ def restore(keystore: KeyStore, record: MembershipRecord, backup: Backup, now: f
 def pause_if_volumes_are_missing(
     snapshot: Snapshot, node_id: NodeId, data_root: Path
 ) -> list[Change]:
-    """Return the changes that pause a restored manager whose machine lacks its bound volumes.
+    """Return the changes that pause a restored manager whose host lacks its bound volumes.
 
     A backup has the node's identity but not its volumes, so its tasks would start with empty ones.
     Tasks that were already starting are shut down, because a pause affects only new ones.
+
+    Args:
+        snapshot: The restored cluster state.
+        node_id: ID of the restored manager.
+        data_root: The data root in which to look for the volumes.
     """
     volumes = {it.volume for it in all_bindings(snapshot) if it.node == node_id}
     missing = sorted(name for name in volumes if not data_directory(data_root, name).exists())

@@ -1,4 +1,4 @@
-"""Saves this node's membership: one small file, replaced atomically."""
+"""Stores this node's cluster membership in `node.json`, which is replaced atomically."""
 
 from __future__ import annotations
 
@@ -14,35 +14,35 @@ FILE_NAME = "node.json"
 
 
 class CorruptMembershipError(Exception):
-    """The file is there but cannot be read: an operator must look."""
+    """The membership file exists but is unreadable or invalid, so an operator must intervene."""
 
 
 @dataclass(frozen=True, slots=True)
 class MembershipRecord:
-    """A node's place in a cluster."""
+    """A node's persistent cluster membership: its IDs, its addresses and the known managers."""
 
     cluster: ClusterId
     node: NodeId
     listen: str
-    """`host:port` of the control port (managers)."""
+    """The `host:port` on which the control port listens while this node is a manager."""
     address: str
     """Advertised IP address."""
     control_port: int
     data_address: str
     device: str
-    """Network device that had `address`: when it has another one, the node moves with it."""
+    """Interface that had `address`. If its address changes, the node adopts the new one."""
     data_device: str
     managers: tuple[tuple[NodeId, str], ...]
-    """Managers last heard of: (node, `host:port`)."""
+    """The last known managers, as (node ID, `host:port`) pairs."""
     names: tuple[str, ...] = ()
-    """`name:port` that it was told to join at: whoever has moved may be found there."""
+    """The `name:port` addresses given to `swarm join`, used to find managers that have moved."""
 
 
 def load(data_root: Path) -> MembershipRecord | None:
-    """Return the record kept in `data_root`; None: this node is in no cluster.
+    """Return the membership stored in `data_root`, or None if this node is not in a cluster.
 
     Raises:
-        CorruptMembershipError: the file is unreadable.
+        CorruptMembershipError: If the file is unreadable or invalid.
     """
     path = data_root / FILE_NAME
     try:
@@ -50,15 +50,15 @@ def load(data_root: Path) -> MembershipRecord | None:
     except FileNotFoundError:
         return None
     except (OSError, msgspec.MsgspecError) as error:
-        raise CorruptMembershipError(f"{path} cannot be read: {error}") from error
+        raise CorruptMembershipError(f"failed to read {path}: {error}") from error
 
 
 def save(data_root: Path, record: MembershipRecord) -> None:
-    """Keep `record`: on disk when this returns."""
+    """Write the membership file atomically and sync it to disk."""
     write_private(data_root / FILE_NAME, msgspec.json.format(msgspec.json.encode(record)))
 
 
 def delete(data_root: Path) -> None:
-    """Forget the membership."""
+    """Delete the membership file, if it exists."""
     (data_root / FILE_NAME).unlink(missing_ok=True)
     sync_directory(data_root)

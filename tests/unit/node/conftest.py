@@ -1,4 +1,4 @@
-"""Nodes and their managers on one loop: a busy machine costs them no time."""
+"""Runs these tests on an event loop whose timeouts are unaffected by load on the host."""
 
 from __future__ import annotations
 

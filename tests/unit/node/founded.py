@@ -1,4 +1,4 @@
-"""A cluster that was just founded, for tests that need one as it is made."""
+"""A newly initialized one-node cluster, shared by tests."""
 
 from __future__ import annotations
 

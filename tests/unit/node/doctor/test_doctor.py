@@ -1,4 +1,4 @@
-"""What `hivewire doctor` says of a machine, and of its ways to other nodes."""
+"""The findings of `hivewire doctor` about ports and connectivity."""
 
 from __future__ import annotations
 
@@ -30,11 +30,13 @@ NODE = NodeInfo(
 ALIVE = MemberView("b", State.ALIVE, "10.0.0.2", 7946, "10.0.0.2", 1, 5.0, round_trip_s=0.0004)
 
 
-def test_ports_of_others() -> None:
+def test_port_conflict_names_program_and_remedy() -> None:
     ports = {("tcp", 22): "sshd", ("tcp", 2377): "dockerd", ("udp", 4789): "", ("udp", 7947): "wg"}
     found = diagnose_ports(ports)
     assert [verdict for verdict, _ in found] == [Severity.ERROR] * 2
-    assert found[0][1].startswith("dockerd has port 2377/tcp: stop it, or give `swarm init`")
+    assert found[0][1].startswith(
+        "port 2377/tcp is in use by dockerd: stop that program, or pass --listen-addr"
+    )
     assert "--encrypted-path-port" in found[1][1]
     ((verdict, text),) = diagnose_ports({("udp", 4789): ""})
     assert (verdict, "4789/udp" in text) == (Severity.OK, True)
@@ -43,21 +45,23 @@ def test_ports_of_others() -> None:
 @pytest.mark.parametrize(
     ("view", "verdict", "words"),
     [
-        (ALIVE, Severity.OK, "answers in 0.4 ms"),
-        (replace(ALIVE, round_trip_s=None), Severity.OK, "lives"),
+        (ALIVE, Severity.OK, "responds in 0.4 ms"),
+        (replace(ALIVE, round_trip_s=None), Severity.OK, "alive"),
         (replace(ALIVE, is_relay_only=True), Severity.ERROR, "ufw allow 7946/udp"),
-        (replace(ALIVE, state=State.SUSPECT), Severity.WARNING, "for some seconds"),
+        (replace(ALIVE, state=State.SUSPECT), Severity.WARNING, "for several seconds"),
         (replace(ALIVE, state=State.DEAD), Severity.ERROR, "hivewire daemon"),
-        (None, Severity.ERROR, "does not answer"),
+        (None, Severity.ERROR, "does not respond"),
     ],
 )
-def test_members(view: MemberView | None, verdict: Severity, words: str) -> None:
+def test_gossip_state_determines_severity_and_text(
+    view: MemberView | None, verdict: Severity, words: str
+) -> None:
     found = diagnose_member(NODE, view)
     assert found[:2] == ("gossip", verdict)
     assert words in found[2]
 
 
-def test_a_blocked_tunnel_is_named() -> None:
+def test_missing_or_expired_handshake_is_reported() -> None:
     def judge(handshake_at: float | None) -> tuple[Severity, str]:
         tunnel = Tunnel(b"", handshake_at, 0, 0)
         tunnels = LocalTunnels(1000.0, True, {NODE.id: tunnel})
@@ -66,31 +70,31 @@ def test_a_blocked_tunnel_is_named() -> None:
 
     verdict, text = judge(None)
     assert verdict is Severity.ERROR
-    assert text.startswith("no handshake with node web2 ever")
+    assert text.startswith("WireGuard handshake with node web2 never succeeded")
     assert "--dport 7947" in text
-    assert "any more" in judge(100.0)[1]
+    assert "has expired" in judge(100.0)[1]
     assert judge(900.0)[0] is Severity.OK
     assert diagnose_tunnel(NODE, LocalTunnels(1000.0, True), 7947) == []
 
 
 @pytest.mark.parametrize(
     ("longest", "words"),
-    [(1500, "1500 bytes pass"), (1420, "`ip link set eth1 mtu 1420`"), (0, "ufw allow 4789/udp")],
+    [(1500, "path MTU 1500"), (1420, "`ip link set eth1 mtu 1420`"), (0, "ufw allow 4789/udp")],
 )
-def test_paths(longest: int, words: str) -> None:
+def test_reduced_path_mtu_is_reported_with_remedy(longest: int, words: str) -> None:
     ((_, verdict, text),) = diagnose_path(NODE, PathMtus(1500, {2: longest}), 4789, "eth1")
     assert verdict is (Severity.OK if longest == 1500 else Severity.ERROR)
     assert words in text
     assert diagnose_path(NODE, PathMtus(1500), 4789, "eth1") == []
 
 
-def test_clocks() -> None:
+def test_clock_skew_determines_severity() -> None:
     found = [diagnose_clock(ahead_s)[1:] for ahead_s in (0.4, 5.0, -3600.0)]
     assert [verdict for verdict, _ in found] == [Severity.OK, Severity.WARNING, Severity.ERROR]
     assert "3600 s behind" in found[2][1]
 
 
-def test_a_node_without_manager() -> None:
+def test_missing_session_is_reported_with_last_error() -> None:
     session = ClientStats(None, 1, 3, "manager m1 at 10.0.0.1:2377 cannot be reached", 0)
     _, verdict, text = diagnose_session(session)
     assert verdict is Severity.ERROR
@@ -98,10 +102,10 @@ def test_a_node_without_manager() -> None:
     assert diagnose_session(replace(session, manager=NodeId("m1")))[1] is Severity.OK
 
 
-def test_what_is_well_takes_one_line() -> None:
-    passed = [("gossip", Severity.OK, "lives"), ("data", Severity.OK, "1500 bytes pass")]
+def test_passed_checks_are_combined_into_one_finding() -> None:
+    passed = [("gossip", Severity.OK, "alive"), ("data", Severity.OK, "path MTU 1500")]
     found = summarize("web2", [*passed, ("clock", Severity.WARNING, "wrong")])
     assert [(f.check, f.text) for f in found] == [
-        ("link", "lives; 1500 bytes pass"),
+        ("link", "alive; path MTU 1500"),
         ("clock", "wrong"),
     ]

@@ -1,4 +1,4 @@
-"""The leader's loop for certificates: waits for nodes, and stores why it failed."""
+"""The leader's ACME loop: waiting for nodes and recording failures."""
 
 from __future__ import annotations
 
@@ -45,10 +45,10 @@ async def test_validation_waits_for_the_nodes_that_are_up(caplog: pytest.LogCapt
     answered = await loop.advance(directory, placed, 5.0 + PROPAGATION_S_MAX)
     assert answered.order is not None
     assert answered.order.is_answered
-    assert "going on without: nodes=late" in caplog.text
+    assert "validating anyway: nodes=late" in caplog.text
 
 
-async def test_why_there_is_no_certificate_is_stored_and_logged(
+async def test_order_failure_is_stored_and_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     replica = Replica()
@@ -69,4 +69,4 @@ async def test_why_there_is_no_certificate_is_stored_and_logged(
     assert found.error.startswith("http://127.0.0.1:1/dir: Cannot connect")
     assert (found.failures, found.retry_at) == (1, 15.0)
     assert replica.snapshot().cluster is not None
-    assert "certificate failed, will retry: names=a.org retry_s=10" in caplog.text
+    assert "failed to obtain certificate, retrying: names=a.org retry_s=10" in caplog.text

@@ -25,7 +25,7 @@ from tests.fakes.consensus import LocalConsensus
 from tests.unit.virtual_time import virtual
 
 
-async def test_a_cluster_of_an_older_version_gets_a_key_for_its_allocations() -> None:
+async def test_leader_creates_allocation_key_when_missing() -> None:
     replica = Replica()
     proposer = Proposer(LocalConsensus(replica))
     cluster = Cluster(ClusterId("c"), ClusterSpec(), b"", b"", JoinTokens("", ""))
@@ -50,7 +50,7 @@ async def test_a_cluster_of_an_older_version_gets_a_key_for_its_allocations() ->
 
 @pytest.mark.parametrize("step_s", [-3000, 3000])
 @virtual
-async def test_a_silent_node_gets_its_grace_however_the_clock_is_set(step_s: int) -> None:
+async def test_heartbeat_grace_period_is_unaffected_by_clock_steps(step_s: int) -> None:
     replica, epoch = Replica(), 1_800_000_000.0
     proposer = Proposer(LocalConsensus(replica))
     spec, meta = NodeSpec(Role.WORKER), Meta(created_at=epoch)

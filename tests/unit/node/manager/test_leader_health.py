@@ -1,4 +1,4 @@
-"""A leader that the other managers cannot report to hands over."""
+"""Leadership transfer when the other managers cannot report to the leader."""
 
 from __future__ import annotations
 
@@ -38,10 +38,10 @@ def test_a_majority_is_more_than_half_of_all_managers(
 
 
 class Manager:
-    """One of three managers; the others report once a second, unless it does not hear them."""
+    """One of three managers. The other two report every second until they become silent."""
 
     def __init__(self, silent_since: dict[str, float]) -> None:
-        """deaf_to: from when on each of them is not heard."""
+        """Store the loop time at which each of the other managers stops reporting."""
         self.silent_since = silent_since
         self.handed_over: list[float] = []
         self.refusals = 0
@@ -65,18 +65,18 @@ class Manager:
         self.handed_over.append(asyncio.get_running_loop().time())
         if self.refusals:
             self.refusals -= 1
-            raise UnavailableError("nobody has everything")
+            raise UnavailableError("no follower is up to date")
 
 
 @virtual
-async def test_a_leader_that_hears_one_of_two_leads_on() -> None:
+async def test_leader_stays_when_one_of_two_followers_reports() -> None:
     manager = Manager({"m3": 0.0})
     await manager.lead(60.0)
     assert not manager.handed_over
 
 
 @virtual
-async def test_a_leader_that_hears_nobody_any_more_hands_over() -> None:
+async def test_leadership_is_transferred_when_all_reports_stop() -> None:
     manager = Manager({"m2": 20.0, "m3": 21.0})
     await manager.lead(31.0)
     assert (
@@ -87,7 +87,7 @@ async def test_a_leader_that_hears_nobody_any_more_hands_over() -> None:
 
 
 @virtual
-async def test_two_reports_that_are_late_are_no_reason() -> None:
+async def test_leader_stays_when_reports_are_briefly_late() -> None:
     manager = Manager({"m2": 20.0, "m3": 20.0})
     asyncio.get_running_loop().call_at(
         20.0 + REPORT_TIMEOUT_S + CHECK_S / 2, manager.silent_since.clear
@@ -97,11 +97,11 @@ async def test_two_reports_that_are_late_are_no_reason() -> None:
 
 
 @virtual
-async def test_it_is_more_patient_each_time_until_it_is_heard() -> None:
+async def test_timeout_doubles_until_a_majority_reports() -> None:
     clock = asyncio.get_running_loop().time
     manager = Manager({"m2": 0.0, "m3": 0.0})
     waited: list[float] = []
-    for _ in range(4):  # four terms, each as long as it takes
+    for _ in range(4):  # four terms, each lasting until the transfer
         begun = clock()
         await manager.lead(2.0 ** len(waited) * REPORT_TIMEOUT_S + 1.5 * CHECK_S)
         waited += [at - begun for at in manager.handed_over]
@@ -117,9 +117,9 @@ async def test_it_is_more_patient_each_time_until_it_is_heard() -> None:
 
 
 @virtual
-async def test_it_tries_again_where_nobody_takes_over(caplog: pytest.LogCaptureFixture) -> None:
+async def test_failed_transfer_is_retried(caplog: pytest.LogCaptureFixture) -> None:
     manager = Manager({"m2": 0.0, "m3": 0.0})
     manager.refusals = 1
     await manager.lead(20.0)
     assert len(manager.handed_over) >= 2
-    assert "nobody has everything" in caplog.text
+    assert "no follower is up to date" in caplog.text

@@ -1,4 +1,4 @@
-"""Whose votes the leader takes back."""
+"""Selection of the Raft voters that the leader removes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from cluster.state.snapshot import Snapshot
 from tests.unit.node.founded import MADE
 
 
-def test_only_managers_vote() -> None:
+def test_demoted_and_removed_nodes_are_stale_voters() -> None:
     roles = {"a": Role.MANAGER, "b": Role.WORKER, "c": Role.WORKER}
     nodes = {
         NodeId(i): Node(NodeId(i), NodeSpec(role), NodeDescription(i)) for i, role in roles.items()

@@ -1,4 +1,4 @@
-"""Which addresses a node takes, and what it refuses before it has changed anything."""
+"""Address selection, and validation before init or join changes anything."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ INTERFACES = {
 }
 ANYWHERE = ("0.0.0.0", 2377)
 ELSEWHERE = "192.0.2.7"
-"""TEST-NET-1 (RFC 5737): no machine's."""
+"""An address in TEST-NET-1 (RFC 5737), which no host has."""
 
 
 @pytest.mark.parametrize(
@@ -40,11 +40,11 @@ ELSEWHERE = "192.0.2.7"
         ("", "172.16.0.9"),
     ],
 )
-def test_data_path_is_any_address_of_this_machine(requested: str, chosen: str) -> None:
+def test_data_path_accepts_any_local_address(requested: str, chosen: str) -> None:
     assert addresses.choose_data_path(requested, "172.16.0.9", INTERFACES) == chosen
 
 
-def test_data_path_of_another_machine_is_refused() -> None:
+def test_data_path_rejects_nonlocal_address() -> None:
     with pytest.raises(InvalidArgumentError, match=r"192.0.2.7 is not on any interface"):
         addresses.choose_data_path(ELSEWHERE, "10.0.0.1", INTERFACES)
 
@@ -57,11 +57,11 @@ def test_data_path_of_another_machine_is_refused() -> None:
         ("192.168.7.1:99", ("192.168.7.1", 99)),
     ],
 )
-def test_any_address_of_this_machine_is_advertised(requested: str, chosen: tuple[str, int]) -> None:
+def test_any_local_address_can_be_advertised(requested: str, chosen: tuple[str, int]) -> None:
     assert addresses.choose_advertised(requested, ANYWHERE, INTERFACES) == chosen
 
 
-def test_an_address_that_is_translated_is_advertised_and_kept() -> None:
+def test_nat_address_is_advertised_and_kept() -> None:
     assert addresses.choose_advertised(ELSEWHERE, ANYWHERE, INTERFACES) == (ELSEWHERE, 2377)
     assert addresses.is_behind_nat(ELSEWHERE, INTERFACES)
     assert not addresses.is_behind_nat("10.0.0.2", INTERFACES)
@@ -70,7 +70,7 @@ def test_an_address_that_is_translated_is_advertised_and_kept() -> None:
     assert addresses.follow(record, INTERFACES) == record
 
 
-def test_one_interface_with_several_addresses_leaves_no_doubt_which_is_meant() -> None:
+def test_advertised_address_is_chosen_only_with_a_single_interface() -> None:
     one = {"lo": ("127.0.0.1",), "eth0": ("10.0.0.1", "10.0.0.2")}
     assert addresses.choose_advertised("", ANYWHERE, one) == ("10.0.0.1", 2377)
     with pytest.raises(InvalidArgumentError, match=r"10.0.0.1 on eth0 and 172.16.0.1 on eth1"):
@@ -88,14 +88,12 @@ def test_one_interface_with_several_addresses_leaves_no_doubt_which_is_meant() -
         (("100.64.1.0/24", "10.0.0.0/8", "172.17.0.0/16"), "240.0.0.0/12"),
     ],
 )
-def test_a_cluster_takes_a_gateway_pool_that_its_first_machine_does_not_use(
-    used: tuple[str, ...], chosen: str
-) -> None:
+def test_default_gateway_pool_avoids_host_networks(used: tuple[str, ...], chosen: str) -> None:
     networks = [IPv4Network(text) for text in used]
     assert addresses.choose_gateway_pool("", ("10.0.0.0/8",), networks) == chosen
 
 
-def test_a_gateway_pool_that_was_asked_for_must_be_free() -> None:
+def test_requested_gateway_pool_is_rejected_when_it_overlaps() -> None:
     networks = [IPv4Network("10.16.3.0/24")]
     requested = "10.32.0.0/12"
     assert addresses.choose_gateway_pool(requested, ("10.0.0.0/8",), networks) == requested
@@ -118,21 +116,22 @@ RECORD = MembershipRecord(
 )
 
 
-def test_a_node_stays_at_addresses_that_the_machine_has() -> None:
+def test_addresses_are_kept_while_the_host_has_them() -> None:
     assert addresses.follow(RECORD, INTERFACES) == RECORD
     bridged = {"br0": ("10.0.0.1",), "eth1": ("172.16.0.9", "172.16.0.1")}
     assert addresses.follow(RECORD, bridged) == replace(RECORD, device="br0")
 
 
-def test_a_node_moves_to_the_new_address_of_its_device() -> None:
+def test_node_adopts_new_address_of_its_interface() -> None:
     moved = addresses.follow(RECORD, {"eth0": ("10.0.0.77",), "eth1": ("172.16.0.1",)})
     assert moved == replace(RECORD, listen="10.0.0.77:2377", address="10.0.0.77")
     assert addresses.follow(moved, {"eth0": ("10.0.0.77",), "eth1": ("172.16.0.1",)}) == moved
 
 
-def test_a_node_does_not_move_to_another_device() -> None:
+def test_node_does_not_adopt_address_of_another_interface() -> None:
     with pytest.raises(
-        InvalidArgumentError, match=r"10\.0\.0\.1 any more.*eth0 has no other: give the address"
+        InvalidArgumentError,
+        match=r"10\.0\.0\.1 is no longer on any.*eth0 has no other address: restore",
     ):
         addresses.follow(RECORD, {"docker0": ("172.17.0.1",), "eth1": ("172.16.0.1",)})
 
@@ -152,7 +151,7 @@ def check_unchanged(node: Node, data_root: Path) -> None:
         ),
     ],
 )
-async def test_init_with_an_address_of_another_machine_changes_nothing(
+async def test_init_with_nonlocal_address_changes_nothing(
     tmp_path: Path, request_: InitRequest, why: str
 ) -> None:
     node = Node(NodeConfig(data_root=tmp_path, run_root=tmp_path), LIMIT_MIN)
@@ -162,7 +161,7 @@ async def test_init_with_an_address_of_another_machine_changes_nothing(
 
 
 @pytest.mark.parametrize("kind", ["control", "gossip", "gossip udp"])
-async def test_init_with_a_taken_port_changes_nothing(tmp_path: Path, kind: str) -> None:
+async def test_init_with_port_in_use_changes_nothing(tmp_path: Path, kind: str) -> None:
     type_ = socket.SOCK_DGRAM if kind == "gossip udp" else socket.SOCK_STREAM
     with socket.socket(socket.AF_INET, type_) as other:
         other.bind(("127.0.0.1", 0))
@@ -177,15 +176,13 @@ async def test_init_with_a_taken_port_changes_nothing(tmp_path: Path, kind: str)
         request = InitRequest(
             listen_address=f"127.0.0.1:{control}", advertise_address=f"127.0.0.1:{control}"
         )
-        with pytest.raises(ConflictError, match=f"port {taken}/.* is taken"):
+        with pytest.raises(ConflictError, match=f"port {taken}/.* is unavailable"):
             await node.swarm_init(request)
     check_unchanged(node, tmp_path)
 
 
 @pytest.mark.parametrize("is_rootless", [False, True])
-async def test_the_udp_port_that_a_node_uses_outside_must_be_free(
-    tmp_path: Path, is_rootless: bool
-) -> None:
+async def test_init_fails_when_data_path_port_is_in_use(tmp_path: Path, is_rootless: bool) -> None:
     own_namespace = Path("/proc/self/ns/net") if is_rootless else None
     config = NodeConfig(
         data_root=tmp_path, run_root=tmp_path, gossip_port=free_port(), node_namespace=own_namespace
@@ -199,12 +196,12 @@ async def test_the_udp_port_that_a_node_uses_outside_must_be_free(
             if is_rootless
             else replace(free, data_path_port=taken)
         )
-        with pytest.raises(ConflictError, match=f"port {taken}/udp .* is taken"):
+        with pytest.raises(ConflictError, match=f"port {taken}/udp .* is unavailable"):
             await Node(config, LIMIT_MIN).swarm_init(request)
     check_unchanged(Node(config, LIMIT_MIN), tmp_path)
 
 
-async def test_join_with_an_address_of_another_machine_asks_no_manager(tmp_path: Path) -> None:
+async def test_join_with_nonlocal_address_contacts_no_manager(tmp_path: Path) -> None:
     node = Node(NodeConfig(data_root=tmp_path, run_root=tmp_path), LIMIT_MIN)
     with socket.create_server(("127.0.0.1", 0)) as manager:
         manager.setblocking(False)

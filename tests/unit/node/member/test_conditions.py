@@ -1,4 +1,4 @@
-"""Measurements of this machine, and the findings of `doctor` about them."""
+"""Resource measurements of the host, and the findings of `hivewire doctor` about them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_disk_is_measured_before_the_data_root_exists(tmp_path: Path) -> None:
     ("resource", "used", "verdict", "words"),
     [
         (Resource.DISK_INODES, 950, Severity.ERROR, "50 of 1000 inodes free"),
-        (Resource.DISK_INODES, 100, Severity.WARNING, "DiskPressure lasts"),
+        (Resource.DISK_INODES, 100, Severity.WARNING, "DiskPressure remains set"),
         (Resource.CONNTRACK_ENTRIES, 799, Severity.OK, "799 of 1000"),
         (Resource.CONNTRACK_ENTRIES, 800, Severity.WARNING, "nf_conntrack_max=2000"),
         (Resource.NEIGHBOR_ENTRIES, 800, Severity.WARNING, "gc_thresh3=2000"),

@@ -1,4 +1,4 @@
-"""What a node says of its edge: whose clients got no replica, and when certificates end."""
+"""Warnings and certificate expiry times reported for the HTTPS proxy."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def counted(name: str, **failures: int) -> RouteStats:
     return RouteStats(443, name, failures=failures)
 
 
-def test_clients_without_a_replica_since_the_last_look() -> None:
+def test_new_failures_counts_only_backend_failures_since_last_poll() -> None:
     before = counted("a.org", no_replica=2, handshake=1), counted("b.org", no_replica=1)
     after = (
         counted("a.org", no_replica=5, handshake=9),
@@ -37,11 +37,11 @@ def test_clients_without_a_replica_since_the_last_look() -> None:
     }
 
 
-def test_warnings_are_few(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_warnings_are_rate_limited(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     proxy = HttpsProxy(tmp_path)
     proxy.warn({("a.org", Failure.CONNECTION_REFUSED): 4}, 0.0)
     assert caplog.messages == [
-        "its tasks do not listen on the port of label hivewire.https.port: name=a.org clients=4"
+        "connection to task refused, check the label hivewire.https.port: name=a.org clients=4"
     ]
     many = {(f"{number}.org", Failure.NO_REPLICA): 1 for number in range(2 * WARNINGS_MAX)}
     for at, number in ((1.0, WARNINGS_MAX), (2.0, 2 * WARNINGS_MAX), (3.0, 2 * WARNINGS_MAX)):
@@ -51,7 +51,7 @@ def test_warnings_are_few(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> N
     assert len(caplog.messages) == 2 + 2 * WARNINGS_MAX
 
 
-def test_each_name_has_the_end_of_its_certificate() -> None:
+def test_expiries_omit_hostnames_without_valid_certificate() -> None:
     pair = authority().issue("a.org")
     names = {"a.org": "pair", "b.org": "broken", "c.org": ""}
     port = ProxyPort(443, tuple(ProxyRoute(n, (), ProtocolMode.HTTP, c) for n, c in names.items()))

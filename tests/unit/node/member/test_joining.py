@@ -1,4 +1,4 @@
-"""A node joins until it is in: with the same key, unless what it was by that key was removed."""
+"""Join retries, which reuse the node's key unless its node was removed, and join tokens."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.unit.node.founded import MADE
 
 
 class LosingProposer(Proposer):
-    """Commits, and loses the outcome while `loses`."""
+    """A proposer that commits, but reports an unknown outcome while `loses` is set."""
 
     loses = False
 
@@ -37,7 +37,7 @@ class LosingProposer(Proposer):
         return index
 
 
-async def test_a_key_whose_node_was_removed_is_replaced(tmp_path: Path) -> None:
+async def test_join_uses_new_key_after_its_node_was_removed(tmp_path: Path) -> None:
     world = World(tmp_path / "world", lambda: datetime.now(UTC).timestamp())
     world.proposer = proposer = LosingProposer(LocalConsensus(world.replica))
     node = Node(
@@ -49,7 +49,7 @@ async def test_a_key_whose_node_was_removed_is_replaced(tmp_path: Path) -> None:
             (manager.address,), world.cluster.join_tokens.worker, listen_address="127.0.0.1:2377"
         )
         known = set(world.snapshot().nodes)
-        for _ in range(2):  # the second time, by another key
+        for _ in range(2):  # the second round uses a new key
             proposer.loses = True
             with pytest.raises(UnavailableError, match="the outcome is unknown"):
                 await node.swarm_join(request)
@@ -60,8 +60,8 @@ async def test_a_key_whose_node_was_removed_is_replaced(tmp_path: Path) -> None:
                 await node.swarm_join(request)
 
 
-def test_a_new_token_names_the_root_that_signs(tmp_path: Path) -> None:
-    """Managers show that one to who joins: also while another is on its way out."""
+def test_new_token_pins_the_signing_root(tmp_path: Path) -> None:
+    """During a CA rotation, managers present the signing root to joining nodes."""
     following = replace(next_root(b"", b"", MADE.cluster.meta.created_at), is_signing=True)
     node = Node(NodeConfig(data_root=tmp_path, run_root=tmp_path), LIMIT_MIN)
     token = parse_token_untrusted(node.new_join_token(replace(MADE.cluster, next_ca=following)))

@@ -1,4 +1,4 @@
-"""What a daemon tells Prometheus: all that its parts count, documented, in a form that parses."""
+"""The daemon's metrics are complete, documented and parseable by Prometheus."""
 
 from __future__ import annotations
 
@@ -45,18 +45,18 @@ from gossip.views import Counters, GossipStats, ShellCounters
 DOCUMENT = Path(__file__).parents[4] / "docs" / "metrics.md"
 SUBJECTS = (*CATALOG, ("API", API))
 NOT_EXPORTED = {"ticks"}
-"""Counts that tell an operator nothing."""
+"""Counters that are of no use to an operator."""
 
 
 class Filler:
-    """Makes statistics in which every number is another one."""
+    """Creates statistics objects in which every number is unique."""
 
     def __init__(self) -> None:
         self.numbers: dict[int, str] = {}
         self._next = count(1001)
 
     def fill(self, kind: type[Any], **given: object) -> Any:  # noqa: ANN401
-        """Return a value of a dataclass, its plain numbers filled in."""
+        """Return an instance of a dataclass with unique values in its numeric fields."""
         hints = get_type_hints(kind)
         for field in dataclasses.fields(kind):
             if field.name not in given and hints[field.name] in (int, float):
@@ -123,7 +123,7 @@ def values(found: list[MetricFamily]) -> Mapping[str, float]:
     }
 
 
-def test_everything_that_is_counted_is_told() -> None:
+def test_every_counter_is_exported() -> None:
     fill = Filler()
     series = {round(value) for value in values(everything(fill)).values()}
     in_ms = {number for number, name in fill.numbers.items() if name.endswith("_ms")}
@@ -140,7 +140,7 @@ def test_both_formats_parse_and_agree() -> None:
     assert text == opened
 
 
-def test_values() -> None:
+def test_samples_have_expected_labels_and_values() -> None:
     series = values(everything(Filler()))
     assert series["hivewire_worker_tasks[('state', 'running')]"] == 5
     assert series["hivewire_worker_tasks[('state', 'failed')]"] == 0
@@ -160,7 +160,7 @@ def test_renamed_metrics_are_also_exported_under_their_old_names() -> None:
         assert samples[old_name] == samples[name] != ()
 
 
-def test_many_names_are_few_labels() -> None:
+def test_hostname_series_are_limited() -> None:
     names = [f"{number:04}.org" for number in range(NAMES_MAX + 5)]
     routes = tuple(RouteStats(443, name, 1, 1, {"handshake": 1}) for name in names)
     found = collect(
@@ -176,7 +176,7 @@ def test_many_names_are_few_labels() -> None:
     }
 
 
-def test_a_node_that_never_answered_is_seen() -> None:
+def test_peer_without_handshake_is_counted_as_silent() -> None:
     series = values(everything(Filler()))
     assert series["hivewire_tunnel_nodes[('state', 'silent')]"] == 1
     stamp = "hivewire_tunnel_last_handshake_timestamp_seconds"
@@ -194,7 +194,7 @@ def test_series_of_tunnels_are_limited() -> None:
     assert series["hivewire_tunnel_nodes[('state', 'answered')]"] == 5000
 
 
-def test_outside_a_cluster_the_process_is_told() -> None:
+def test_only_process_metrics_are_exported_outside_a_cluster() -> None:
     series = values(families(read_process(), None, None))
     assert series["process_resident_memory_bytes"] > 1 << 20
     assert 0 < series["process_open_fds"] < 10_000

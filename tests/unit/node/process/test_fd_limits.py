@@ -1,4 +1,4 @@
-"""The descriptors of a daemon suffice for all that may be open at a time."""
+"""Division of the file descriptor limit among the daemon's components."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from cluster.node.process.open_files import LIMIT_MAX, LIMIT_MIN
 
 
 @pytest.mark.parametrize("limit", [LIMIT_MIN, 4096, 20_000, LIMIT_MAX])
-def test_the_parts_are_no_more_than_the_whole(limit: int) -> None:
+def test_shares_do_not_exceed_the_limit(limit: int) -> None:
     budget = divide_fd_limit(limit)
     assert budget.total <= limit
     assert budget.own >= 256
@@ -19,11 +19,11 @@ def test_the_parts_are_no_more_than_the_whole(limit: int) -> None:
     assert min(budget.port.handshakes, budget.port.strangers, budget.port.raft) >= 30
 
 
-def test_a_thousand_nodes_need_no_more_than_4096() -> None:
+def test_limit_of_4096_allows_1000_sessions() -> None:
     assert divide_fd_limit(4096).sessions >= 1000
 
 
-def test_the_usual_limit_is_enough_for_the_largest_cluster() -> None:
+def test_maximum_limit_allows_the_largest_cluster() -> None:
     budget = divide_fd_limit(LIMIT_MAX)
     assert budget.port == PortLimits()
     assert budget.sessions >= INDEX_MAX

@@ -1,4 +1,4 @@
-"""What the HTTP servers log."""
+"""Shortening and rate limiting of the HTTP servers' log records."""
 
 from __future__ import annotations
 
@@ -30,18 +30,18 @@ def test_a_malformed_request_is_one_line_and_a_bug_keeps_its_traceback(
 ) -> None:
     for error in (BadStatusLine("GET %s\x00"), ValueError("ours")):
         try:
-            raise error  # noqa: TRY301  (what is logged is one that is being handled)
+            raise error  # noqa: TRY301 - `exception` needs an active exception
         except Exception:
             LOGGER.exception("Error handling request from %s", "192.0.2.1")
     malformed, bug = caplog.records
     assert malformed.exc_info is None
     assert malformed.levelno == logging.INFO
-    assert malformed.getMessage().startswith("malformed request refused: reason=")
+    assert malformed.getMessage().startswith("malformed request rejected: reason=")
     assert "\n" not in malformed.getMessage()
     assert bug.exc_info is not None
 
 
-def test_callers_cannot_fill_the_disk() -> None:
+def test_info_records_are_rate_limited() -> None:
     now = 0.0
     lines = http_log.RateLimitedLog(lambda: now)
 
@@ -55,7 +55,7 @@ def test_callers_cannot_fill_the_disk() -> None:
     assert passes(logging.INFO) == f"refused: address=192.0.2.1 suppressed={2000 - 500}"
 
 
-async def test_a_caller_that_hangs_up_is_one_line(caplog: pytest.LogCaptureFixture) -> None:
+async def test_client_disconnect_is_logged_as_one_line(caplog: pytest.LogCaptureFixture) -> None:
     has_come, is_over = asyncio.Event(), asyncio.Event()
 
     async def late(request: web.Request) -> web.StreamResponse:
@@ -85,4 +85,4 @@ async def test_a_caller_that_hangs_up_is_one_line(caplog: pytest.LogCaptureFixtu
     (line,) = [record for record in caplog.records if record.name == LOGGER.name]
     assert line.exc_info is None
     assert line.levelno == logging.INFO
-    assert line.getMessage().startswith("a caller did not wait for its answer: reason=")
+    assert line.getMessage().startswith("client disconnected before the response: reason=")

@@ -1,4 +1,4 @@
-"""Tests of what keeps a daemon small."""
+"""The daemon's startup tuning, and its version constant."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ from cluster.node.process.memory_tuning import (
 )
 
 
-def test_public_authorities_are_hidden_for_a_while_only(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_system_ca_bundle_is_hidden_only_inside_the_context(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("SSL_CERT_FILE", "/etc/mine.pem")
     monkeypatch.delenv("SSL_CERT_DIR", raising=False)
     with without_system_ca_bundle():
@@ -27,12 +29,12 @@ def test_public_authorities_are_hidden_for_a_while_only(monkeypatch: pytest.Monk
     assert "SSL_CERT_DIR" not in os.environ
 
 
-def test_version_is_the_packages() -> None:
+def test_version_matches_pyproject() -> None:
     text = (Path(__file__).parents[4] / "pyproject.toml").read_text()
     assert tomllib.loads(text)["project"]["version"] == VERSION
 
 
-def test_cycles_are_looked_for_again_once_the_daemon_serves() -> None:
+def test_garbage_collection_is_enabled_after_start() -> None:
     threshold = gc.get_threshold()
     gc.disable()
     try:

@@ -1,4 +1,4 @@
-"""The namespaces of an ordinary user's daemon: before they are made."""
+"""The steps of a rootless daemon before it creates its namespaces."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from cluster.model.errors import FailedPreconditionError
 from cluster.node.process.rootless import HOLDER_FILE, enter, remove_stale_files, working_directory
 
 
-def test_a_machine_without_pasta_is_told_so_and_left_as_it_is(
+def test_enter_fails_without_side_effects_when_pasta_is_missing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -19,7 +19,7 @@ def test_a_machine_without_pasta_is_told_so_and_left_as_it_is(
     assert not (tmp_path / "run").exists()
 
 
-def test_a_daemon_may_start_in_a_folder_that_is_gone(
+def test_working_directory_is_root_when_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory = tmp_path / "gone"
@@ -30,7 +30,7 @@ def test_a_daemon_may_start_in_a_folder_that_is_gone(
     assert working_directory() == "/"
 
 
-def test_nothing_of_earlier_namespaces_is_found_again(tmp_path: Path) -> None:
+def test_stale_sockets_and_namespace_mounts_are_removed(tmp_path: Path) -> None:
     (tmp_path / "netns").mkdir()
     for name in ("edge.sock", "edge.log", "node", "netns/sealed", HOLDER_FILE):
         (tmp_path / name).touch()

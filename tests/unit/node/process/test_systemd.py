@@ -1,4 +1,4 @@
-"""What systemd hears of a daemon."""
+"""The readiness notification to systemd."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cluster.node.process.systemd import notify_ready
 
 
 @pytest.mark.parametrize("prefix", ["", "@"], ids=["path", "abstract"])
-def test_ready_is_told_once_and_its_socket_is_nobody_elses(
+def test_ready_is_sent_once_and_notify_socket_is_unset(
     prefix: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = f"{tmp_path}/notify"
@@ -23,4 +23,4 @@ def test_ready_is_told_once_and_its_socket_is_nobody_elses(
         notify_ready()
         assert manager.recv(100) == b"READY=1"
     assert "NOTIFY_SOCKET" not in os.environ
-    notify_ready()  # nobody waits any more
+    notify_ready()  # does nothing without the variable

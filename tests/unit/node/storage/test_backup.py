@@ -1,4 +1,4 @@
-"""Backups: opened by their key alone, whole or not at all; written when one is due."""
+"""Backups: encryption, integrity, scheduling and restore."""
 
 from __future__ import annotations
 
@@ -58,27 +58,27 @@ def test_round_trip() -> None:
     ("key", "why"),
     [
         (format_key(bytes(32)), "wrong key, or damaged"),
-        ("", "begins with HWKEY-1-"),
-        ("HWKEY-1-!", "begins with HWKEY-1-"),
-        ("HWKEY-1-" + "z" * 60, "begins with HWKEY-1-"),
+        ("", "invalid backup key: expected HWKEY-1-"),
+        ("HWKEY-1-!", "invalid backup key: expected HWKEY-1-"),
+        ("HWKEY-1-" + "z" * 60, "invalid backup key: expected HWKEY-1-"),
     ],
 )
-def test_wrong_keys(key: str, why: str) -> None:
+def test_wrong_or_malformed_key_is_rejected(key: str, why: str) -> None:
     with pytest.raises(InvalidArgumentError, match=why):
         open_untrusted(ENCRYPTED, key)
 
 
 @given(st.integers(0, len(ENCRYPTED) - 1), st.integers(1, 255))
-def test_a_damaged_file_is_refused(place: int, bits: int) -> None:
+def test_corrupt_backup_is_rejected(place: int, bits: int) -> None:
     damaged = bytearray(ENCRYPTED)
     damaged[place] ^= bits
     for data in (bytes(damaged), ENCRYPTED[:place]):
-        with pytest.raises(InvalidArgumentError, match="cannot be used"):
+        with pytest.raises(InvalidArgumentError, match="invalid backup: "):
             open_untrusted(data, format_key(KEY))
 
 
 @virtual
-async def test_a_backup_is_written_when_one_is_due(tmp_path: Path) -> None:
+async def test_scheduled_backup_is_retried_and_old_files_are_deleted(tmp_path: Path) -> None:
     plan = BackupPlan(tmp_path, every_s=100.0, kept=2)
     now = 1.7e9
     for age_s in (300, 200, 150):

@@ -1,4 +1,4 @@
-"""The secret of a node's gossip: kept, replaced when lost, and never a reason not to start."""
+"""The gossip secret persists, is replaced when lost, and never prevents startup."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cluster.node.storage.keystore import GOSSIP_SECRET, KeyStore
 FILE = "gossip.secret"
 
 
-def test_the_secret_is_kept_until_it_is_forgotten(tmp_path: Path) -> None:
+def test_secret_persists_until_deleted(tmp_path: Path) -> None:
     first = gossip_keys.load(KeyStore(tmp_path)).public
     assert gossip_keys.load(KeyStore(tmp_path)).public == first
     KeyStore(tmp_path).delete(GOSSIP_SECRET)
@@ -20,7 +20,7 @@ def test_the_secret_is_kept_until_it_is_forgotten(tmp_path: Path) -> None:
     assert gossip_keys.load(KeyStore(tmp_path)).public != first
 
 
-def test_half_a_secret_is_replaced(tmp_path: Path) -> None:
+def test_truncated_secret_is_replaced(tmp_path: Path) -> None:
     (tmp_path / FILE).write_bytes(b"half")
     fresh = gossip_keys.load(KeyStore(tmp_path)).public
 
@@ -28,10 +28,10 @@ def test_half_a_secret_is_replaced(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", [FILE, f"{FILE}.next"])
-def test_a_disk_that_neither_reads_nor_writes_it_stops_no_node(
+def test_keys_are_generated_when_the_file_is_inaccessible(
     tmp_path: Path, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / name).mkdir()
 
     assert gossip_keys.load(KeyStore(tmp_path)).public
-    assert "secret not kept" in caplog.text
+    assert "failed to save the gossip key" in caplog.text

@@ -1,4 +1,4 @@
-"""Secrets on the disk: plain or sealed, and readable whenever a change of that is cut off."""
+"""Autolock encryption of the node's secrets, including interrupted changes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def keystore(tmp_path: Path) -> KeyStore:
 
 
 def check(root: Path, *keys: bytes) -> None:
-    """Check that everything can be read after a restart; by which of the keys does not matter."""
+    """Assert that all secrets are readable after a restart, using any one of the keys."""
     found = KeyStore(root)
     for key in keys:
         if found.is_locked:
@@ -39,7 +39,7 @@ def check(root: Path, *keys: bytes) -> None:
     assert found.certificates.load_at_any_time()[0] == MADE.credentials
 
 
-def test_another_key_opens_what_the_first_has_sealed(keystore: KeyStore) -> None:
+def test_only_the_latest_unlock_key_opens_the_store(keystore: KeyStore) -> None:
     for key in (FIRST, SECOND):
         keystore.lock_with(key)
         everything = b"".join(p.read_bytes() for p in keystore.root.rglob("*") if p.is_file())
@@ -56,7 +56,7 @@ def test_another_key_opens_what_the_first_has_sealed(keystore: KeyStore) -> None
 
 @pytest.mark.parametrize("writes", range(5))
 @pytest.mark.parametrize("change", [(b"", FIRST), (FIRST, SECOND), (FIRST, b"")])
-def test_a_change_that_is_cut_off_loses_nothing(
+def test_interrupted_key_change_loses_no_secret(
     keystore: KeyStore, change: tuple[bytes, bytes], writes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before, after = change
@@ -66,7 +66,7 @@ def test_a_change_that_is_cut_off_loses_nothing(
     def write(path: Path, content: bytes) -> None:
         nonlocal left
         if not left:
-            raise OSError("the power is gone")
+            raise OSError("power failure")
         left -= 1
         path.write_bytes(content)
 
