@@ -147,7 +147,7 @@ class SimulatedCluster:
         )
 
         def liveness_inputs(since: float) -> LivenessInputs:
-            live = {n: it for n, it in sessions.sightings().items() if n not in self._dead}
+            live = {n: it for n, it in sessions.liveness().items() if n not in self._dead}
             return LivenessInputs(since, live, self._dead)
 
         leader = Leader(

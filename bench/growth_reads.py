@@ -22,7 +22,7 @@ from bench.growth_cluster import at_rest
 from bench.report import value
 from cluster.agent import planner
 from cluster.agent.gossip_view import DecodedRecords, Endpoint
-from cluster.agent.plan_cache import Memo
+from cluster.agent.plan_cache import PlanCache
 from cluster.allocation.build import build_records
 from cluster.allocation.issue import Issuer
 from cluster.allocation.records import INGRESS_SCOPE, Phase
@@ -75,7 +75,7 @@ def _lists(snapshot: Snapshot) -> None:
 
 
 def _plans(snapshot: Snapshot) -> None:
-    view, memo, nodes = _view(snapshot), Memo(), len(snapshot.nodes)
+    view, memo, nodes = _view(snapshot), PlanCache(), len(snapshot.nodes)
     value(f"growth_plan_first_ms_{nodes}", _least_ms(partial(planner.plan, view)))
     network = min(view.assignment.networks)
     for name, scopes in (("endpoint", {network}), ("published", {network, INGRESS_SCOPE})):
@@ -83,11 +83,11 @@ def _plans(snapshot: Snapshot) -> None:
         value(f"growth_plan_{name}_ms_{nodes}", _least_ms(partial(_plan_next, views, memo)))
 
 
-def _plan_next(views: list[planner.View], memo: Memo) -> None:
+def _plan_next(views: list[planner.PlanInputs], memo: PlanCache) -> None:
     planner.plan(views.pop(), memo)
 
 
-def _without(view: planner.View, scopes: Collection[str], count: int) -> planner.View:
+def _without(view: planner.PlanInputs, scopes: Collection[str], count: int) -> planner.PlanInputs:
     """Return the view with `count` endpoints fewer in `scopes`, all as new objects."""
     endpoints = {
         scope: tuple(map(replace, found[count if scope in scopes else 0 :]))
@@ -96,7 +96,7 @@ def _without(view: planner.View, scopes: Collection[str], count: int) -> planner
     return replace(view, reading=replace(view.reading, endpoints=endpoints))
 
 
-def _view(snapshot: Snapshot) -> planner.View:
+def _view(snapshot: Snapshot) -> planner.PlanInputs:
     """Return the view of one node that has received the records of all others."""
     cluster, issuer = view_of(snapshot), Issuer()
     node, *others = snapshot.nodes.values()
@@ -114,4 +114,4 @@ def _view(snapshot: Snapshot) -> planner.View:
         {other.id: other.data_address for other in others},
         {scope: tuple(endpoints[scope]) for scope in (*own.networks, INGRESS_SCOPE)},
     )
-    return planner.View(node.id, own, cluster.info, own.tasks.keys(), reading=reading)
+    return planner.PlanInputs(node.id, own, cluster.info, own.tasks.keys(), reading=reading)

@@ -26,7 +26,7 @@ Claim = str | Address | tuple[Protocol, int]
 
 
 @dataclass(frozen=True, slots=True)
-class Reserved:
+class ReservedNames:
     """The part of a service's directory entry that no later allocation has taken."""
 
     name: str | None
@@ -44,7 +44,7 @@ class ResolvedEndpoints:
     lost: AbstractSet[tuple[ServiceId, Claim]] = frozenset()
     conflicts: int = 0
     """Addresses and claims that were contested."""
-    reserved: tuple[Reserved, ...] = ()
+    reserved: tuple[ReservedNames, ...] = ()
 
     def vip_of(self, record: EndpointRecord) -> Address | None:
         """Return the record's virtual IP; None: it has none, or lost it."""
@@ -97,7 +97,7 @@ def resolve_conflicts(
         claimed[entry.name.lower()][service] = entry.allocation
         if vip is not None:
             claimed[vip][service] = entry.allocation
-    for endpoint in sorted(endpoints, key=_seniority):
+    for endpoint in sorted(endpoints, key=_allocation_order):
         record = endpoint.record
         if record.address is not None:
             if record.address in at:
@@ -112,7 +112,7 @@ def resolve_conflicts(
         if vip is not None and vip in at and at[vip].record.allocation > entry.allocation:
             lost.add((service, vip))
     reserved = (
-        Reserved(
+        ReservedNames(
             None if (service, entry.name.lower()) in lost else entry.name,
             None if (service, vip) in lost else vip,
             entry.aliases,
@@ -133,7 +133,7 @@ def _slot(record: EndpointRecord) -> tuple[ServiceId, str]:
     return (record.service, record.task_name.removesuffix(record.task))
 
 
-def _seniority(endpoint: Endpoint) -> tuple[int, str, str]:
+def _allocation_order(endpoint: Endpoint) -> tuple[int, str, str]:
     return (endpoint.record.allocation, endpoint.record.task, endpoint.owner)
 
 

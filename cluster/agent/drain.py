@@ -9,7 +9,7 @@ from cluster.agent.drain_acks import task_hash
 from cluster.agent.gossip_view import DecodedRecords
 from cluster.model.ids import NodeId, TaskId
 
-Row = tuple[str, NodeId]
+ScopeMember = tuple[str, NodeId]
 """A scope, and a node that is attached to it."""
 
 
@@ -17,14 +17,14 @@ def unacknowledged(
     task: TaskId,
     scopes: Collection[str],
     reading: DecodedRecords,
-    pending: AbstractSet[Row] = frozenset(),
-) -> frozenset[Row]:
+    pending: AbstractSet[ScopeMember] = frozenset(),
+) -> frozenset[ScopeMember]:
     """Return the other live nodes, attached to any of `scopes`, that still may connect to `task`.
 
     A node that is attached without having said so yet has not planned anything either; but one of
     `pending`, if it says nothing now, has a new daemon, which has its old plan in the kernel.
     """
-    wanted = task_hash(task)
+    expected = task_hash(task)
     rows = {
         (scope, node): hashes
         for scope in scopes
@@ -33,5 +33,5 @@ def unacknowledged(
     return frozenset(
         row
         for row in rows.keys() | pending
-        if row[1] in reading.live and wanted not in rows.get(row, frozenset())
+        if row[1] in reading.live and expected not in rows.get(row, frozenset())
     )

@@ -5,7 +5,7 @@ An endpoint counts only if the managers have allocated it to the node that publi
 Records of owners that are not live are hidden, not forgotten: they come back with their owner.
 After a start, what the daemon before this one knew stands in for what gossip has not said yet, so
 that a restart does not interrupt the node's traffic, and a node that boots alone forwards. What
-another daemon said before its own restart stands in likewise (`Restarts`).
+another daemon said before its own restart stands in likewise (`RestartCache`).
 
 Invariant: what gossip says of an owner and a scope replaces everything remembered of them.
 """
@@ -100,7 +100,7 @@ class DecodedRecords:
     """Nodes within the grace period of a planned daemon restart."""
 
 
-def recall(
+def merge_cached(
     now: GossipView, remembered: GossipView, *, unknown_live: bool, silent_live: bool
 ) -> GossipView:
     """Return what is said now, completed from what is remembered.
@@ -114,11 +114,11 @@ def recall(
     silent = set(now.live if silent_live else ())
     records: dict[str, tuple[RawRecord, ...]] = {}
     for scope in sorted(now.records.keys() | remembered.records.keys()):
-        said = now.records.get(scope, ())
-        heard = {record.owner for record in said}
-        kept = (unknown | silent) - heard
+        current = now.records.get(scope, ())
+        pending = {record.owner for record in current}
+        kept = (unknown | silent) - pending
         old = (r for r in remembered.records.get(scope, ()) if r.owner in kept)
-        records[scope] = (*said, *old)
+        records[scope] = (*current, *old)
     live = {node: remembered.live[node] for node in sorted(unknown)} | now.live
     return GossipView(live, now.dead, records, now.suspects)
 
@@ -141,10 +141,10 @@ def with_absent(now: GossipView, before: GossipView, absent: Collection[NodeId])
     if not kept.live:
         return now
     revived = replace(now, dead=now.dead.difference(kept.live))
-    return recall(revived, kept, unknown_live=True, silent_live=False)
+    return merge_cached(revived, kept, unknown_live=True, silent_live=False)
 
 
-class Restarts:
+class RestartCache:
     """What members said before their daemons were restarted, until the new ones speak.
 
     A new life in gossip hides the records of the one before, and its own come a moment later.
@@ -153,19 +153,23 @@ class Restarts:
     def __init__(self, silent_s_max: float) -> None:
         """silent_s_max: after this, who has said nothing in a scope has nothing to say there."""
         self._silent_s_max = silent_s_max
-        self._lives: Mapping[NodeId, int] = {}
+        self._incarnations: Mapping[NodeId, int] = {}
         self._until: dict[NodeId, float] = {}
         self._records: dict[str, tuple[RawRecord, ...]] = {}
 
-    def look(self, lives: Mapping[NodeId, int], before: GossipView, now: float) -> bool:
+    def update(self, incarnations: Mapping[NodeId, int], before: GossipView, now: float) -> bool:
         """Take which life each live member is in; return whether others are restarted than before.
 
         before: the last look's view, including nodes whose daemon is absent.
         now: seconds, monotonic.
         """
-        new = {node for node, life in lives.items() if life != self._lives.get(node, life)}
-        new |= (lives.keys() - self._lives.keys()) & before.live.keys()
-        self._lives = lives
+        new = {
+            node
+            for node, incarnation in incarnations.items()
+            if incarnation != self._incarnations.get(node, incarnation)
+        }
+        new |= (incarnations.keys() - self._incarnations.keys()) & before.live.keys()
+        self._incarnations = incarnations
         self._until = {node: until for node, until in self._until.items() if until > now}
         self._until |= dict.fromkeys(new, now + self._silent_s_max)
         kept = self._until.keys() - new
@@ -179,21 +183,21 @@ class Restarts:
         return bool(new)
 
     @property
-    def last_words(self) -> GossipView:
+    def cached_view(self) -> GossipView:
         """What stands in for what is yet to come."""
         return GossipView(records=self._records)
 
-    def complete(self, said: GossipView) -> GossipView:
+    def complete(self, current: GossipView) -> GossipView:
         """Return what is said now, completed; who speaks in a scope needs no stand-in any more."""
         if not self._records:
-            return said
+            return current
         for scope, records in self._records.items():
-            heard = {record.owner for record in said.records.get(scope, ())}
-            self._records[scope] = tuple(it for it in records if it.owner not in heard)
-        return recall(said, self.last_words, unknown_live=False, silent_live=True)
+            pending = {record.owner for record in current.records.get(scope, ())}
+            self._records[scope] = tuple(it for it in records if it.owner not in pending)
+        return merge_cached(current, self.cached_view, unknown_live=False, silent_live=True)
 
 
-def is_repeated(
+def is_cache_confirmed(
     now: GossipView, remembered: GossipView, scopes: Collection[str], own: NodeId
 ) -> bool:
     """Return whether all others of whom there are memories speak again, or are known not to."""
@@ -266,7 +270,7 @@ class _Read:
     """The body and token that were verified."""
 
 
-class Reader:
+class RecordReader:
     """Reads the other nodes' records; each value is decoded, and each token verified, once.
 
     Verifying takes long enough (0.25 ms) that the caller may want to let others run in between.
@@ -289,20 +293,20 @@ class Reader:
                     turns.append((counts[raw.owner], PendingRecord(scope, raw)))
                     counts[raw.owner] += 1
         turns.sort(key=lambda turn: turn[0])
-        return [heard for _, heard in turns]
+        return [pending for _, pending in turns]
 
-    def examine(self, heard: PendingRecord) -> None:
+    def examine(self, pending: PendingRecord) -> None:
         """Find out what a record means."""
-        raw = heard.record
-        place = (heard.scope, raw.owner, raw.key)
+        raw = pending.record
+        key_path = (pending.scope, raw.owner, raw.key)
         try:
             if raw.key == APPLIED_KEY:
                 hashes = decode_applied_untrusted(raw.value)
-                self._read[place] = _Read(raw.value, AppliedTasks(hashes))
+                self._read[key_path] = _Read(raw.value, AppliedTasks(hashes))
             else:
-                self._read[place] = self._verified(place, raw.value)
+                self._read[key_path] = self._verified(key_path, raw.value)
         except MalformedRecordError:
-            self._read[place] = _Read(raw.value, RejectReason.MALFORMED)
+            self._read[key_path] = _Read(raw.value, RejectReason.MALFORMED)
 
     def reading(self, gossip_view: GossipView, scopes: Collection[str]) -> DecodedRecords:
         """Return what the other nodes say in `scopes`, as far as it is read.
@@ -317,10 +321,10 @@ class Reader:
             found: list[Endpoint] = []
             rows: dict[NodeId, frozenset[bytes]] = {}
             for raw in self._of_others(gossip_view, scope):
-                place = (scope, raw.owner, raw.key)
-                if (known := self._read.get(place)) is None:
+                key_path = (scope, raw.owner, raw.key)
+                if (known := self._read.get(key_path)) is None:
                     continue
-                kept[place] = known
+                kept[key_path] = known
                 match known.meaning:
                     case EndpointRecord() as record:
                         found.append(Endpoint(raw.owner, record))
@@ -342,17 +346,17 @@ class Reader:
             unsigned=unsigned,
         )
 
-    def _verified(self, place: tuple[str, NodeId, str], value: bytes) -> _Read:
-        sealed = decode_untrusted(value)
-        proof = (sealed.body, sealed.token)
-        known = self._read.get(place)
+    def _verified(self, key_path: tuple[str, NodeId, str], value: bytes) -> _Read:
+        signed = decode_untrusted(value)
+        proof = (signed.body, signed.token)
+        known = self._read.get(key_path)
         if known is not None and known.proof == proof:
             meaning = known.meaning
             if isinstance(meaning, EndpointRecord):
-                meaning = replace(meaning, phase=sealed.phase)
+                meaning = replace(meaning, phase=signed.phase)
             return _Read(value, meaning, proof)
-        scope, owner, key = place
-        record = decode_body_untrusted(sealed.body, sealed.phase)
+        scope, owner, key = key_path
+        record = decode_body_untrusted(signed.body, signed.phase)
         if self.verifier.is_allocated_untrusted(owner, scope, key, *proof):
             return _Read(value, record, proof)
         return _Read(value, RejectReason.UNSIGNED, proof)

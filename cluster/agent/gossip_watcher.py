@@ -20,11 +20,11 @@ from cluster.agent.gossip_view import (
     DecodedRecords,
     GossipView,
     RawRecord,
-    Reader,
-    Restarts,
-    is_repeated,
+    RecordReader,
+    RestartCache,
+    is_cache_confirmed,
+    merge_cached,
     only_lost,
-    recall,
     restrict,
     with_absent,
     with_lost,
@@ -42,11 +42,11 @@ logger = logging.getLogger(__name__)
 
 COALESCE_S = 0.005
 """What comes through gossip within this time shares one look."""
-READ_AT_ONCE = 20
+VERIFY_BATCH_SIZE = 20
 """Records that are verified before others may run: 5 ms."""
-READ_PER_LOOK_MAX = 2000
+VERIFIED_PER_REFRESH_MAX = 2000
 """Records that one look verifies: 0.5 s; the rest is the next look's."""
-WARN_AGAIN_S = 600.0
+WARNING_INTERVAL_S = 600.0
 """A node that publishes what is not its own is named no more often."""
 RECALL_UNKNOWN_S = 30.0
 """After a start: how long members that gossip has not found yet count as live."""
@@ -68,8 +68,8 @@ class GossipWatcher:
         gossip: Gossip,
         *,
         remembered: GossipView,
-        host_answers: HostProbe,
-        on_heard: Callable[[], None],
+        probe_host: HostProbe,
+        on_refresh: Callable[[], None],
     ) -> None:
         """Get ready; nothing happens before `run`.
 
@@ -79,20 +79,20 @@ class GossipWatcher:
         self._node = node
         self._gossip = gossip
         self._remembered = remembered
-        self._on_heard = on_heard
-        self._reader = Reader(node, Verifier(ClusterId(""), ()))
+        self._on_refresh = on_refresh
+        self._reader = RecordReader(node, Verifier(ClusterId(""), ()))
         """Believes nobody until it is told whom to believe."""
         self._scopes: frozenset[str] = frozenset()
         self._read_scopes: frozenset[str] = frozenset()
         """Scopes of the last look."""
         self._joined_at: dict[str, float] = {}
         """Since when each scope has been listened to."""
-        self._heard_at: dict[str, float] = {}
+        self._synced_at: dict[str, float] = {}
         """When another node's records were first read in a scope."""
         self._due = asyncio.Event()
         """Another look is."""
-        self._restarts = Restarts(RECALL_SILENT_S)
-        self._hosts = DeadHosts(host_answers, self._look_again)
+        self._restarts = RestartCache(RECALL_SILENT_S)
+        self._hosts = DeadHosts(probe_host, self._request_refresh)
         self._started_at = 0.0
         self._restart_deadlines: dict[NodeId, float] = {}
         """When each planned restart expires, even if no manager is left to say so."""
@@ -104,7 +104,7 @@ class GossipWatcher:
         which a gap in their records would reset when their daemon returns or this one restarts."""
         self.reading = DecodedRecords()
         """`gossip_view`, decoded and verified."""
-        self._heard = DecodedRecords()
+        self._with_dead = DecodedRecords()
         """The same with the last words of all dead members, be their hosts gone or not."""
         self.is_up_to_date = False
         """The others have been heard since the start, or waited for: what is remembered is at least
@@ -125,7 +125,7 @@ class GossipWatcher:
         self._note_restarts(info.restarting_nodes)
         verifier = Verifier(info.cluster, info.allocation_keys)
         if verifier != self._reader.verifier:
-            self._reader = Reader(self._node, verifier)
+            self._reader = RecordReader(self._node, verifier)
             self._due.set()
 
     def listen(self, scopes: frozenset[str]) -> None:
@@ -133,16 +133,16 @@ class GossipWatcher:
         loop = asyncio.get_running_loop()
         if scopes - self._scopes:
             self._due.set()
-            loop.call_later(JOIN_S, self._on_heard)
+            loop.call_later(JOIN_S, self._on_refresh)
         self._scopes = scopes
         self._joined_at = {scope: self._joined_at.get(scope, loop.time()) for scope in scopes}
-        self._heard_at = {scope: at for scope, at in self._heard_at.items() if scope in scopes}
+        self._synced_at = {scope: at for scope, at in self._synced_at.items() if scope in scopes}
 
-    def has_heard_since(self, moment: float) -> bool:
+    def has_synced_since(self, moment: float) -> bool:
         """Return whether somebody was first heard in a scope after a moment of the loop's clock."""
-        return any(at > moment for at in self._heard_at.values())
+        return any(at > moment for at in self._synced_at.values())
 
-    def has_heard(self, scope: str, before: float) -> bool:
+    def is_synced(self, scope: str, before: float) -> bool:
         """Return whether what the others say in a scope was known at a moment of the loop's clock.
 
         Else a task would look names up that are there, and find nothing.
@@ -151,18 +151,18 @@ class GossipWatcher:
         if self._is_alone:
             return True
         is_late = now >= self._joined_at.get(scope, now) + JOIN_S
-        return is_late or self._heard_at.get(scope, math.inf) <= before
+        return is_late or self._synced_at.get(scope, math.inf) <= before
 
     async def run(self) -> None:
         """Listen until cancelled."""
         self._started_at = asyncio.get_running_loop().time()
         with self._gossip.watch() as self._due:
             async with TaskGroup() as group:
-                group.create_task(self._forget())
+                group.create_task(self._expire_cache())
                 group.create_task(self._hosts.run())
                 while True:
                     self._due.clear()
-                    await self._look()
+                    await self._refresh()
                     await self._due.wait()
                     await asyncio.sleep(COALESCE_S)
 
@@ -171,13 +171,13 @@ class GossipWatcher:
         if nodes != frozenset(known):
             deadline = asyncio.get_running_loop().time() + RESTART_GRACE_S
             self._restart_deadlines = {node: known.get(node, deadline) for node in nodes}
-            asyncio.get_running_loop().call_at(deadline, self._look_again)
-            self._look_again()
+            asyncio.get_running_loop().call_at(deadline, self._request_refresh)
+            self._request_refresh()
 
-    def _look_again(self) -> None:
+    def _request_refresh(self) -> None:
         self._due.set()
 
-    async def _forget(self) -> None:
+    async def _expire_cache(self) -> None:
         """Look again when what is remembered no longer counts."""
         passed_s = 0.0
         for at_s in (RECALL_FIRST_S, RECALL_SILENT_S, RECALL_UNKNOWN_S):
@@ -185,7 +185,7 @@ class GossipWatcher:
             passed_s = at_s
             self._due.set()
 
-    async def _look(self) -> None:
+    async def _refresh(self) -> None:
         """Take in what gossip says now."""
         now = asyncio.get_running_loop().time()
         scopes, reader = self._scopes, self._reader
@@ -193,13 +193,15 @@ class GossipWatcher:
         restarting = frozenset(node for node, at in self._restart_deadlines.items() if now < at)
         if now - self._started_at >= RECALL_UNKNOWN_S:
             self._remembered = restrict(self._remembered, restarting)
-        if self._restarts.look(_lives(self._gossip), self.last_known, now):
-            asyncio.get_running_loop().call_later(RECALL_SILENT_S, self._look_again)
-        stand_ins = self._remembered if is_recent else self._restarts.last_words
-        said = _gossip_view(self._gossip, scopes, stand_ins)
-        is_heard = bool(scopes) and is_repeated(said, self._remembered, scopes, self._node)
-        self.gossip_view = recall(
-            self._restarts.complete(said),
+        if self._restarts.update(_incarnations(self._gossip), self.last_known, now):
+            asyncio.get_running_loop().call_later(RECALL_SILENT_S, self._request_refresh)
+        cached = self._remembered if is_recent else self._restarts.cached_view
+        current = _gossip_view(self._gossip, scopes, cached)
+        is_confirmed = bool(scopes) and is_cache_confirmed(
+            current, self._remembered, scopes, self._node
+        )
+        self.gossip_view = merge_cached(
+            self._restarts.complete(current),
             self._remembered,
             unknown_live=True,
             silent_live=is_recent,
@@ -208,34 +210,38 @@ class GossipWatcher:
         self._hosts.take(dead, is_alone=self._is_alone)
         self.last_known = with_absent(self.gossip_view, self.last_known, self._hosts.living)
         unresponsive = {NodeId(it.node_id) for it in self._gossip.members() if it.is_unresponsive}
-        if not is_recent and said.live.keys() - {self._node}:
+        if not is_recent and current.live.keys() - {self._node}:
             # Gossip works, but these remembered nodes have been silent since the start.
-            unresponsive |= self.gossip_view.live.keys() - said.live.keys()
+            unresponsive |= self.gossip_view.live.keys() - current.live.keys()
         unread = reader.unread(self.gossip_view, scopes)
-        for start in range(0, min(len(unread), READ_PER_LOOK_MAX), READ_AT_ONCE):
-            for heard in unread[start : start + READ_AT_ONCE]:
-                reader.examine(heard)
+        for start in range(0, min(len(unread), VERIFIED_PER_REFRESH_MAX), VERIFY_BATCH_SIZE):
+            for pending in unread[start : start + VERIFY_BATCH_SIZE]:
+                reader.examine(pending)
             await asyncio.sleep(0)
         if reader is not self._reader:
             return  # whom to believe has changed meanwhile: another look is due
-        if len(unread) > READ_PER_LOOK_MAX:
+        if len(unread) > VERIFIED_PER_REFRESH_MAX:
             self._due.set()
         reading = reader.reading(self.gossip_view, scopes)
         reading = replace(reading, unresponsive=frozenset(unresponsive), restarting=restarting)
-        self._heard = with_lost(reading, {n: m.data_address for n, m in dead.items()}, self._heard)
-        self.reading = only_lost(self._heard, self._hosts.living)
+        self._with_dead = with_lost(
+            reading, {n: m.data_address for n, m in dead.items()}, self._with_dead
+        )
+        self.reading = only_lost(self._with_dead, self._hosts.living)
         self._read_scopes = scopes
-        for scope in scopes - self._heard_at.keys():
-            if any(record.owner != self._node for record in said.records[scope]):
-                self._heard_at[scope] = asyncio.get_running_loop().time()
+        for scope in scopes - self._synced_at.keys():
+            if any(record.owner != self._node for record in current.records[scope]):
+                self._synced_at[scope] = asyncio.get_running_loop().time()
         is_late = now - self._started_at >= RECALL_FIRST_S
-        self.is_up_to_date = self.is_up_to_date or is_heard or is_late
+        self.is_up_to_date = self.is_up_to_date or is_confirmed or is_late
         self._warn(now)
-        self._on_heard()
+        self._on_refresh()
 
     def _warn(self, now: float) -> None:
         """Name those who publish what the managers have not allocated to them, now and then."""
-        self._warned_at = {n: at for n, at in self._warned_at.items() if now - at < WARN_AGAIN_S}
+        self._warned_at = {
+            n: at for n, at in self._warned_at.items() if now - at < WARNING_INTERVAL_S
+        }
         for owner, count in self.reading.unsigned.items():
             if owner not in self._warned_at:
                 self._warned_at[owner] = now
@@ -246,7 +252,7 @@ class GossipWatcher:
                 )
 
 
-def _lives(gossip: Gossip) -> dict[NodeId, int]:
+def _incarnations(gossip: Gossip) -> dict[NodeId, int]:
     """Return which life each live member is in."""
     return {NodeId(m.node_id): m.life for m in gossip.members() if m.state <= State.SUSPECT}
 
@@ -259,14 +265,14 @@ def _dead(gossip: Gossip) -> dict[NodeId, DeadMember]:
     }
 
 
-def _gossip_view(gossip: Gossip, scopes: frozenset[str], stand_ins: GossipView) -> GossipView:
+def _gossip_view(gossip: Gossip, scopes: frozenset[str], cached: GossipView) -> GossipView:
     """Return what gossip says; of an owner with stand-ins nothing until all before it is known.
 
     After a start the newest records come first: half of what an owner has would cut off the rest.
     """
     members = gossip.members()
     is_live = {member.node_id: member.state <= State.SUSPECT for member in members}
-    partial = _partial(gossip, stand_ins)
+    partial = _partial(gossip, cached)
     return GossipView(
         live={NodeId(m.node_id): m.data_address for m in members if is_live[m.node_id]},
         dead=frozenset(NodeId(m.node_id) for m in members if not is_live[m.node_id]),
@@ -282,15 +288,15 @@ def _gossip_view(gossip: Gossip, scopes: frozenset[str], stand_ins: GossipView) 
     )
 
 
-def _partial(gossip: Gossip, stand_ins: GossipView) -> frozenset[tuple[str, str]]:
+def _partial(gossip: Gossip, cached: GossipView) -> frozenset[tuple[str, str]]:
     """Return the scopes and owners of stand-ins whose logs are known in part."""
-    if not stand_ins.records:
+    if not cached.records:
         return frozenset()  # as nearly always: a view of all logs takes long
     known = {(log.scope, log.owner): log.version for log in gossip.logs()}
-    remembered = {(s, str(r.owner)) for s, found in stand_ins.records.items() for r in found}
+    remembered = {(s, str(r.owner)) for s, found in cached.records.items() for r in found}
     return frozenset(
         (scope, record.owner)
-        for scope in stand_ins.records
+        for scope in cached.records
         for record in gossip.records(scope)
         if (scope, record.owner) in remembered
         and record.version > known.get((scope, record.owner), record.version)

@@ -25,9 +25,9 @@ from cluster.model.ids import NodeId
 
 logger = logging.getLogger(__name__)
 
-ASK_AGAIN_S = 5.0
+PROBE_INTERVAL_S = 5.0
 """Between two questions to a dead member's host."""
-ASKED_MAX = 64
+PROBED_HOSTS_MAX = 64
 """Hosts that are asked at one time; further ones count as gone."""
 
 HostProbe = Callable[[str, int], Coroutine[None, None, bool]]
@@ -48,23 +48,23 @@ class DeadMember:
 class DeadHosts:
     """The hosts of dead members."""
 
-    def __init__(self, answers: HostProbe, on_change: Callable[[], None]) -> None:
+    def __init__(self, probe: HostProbe, on_change: Callable[[], None]) -> None:
         """on_change: called when `living` has other nodes than before."""
-        self._answers = answers
+        self._probe = probe
         self._on_change = on_change
         self._dead: dict[NodeId, DeadMember] = {}
         self._gone: set[NodeId] = set()
         """Those that did not answer when they were asked last."""
-        self._has_news = asyncio.Event()
+        self._has_changes = asyncio.Event()
         self._is_alone = False
 
     def take(self, dead: Mapping[NodeId, DeadMember], *, is_alone: bool) -> None:
         """Take who is dead now; is_alone: all other members are."""
         self._is_alone = is_alone
-        before, self._dead = self._dead, dict(sorted(dead.items())[:ASKED_MAX])
+        before, self._dead = self._dead, dict(sorted(dead.items())[:PROBED_HOSTS_MAX])
         self._gone &= self._dead.keys()
         if self._dead != before:
-            self._has_news.set()
+            self._has_changes.set()
 
     @property
     def living(self) -> dict[NodeId, str]:
@@ -77,13 +77,13 @@ class DeadHosts:
         """Ask until cancelled."""
         while True:
             await self._wait()
-            asked = dict(self._dead)
+            probed = dict(self._dead)
             async with TaskGroup() as group:
-                questions = {
-                    node: group.create_task(self._answers(member.address, member.port))
-                    for node, member in asked.items()
+                probes = {
+                    node: group.create_task(self._probe(member.address, member.port))
+                    for node, member in probed.items()
                 }
-            gone = {node for node, question in questions.items() if not question.result()}
+            gone = {node for node, probe in probes.items() if not probe.result()}
             for node in sorted(gone - self._gone):
                 logger.info("host of a dead member does not answer: node=%s", node)
             if gone != self._gone:
@@ -93,8 +93,8 @@ class DeadHosts:
     async def _wait(self) -> None:
         if self._dead:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(ASK_AGAIN_S):
-                    await self._has_news.wait()
+                async with asyncio.timeout(PROBE_INTERVAL_S):
+                    await self._has_changes.wait()
         else:
-            await self._has_news.wait()
-        self._has_news.clear()
+            await self._has_changes.wait()
+        self._has_changes.clear()

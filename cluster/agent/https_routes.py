@@ -36,7 +36,7 @@ class HttpsRoutes:
     """None: nothing is served."""
 
 
-def edges(
+def plan_https_routes(
     info: ClusterInfo,
     own: NodeInfo,
     endpoints: Iterable[Endpoint],
@@ -45,7 +45,7 @@ def edges(
     *,
     statuses: Mapping[NodeId, TrafficStatus] | None = None,
 ) -> HttpsRoutes:
-    """Return what the edge is to do; see `edge_ports`.
+    """Return what the edge is to do; see `plan_proxy_ports`.
 
     plain: further ports. statuses: of every node; None if all are active.
     """
@@ -55,7 +55,9 @@ def edges(
     shown = TproxyConfig(nodes, IPv4Network(info.gateway_pool))
     balancers = tuple(map(IPv4Network, info.web_balancers))
     forward = None if own.terminates_tls else _forwarding_route(info, own, balancers, statuses)
-    ports = edge_ports(info.https, endpoints, taken, balancers, info.web_proofs, forward=forward)
+    ports = plan_proxy_ports(
+        info.https, endpoints, taken, balancers, info.web_proofs, forward=forward
+    )
     return HttpsRoutes((*ports, *plain), shown)
 
 
@@ -114,7 +116,7 @@ def _backends(port: PublishedPort) -> tuple[ProxyBackend, ...]:
     return tuple(sorted(ProxyBackend(a, port) for a, port in found if isinstance(a, IPv4Address)))
 
 
-def edge_ports(
+def plan_proxy_ports(
     https: Collection[HttpsInfo],
     endpoints: Iterable[Endpoint],
     taken: Collection[int],

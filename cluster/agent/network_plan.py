@@ -31,7 +31,7 @@ from dataplane.plan import (
 
 def plan_network(
     network: model.Network,
-    settled: ResolvedEndpoints,
+    resolved: ResolvedEndpoints,
     stranded: Iterable[Endpoint],
     tunnels: Mapping[NodeId, Address],
 ) -> Network:
@@ -40,7 +40,7 @@ def plan_network(
     stranded: its endpoints on lost nodes. tunnels: where it sends to, for each other node.
     """
     subnet, gateway = IPv4Network(network.subnet), IPv4Address(network.gateway)
-    endpoints = {a: e for a, e in settled.at.items() if a in subnet and a != gateway}
+    endpoints = {a: e for a, e in resolved.at.items() if a in subnet and a != gateway}
     backends = {a: e.record for a, e in endpoints.items() if e.is_backend}
     name = network.spec.name
     stranded_endpoints = {
@@ -48,7 +48,7 @@ def plan_network(
         for endpoint in stranded
         if (address := endpoint.record.address) is not None and address in subnet
     }
-    names = _names(settled, endpoints)
+    names = _names(resolved, endpoints)
     return Network(
         id=network.id,
         name=name,
@@ -60,9 +60,9 @@ def plan_network(
             for a, e in sorted({**stranded_endpoints, **endpoints}.items())
             if e.owner in tunnels
         ),
-        services=_services(settled, (e.record for e in endpoints.values()), backends, subnet),
+        services=_services(resolved, (e.record for e in endpoints.values()), backends, subnet),
         names=tuple(names[n] for n in sorted(names)),
-        pointers=_pointers(settled, {a: e.record for a, e in endpoints.items()}, names, name),
+        pointers=_pointers(resolved, {a: e.record for a, e in endpoints.items()}, names, name),
         mtu=_mtu(network),
         internal=network.spec.internal,
         is_encrypted=network.spec.is_encrypted,
@@ -70,23 +70,23 @@ def plan_network(
 
 
 def _services(
-    settled: ResolvedEndpoints,
+    resolved: ResolvedEndpoints,
     records: Iterable[EndpointRecord],
     serving: Mapping[Address, EndpointRecord],
     subnet: IPv4Network,
 ) -> tuple[VirtualService, ...]:
     # A service whose last endpoint drains is kept: its clients are refused, not left waiting.
-    vips = {vip for r in records if (vip := settled.vip_of(r)) is not None and vip in subnet}
-    vips |= {it.vip for it in settled.reserved if it.vip is not None and it.vip in subnet}
+    vips = {vip for r in records if (vip := resolved.vip_of(r)) is not None and vip in subnet}
+    vips |= {it.vip for it in resolved.reserved if it.vip is not None and it.vip in subnet}
     backends: dict[Address, list[Address]] = {vip: [] for vip in sorted(vips)}
     for address, record in serving.items():
-        vip = settled.vip_of(record)
+        vip = resolved.vip_of(record)
         if vip is not None and vip in backends:
             backends[vip].append(address)
     return tuple(VirtualService(vip, tuple(found)) for vip, found in backends.items())
 
 
-def _names(settled: ResolvedEndpoints, endpoints: Mapping[Address, Endpoint]) -> dict[str, Name]:
+def _names(resolved: ResolvedEndpoints, endpoints: Mapping[Address, Endpoint]) -> dict[str, Name]:
     """Return what each name stands for: endpoints that serve; where none does, all there are.
 
     A name that exists is refused a connection rather than unknown: clients retry that. Names of
@@ -99,20 +99,20 @@ def _names(settled: ResolvedEndpoints, endpoints: Mapping[Address, Endpoint]) ->
             a: e.record for a, e in endpoints.items() if e.record.is_standalone == is_standalone
         }
         serving = {a: record for a, record in records.items() if record.phase is Phase.SERVING}
-        for name, found in (_named(settled, records) | _named(settled, serving)).items():
+        for name, found in (_named(resolved, records) | _named(resolved, serving)).items():
             # Clustered applications read their membership from `tasks.NAME`: it must not flap.
             usable = found if name.startswith("tasks.") else (found - avoided or found)
             names[name] = Name(name, tuple(sorted(usable, key=int)), is_standalone)
-    for name, vips in _reserved_names(settled).items():
+    for name, vips in _reserved_names(resolved).items():
         if name not in names or names[name].is_standalone:
             names[name] = Name(name, tuple(sorted(vips, key=int)))
-    return names | {name.name: name for name in _with_starting_peers(settled, endpoints, names)}
+    return names | {name.name: name for name in _with_starting_peers(resolved, endpoints, names)}
 
 
-def _reserved_names(settled: ResolvedEndpoints) -> dict[str, set[Address]]:
+def _reserved_names(resolved: ResolvedEndpoints) -> dict[str, set[Address]]:
     """Return the names that exist without tasks, each with its VIPs, if any."""
     names: defaultdict[str, set[Address]] = defaultdict(set)
-    for service in settled.reserved:
+    for service in resolved.reserved:
         for name in filter(None, (service.name, *service.aliases)):
             names[name.lower()].update(() if service.vip is None else (service.vip,))
             names.setdefault(f"tasks.{name.lower()}", set())
@@ -122,7 +122,7 @@ def _reserved_names(settled: ResolvedEndpoints) -> dict[str, set[Address]]:
 
 
 def _with_starting_peers(
-    settled: ResolvedEndpoints, endpoints: Mapping[Address, Endpoint], names: Mapping[str, Name]
+    resolved: ResolvedEndpoints, endpoints: Mapping[Address, Endpoint], names: Mapping[str, Name]
 ) -> Iterator[Name]:
     """Yield the names whose answers omit starting tasks, with the addresses of those tasks."""
     starting = {
@@ -130,18 +130,18 @@ def _with_starting_peers(
         for address, endpoint in endpoints.items()
         if endpoint.record.phase is Phase.STARTING and not endpoint.record.is_standalone
     }
-    for name, found in _named(settled, starting).items():
+    for name, found in _named(resolved, starting).items():
         if omitted := (starting.keys() & found).difference(names[name].addresses):
             yield replace(names[name], starting=tuple(sorted(omitted, key=int)))
 
 
 def _named(
-    settled: ResolvedEndpoints, records: Mapping[Address, EndpointRecord]
+    resolved: ResolvedEndpoints, records: Mapping[Address, EndpointRecord]
 ) -> dict[str, set[Address]]:
     names: defaultdict[str, set[Address]] = defaultdict(set)
     for address, record in records.items():
-        vip = settled.vip_of(record) if record.mode is EndpointMode.VIP else None
-        called = (record.service_name,) if settled.has_name(record) else ()
+        vip = resolved.vip_of(record) if record.mode is EndpointMode.VIP else None
+        called = (record.service_name,) if resolved.has_name(record) else ()
         for name in (*called, *record.aliases):
             names[name.lower()].add(address if vip is None else vip)
             names[f"tasks.{name.lower()}"].add(address)
@@ -151,7 +151,7 @@ def _named(
 
 
 def _pointers(
-    settled: ResolvedEndpoints,
+    resolved: ResolvedEndpoints,
     records: Mapping[Address, EndpointRecord],
     names: Mapping[str, Name],
     network: str,
@@ -163,10 +163,10 @@ def _pointers(
         if not (record.is_standalone and record.task_name.lower() in reserved)
     }
     for record in records.values():
-        vip = settled.vip_of(record) if record.mode is EndpointMode.VIP else None
-        if vip is not None and settled.has_name(record):
+        vip = resolved.vip_of(record) if record.mode is EndpointMode.VIP else None
+        if vip is not None and resolved.has_name(record):
             called.setdefault(vip, record.service_name)
-    for service in settled.reserved:
+    for service in resolved.reserved:
         if service.vip is not None and service.name is not None:
             called.setdefault(service.vip, service.name)
     return tuple(Pointer(a, f"{called[a]}.{network}") for a in sorted(called, key=int))

@@ -11,7 +11,7 @@ _Calls = dict[tuple[str, object], tuple[object, object]]
 """Key and function -> arguments and result."""
 
 
-class Memo:
+class PlanCache:
     """Holds the calls of two rounds at most. Nobody may change their arguments or results.
 
     Not `functools.lru_cache`: hashing thousands of records costs a good part of planning them,

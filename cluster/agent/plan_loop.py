@@ -22,15 +22,15 @@ from pathlib import Path
 from typing import Protocol
 
 from cluster.agent import planner
-from cluster.agent.drain import Row, unacknowledged
+from cluster.agent.drain import ScopeMember, unacknowledged
 from cluster.agent.drain_acks import APPLIED_KEY, encode_applied
 from cluster.agent.endpoints import endpoint_values
 from cluster.agent.gossip_view import DecodedRecords, GossipView
 from cluster.agent.gossip_watcher import GossipWatcher
 from cluster.agent.host_probe import HostProbe
 from cluster.agent.https_routes import HttpsRoutes, secrets_of
-from cluster.agent.plan_cache import Memo
-from cluster.agent.port_conflicts import Port, TakenPorts
+from cluster.agent.plan_cache import PlanCache
+from cluster.agent.port_conflicts import HostPortMonitor, Port
 from cluster.agent.publisher import Gossip, Publication, Publisher
 from cluster.agent.tasks.stack_start import StackStart
 from cluster.aio.reconcile import reconcile
@@ -51,7 +51,7 @@ SANDBOX_ATTEMPTS_MAX = 3
 kernel has not given back yet) has done so by then, 1.5 s after the first."""
 REAPPLY_AFTER_S = 30.0
 """An unchanged plan is applied again after this: heals what failed half-way, like a resolver."""
-REST_S_MAX = 0.2
+COOLDOWN_S_MAX = 0.2
 """The next plan waits as long as the last one took to apply, this at most: where many tasks start,
 plans hold more of them, and the kernel makes as many networks with half of the work."""
 _DOUBLINGS_MAX = 10
@@ -67,7 +67,7 @@ class ApplyNames(Protocol):
         """is_early: it is what a restarted daemon remembers, no newer than what is answered."""
 
 
-ApplyEdges = Callable[[HttpsRoutes], Awaitable[None]]
+ApplyRoutes = Callable[[HttpsRoutes], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,13 +110,13 @@ class PlanStats:
 
 
 @dataclass(frozen=True, slots=True)
-class _Wanted:
+class _DesiredState:
     """A plan, and what it means for tasks."""
 
     plan: NodePlan
     draining: frozenset[tuple[str, TaskId]]
     """Scope and task of what it gives no new connections."""
-    edges: HttpsRoutes | None = HttpsRoutes()
+    https_routes: HttpsRoutes | None = HttpsRoutes()
     """None: not all secrets for them are here; those that the edge has are no older."""
     is_early: bool = False
     """The others have not been heard since the start: what the kernel holds is no older."""
@@ -141,10 +141,10 @@ class PlanLoop:
         driver: Driver,
         gossip: Gossip,
         apply_names: ApplyNames,
-        apply_edges: ApplyEdges,
+        apply_routes: ApplyRoutes,
         on_change: Callable[[], None],
         remembered: GossipView,
-        host_answers: HostProbe,
+        probe_host: HostProbe,
         has_predecessor: bool,
         edge_ports: AbstractSet[Port],
         on_yield: Callable[[], None],
@@ -168,22 +168,26 @@ class PlanLoop:
         self._driver = driver
         self._gossip = gossip
         self._apply_names = apply_names
-        self._apply_edges = apply_edges
+        self._apply_routes = apply_routes
         self._on_change = on_change
         self._publisher = Publisher(gossip)
-        self._listener = GossipWatcher(
-            node, gossip, remembered=remembered, host_answers=host_answers, on_heard=self._take_news
+        self._watcher = GossipWatcher(
+            node,
+            gossip,
+            remembered=remembered,
+            probe_host=probe_host,
+            on_refresh=self._on_gossip_change,
         )
         self._has_predecessor = has_predecessor
         self._changed = asyncio.Event()
-        self._taken = TakenPorts(self._look_at_ports, self._changed.set)
-        self._edge_ports = edge_ports
+        self._taken = HostPortMonitor(self._list_host_ports, self._changed.set)
+        self._proxy_ports = edge_ports
         """That this node's edge has: they are no other program's."""
-        self._yielded: frozenset[Port] = frozenset()
+        self._skipped_ports: frozenset[Port] = frozenset()
         self._on_yield = on_yield
         self._local: LocalState | None = None
-        self._applied: _Wanted | None = None
-        self._named: _Wanted | None = None
+        self._applied: _DesiredState | None = None
+        self._named: _DesiredState | None = None
         """An early plan whose names are answered, and nothing else of it is in effect."""
         self._sandboxes: frozenset[str] = frozenset()
         self._applied_at = 0.0
@@ -191,7 +195,7 @@ class PlanLoop:
         """What was heard by then is in effect."""
         self._last_apply_ms = 0.0
         self._plans = 0
-        self._memo = Memo()
+        self._cache = PlanCache()
         self._stack_start = StackStart()
         self._conflicts = 0
         self._failures = 0
@@ -204,12 +208,12 @@ class PlanLoop:
     @property
     def gossip_view(self) -> GossipView:
         """The view to save for the next daemon; see `GossipWatcher.last_known`."""
-        return self._listener.last_known
+        return self._watcher.last_known
 
     @property
     def reading(self) -> DecodedRecords:
         """The other nodes' records, decoded and verified."""
-        return self._listener.reading
+        return self._watcher.reading
 
     @property
     def plan(self) -> NodePlan | None:
@@ -219,7 +223,7 @@ class PlanLoop:
     @property
     def has_published(self) -> bool:
         """Whether what this node has to say is with gossip."""
-        return bool(self._publisher.said.scopes)
+        return bool(self._publisher.published.scopes)
 
     def sandbox(self, task: TaskId) -> Path | None:
         """Return where a task's sandbox is; None: it is not there."""
@@ -230,7 +234,7 @@ class PlanLoop:
         if self._stack_start.is_delayed(task.id, asyncio.get_running_loop().time()):
             return False
         return all(
-            self._listener.has_heard(attachment.network, before=self._planned_at)
+            self._watcher.is_synced(attachment.network, before=self._planned_at)
             for attachment in task.attachments
         ) and (self._is_key_known() or not self._is_encrypted(task))
 
@@ -244,8 +248,8 @@ class PlanLoop:
     def _is_key_known(self) -> bool:
         """Return whether the managers have told everybody the key of this node's tunnels."""
         nodes = () if self._local is None else self._local.info.nodes
-        told = next((node.tunnel_key for node in nodes if node.id == self._node), b"")
-        return bool(told) and told == self._driver.tunnel_key
+        registered = next((node.tunnel_key for node in nodes if node.id == self._node), b"")
+        return bool(registered) and registered == self._driver.tunnel_key
 
     def last_error(self, task: TaskId) -> str:
         """Return why a task waits for its sandbox, as far as that is an error; else nothing."""
@@ -272,7 +276,7 @@ class PlanLoop:
         loop = asyncio.get_running_loop()
         for ends_at in self._stack_start.update(local.assignment, loop.time()):
             loop.call_at(ends_at + _TIMER_SLACK_S, self._on_change)
-        self._listener.trust(local.info)
+        self._watcher.trust(local.info)
         self._publish()
         self._changed.set()
 
@@ -286,38 +290,38 @@ class PlanLoop:
         except OSError:
             return None  # the sandbox is gone, and soon the task; or no kernel module for that
 
-    def is_drained(self, task: TaskId, pending: AbstractSet[Row]) -> bool:
-        """See `local_task.Network`."""
+    def is_drained(self, task: TaskId, pending: AbstractSet[ScopeMember]) -> bool:
+        """See `local_task.TaskNetwork`."""
         if self._applied is None:
             return False
-        scopes = {p.scope for p in self._publisher.said.records if _task_of(p) == task}
+        scopes = {p.scope for p in self._publisher.published.records if _task_of(p) == task}
         if any((scope, task) not in self._applied.draining for scope in scopes):
             return False
-        return not unacknowledged(task, scopes, self._listener.reading, pending)
+        return not unacknowledged(task, scopes, self._watcher.reading, pending)
 
-    def suspects(self, task: TaskId) -> frozenset[Row]:
-        """See `local_task.Network`."""
-        scopes = {p.scope for p in self._publisher.said.records if _task_of(p) == task}
-        reading = self._listener.reading
+    def suspects(self, task: TaskId) -> frozenset[ScopeMember]:
+        """See `local_task.TaskNetwork`."""
+        scopes = {p.scope for p in self._publisher.published.records if _task_of(p) == task}
+        reading = self._watcher.reading
         pending = unacknowledged(task, scopes, reading)
         return frozenset(row for row in pending if row[1] in reading.suspects)
 
     async def run(self) -> None:
         """Plan and apply until cancelled."""
-        self._taken.look()
+        self._taken.poll()
         async with TaskGroup() as group:
             group.create_task(self._taken.run())
-            group.create_task(self._listener.run())
+            group.create_task(self._watcher.run())
             group.create_task(
                 reconcile(
                     "plan",
                     self._changed,
-                    self._wanted,
+                    self._desired_state,
                     self._decide,
                     self._apply,
                     next_wakeup_s=lambda _: self._retry_s() if self._incomplete else None,
                     retry_after_s=RETRY_AFTER_S,
-                    cooldown_s=lambda: min(self._last_apply_ms / 1e3, REST_S_MAX),
+                    cooldown_s=lambda: min(self._last_apply_ms / 1e3, COOLDOWN_S_MAX),
                 )
             )
 
@@ -328,18 +332,18 @@ class PlanLoop:
             failures=self._failures,
             broken=len(self._broken),
             last_apply_ms=self._last_apply_ms,
-            records=len(self._publisher.said.records),
+            records=len(self._publisher.published.records),
             refused=self._publisher.refused,
-            malformed=self._listener.reading.malformed,
-            unsigned=sum(self._listener.reading.unsigned.values()),
+            malformed=self._watcher.reading.malformed,
+            unsigned=sum(self._watcher.reading.unsigned.values()),
             conflicts=self._conflicts,
-            live_nodes=len(self._listener.reading.live),
+            live_nodes=len(self._watcher.reading.live),
         )
 
-    def _look_at_ports(self) -> AbstractSet[Port]:
-        return self._driver.open_ports(None) - self._edge_ports
+    def _list_host_ports(self) -> AbstractSet[Port]:
+        return self._driver.open_ports(None) - self._proxy_ports
 
-    def _take_news(self) -> None:
+    def _on_gossip_change(self) -> None:
         self._changed.set()
         self._on_change()
 
@@ -347,57 +351,57 @@ class PlanLoop:
         local = self._local
         if local is None or all(node.id != self._node for node in local.info.nodes):
             return
-        wanted = _publication(local, self._applied, has_predecessor=self._has_predecessor)
-        self._publisher.say(wanted)
-        self._listener.listen(wanted.scopes)
+        desired = _publication(local, self._applied, has_predecessor=self._has_predecessor)
+        self._publisher.sync(desired)
+        self._watcher.listen(desired.scopes)
 
-    def _wanted(self) -> _Wanted | None:
+    def _desired_state(self) -> _DesiredState | None:
         local = self._local
         if local is None:
             return None
         if local.is_leaving and not local.sandboxes:
-            return _Wanted(NodePlan(), frozenset())
-        if not self._listener.is_ready:
+            return _DesiredState(NodePlan(), frozenset())
+        if not self._watcher.is_ready:
             return None  # a plan without the others would cut connections that a restart must keep
-        view = planner.View(
+        view = planner.PlanInputs(
             node=self._node,
             assignment=local.assignment,
             info=local.info,
             sandboxes=local.sandboxes,
             phases=local.phases,
-            reading=self._listener.reading,
+            reading=self._watcher.reading,
             taken=self._taken.ports,
             has_reachable_ports=self._driver.has_reachable_ports,
         )
-        planned = planner.plan(view, self._memo)
+        planned = planner.plan(view, self._cache)
         if planned is None:
             return None
         self._conflicts = planned.conflicts
-        if planned.yielded != self._yielded:
-            self._yielded = planned.yielded
+        if planned.yielded != self._skipped_ports:
+            self._skipped_ports = planned.yielded
             ports = [f"{number}/{protocol}" for protocol, number in sorted(planned.yielded)]
             logger.warning(
                 "published ports left to programs that listen there: %s", ports or "none"
             )
             self._on_yield()
         has_secrets = secrets_of(local.info.https_served_by(self._node)) <= local.files
-        edges = planned.edges if has_secrets else None
-        is_early = not self._listener.is_up_to_date
-        return _Wanted(planned.plan, planned.draining, edges, is_early)
+        https_routes = planned.https_routes if has_secrets else None
+        is_early = not self._watcher.is_up_to_date
+        return _DesiredState(planned.plan, planned.draining, https_routes, is_early)
 
-    def _decide(self, wanted: _Wanted | None) -> list[_Wanted]:
+    def _decide(self, desired: _DesiredState | None) -> list[_DesiredState]:
         now = asyncio.get_running_loop().time()
         age_s = now - self._applied_at
-        if wanted == self._applied and self._listener.has_heard_since(self._planned_at):
+        if desired == self._applied and self._watcher.has_synced_since(self._planned_at):
             self._planned_at = now  # what was heard changes nothing
             self._on_change()
         if (
-            wanted is None
-            or wanted == self._named
-            or (wanted == self._applied and age_s < self._retry_s())
+            desired is None
+            or desired == self._named
+            or (desired == self._applied and age_s < self._retry_s())
         ):
             return []
-        return [wanted]
+        return [desired]
 
     def _retry_s(self) -> float:
         """Return how long what was applied may stay so, seconds."""
@@ -406,32 +410,32 @@ class PlanLoop:
         doublings = min(self._incomplete - 1, _DOUBLINGS_MAX)
         return min(RETRY_AFTER_S * 2.0**doublings, REAPPLY_AFTER_S)
 
-    async def _apply(self, actions: Sequence[_Wanted]) -> None:
+    async def _apply(self, actions: Sequence[_DesiredState]) -> None:
         clock = asyncio.get_running_loop().time
-        for wanted in actions:
-            if wanted.is_early:
-                await self._apply_names(wanted.plan, is_early=True)
-                self._named = wanted
+        for desired in actions:
+            if desired.is_early:
+                await self._apply_names(desired.plan, is_early=True)
+                self._named = desired
                 continue
             begun = clock()
             # While it is under way, a sandbox to be removed may be half gone.
-            kept = {sandbox.id for sandbox in wanted.plan.sandboxes}
+            kept = {sandbox.id for sandbox in desired.plan.sandboxes}
             self._sandboxes = self._sandboxes & kept
             try:
-                outcome = await self._driver.apply(wanted.plan)
-                await self._apply_names(wanted.plan, is_early=False)
-                if wanted.edges is not None:
-                    ports = frozenset(protocol_and_port(p.port) for p in wanted.edges.ports)
-                    self._edge_ports |= ports
-                    await self._apply_edges(wanted.edges)
-                    self._edge_ports = ports
+                outcome = await self._driver.apply(desired.plan)
+                await self._apply_names(desired.plan, is_early=False)
+                if desired.https_routes is not None:
+                    ports = frozenset(protocol_and_port(p.port) for p in desired.https_routes.ports)
+                    self._proxy_ports |= ports
+                    await self._apply_routes(desired.https_routes)
+                    self._proxy_ports = ports
             except (DriverError, OSError) as error:
                 self._failures += 1
                 self._error = f"{_WAITING}: {error}"
                 self._on_change()
                 raise
             self._take(outcome)
-            self._applied, self._error = wanted, ""
+            self._applied, self._error = desired, ""
             self._sandboxes = frozenset(kept - outcome.broken.keys())
             self._applied_at, self._planned_at = clock(), begun
             self._last_apply_ms = (self._applied_at - begun) * 1e3
@@ -455,12 +459,12 @@ class PlanLoop:
         self._failures += not outcome.is_complete
 
 
-def _task_of(place: RecordKey) -> str:
-    return place.key.partition(".")[0]
+def _task_of(key: RecordKey) -> str:
+    return key.key.partition(".")[0]
 
 
 def _publication(
-    local: LocalState, applied: _Wanted | None, *, has_predecessor: bool
+    local: LocalState, applied: _DesiredState | None, *, has_predecessor: bool
 ) -> Publication:
     """Return what this node says: its endpoints, and what its applied plan avoids.
 
@@ -470,9 +474,9 @@ def _publication(
     attachments = (a.network for task in tasks if task is not None for a in task.attachments)
     scopes = frozenset({INGRESS_SCOPE, *attachments})
     records = {
-        place: value
-        for place, value in endpoint_values(local.assignment, local.phases).items()
-        if place.scope in scopes
+        key: value
+        for key, value in endpoint_values(local.assignment, local.phases).items()
+        if key.scope in scopes
     }
     draining = frozenset[tuple[str, TaskId]]() if applied is None else applied.draining
     for scope in scopes if applied is not None or has_predecessor else ():

@@ -17,9 +17,9 @@ from ipaddress import AddressValueError, IPv4Address, IPv4Network, ip_address
 from cluster.agent.conflicts import ResolvedEndpoints, resolve_conflicts, supersede
 from cluster.agent.endpoints import endpoint_records
 from cluster.agent.gossip_view import DecodedRecords, Endpoint
-from cluster.agent.https_routes import HttpsRoutes, edges, plain_ports, proxy_ports
+from cluster.agent.https_routes import HttpsRoutes, plain_ports, plan_https_routes, proxy_ports
 from cluster.agent.network_plan import plan_network
-from cluster.agent.plan_cache import Memo
+from cluster.agent.plan_cache import PlanCache
 from cluster.agent.traffic import TrafficStatus, mark_avoided, traffic_status
 from cluster.allocation.build import gateway_address, ingress_ports, published_ports
 from cluster.allocation.records import (
@@ -49,7 +49,7 @@ from dataplane.plan import (
 
 
 @dataclass(frozen=True, slots=True)
-class View:
+class PlanInputs:
     """Everything that the plan of one node follows from."""
 
     node: NodeId
@@ -68,7 +68,7 @@ class View:
 
 
 @dataclass(frozen=True, slots=True)
-class Planned:
+class PlanResult:
     """A plan, and what else follows from the same view."""
 
     plan: NodePlan
@@ -78,7 +78,7 @@ class Planned:
     """Things that several records claim."""
     yielded: frozenset[tuple[str, int]] = frozenset()
     """Published ports that this node leaves to other programs."""
-    edges: HttpsRoutes = HttpsRoutes()
+    https_routes: HttpsRoutes = HttpsRoutes()
     """What is served by names on the web."""
 
 
@@ -87,7 +87,7 @@ class _Scope:
     """Everyone's endpoints in one network, or behind published ports."""
 
     endpoints: Collection[Endpoint] = ()
-    settled: ResolvedEndpoints = ResolvedEndpoints()
+    resolved: ResolvedEndpoints = ResolvedEndpoints()
     draining: Collection[TaskId] = ()
     """Tasks that their owners drain."""
 
@@ -96,7 +96,7 @@ class _Scope:
 class _Node:
     """A view, and what follows from it at once."""
 
-    view: View
+    view: PlanInputs
     own: NodeInfo
     subnet: IPv4Network
     """Its gateway subnet."""
@@ -106,7 +106,7 @@ class _Node:
     scopes: Mapping[str, _Scope]
 
 
-def plan(view: View, memo: Memo | None = None) -> Planned | None:
+def plan(view: PlanInputs, cache: PlanCache | None = None) -> PlanResult | None:
     """Return this node's plan; None while the cluster has not told who this node is.
 
     memo: that of the last call; networks and ports whose inputs are equal are not planned again.
@@ -115,17 +115,17 @@ def plan(view: View, memo: Memo | None = None) -> Planned | None:
     own = nodes.get(view.node)
     if own is None or (address := _address(own.data_address)) is None:
         return None
-    memo = memo or Memo()
-    memo.next_round()
+    cache = cache or PlanCache()
+    cache.next_round()
     statuses = {peer: traffic_status(peer, view.reading) for peer in nodes}
     statuses[view.node] = TrafficStatus.ACTIVE
     avoided = {peer for peer, status in statuses.items() if status is TrafficStatus.AVOIDED}
     scopes = {
-        key: memo.call(key, _scope, found, avoided, view.assignment.directory.get(NetworkId(key)))
+        key: cache.call(key, _scope, found, avoided, view.assignment.directory.get(NetworkId(key)))
         for key, found in _endpoints(view, statuses).items()
     }
     live, lost = dict(view.reading.live), dict(view.reading.lost)
-    tunnels = memo.call("", _tunnels, view.node, live, lost, nodes)
+    tunnels = cache.call("", _tunnels, view.node, live, lost, nodes)
     pool = IPv4Network(view.info.gateway_pool)
     subnet = gateway_subnet(own.index, pool)
     node = _Node(view, own, subnet, nodes, tunnels, scopes)
@@ -135,21 +135,21 @@ def plan(view: View, memo: Memo | None = None) -> Planned | None:
         for peer, tunnel in sorted(node.tunnels.items())
         if peer in nodes
     )
-    ports = _ports(node, pool, memo)
+    ports = _ports(node, pool, cache)
     made = NodePlan(
         underlay=Underlay(
             own.index, address, view.info.data_path_port, pool, view.info.is_ingress_encrypted
         ),
         peers=tuple(peers),
-        networks=tuple(_networks(node, sandboxes, memo)),
+        networks=tuple(_networks(node, sandboxes, cache)),
         sandboxes=sandboxes,
         ports=tuple(p for p in ports if (p.protocol, p.port) not in view.taken),
-        encryption=_seal(node),
+        encryption=_wireguard_config(node),
         proxy_ports=proxy_ports(view.info),
         avoided=_avoided_addresses(scopes.values() if avoided else ()),
     )
     yielded = frozenset((p.protocol.value, p.port) for p in ports) & frozenset(view.taken)
-    served = edges(
+    served = plan_https_routes(
         view.info,
         own,
         scopes.get(INGRESS_SCOPE, _Scope()).endpoints,
@@ -157,9 +157,9 @@ def plan(view: View, memo: Memo | None = None) -> Planned | None:
         () if view.has_reachable_ports else plain_ports(made.ports),
         statuses=statuses,
     )
-    conflicts = sum(scope.settled.conflicts for scope in scopes.values())
+    conflicts = sum(scope.resolved.conflicts for scope in scopes.values())
     draining = frozenset((key, task) for key, scope in scopes.items() for task in scope.draining)
-    return Planned(made, draining, conflicts, yielded, served)
+    return PlanResult(made, draining, conflicts, yielded, served)
 
 
 def _avoided_addresses(scopes: Iterable[_Scope]) -> frozenset[Address]:
@@ -167,7 +167,7 @@ def _avoided_addresses(scopes: Iterable[_Scope]) -> frozenset[Address]:
     return frozenset(a for it in records for a in (it.address, it.gateway_address) if a is not None)
 
 
-def _seal(node: _Node) -> WireGuardConfig | None:
+def _wireguard_config(node: _Node) -> WireGuardConfig | None:
     port = node.view.info.encrypted_path_port
     if not port:
         return None
@@ -189,7 +189,9 @@ def _scope(
     return _Scope(endpoints, resolve_conflicts(endpoints, directory), draining)
 
 
-def _endpoints(view: View, statuses: Mapping[NodeId, TrafficStatus]) -> dict[str, list[Endpoint]]:
+def _endpoints(
+    view: PlanInputs, statuses: Mapping[NodeId, TrafficStatus]
+) -> dict[str, list[Endpoint]]:
     found: defaultdict[str, list[Endpoint]] = defaultdict(list)
     found.update((network, []) for network in view.assignment.directory)
     # A task's names are in the same plan as its sandbox, so that it resolves itself from the start.
@@ -197,10 +199,10 @@ def _endpoints(view: View, statuses: Mapping[NodeId, TrafficStatus]) -> dict[str
     for place, record in endpoint_records(view.assignment, phases).items():
         found[place.scope].append(Endpoint(view.node, record))
     # A node that the managers removed may go on speaking: its allocations are worth nothing then.
-    heard = {owner for owner in view.reading.live if owner in statuses}
+    members = {owner for owner in view.reading.live if owner in statuses}
     active = {owner for owner, status in statuses.items() if status is TrafficStatus.ACTIVE}
     for scope, endpoints in view.reading.endpoints.items():
-        found[scope].extend(e for e in endpoints if e.owner in heard)
+        found[scope].extend(e for e in endpoints if e.owner in members)
     # Where nobody serves, those that did before their node was lost may still do so.
     for scope, endpoints in view.reading.stranded_endpoints.items():
         if not endpoints:
@@ -275,18 +277,18 @@ def _address(text: str) -> Address | None:
         return None
 
 
-def _networks(node: _Node, sandboxes: Iterable[Sandbox], memo: Memo) -> Iterator[Network]:
+def _networks(node: _Node, sandboxes: Iterable[Sandbox], cache: PlanCache) -> Iterator[Network]:
     clear = {peer: tunnel for peer, tunnel in node.tunnels.items() if peer in node.nodes}
-    sealed = memo.call("", _sealed_tunnels, clear, node.nodes)
+    encrypted = cache.call("", _encrypted_tunnels, clear, node.nodes)
     for key in sorted({NetworkId(i.network) for box in sandboxes for i in box.interfaces}):
         network = node.view.assignment.networks[key]
         stranded = node.view.reading.stranded_endpoints.get(key, ())
-        tunnels = sealed if network.spec.is_encrypted else clear
-        settled = node.scopes.get(key, _Scope()).settled
-        yield memo.call(key, plan_network, network, settled, stranded, tunnels)
+        tunnels = encrypted if network.spec.is_encrypted else clear
+        resolved = node.scopes.get(key, _Scope()).resolved
+        yield cache.call(key, plan_network, network, resolved, stranded, tunnels)
 
 
-def _sealed_tunnels(
+def _encrypted_tunnels(
     peers: Iterable[NodeId], nodes: Mapping[NodeId, NodeInfo]
 ) -> dict[NodeId, Address]:
     return {peer: wireguard_address(nodes[peer].index) for peer in peers}
@@ -296,16 +298,16 @@ _Offer = tuple[RecordPort, int, Address, bool]
 """A port, the index of its node, the gateway address behind it, whether that serves."""
 
 
-def _ports(node: _Node, pool: IPv4Network, memo: Memo) -> tuple[PublishedPort, ...]:
+def _ports(node: _Node, pool: IPv4Network, cache: PlanCache) -> tuple[PublishedPort, ...]:
     own = [
         port
         for service in node.view.assignment.services.values()
         for port in published_ports(service.endpoint.ports, PublishMode.INGRESS)
     ]
-    subnets = memo.call("", _gateway_subnets, node.nodes, pool)
+    subnets = cache.call("", _gateway_subnets, node.nodes, pool)
     ingress = node.scopes.get(INGRESS_SCOPE, _Scope())
-    offers = memo.call("", _ingress_offers, ingress, node.nodes, subnets)
-    return memo.call("", _with_backends, own, [*offers, *_host_offers(node)])
+    offers = cache.call("", _ingress_offers, ingress, node.nodes, subnets)
+    return cache.call("", _with_backends, own, [*offers, *_host_offers(node)])
 
 
 def _with_backends(
@@ -341,7 +343,7 @@ def _ingress_offers(
         offers += (
             (port, owner.index, record.gateway_address, endpoint.is_backend)
             for port in record.ports
-            if port.published != PUBLISHED_BY_HOSTNAME and ingress.settled.has_port(record, port)
+            if port.published != PUBLISHED_BY_HOSTNAME and ingress.resolved.has_port(record, port)
         )
     return offers
 

@@ -16,18 +16,18 @@ Port = tuple[str, int]
 
 logger = logging.getLogger(__name__)
 
-LOOK_S = 1.0
+POLL_INTERVAL_S = 1.0
 FREE_AFTER_S = 5.0
 
 
-class TakenPorts:
+class HostPortMonitor:
     """Looks at the node's own ports, again and again."""
 
     def __init__(
-        self, look: Callable[[], AbstractSet[Port]], on_change: Callable[[], None]
+        self, list_ports: Callable[[], AbstractSet[Port]], on_change: Callable[[], None]
     ) -> None:
         """look: returns the ports that somebody listens on; at once; raises OSError."""
-        self._look = look
+        self._list_ports = list_ports
         self._on_change = on_change
         self._seen_at: dict[Port, float] = {}
         self._error = ""
@@ -37,11 +37,11 @@ class TakenPorts:
         """The ports that are taken."""
         return self._seen_at.keys()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Bring `ports` up to date."""
         now = asyncio.get_running_loop().time()
         try:
-            found = self._look()
+            found = self._list_ports()
         except OSError as error:
             if str(error) != self._error:
                 self._error = str(error)
@@ -56,5 +56,5 @@ class TakenPorts:
     async def run(self) -> None:
         """Look until cancelled."""
         while True:
-            await asyncio.sleep(LOOK_S)
-            self.look()
+            await asyncio.sleep(POLL_INTERVAL_S)
+            self.poll()

@@ -69,7 +69,7 @@ class Publication:
 
 
 @dataclass(frozen=True, slots=True)
-class Difference:
+class PublicationDiff:
     """What leads from one publication to another, in this order."""
 
     attach: tuple[str, ...]
@@ -78,23 +78,24 @@ class Difference:
     detach: tuple[str, ...]
 
 
-def difference(said: Publication, wanted: Publication) -> Difference:
-    """Return what leads from `said` to `wanted`. Withdrawals come first: they are urgent."""
-    return Difference(
-        attach=tuple(sorted(wanted.scopes - said.scopes)),
+def difference(published: Publication, desired: Publication) -> PublicationDiff:
+    """Return what leads from `published` to `desired`. Withdrawals come first: they are urgent."""
+    return PublicationDiff(
+        attach=tuple(sorted(desired.scopes - published.scopes)),
         withdraw=tuple(
             sorted(
-                place
-                for place in said.records.keys() - wanted.records.keys()
-                if place.scope in wanted.scopes
+                record_key
+                for record_key in published.records.keys() - desired.records.keys()
+                if record_key.scope in desired.scopes
             )
         ),
         publish=tuple(
-            (place, value)
-            for place, value in sorted(wanted.records.items())
-            if said.records.get(place) != value or place.scope not in said.scopes
+            (record_key, value)
+            for record_key, value in sorted(desired.records.items())
+            if published.records.get(record_key) != value
+            or record_key.scope not in published.scopes
         ),
-        detach=tuple(sorted(said.scopes - wanted.scopes)),
+        detach=tuple(sorted(published.scopes - desired.scopes)),
     )
 
 
@@ -103,25 +104,25 @@ class Publisher:
 
     def __init__(self, gossip: Gossip) -> None:
         self._gossip = gossip
-        self._said = Publication()
+        self._published = Publication()
         self.refused = 0
         """How often gossip would not take something."""
 
     @property
-    def said(self) -> Publication:
+    def published(self) -> Publication:
         """What was said last, refused parts included: they are not tried again unchanged."""
-        return self._said
+        return self._published
 
-    def say(self, wanted: Publication) -> None:
-        """Make gossip say `wanted`, and nothing else."""
-        todo = difference(self._said, wanted)
-        self._said = wanted
+    def sync(self, desired: Publication) -> None:
+        """Make gossip say `desired`, and nothing else."""
+        todo = difference(self._published, desired)
+        self._published = desired
         for scope in todo.attach:
             self._try(scope, "")
-        for place in todo.withdraw:
-            self._gossip.withdraw(place.scope, place.key)
-        for place, value in todo.publish:
-            self._try(place.scope, place.key, value)
+        for record_key in todo.withdraw:
+            self._gossip.withdraw(record_key.scope, record_key.key)
+        for record_key, value in todo.publish:
+            self._try(record_key.scope, record_key.key, value)
         for scope in todo.detach:
             self._gossip.detach(scope)
 

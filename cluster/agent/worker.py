@@ -79,7 +79,7 @@ class WorkerStats:
     plan: PlanStats
 
 
-class _Memory:
+class _SavedTasks:
     """Which tasks the state file knows of: those may start (see `task_machine`)."""
 
     def __init__(self, saved: Assignment | None) -> None:
@@ -102,12 +102,12 @@ class Worker:
         driver: Driver,
         gossip: Gossip,
         apply_names: ApplyNames,
-        apply_edges: Callable[[HttpsRoutes, Contents], Awaitable[None]],
+        apply_routes: Callable[[HttpsRoutes, Contents], Awaitable[None]],
         report: Callable[[TaskId, TaskStatus], None],
         wait_until_committed: Callable[[TaskId], Awaitable[None]],
         state_directory: Path,
         boot_id: str,
-        host_answers: HostProbe,
+        probe_host: HostProbe,
         now: Callable[[], float],
         edge_ports: AbstractSet[Port] = frozenset(),
         on_yield: Callable[[], None] = lambda: None,
@@ -144,7 +144,7 @@ class Worker:
         self._is_shutting_down = False
         self._tasks = TaskTable()
         self._info = self._saved.info
-        self._told: Assignment | None = None
+        self._received: Assignment | None = None
         """The last assignment from a manager, without secrets and configs."""
         self._contents: Contents = {}
         """The secrets and configs that came with it."""
@@ -159,7 +159,7 @@ class Worker:
         self._unsaved = asyncio.Event()
         self._awaited = asyncio.Event()
         """A task waits for the state file."""
-        self._memory = _Memory(self._saved.assignment)
+        self._memory = _SavedTasks(self._saved.assignment)
         self._emptied = asyncio.Event()
         self._adopted = 0
         self._drains: Counter[bool] = Counter()
@@ -168,15 +168,15 @@ class Worker:
             driver=driver,
             gossip=gossip,
             apply_names=apply_names,
-            apply_edges=lambda edges: apply_edges(edges, self._contents),
+            apply_routes=lambda edges: apply_routes(edges, self._contents),
             on_change=self._wake,
             remembered=self._saved.gossip_view,
-            host_answers=host_answers,
+            probe_host=probe_host,
             has_predecessor=self._saved.assignment is not None,
             edge_ports=edge_ports,
             on_yield=on_yield,
         )
-        self._host = TaskContext(
+        self._context = TaskContext(
             runtime=runtime,
             network=self._plans,
             memory=self._memory,
@@ -209,11 +209,11 @@ class Worker:
                 self._has_begun = True
                 if self._saved.assignment is not None:
                     self._take(self._saved.assignment)
-                if self._told is not None:
-                    self._take(self._told)
+                if self._received is not None:
+                    self._take(self._received)
                 group.create_task(self._plans.run())
                 group.create_task(self._save_changes())
-                group.create_task(downtime.record_uptime(self._directory, self._host.now))
+                group.create_task(downtime.record_uptime(self._directory, self._context.now))
         finally:
             self._group = None
             if (state := self._unsaved_state()) is not None:
@@ -227,7 +227,7 @@ class Worker:
         if self._is_leaving:
             return
         self._contents = assignment.files
-        self._told = assignment = replace(assignment, files={})
+        self._received = assignment = replace(assignment, files={})
         if self._group is not None and self._has_begun:
             self._take(assignment)
 
@@ -343,7 +343,7 @@ class Worker:
             self._awaited.set()
         for task_id, status in self._tasks.ahead_of(assignment).items():
             self._report(task_id, status)
-        if self._told is not None:
+        if self._received is not None:
             for unknown in sorted(self._unknown):
                 self._spawn(self._remove_unknown(unknown))
             self._stopping_unknown |= self._unknown
@@ -358,7 +358,7 @@ class Worker:
         local.is_adopting = task.id in self._unknown or status.state is TaskState.RUNNING
         local.interruption = self._interruption(local)
         self._unknown.discard(task.id)
-        runner = TaskRunner(self._host, local)
+        runner = TaskRunner(self._context, local)
         self._tasks.runners[task.id] = runner
         self._spawn(self._run(runner))
 
@@ -401,7 +401,7 @@ class Worker:
 
     def _may_overlap(self, task: Task) -> bool:
         others = (runner.local for runner in self._tasks.runners.values())
-        is_uncertain = self._told is None or bool(self._stopping_unknown)
+        is_uncertain = self._received is None or bool(self._stopping_unknown)
         return overlap.may_overlap(task, others, is_uncertain=is_uncertain)
 
     def _changed(self, task_id: TaskId) -> None:
@@ -439,7 +439,7 @@ class Worker:
     def _update(self) -> None:
         """Tell the plan loop how things stand here, once that is known."""
         self._unsaved.set()
-        self._see_whether_emptied()
+        self._check_emptied()
         assignment = self._tasks.assignment
         if assignment is None or self._info is None or self._tasks.is_adopting:
             return
@@ -457,11 +457,11 @@ class Worker:
     def _wake(self) -> None:
         """Let every task look again."""
         self._unsaved.set()
-        self._see_whether_emptied()
+        self._check_emptied()
         for runner in self._tasks.runners.values():
             runner.wake()
 
-    def _see_whether_emptied(self) -> None:
+    def _check_emptied(self) -> None:
         has_plan = self._info is not None and self._plans.plan != NodePlan()
         if self._is_leaving and not self._tasks.runners and not has_plan:
             self._emptied.set()
@@ -495,7 +495,7 @@ class Worker:
         if not self._has_begun:
             return None
         state = WorkerState(
-            self._told or self._saved.assignment,
+            self._received or self._saved.assignment,
             self._info,
             self._tasks.statuses(),
             self._plans.gossip_view,

@@ -44,7 +44,7 @@ INDEX_SPREAD = 32
 """From how many free indexes the second and later attempts choose."""
 JOINS_PER_ADDRESS, JOINS_PER_ADDRESS_S = 64, 0.2
 """New nodes that may join from one address at once, and for each second that passes."""
-CATCH_UP_S = 2.0
+JOIN_VISIBLE_TIMEOUT_S = 2.0
 """How long a manager waits to see a node that another has just let in."""
 
 
@@ -116,7 +116,9 @@ def check_ingress(snapshot: Snapshot, features: Collection[Feature]) -> None:
         )
 
 
-def described(node: Node, registration: Registration, seen_address: str) -> DescribeNode | None:
+def describe_change(
+    node: Node, registration: Registration, seen_address: str
+) -> DescribeNode | None:
     """Return the change that makes `node` what it says of itself; None: it is that (pure)."""
     address = registration.address or seen_address
     change = DescribeNode(
@@ -155,7 +157,7 @@ class Admission:
         self._has_vote = has_vote
         self._clock = clock
         self._rng = rng
-        self._one_by_one = asyncio.Lock()
+        self._join_lock = asyncio.Lock()
         self._joins = TokenBuckets(rate=JOINS_PER_ADDRESS_S, most=JOINS_PER_ADDRESS)
         """By address."""
 
@@ -183,7 +185,7 @@ class Admission:
         check_release(request.registration.description)
         check_networks(cluster.gateway_pool, request.registration.description.networks)
         check_ingress(self._replica.snapshot(), request.registration.description.features)
-        async with self._one_by_one:
+        async with self._join_lock:
             node = await self._put(request, node_id, role, seen_address)
         certificate = authority.issue_untrusted(
             request.csr, node=node_id, role=role, now=self._clock()
@@ -299,7 +301,7 @@ class Admission:
         """Wait until this manager knows the node: it will come here first with its certificate."""
         with self._replica.watch() as changed:
             try:
-                async with asyncio.timeout(CATCH_UP_S):
+                async with asyncio.timeout(JOIN_VISIBLE_TIMEOUT_S):
                     while node_id not in self._replica.snapshot().nodes:
                         changed.clear()
                         await changed.wait()

@@ -1,6 +1,6 @@
 """Computes each node's assignment, and the differences that a session sends (pure).
 
-A `View` is one snapshot prepared for many sessions, with the cluster's facts. Objects that have not
+A `SnapshotView` is one snapshot prepared for many sessions, with the cluster's facts. Objects that have not
 changed are the very same ones as in the snapshot before, so a session sees by identity that it has
 nothing to do (`sources_of`).
 
@@ -69,7 +69,7 @@ Sources = tuple[object, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class View:
+class SnapshotView:
     """A snapshot, prepared for sessions."""
 
     snapshot: Snapshot
@@ -79,12 +79,12 @@ class View:
     """Shared by all assignments. An entry is replaced only when its value changes."""
 
 
-def view_of(snapshot: Snapshot, before: View | None = None) -> View:
+def view_of(snapshot: Snapshot, before: SnapshotView | None = None) -> SnapshotView:
     """Return the view of `snapshot`, with all that it can share with `before`."""
     if before is None:
         entries = directory.updated({}, {}, snapshot.services, snapshot.services)
         infos = _service_infos({}, snapshot, snapshot.services)
-        return View(snapshot, cluster_info(snapshot), entries, infos)
+        return SnapshotView(snapshot, cluster_info(snapshot), entries, infos)
     old = before.snapshot
     changed = differing(old.services, snapshot.services)
     entries = directory.updated(before.directory, old.services, snapshot.services, changed)
@@ -100,11 +100,11 @@ def view_of(snapshot: Snapshot, before: View | None = None) -> View:
         and snapshot.nodes is old.nodes
         and all(service.spec.https is None for service in services)
     ):
-        return View(snapshot, before.info, entries, infos)
+        return SnapshotView(snapshot, before.info, entries, infos)
     info = cluster_info(snapshot)
     if info.https == before.info.https:
         info = replace(info, https=before.info.https)
-    return View(snapshot, before.info if info == before.info else info, entries, infos)
+    return SnapshotView(snapshot, before.info if info == before.info else info, entries, infos)
 
 
 def _service_infos(
@@ -119,7 +119,7 @@ def _service_infos(
     return {i: info for i, info in {**before, **updates}.items() if info is not None}
 
 
-def concerned(view: View, before: View) -> Iterable[NodeId]:
+def affected_nodes(view: SnapshotView, before: SnapshotView) -> Iterable[NodeId]:
     """Return the nodes that may have to be told something else than `before`."""
     old, new = before.snapshot, view.snapshot
     if view.info is not before.info or not is_same(_shared(new), _shared(old)):
@@ -138,7 +138,7 @@ def _shared(snapshot: Snapshot) -> Sources:
     return snapshot.cluster, snapshot.networks, snapshot.files, snapshot.certificates
 
 
-def sources_of(view: View, node: NodeId) -> Sources:
+def sources_of(view: SnapshotView, node: NodeId) -> Sources:
     """Return the objects that the assignment of `node` follows from.
 
     While they are the very same ones, so is the assignment.
@@ -173,20 +173,20 @@ def _needs(tasks: Group) -> tuple[Sequence[ServiceId], Sequence[NetworkId]]:
 
 
 def assignment_of(
-    view: View, node: NodeId, issuer: Issuer, barrier: Barrier = no_barrier
+    view: SnapshotView, node: NodeId, issuer: Issuer, barrier: Barrier = no_barrier
 ) -> Assignment:
     """Return everything that the node is to run, with its networks and services."""
     group = view.snapshot.tasks.by_node.get(node, NO_TASKS)
     tasks = dict(group)
-    wanted_services, wanted_networks = group.derive(_needs)
+    service_ids, network_ids = group.derive(_needs)
     networks, services = view.snapshot.networks, view.services
     assignment = Assignment(
         tasks=tasks,
-        networks={i: networks[i] for i in wanted_networks if i in networks},
-        directory={i: view.directory[i] for i in wanted_networks if i in view.directory},
+        networks={i: networks[i] for i in network_ids if i in networks},
+        directory={i: view.directory[i] for i in network_ids if i in view.directory},
         files=_files(tasks.values(), view, node),
         services={
-            **{i: services[i] for i in wanted_services if i in services},
+            **{i: services[i] for i in service_ids if i in services},
             **{t.service: _own_service(t) for t in tasks.values() if is_standalone(t)},
         },
     )
@@ -195,7 +195,7 @@ def assignment_of(
 
 
 @dataclass(frozen=True, slots=True)
-class Difference:
+class AssignmentChanges:
     """What makes one assignment of another."""
 
     changed: Assignment
@@ -203,7 +203,7 @@ class Difference:
     removed: Removed
 
 
-def difference(old: Assignment, new: Assignment) -> Difference | None:
+def difference(old: Assignment, new: Assignment) -> AssignmentChanges | None:
     """Return what makes `new` of `old`; None: nothing does."""
     entries, removed_entries = directory.difference(old.directory, new.directory)
     changed = Assignment(
@@ -221,10 +221,10 @@ def difference(old: Assignment, new: Assignment) -> Difference | None:
     )
     if changed == Assignment() and removed == Removed():
         return None
-    return Difference(changed, removed)
+    return AssignmentChanges(changed, removed)
 
 
-def patch(old: Assignment, difference: Difference) -> Assignment:
+def patch(old: Assignment, difference: AssignmentChanges) -> Assignment:
     """Return `old` with what has changed."""
     changed, removed = difference.changed, difference.removed
     # Allocations go with their tasks.
@@ -242,7 +242,7 @@ def full_pages(sequence: int, assignment: Assignment) -> Iterator[FullAssignment
         yield FullAssignment(sequence, page, is_last=number == len(pages))
 
 
-def diff_pages(base: int, sequence: int, difference: Difference) -> Iterator[AssignmentDiff]:
+def diff_pages(base: int, sequence: int, difference: AssignmentChanges) -> Iterator[AssignmentDiff]:
     """Yield the messages that carry a difference; at least one."""
     pages = list(_pages(difference.changed)) or [Assignment()]
     for number, page in enumerate(pages, 1):
@@ -253,7 +253,7 @@ def diff_pages(base: int, sequence: int, difference: Difference) -> Iterator[Ass
 
 def join_pages(left: Assignment, right: Assignment) -> Assignment:
     """Return both pages as one."""
-    return patch(left, Difference(right, Removed()))
+    return patch(left, AssignmentChanges(right, Removed()))
 
 
 def managers_in(info: ClusterInfo) -> tuple[ManagerAddress, ...]:
@@ -394,12 +394,12 @@ def _allocations(
         yield task.id, issued
 
 
-def _files(tasks: Iterable[Task], view: View, node: NodeId) -> dict[FileId, FileContent]:
+def _files(tasks: Iterable[Task], view: SnapshotView, node: NodeId) -> dict[FileId, FileContent]:
     """Return the secrets and configs of the tasks that run, or are to, and of names on the web."""
     files = view.snapshot.files
     served = view.info.https_served_by(node)
     web = {file for https in served for file in (https.secret, https.client_ca) if file}
-    wanted = web | {
+    needed = web | {
         file
         for task in tasks
         if not is_ended(task.status.state) and not is_ended(task.desired_state)
@@ -408,7 +408,7 @@ def _files(tasks: Iterable[Task], view: View, node: NodeId) -> dict[FileId, File
     ordered = _ordered(view.snapshot) if web else {}
     return {
         i: ordered.get(i) or FileContent(files[i].data, files[i].is_template)
-        for i in sorted(wanted & (files.keys() | ordered.keys()))
+        for i in sorted(needed & (files.keys() | ordered.keys()))
     }
 
 

@@ -20,7 +20,7 @@ _REASON_BYTES_MAX = 120
 """A close frame has room for 123 (RFC 6455, section 5.5)."""
 
 
-UNANSWERED_MS = 10_000
+USER_TIMEOUT_MS = 10_000
 """A connection whose peer has not acknowledged data for so long is over (TCP_USER_TIMEOUT), and
 with keep-alive probes an idle one too. Well above what a retransmission takes, because sessions
 have heartbeats of their own; this is for all that has none."""
@@ -121,7 +121,7 @@ def notice_dead_peer(tcp: object) -> None:
         return
     if tcp.family not in {socket.AF_INET, socket.AF_INET6}:
         return
-    tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNANSWERED_MS)
+    tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, USER_TIMEOUT_MS)
     tcp.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_IDLE_S)
     tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_INTERVAL_S)

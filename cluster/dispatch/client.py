@@ -5,7 +5,7 @@ answer a heartbeat, it goes to another one at once; only when all have failed it
 (swarmkit agent). It outlives every failure: while there is no manager, the node goes on with what
 it has. Statuses are sent until a manager has committed them, in whichever session.
 
-Driven by `run`. What comes is given to an `Agent`, always the latest whole: the agent may be slow
+Driven by `run`. What comes is given to an `SessionAgent`, always the latest whole: the agent may be slow
 without harm to the session.
 """
 
@@ -24,9 +24,9 @@ from cluster.dispatch.assignments import managers_in
 from cluster.dispatch.channel import Channel, CloseCode
 from cluster.dispatch.client_session import (
     ClientSession,
+    SessionContext,
     SessionLostError,
     SessionTiming,
-    SessionUser,
 )
 from cluster.dispatch.connections import NODE_DIAL_BACKS_MAX
 from cluster.dispatch.inbox import AssignmentInbox
@@ -53,7 +53,7 @@ class ClientTiming:
     at once."""
 
 
-class Agent(Protocol):
+class SessionAgent(Protocol):
     """The node that the session is for."""
 
     async def informed(self, info: ClusterInfo) -> None:
@@ -101,7 +101,7 @@ class SessionClient:
     def __init__(
         self,
         *,
-        agent: Agent,
+        agent: SessionAgent,
         connect: Connect,
         registration: Callable[[], Registration],
         managers: Sequence[ManagerAddress],
@@ -123,7 +123,7 @@ class SessionClient:
         self._outbox = StatusOutbox()
         self._tickets: asyncio.Queue[str] = asyncio.Queue(NODE_DIAL_BACKS_MAX)
         self._info: ClusterInfo | None = None
-        self._news = asyncio.Event()
+        self._has_updates = asyncio.Event()
         self._info_changed = asyncio.Event()
         self._restarting = asyncio.Event()
         self._assigned_at: float | None = None
@@ -132,8 +132,8 @@ class SessionClient:
         """Set when a manager says, over an established session, that this node was removed."""
         self._manager: NodeId | None = None
         self._channel: Channel | None = None
-        self._conversation: ClientSession | None = None
-        self._is_hanging_up = False
+        self._current: ClientSession | None = None
+        self._is_disconnecting = False
         """The end of the session is this node's wish, not a failure."""
         self._sessions = self._failures = 0
         self._last_error = ""
@@ -149,8 +149,8 @@ class SessionClient:
 
     def report_conditions(self, conditions: frozenset[Condition]) -> None:
         """Send the node's conditions in the current session. The next takes the registration's."""
-        if self._conversation is not None:
-            self._conversation.report_conditions(conditions)
+        if self._current is not None:
+            self._current.report_conditions(conditions)
 
     async def announce_restart(self, node: NodeId) -> None:
         """Announce that this node's daemon is restarting, and wait until that is committed."""
@@ -166,7 +166,7 @@ class SessionClient:
     async def hang_up(self) -> None:
         """End the session, if there is one; `connect` decides when there is another."""
         if self._channel is not None:
-            self._is_hanging_up = True
+            self._is_disconnecting = True
             await self._channel.close(CloseCode.NORMAL, "")
 
     def stats(self) -> ClientStats:
@@ -192,8 +192,8 @@ class SessionClient:
         informed: ClusterInfo | None = None
         assigned: Assignment | None = None
         while True:
-            await self._news.wait()
-            self._news.clear()
+            await self._has_updates.wait()
+            self._has_updates.clear()
             if self._info is not None and self._info is not informed:
                 informed = self._info
                 await self._agent.informed(informed)
@@ -203,23 +203,23 @@ class SessionClient:
                 await self._agent.assigned(assigned)
 
     async def _keep_session(self) -> None:
-        this = _Round()
+        current = _Round()
         while True:
-            choice = [m for m in self._managers if m.node not in this.tried]
+            choice = [m for m in self._managers if m.node not in current.tried]
             if not choice:
-                this = await self._pause(this)
+                current = await self._pause(current)
                 continue
             manager = self._rng.choice(choice)
             self._assigned_at = None
             lost = await self._session(manager)
-            if self._was_settled():
-                this = _Round()
-            this.tried.add(manager.node)
-            this.behind += lost.code == CloseCode.BEHIND
+            if self._was_stable():
+                current = _Round()
+            current.tried.add(manager.node)
+            current.behind += lost.code == CloseCode.BEHIND
             if lost.code == CloseCode.REMOVED:
                 self.removed.set()
 
-    def _was_settled(self) -> bool:
+    def _was_stable(self) -> bool:
         """Return whether the session that has just ended was a good one."""
         if self._assigned_at is None:
             return False
@@ -250,11 +250,11 @@ class SessionClient:
             self._manager, self._channel = manager.node, channel
             self._sessions += 1
             try:
-                lost = await self._converse(channel)
+                lost = await self._run_session(channel)
             finally:
-                self._manager = self._channel = self._conversation = None
-        if self._is_hanging_up:
-            self._is_hanging_up = False
+                self._manager = self._channel = self._current = None
+        if self._is_disconnecting:
+            self._is_disconnecting = False
             return lost
         self._failures += 1
         if str(lost) != self._last_error:  # the same trouble again and again is said once
@@ -262,29 +262,29 @@ class SessionClient:
         self._last_error = str(lost)
         return lost
 
-    async def _converse(self, channel: Channel) -> SessionLostError:
-        user = SessionUser(
+    async def _run_session(self, channel: Channel) -> SessionLostError:
+        context = SessionContext(
             inbox=self._inbox,
             outbox=self._outbox,
             registration=self._registration(),
-            informed=self._take_info,
-            assigned=self._take_assignment,
-            dial_back=self._take_ticket,
+            informed=self._on_info,
+            assigned=self._on_assignment,
+            dial_back=self._on_ticket,
             restarting=self._restarting,
         )
-        self._conversation = ClientSession(channel, user, self._timing.session, self._rng)
-        return await self._conversation.hold()
+        self._current = ClientSession(channel, context, self._timing.session, self._rng)
+        return await self._current.run()
 
-    def _take_ticket(self, request: DialBack) -> None:
+    def _on_ticket(self, request: DialBack) -> None:
         with suppress(asyncio.QueueFull):
             self._tickets.put_nowait(request.ticket)
 
-    def _take_info(self, info: ClusterInfo) -> None:
+    def _on_info(self, info: ClusterInfo) -> None:
         self._info = info
         self._info_changed.set()
         self._managers = managers_in(info) or self._managers
-        self._news.set()
+        self._has_updates.set()
 
-    def _take_assignment(self) -> None:
+    def _on_assignment(self) -> None:
         self._assigned_at = self._assigned_at or self._loop.time()
-        self._news.set()
+        self._has_updates.set()

@@ -68,7 +68,7 @@ class SessionLostError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class SessionUser:
+class SessionContext:
     """Whom a conversation serves; all callbacks return at once."""
 
     inbox: AssignmentInbox
@@ -86,31 +86,31 @@ class ClientSession:
     """One session over an open channel."""
 
     def __init__(
-        self, channel: Channel, user: SessionUser, timing: SessionTiming, rng: Random
+        self, channel: Channel, context: SessionContext, timing: SessionTiming, rng: Random
     ) -> None:
         self._channel = channel
-        self._user = user
+        self._context = context
         self._timing = timing
         self._rng = rng
         self._loop = asyncio.get_running_loop()
-        self._heard_at = self._loop.time()
+        self._received_at = self._loop.time()
         self._info: ClusterInfo | None = None
         """As this session has told it."""
         self._period_s = 5.0
         self._beat_now = asyncio.Event()
-        self._conditions = user.registration.description.conditions
+        self._conditions = context.registration.description.conditions
         self._acks: asyncio.Queue[int] = asyncio.Queue()
 
-    async def hold(self) -> SessionLostError:
+    async def run(self) -> SessionLostError:
         """Speak until the session ends, close the channel, and return why."""
         lost = SessionLostError("ended")
         try:
-            await self._greet()
+            await self._handshake()
             async with TaskGroup() as group:
                 group.create_task(self._listen())
-                group.create_task(self._beat())
+                group.create_task(self._send_heartbeats())
                 group.create_task(self._announce_restart())
-                group.create_task(self._tell_statuses())
+                group.create_task(self._send_statuses())
         except* ChannelClosedError as errors:
             lost = _lost(errors)
         except* (SessionLostError, SequenceError, MalformedMessageError, TimeoutError) as errors:
@@ -125,10 +125,10 @@ class ClientSession:
             self._conditions = conditions
             self._beat_now.set()
 
-    async def _greet(self) -> None:
-        self._user.inbox.begin_session()
+    async def _handshake(self) -> None:
+        self._context.inbox.begin_session()
         await self._send(
-            Hello(self._user.registration, self._user.inbox.sequence, can_dial_back=True)
+            Hello(self._context.registration, self._context.inbox.sequence, can_dial_back=True)
         )
         async with asyncio.timeout(self._timing.welcome_s):
             welcome = decode_from_manager_untrusted(await self._channel.receive())
@@ -139,7 +139,7 @@ class ClientSession:
     async def _listen(self) -> None:
         while True:
             message = decode_from_manager_untrusted(await self._channel.receive())
-            self._heard_at = self._loop.time()
+            self._received_at = self._loop.time()
             await self._receive(message)
 
     async def _receive(self, message: ManagerMessage) -> None:
@@ -149,14 +149,14 @@ class ClientSession:
             case ClusterInfoDiff():
                 self._inform(self._patched(message))
             case FullAssignment() | AssignmentDiff():
-                if self._user.inbox.receive(message) is not None:
-                    self._user.assigned()
+                if self._context.inbox.receive(message) is not None:
+                    self._context.assigned()
             case StatusAck(number=number):
                 self._acks.put_nowait(number)
             case LogRequest():
                 await reject_log_request(message, self._send)
             case DialBack():
-                self._user.dial_back(message)
+                self._context.dial_back(message)
             case HeartbeatAck() | LogCredit() | LogStop():
                 pass
             case Welcome():
@@ -173,49 +173,49 @@ class ClientSession:
         if info.heartbeat_period_s != self._period_s:
             self._beat_now.set()
         self._info, self._period_s = info, info.heartbeat_period_s
-        self._user.informed(info)
+        self._context.informed(info)
 
-    async def _beat(self) -> None:
+    async def _send_heartbeats(self) -> None:
         number = 0
         next_beat_at = self._loop.time()
-        asked_at: float | None = None  # of the oldest heartbeat without an answer
+        sent_at: float | None = None  # of the oldest heartbeat without an answer
         while True:
             now = self._loop.time()
-            if asked_at is not None and self._heard_at >= asked_at:
-                asked_at = None
-            if asked_at is not None and now >= asked_at + self._timing.ack_s:
+            if sent_at is not None and self._received_at >= sent_at:
+                sent_at = None
+            if sent_at is not None and now >= sent_at + self._timing.ack_s:
                 raise SessionLostError(
                     f"no answer to a heartbeat in {self._timing.ack_s:g} seconds"
                 )
             if now >= next_beat_at or self._beat_now.is_set():
                 self._beat_now.clear()
                 number += 1
-                asked_at = asked_at or now
+                sent_at = sent_at or now
                 async with asyncio.timeout(self._timing.ack_s):
-                    is_restarting = self._user.restarting.is_set()
+                    is_restarting = self._context.restarting.is_set()
                     await self._send(Heartbeat(number, is_restarting, self._conditions))
                 jitter = self._rng.uniform(1 - HEARTBEAT_JITTER, 1 + HEARTBEAT_JITTER)
                 next_beat_at = now + self._period_s * jitter
             due = next_beat_at
-            if asked_at is not None:
-                due = min(due, asked_at + self._timing.ack_s)
+            if sent_at is not None:
+                due = min(due, sent_at + self._timing.ack_s)
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(due):
                     await self._beat_now.wait()
 
     async def _announce_restart(self) -> None:
-        await self._user.restarting.wait()
+        await self._context.restarting.wait()
         self._beat_now.set()
 
-    async def _tell_statuses(self) -> None:
+    async def _send_statuses(self) -> None:
         number = 0
         while True:
-            batch = await self._user.outbox.next_batch()
+            batch = await self._context.outbox.next_batch()
             number += 1
             await self._send(StatusBatch(number, batch))
             while await self._acks.get() != number:
                 pass
-            self._user.outbox.acknowledge(batch)
+            self._context.outbox.acknowledge(batch)
 
     async def _send(self, message: NodeMessage) -> None:
         await self._channel.send(encode(message))

@@ -10,7 +10,7 @@
 | managers' Raft | node | `RAFT_CONNECTIONS_MAX` |
 
 Each row has places of its own; where they are all taken, the oldest connection of whoever holds
-most gives way (`gossip.connection_limit`). A stranger has `STRANGER_S` to join, to renew an old
+most gives way (`gossip.connection_limit`). A stranger has `UNAUTHENTICATED_TIMEOUT_S` to join, to renew an old
 certificate, or to hear that it was removed.
 """
 
@@ -39,7 +39,7 @@ MANAGER_CONNECTIONS_MAX = 160 + NODE_DIAL_BACKS_MAX + DIAL_BACKS_MAX
 """And reports, and one for each log that is read through it (see `api.server.CONNECTIONS_MAX`)."""
 RAFT_CONNECTIONS_MAX = 4
 """Each manager dials each other once, and again when it takes that connection for lost."""
-STRANGER_S = 30.0
+UNAUTHENTICATED_TIMEOUT_S = 30.0
 """Also how long a member may take to ask for something."""
 
 
@@ -73,11 +73,11 @@ class ConnectionSlots:
         self._member_handshakes = ConnectionLimit[Connection](limits.handshakes)
         self._other_handshakes = ConnectionLimit[Connection](limits.handshakes)
         self._handshakes = (self._member_handshakes, self._other_handshakes)
-        self._strangers = ConnectionLimit[Connection](limits.strangers)
+        self._unauthenticated = ConnectionLimit[Connection](limits.strangers)
         self._workers = ConnectionLimit[Connection](limits.workers, WORKER_CONNECTIONS_MAX)
         self._managers = ConnectionLimit[Connection](limits.managers, MANAGER_CONNECTIONS_MAX)
         self._raft = ConnectionLimit[Connection](limits.raft, RAFT_CONNECTIONS_MAX)
-        self._established = (self._strangers, self._workers, self._managers, self._raft)
+        self._established = (self._unauthenticated, self._workers, self._managers, self._raft)
         self._nodes: dict[NodeId, Node] = {}
         self._hosts: frozenset[str] = frozenset()
         """Of `_nodes`."""
@@ -117,15 +117,15 @@ class ConnectionSlots:
         limit = self._member_handshakes if is_member else self._other_handshakes
         connection.acquire_slot(limit, host)
 
-    def seat_raft(self, connection: Connection, manager: NodeId) -> None:
+    def assign_raft(self, connection: Connection, manager: NodeId) -> None:
         """Count a connection that speaks Raft."""
         connection.acquire_slot(self._raft, manager)
 
-    def seat(self, connection: Connection, host: str) -> None:
+    def assign(self, connection: Connection, host: str) -> None:
         """Count a connection that speaks HTTP."""
         node = self.member(connection)
         if node is None:
-            connection.acquire_slot(self._strangers, host)
+            connection.acquire_slot(self._unauthenticated, host)
         elif node.spec.role is Role.MANAGER:
             connection.acquire_slot(self._managers, node.id)
         else:

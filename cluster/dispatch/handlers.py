@@ -45,6 +45,7 @@ from cluster.dispatch.requests import (
     DIAL_BACK_PATH,
     ERROR_HEADER,
     JOIN_PATH,
+    LIVENESS_PATH,
     LOGS_PATH,
     NODE_API_PATH,
     RAFT_JOIN_PATH,
@@ -52,7 +53,6 @@ from cluster.dispatch.requests import (
     REPORT_BYTES_MAX,
     REQUEST_BYTES_MAX,
     SESSION_PATH,
-    SIGHTINGS_PATH,
     VOLUME_REMOVAL_PATH,
     Body,
     ContainerCall,
@@ -66,7 +66,7 @@ from cluster.dispatch.requests import (
     decode_untrusted,
     encode_body,
 )
-from cluster.dispatch.reverse_tunnel import DialBacks
+from cluster.dispatch.reverse_tunnel import TunnelBroker
 from cluster.dispatch.sessions.server import SessionServer
 from cluster.dispatch.splice import MESSAGE_BYTES_MAX, splice
 from cluster.model.container import is_engine_socket
@@ -110,7 +110,7 @@ class Handlers:
     replica: Replica
     admission: Admission
     sessions: SessionServer
-    dial_backs: DialBacks
+    tunnel_broker: TunnelBroker
     raft_join: RaftJoin
     read_barrier: ReadBarrier
     has_caught_up: Callable[[], bool]
@@ -136,7 +136,7 @@ class Handlers:
                 web.post(RENEW_PATH, self._renew),
                 web.post(RAFT_JOIN_PATH, self._raft_join),
                 web.get(SESSION_PATH, self._session),
-                web.post(SIGHTINGS_PATH, self._sightings),
+                web.post(LIVENESS_PATH, self._liveness),
                 web.get(LOGS_PATH, self._legacy_logs),
                 web.post(CONTAINERS_PATH, self._containers),
                 web.post(VOLUME_REMOVAL_PATH, self._volume_removal),
@@ -174,8 +174,8 @@ class Handlers:
         """Make, start or remove a task of the node that asks."""
         identity = self._identity(request)
         body = await _body(request, ContainerCall, REQUEST_BYTES_MAX)
-        wanted = body.make or body.start or body.remove
-        if wanted is None:
+        operation = body.make or body.start or body.remove
+        if operation is None:
             raise MalformedMessageError("a call about no container")
         budget = self.sessions.write_budget
         await budget.spend(identity.node, len(encode_body(body)))
@@ -183,9 +183,11 @@ class Handlers:
         async with budget.lock(identity.node) if body.make else nullcontext():
             await self.read_barrier()
             self.admission.member(identity)
-            if isinstance(wanted, CreateContainer):
-                self.validate_container(wanted)
-            await self.propose(decide(self.replica.snapshot(), identity.node, wanted, self.clock()))
+            if isinstance(operation, CreateContainer):
+                self.validate_container(operation)
+            await self.propose(
+                decide(self.replica.snapshot(), identity.node, operation, self.clock())
+            )
         return web.Response(status=HTTPStatus.NO_CONTENT)
 
     async def _volume_removal(self, request: web.Request) -> web.Response:
@@ -206,7 +208,7 @@ class Handlers:
         socket = await _upgrade(request, NODE_MESSAGE_BYTES_MAX)
         channel = WebSocketChannel(socket)
         if is_removed:
-            await self.sessions.send_away_removed(channel, identity)
+            await self.sessions.reject_removed(channel, identity)
         else:
             await self.sessions.serve(channel, identity, remote_address(request))
         return socket
@@ -214,7 +216,7 @@ class Handlers:
     async def _dial_back(self, request: web.Request) -> web.StreamResponse:
         node, ticket = self._identity(request).node, request.query.get("ticket", "")
         socket = await _upgrade(request, MESSAGE_BYTES_MAX)
-        await self.dial_backs.accept(node, ticket, WebSocketChannel(socket))
+        await self.tunnel_broker.accept(node, ticket, WebSocketChannel(socket))
         return socket
 
     async def _is_removed(self, identity: PeerIdentity) -> bool:
@@ -262,11 +264,11 @@ class Handlers:
         body = await _body(request, RaftJoinRequest, REQUEST_BYTES_MAX)
         return _response(RaftJoinResponse(await self.raft_join(identity, body.address)))
 
-    async def _sightings(self, request: web.Request) -> web.Response:
+    async def _liveness(self, request: web.Request) -> web.Response:
         identity = self._identity(request)
         self.admission.manager(identity)
         report = await _body(request, LivenessReport, REPORT_BYTES_MAX)
-        self.sessions.receive_sightings(identity.node, report)
+        self.sessions.receive_liveness(identity.node, report)
         return web.Response(status=HTTPStatus.NO_CONTENT)
 
     async def _node_api(self, request: web.Request) -> web.StreamResponse:
@@ -274,7 +276,7 @@ class Handlers:
         node = NodeId(request.query.get("node", ""))
         if not self.sessions.has_session(node):  # as is usual: not worth a line in the log
             return _error(HTTPStatus.NOT_FOUND, "NotFound", f"no session with node {node}")
-        with await self.dial_backs.connect(node) as connection:
+        with await self.tunnel_broker.connect(node) as connection:
             socket = await _upgrade(request, MESSAGE_BYTES_MAX)
             await splice(WebSocketChannel(socket), connection, is_client=False)
         return socket

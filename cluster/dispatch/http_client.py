@@ -36,13 +36,13 @@ from cluster.model.errors import ERRORS, InvalidArgumentError, UnavailableError
 
 HttpSession = aiohttp.ClientSession
 """A client of managers, from `http_session`; only this module knows what it is."""
-KEPT_S = 5.0
+KEEPALIVE_S = 5.0
 """How long a connection that is kept waits for the next request."""
-CONNECT_S = 2.0
+CONNECT_TIMEOUT_S = 2.0
 """TCP and TLS together. Short, because there are other managers to ask."""
-REQUEST_S = 10.0
+REQUEST_TIMEOUT_S = 10.0
 _ERROR_STATUS = 400
-_OUTSIDE_ITS_TIMES = (9, 10)
+_VALIDITY_ERROR_CODES = (9, 10)
 """X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED (OpenSSL's x509_vfy.h)."""
 _T = TypeVar("_T")
 
@@ -54,7 +54,7 @@ class PeerIdentityError(UnavailableError):
 @asynccontextmanager
 async def http_session() -> AsyncGenerator[HttpSession]:
     """Lend a client."""
-    connector = aiohttp.TCPConnector(keepalive_timeout=KEPT_S, limit=0)
+    connector = aiohttp.TCPConnector(keepalive_timeout=KEEPALIVE_S, limit=0)
     async with aiohttp.ClientSession(connector=connector) as session:
         yield session
 
@@ -67,7 +67,7 @@ async def call(
     context: ssl.SSLContext,
     node: str = "",
     body: Body | None = None,
-    timeout_s: float = REQUEST_S,
+    timeout_s: float = REQUEST_TIMEOUT_S,
     keep: bool = False,
 ) -> bytes:
     """Return the body of the answer: of a POST with `body`, without it of a GET.
@@ -89,14 +89,14 @@ async def call(
             ssl=context,
             server_hostname=node or None,
             allow_redirects=False,
-            timeout=aiohttp.ClientTimeout(total=timeout_s, sock_connect=CONNECT_S),
+            timeout=aiohttp.ClientTimeout(total=timeout_s, sock_connect=CONNECT_TIMEOUT_S),
         ) as response:
             answer = await _read(response)
             if response.status >= _ERROR_STATUS:
                 raise _error_untrusted(answer, response.status, address)
             return answer
 
-    return await _explained(exchange(), address, node)
+    return await _with_translated_errors(exchange(), address, node)
 
 
 async def ask_time(
@@ -115,18 +115,18 @@ async def ask_time(
             ssl=context,
             server_hostname=node,
             allow_redirects=False,
-            timeout=aiohttp.ClientTimeout(total=REQUEST_S, sock_connect=CONNECT_S),
+            timeout=aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_S, sock_connect=CONNECT_TIMEOUT_S),
         ) as response:
             try:  # every answer has it, also that there is no such page
                 return parsedate_to_datetime(response.headers["Date"]).timestamp()
             except (LookupError, ValueError) as error:
                 raise UnavailableError(f"{address} does not tell its time") from error
 
-    return await _explained(exchange(), address, node)
+    return await _with_translated_errors(exchange(), address, node)
 
 
 @dataclass(frozen=True, slots=True)
-class Reply:
+class StreamedResponse:
     """An answer that may go on for long."""
 
     status: int
@@ -138,7 +138,7 @@ class Reply:
 @asynccontextmanager
 async def reading(
     session: HttpSession, address: str, path: str, *, context: ssl.SSLContext, node: str
-) -> AsyncGenerator[Reply]:
+) -> AsyncGenerator[StreamedResponse]:
     """Lend what the manager `node` answers to a GET; path: with its query, as it came.
 
     Raises:
@@ -146,22 +146,22 @@ async def reading(
     """
 
     async def begin() -> aiohttp.ClientResponse:
-        async with asyncio.timeout(REQUEST_S):
+        async with asyncio.timeout(REQUEST_TIMEOUT_S):
             response = await session.get(
                 URL(f"https://{address}{path}", encoded=True),
                 headers={"Connection": "close"},
                 ssl=context,
                 server_hostname=node,
                 allow_redirects=False,
-                timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S),
+                timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S),
             )
             if response.content_type == CONTENT_TYPE:
                 raise _error_untrusted(await _read(response), response.status, address)
             return response
 
-    async with await _explained(begin(), address, node) as response:
+    async with await _with_translated_errors(begin(), address, node) as response:
         pieces = _pieces(response, address)
-        yield Reply(response.status, response.content_type, pieces)
+        yield StreamedResponse(response.status, response.content_type, pieces)
 
 
 async def _pieces(response: aiohttp.ClientResponse, address: str) -> AsyncIterator[bytes]:
@@ -188,7 +188,7 @@ async def connect(
     """
 
     async def upgrade() -> WebSocketChannel:
-        async with asyncio.timeout(2 * CONNECT_S):
+        async with asyncio.timeout(2 * CONNECT_TIMEOUT_S):
             socket = await session.ws_connect(
                 f"https://{address}{path}",
                 ssl=context,
@@ -199,7 +199,7 @@ async def connect(
         return WebSocketChannel(socket)
 
     try:
-        return await _explained(upgrade(), address, node)
+        return await _with_translated_errors(upgrade(), address, node)
     except aiohttp.WSServerHandshakeError as error:
         header = "" if error.headers is None else error.headers.get(ERROR_HEADER, "")
         kind, _, message = header.partition(" ")
@@ -225,41 +225,41 @@ def _error_untrusted(answer: bytes, status: int, address: str) -> Exception:
     return ERRORS.get(body.kind, UnavailableError)(body.message)
 
 
-async def _explained(work: Awaitable[_T], address: str, node: str) -> _T:
-    whom = f"manager {node} at {address}" if node else f"the manager at {address}"
+async def _with_translated_errors(work: Awaitable[_T], address: str, node: str) -> _T:
+    target = f"manager {node} at {address}" if node else f"the manager at {address}"
     try:
         return await work
     except aiohttp.WSServerHandshakeError:
         raise
     except (aiohttp.ClientError, OSError) as error:
-        raise _explanation(error, whom) from error
+        raise _translate_error(error, target) from error
 
 
-def _explanation(error: BaseException, whom: str) -> UnavailableError:
+def _translate_error(error: BaseException, target: str) -> UnavailableError:
     """Return what to tell of a failure below HTTP."""
     cause = _tls_error(error)
     if isinstance(cause, PeerRejectedError):
-        return PeerIdentityError(f"{whom} is not who was called: {cause.args[0]}")
+        return PeerIdentityError(f"{target} is not who was called: {cause.args[0]}")
     if isinstance(cause, ssl.SSLCertVerificationError):
         reason = cause.verify_message or cause.reason
-        if cause.verify_code in _OUTSIDE_ITS_TIMES:
+        if cause.verify_code in _VALIDITY_ERROR_CODES:
             reason += "; is a clock wrong, there or here?"
         return PeerIdentityError(
-            f"{whom} is not who was called: its certificate is wrong ({reason})"
+            f"{target} is not who was called: its certificate is wrong ({reason})"
         )
     if isinstance(error, TimeoutError):
-        return UnavailableError(f"{whom} did not answer in time")
+        return UnavailableError(f"{target} did not answer in time")
     if not isinstance(error, aiohttp.ClientConnectorError):
         # A manager that does not take a certificate can only hang up: in TLS 1.3 its check comes
         # when our handshake is done, and asyncio sends no alert.
         return UnavailableError(
-            f"{whom} closed the connection: it is stopping, or does not accept this node's "
+            f"{target} closed the connection: it is stopping, or does not accept this node's "
             f"certificate ({error})"
         )
     below = error.os_error
     # Of a failed connect asyncio has words of its own; getaddrinfo's numbers are below 0.
     reason = os.strerror(below.errno) if below.errno and below.errno > 0 else str(below)
-    return UnavailableError(f"{whom} cannot be reached: {reason}")
+    return UnavailableError(f"{target} cannot be reached: {reason}")
 
 
 def _tls_error(error: BaseException) -> ssl.SSLError | None:

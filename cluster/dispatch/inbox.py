@@ -6,7 +6,7 @@ assignment it was made for; the sequence never goes back unless `forget_sequence
 
 from __future__ import annotations
 
-from cluster.dispatch.assignments import Difference, join_pages, patch
+from cluster.dispatch.assignments import AssignmentChanges, join_pages, patch
 from cluster.dispatch.messages import AssignmentDiff, FullAssignment
 from cluster.model.assignment import Assignment
 
@@ -59,7 +59,7 @@ class AssignmentInbox:
         self._pages = join_pages(self._pages, page.changed)
         if not page.is_last:
             return None
-        changes = Difference(self._pages, page.removed)
+        changes = AssignmentChanges(self._pages, page.removed)
         return self._finish(patch(self.assignment, changes), page.sequence)
 
     def _finish(self, assignment: Assignment, sequence: int) -> Assignment:

@@ -40,7 +40,7 @@ PORT_MAX = 65_535
 
 
 @dataclass(frozen=True, slots=True)
-class Joined:
+class JoinResult:
     """A join that went well."""
 
     credentials: Credentials
@@ -56,7 +56,7 @@ async def join(
     *,
     availability: Availability = Availability.ACTIVE,
     clock: Callable[[], float],
-) -> Joined:
+) -> JoinResult:
     """Join the cluster of one of the managers at `addresses` (`host[:port]`), tried in turn.
 
     request: keep it and try with it again if no answer came: it leads to the same node.
@@ -68,17 +68,17 @@ async def join(
         ClusterError: refused.
     """
     parsed = parse_token_untrusted(token)
-    wish = JoinRequest(token.strip(), request.csr, registration, availability)
-    unanswered: list[str] = []
+    body = JoinRequest(token.strip(), request.csr, registration, availability)
+    errors: list[str] = []
     async with http_session() as session:
         for address in [with_port(address) for address in addresses]:
             try:
-                response = await _join_at(session, address, parsed, wish)
+                response = await _join_at(session, address, parsed, body)
             except UnavailableError as error:
-                unanswered.append(str(error))
+                errors.append(str(error))
                 continue
             return _checked(address, response, request, parsed, clock())
-    raise UnavailableError("; ".join(unanswered) or "no manager's address was given")
+    raise UnavailableError("; ".join(errors) or "no manager's address was given")
 
 
 def with_port(address: str) -> str:
@@ -98,16 +98,16 @@ def with_port(address: str) -> str:
 
 
 async def _join_at(
-    session: HttpSession, address: str, token: JoinToken, wish: JoinRequest
+    session: HttpSession, address: str, token: JoinToken, body: JoinRequest
 ) -> JoinResponse:
     fetched = await call(session, address, CA_PATH, context=pinning_context())
     ca = _pinned(address, fetched, token)
     try:
-        answer = await call(session, address, JOIN_PATH, context=joining_context(ca), body=wish)
+        response = await call(session, address, JOIN_PATH, context=joining_context(ca), body=body)
     except PeerIdentityError as error:
         raise InvalidArgumentError(f"invalid join: {error}") from error
     try:
-        return decode_untrusted(answer, JoinResponse)
+        return decode_untrusted(response, JoinResponse)
     except MalformedMessageError as error:
         raise UnavailableError(f"{address} did not answer as a manager: {error}") from error
 
@@ -134,7 +134,7 @@ def _checked(
     request: CertificateRequest,
     token: JoinToken,
     now: float,
-) -> Joined:
+) -> JoinResult:
     """Return the join once the certificate is known to be what was asked for."""
     try:
         identity = verify_untrusted(response.certificate, response.ca, now)
@@ -154,4 +154,4 @@ def _checked(
             f"the certificate that {address} has issued is not for this node"
         )
     ca = canonical_pem_untrusted(response.ca)
-    return Joined(Credentials(ca, response.certificate, request.key), identity, response)
+    return JoinResult(Credentials(ca, response.certificate, request.key), identity, response)

@@ -27,7 +27,7 @@ from cluster.aio.task_group import TaskGroup
 from cluster.ca.errors import CertificateError
 from cluster.ca.tls import ALPN_RAFT, identity_of, selected_protocol
 from cluster.dispatch.channel import notice_dead_peer
-from cluster.dispatch.connections import STRANGER_S, ConnectionSlots, PortLimits
+from cluster.dispatch.connections import UNAUTHENTICATED_TIMEOUT_S, ConnectionSlots, PortLimits
 from cluster.model.ids import ClusterId
 from cluster.model.node import Role
 from cluster.store.replica import Replica
@@ -38,7 +38,7 @@ logger = logging.getLogger(__name__)
 HANDSHAKE_S = 5.0
 ACCEPT_PAUSE_S = 0.1
 """After the machine had no descriptor left for a connection."""
-KEPT_S = 15.0
+KEEPALIVE_S = 15.0
 """How long a connection may wait for its next request: well above `calls.KEPT_S`."""
 SHUTDOWN_S = 0.1
 """How long requests under way may take when the port closes; dial-backs never end by themselves."""
@@ -77,7 +77,7 @@ class ControlPort:
         clock: Callable[[], float],
         limits: PortLimits | None = None,
         handshake_s: float = HANDSHAKE_S,
-        stranger_s: float = STRANGER_S,
+        unauthenticated_timeout_s: float = UNAUTHENTICATED_TIMEOUT_S,
     ) -> None:
         """raft: makes the protocol of a connection that asks for Raft. clock: unix time."""
         self._context = context
@@ -86,7 +86,7 @@ class ControlPort:
             access_log=None,
             handle_signals=False,
             shutdown_timeout=SHUTDOWN_S,
-            keepalive_timeout=KEPT_S,
+            keepalive_timeout=KEEPALIVE_S,
             auto_decompress=False,
         )
         self._raft = raft
@@ -94,9 +94,9 @@ class ControlPort:
         self._clock = clock
         self._limits = limits or PortLimits()
         self._handshake_s = handshake_s
-        self._stranger_s = stranger_s
+        self._unauthenticated_timeout_s = unauthenticated_timeout_s
         self._queue: AcceptQueue | None = None
-        self._places = ConnectionSlots(self._limits, replica, cluster, clock)
+        self._slots = ConnectionSlots(self._limits, replica, cluster, clock)
         self._accepted = self._failed = self._refused = 0
 
     async def open(self, host: str, port: int) -> tuple[str, int]:
@@ -130,30 +130,30 @@ class ControlPort:
                     await asyncio.sleep(ACCEPT_PAUSE_S)
                 else:
                     self._accepted += 1
-                    group.create_task(self._shake_hands(self._queue, accepted, address[0]))
+                    group.create_task(self._handshake(self._queue, accepted, address[0]))
 
     async def close(self) -> None:
         """Stop listening and end all connections."""
         if self._queue is not None:
             self._queue.close()
         await self._runner.cleanup()
-        self._places.close()
+        self._slots.close()
 
     def stats(self) -> PortStats:
         """Return counters."""
         return PortStats(
-            connections=self._places.connections,
+            connections=self._slots.connections,
             accepted=self._accepted,
-            handshakes=self._places.handshakes,
+            handshakes=self._slots.handshakes,
             handshakes_failed=self._failed,
-            shed=self._places.handshakes_ended + (self._queue.shed if self._queue else 0),
-            refused=self._places.connections_ended + self._refused,
+            shed=self._slots.handshakes_ended + (self._queue.shed if self._queue else 0),
+            refused=self._slots.connections_ended + self._refused,
         )
 
-    async def _shake_hands(self, queue: AcceptQueue, accepted: socket.socket, host: str) -> None:
+    async def _handshake(self, queue: AcceptQueue, accepted: socket.socket, host: str) -> None:
         queue.begin(accepted)
         connection = Connection(partial(self._choose, host), accepted)
-        self._places.begin(connection, host)
+        self._slots.begin(connection, host)
         try:
             await asyncio.get_running_loop().connect_accepted_socket(
                 lambda: connection,
@@ -184,9 +184,9 @@ class ControlPort:
             self._refused += 1
             return None
         notice_dead_peer(transport.get_extra_info("socket"))
-        self._places.seat(connection, host)
+        self._slots.assign(connection, host)
         connection.deadline = asyncio.get_running_loop().call_later(
-            self._stranger_s, self._review, connection, host
+            self._unauthenticated_timeout_s, self._review, connection, host
         )
         server = self._runner.server
         return None if server is None else server()  # none: the port is closing
@@ -197,12 +197,12 @@ class ControlPort:
         identity = identity_of(transport, cluster=self._cluster, now=self._clock())
         if identity is None or identity.role is not Role.MANAGER:
             raise CertificateError("only managers speak Raft")
-        self._places.seat_raft(connection, identity.node)
+        self._slots.assign_raft(connection, identity.node)
         return self._raft()
 
     def _review(self, connection: Connection, host: str) -> None:
         """End a connection that is nobody's who belongs here, or that has asked for nothing."""
-        if connection.has_received_data and self._places.member(connection) is not None:
-            self._places.seat(connection, host)  # it may have been a stranger's until now
+        if connection.has_received_data and self._slots.member(connection) is not None:
+            self._slots.assign(connection, host)  # it may have been a stranger's until now
         else:
             connection.end()

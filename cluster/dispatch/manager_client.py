@@ -21,7 +21,14 @@ from cluster.control.standalone import (
 )
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
 from cluster.dispatch.channel import Channel
-from cluster.dispatch.http_client import HttpSession, Reply, ask_time, call, connect, reading
+from cluster.dispatch.http_client import (
+    HttpSession,
+    StreamedResponse,
+    ask_time,
+    call,
+    connect,
+    reading,
+)
 from cluster.dispatch.messages import (
     MANAGER_MESSAGE_BYTES_MAX,
     MalformedMessageError,
@@ -31,11 +38,11 @@ from cluster.dispatch.requests import (
     API_PATH,
     CONTAINERS_PATH,
     DIAL_BACK_PATH,
+    LIVENESS_PATH,
     NODE_API_PATH,
     RAFT_JOIN_PATH,
     RENEW_PATH,
     SESSION_PATH,
-    SIGHTINGS_PATH,
     VOLUME_REMOVAL_PATH,
     Body,
     ContainerCall,
@@ -50,8 +57,8 @@ from cluster.dispatch.splice import MESSAGE_BYTES_MAX, splice
 from cluster.model.errors import UnavailableError
 from cluster.model.ids import NodeId
 
-_Answer = TypeVar("_Answer", bound=Body)
-SIGHTINGS_S = 2.0
+_Response = TypeVar("_Response", bound=Body)
+LIVENESS_TIMEOUT_S = 2.0
 REPORTS_PER_CONNECTION = 100
 """Every second one: a handshake for each would be most of what an idle manager does."""
 RAFT_JOIN_S = 30.0
@@ -145,7 +152,7 @@ class ManagerClient:
             message_bytes_max=message_bytes_max,
         )
 
-    async def report_sightings(self, leader: ManagerAddress, report: LivenessReport) -> None:
+    async def report_liveness(self, leader: ManagerAddress, report: LivenessReport) -> None:
         """Tell the leader which nodes were seen.
 
         Raises:
@@ -155,11 +162,11 @@ class ManagerClient:
         await call(
             self._session,
             leader.address,
-            SIGHTINGS_PATH,
+            LIVENESS_PATH,
             context=self._contexts.http,
             node=leader.node,
             body=report,
-            timeout_s=SIGHTINGS_S,
+            timeout_s=LIVENESS_TIMEOUT_S,
             keep=self._reports % REPORTS_PER_CONNECTION != 0,
         )
 
@@ -197,7 +204,7 @@ class ManagerClient:
         self, managers: Sequence[ManagerAddress], path: str, body: Body
     ) -> tuple[ManagerAddress, bytes]:
         """Return the first manager that responds, and its response."""
-        unanswered: list[str] = []
+        errors: list[str] = []
         for manager in managers:
             try:
                 return manager, await call(
@@ -209,11 +216,13 @@ class ManagerClient:
                     body=body,
                 )
             except UnavailableError as error:
-                unanswered.append(str(error))
-        raise UnavailableError("; ".join(unanswered) or "no manager is known")
+                errors.append(str(error))
+        raise UnavailableError("; ".join(errors) or "no manager is known")
 
     @asynccontextmanager
-    async def reading(self, managers: Sequence[ManagerAddress], path: str) -> AsyncGenerator[Reply]:
+    async def reading(
+        self, managers: Sequence[ManagerAddress], path: str
+    ) -> AsyncGenerator[StreamedResponse]:
         """Lend what the first manager that can be reached answers to a GET of the Engine API.
 
         Raises:
@@ -225,10 +234,10 @@ class ManagerClient:
 
     async def _first_reply(
         self, managers: Sequence[ManagerAddress], path: str, stack: AsyncExitStack
-    ) -> Reply:
-        unanswered: list[str] = []
+    ) -> StreamedResponse:
+        errors: list[str] = []
         for manager in managers:
-            asked = reading(
+            request = reading(
                 self._session,
                 manager.address,
                 f"{API_PATH}{path}",
@@ -236,13 +245,13 @@ class ManagerClient:
                 node=manager.node,
             )
             try:
-                return await stack.enter_async_context(asked)
+                return await stack.enter_async_context(request)
             except UnavailableError as error:
-                unanswered.append(str(error))
-        raise UnavailableError("; ".join(unanswered) or "no manager is known")
+                errors.append(str(error))
+        raise UnavailableError("; ".join(errors) or "no manager is known")
 
 
-def _decoded(manager: ManagerAddress, answer: bytes, kind: type[_Answer]) -> _Answer:
+def _decoded(manager: ManagerAddress, answer: bytes, kind: type[_Response]) -> _Response:
     try:
         return decode_untrusted(answer, kind)
     except MalformedMessageError as error:

@@ -33,7 +33,7 @@ JOIN_PATH = "/v1/join"
 RENEW_PATH = "/v1/renew"
 RAFT_JOIN_PATH = "/v1/raft/join"
 SESSION_PATH = "/v1/session"
-SIGHTINGS_PATH = "/v1/sightings"
+LIVENESS_PATH = "/v1/sightings"
 LOGS_PATH = "/v1/logs"
 CONTAINERS_PATH = "/v1/containers"
 VOLUME_REMOVAL_PATH = "/v1/volume-removal"
@@ -184,9 +184,9 @@ def decode_untrusted(data: bytes, kind: type[_B]) -> _B:
     if isinstance(body, JoinRequest):
         return cast("_B", _validated_join(body))
     if isinstance(body, LivenessReport):
-        for sighting in body.sightings:
-            if not 0.0 <= sighting.age_s < float("inf"):
-                raise MalformedMessageError(f"a sighting is {sighting.age_s} s old")
+        for entry in body.sightings:
+            if not 0.0 <= entry.age_s < float("inf"):
+                raise MalformedMessageError(f"a sighting is {entry.age_s} s old")
     return body
 
 

@@ -3,7 +3,7 @@
     client ─► manager A ─► manager B ── session: DialBack(ticket) ──► node
                            manager B ◄─ new connection, with ticket ── node ─► its API's socket
 
-`DialBacks` is the part of the manager that has the node's session (B); `NodeConnector` finds that
+`TunnelBroker` is the part of the manager that has the node's session (B); `NodeConnector` finds that
 manager (A, which may be B itself). Bulk data never shares a connection with heartbeats.
 
 Invariant: a ticket is good once, and only with the certificate of the node that it was sent to.
@@ -32,12 +32,12 @@ SEARCH_S, SEARCH_AGAIN_S = 3.0, 0.25
 """How long, and how often, a node is looked for that may be between two sessions."""
 
 
-class DialBacks:
+class TunnelBroker:
     """Connections to the nodes that have their session with this manager."""
 
-    def __init__(self, ask: Callable[[NodeId, DialBack], Awaitable[None]]) -> None:
-        """ask: see `SessionServer.ask_to_dial_back`."""
-        self._ask = ask
+    def __init__(self, request_tunnel: Callable[[NodeId, DialBack], Awaitable[None]]) -> None:
+        """ask: see `SessionServer.request_tunnel`."""
+        self._request_tunnel = request_tunnel
         self._pending: dict[tuple[NodeId, str], asyncio.Future[socket.socket]] = {}
         self._open = Counter[NodeId]()
 
@@ -53,11 +53,11 @@ class DialBacks:
         if counts[node] >= NODE_DIAL_BACKS_MAX or counts.total() >= DIAL_BACKS_MAX:
             raise _too_many()
         ticket = secrets.token_hex()
-        dialled = self._pending[node, ticket] = asyncio.Future[socket.socket]()
+        pending = self._pending[node, ticket] = asyncio.Future[socket.socket]()
         try:
             async with asyncio.timeout(DIAL_S):
-                await self._ask(node, DialBack(ticket))
-                return await dialled
+                await self._request_tunnel(node, DialBack(ticket))
+                return await pending
         except (TimeoutError, ChannelClosedError):
             raise UnavailableError(f"node {node} did not dial back") from None
         finally:
@@ -65,12 +65,12 @@ class DialBacks:
 
     async def accept(self, node: NodeId, ticket: str, channel: Channel) -> None:
         """Serve the connection of a node that has dialled back, until it ends."""
-        dialled = self._pending.pop((node, ticket), None)
-        if dialled is None or dialled.done():
+        pending = self._pending.pop((node, ticket), None)
+        if pending is None or pending.done():
             await channel.close(CloseCode.REFUSED, "nobody waits for this connection")
             return
         ours, theirs = socket.socketpair()
-        dialled.set_result(theirs)
+        pending.set_result(theirs)
         self._open[node] += 1
         try:
             await splice(channel, ours, is_client=True)
@@ -83,7 +83,7 @@ class NodeConnector:
 
     def __init__(
         self,
-        own: DialBacks,
+        own: TunnelBroker,
         others: Callable[[], Sequence[ManagerAddress]],
         connect_through: Callable[[ManagerAddress, NodeId], Awaitable[Channel]],
     ) -> None:
@@ -107,7 +107,7 @@ class NodeConnector:
         """Return a socket that leads to the node's API; the caller closes it.
 
         Raises:
-            ClusterError: no manager reaches the node; or see `DialBacks.connect`.
+            ClusterError: no manager reaches the node; or see `TunnelBroker.connect`.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + SEARCH_S

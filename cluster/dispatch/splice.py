@@ -3,7 +3,7 @@
 A message is a type byte and its payload: DATA, END (the sender's half is shut down), or CREDIT
 (one DATA was delivered). Each side may have `WINDOW` undelivered DATA messages, as in SSH
 (RFC 4254, section 5.2). TCP's own window would not do: a side that stops reading does not notice
-that its peer has gone, and the kernel ends such connections (`channel.UNANSWERED_MS`).
+that its peer has gone, and the kernel ends such connections (`channel.USER_TIMEOUT_MS`).
 
 Invariant: the client's side closes the channel, so the end of an answer is never cut off.
 """

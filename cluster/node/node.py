@@ -26,7 +26,7 @@ from cluster.api.backend.node_context import EngineInfo, Membership
 from cluster.ca.tokens import new_token
 from cluster.control.standalone import ContainerRequest, decide
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval, decide_removal
-from cluster.dispatch.http_client import Reply
+from cluster.dispatch.http_client import StreamedResponse
 from cluster.images.registry import Registry
 from cluster.images.relay import Relay
 from cluster.images.store import ImageStore
@@ -163,7 +163,7 @@ class Node:
         return await member.manager.proposer.propose(changes)
 
     @contextlib.asynccontextmanager
-    async def ask_managers(self, path: str) -> AsyncGenerator[Reply]:
+    async def ask_managers(self, path: str) -> AsyncGenerator[StreamedResponse]:
         """Forward a read-only API request to a manager and yield the response.
 
         Raises:

@@ -335,9 +335,9 @@ async def test_a_kept_connection_does_not_hide_a_renewed_certificate(
     async with http_session() as session:
         peers = ManagerClient(session, contexts)
         with pytest.raises(ForbiddenError, match="expired on"):
-            await peers.report_sightings(manager.at, LivenessReport(()))
+            await peers.report_liveness(manager.at, LivenessReport(()))
         contexts.reload(world.certify(Role.MANAGER, node=old.node).directory)
-        await peers.report_sightings(manager.at, LivenessReport(()))
+        await peers.report_liveness(manager.at, LivenessReport(()))
 
 
 async def test_too_long_expired_or_removed_does_not_even_renew(
@@ -411,7 +411,7 @@ async def test_manager_endpoints_need_a_manager_by_certificate_and_by_wish(
         with pytest.raises(ForbiddenError, match="is not a manager"):
             await peers.raft_join(manager.at, "127.0.0.1:2377")
         with pytest.raises(ForbiddenError, match="is not a manager"):
-            await peers.report_sightings(manager.at, LivenessReport(()))
+            await peers.report_liveness(manager.at, LivenessReport(()))
         with pytest.raises(ForbiddenError, match="is not a manager"):
             await peers.connect_through(manager.at, manager.node)
     assert manager.raft_joins == []
@@ -430,7 +430,7 @@ async def test_whoever_was_removed_may_nothing_and_hears_what_to_do(
         with pytest.raises(ForbiddenError, match=words):
             await peers.raft_join(manager.at, "127.0.0.1:2377")
         with pytest.raises(ForbiddenError, match=words):
-            await peers.report_sightings(manager.at, LivenessReport(()))
+            await peers.report_liveness(manager.at, LivenessReport(()))
         with pytest.raises(ForbiddenError, match=words):
             await peers.connect_through(manager.at, manager.node)
     assert await first_word(certified, manager.at) is CloseCode.REMOVED
@@ -441,7 +441,7 @@ async def test_managers_may(world: World) -> None:
     async with running_managers(world, 2) as (first, second):
         async with second.certified.peers() as peers:
             assert await peers.raft_join(first.at, second.address) == (first.at,)
-            await peers.report_sightings(first.at, LivenessReport(()))
+            await peers.report_liveness(first.at, LivenessReport(()))
         assert first.raft_joins == [(second.node, second.address)]
 
 
@@ -502,7 +502,7 @@ async def test_junk_and_silence_are_cut_off_and_counted(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING)
-    manager = Manager(world, handshake_s=0.2, stranger_s=0.4)
+    manager = Manager(world, handshake_s=0.2, unauthenticated_timeout_s=0.4)
     async with running(manager):
         host, _, port = manager.address.rpartition(":")
         for data in (b"", b"GET / HTTP/1.1\r\n\r\n", bytes(range(256)) * 64):

@@ -19,7 +19,7 @@ from typing import Any
 from aiohttp.test_utils import TestClient
 from yarl import URL
 
-from cluster.agent.tasks.run_spec import NodeFacts, execution
+from cluster.agent.tasks.run_spec import NodeFacts, build_run_spec
 from cluster.api.backend.agent_view import AgentView
 from cluster.api.backend.cluster_store import RaftView, Reachability
 from cluster.api.backend.exposition import Metric, MetricFamily, MetricKind, collect
@@ -28,7 +28,7 @@ from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequ
 from cluster.api.backend.node_context import EngineInfo, LocalState, ManagerPeer, Membership
 from cluster.control.standalone import ContainerRequest, decide
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval, decide_removal
-from cluster.dispatch.http_client import Reply
+from cluster.dispatch.http_client import StreamedResponse
 from cluster.images.store import ImageStore
 from cluster.model.assignment import Assignment, ServiceInfo
 from cluster.model.cluster import Cluster, JoinTokens
@@ -174,11 +174,13 @@ class MemoryBackend:
         await self._proposer.propose(changes)
 
     @asynccontextmanager
-    async def ask_managers(self, path: str) -> AsyncGenerator[Reply]:
+    async def ask_managers(self, path: str) -> AsyncGenerator[StreamedResponse]:
         if self.managers is None:
             raise ForbiddenError("no task of this node mounts the engine's socket")
         async with self.managers.get(URL(path, encoded=True)) as response:
-            yield Reply(response.status, response.content_type, response.content.iter_any())
+            yield StreamedResponse(
+                response.status, response.content_type, response.content.iter_any()
+            )
 
     async def connect_node(self, node: NodeId) -> socket.socket:
         raise UnavailableError(f"no manager reaches node {node}")
@@ -198,13 +200,13 @@ class MemoryBackend:
             assignment,
             self.runtime,
             lambda task: self.health.get(task, HealthReport()),
-            lambda task, spec: self.runtime.execute(execution(tasks[task], NodeFacts()), spec),
+            lambda task, spec: self.runtime.execute(build_run_spec(tasks[task], NodeFacts()), spec),
         )
 
     async def start(self, task: Task) -> None:
         """Prepare and start a task in the fake runtime."""
-        await self.runtime.prepare(execution(task, NodeFacts()))
-        await self.runtime.start(execution(task, NodeFacts()), None)
+        await self.runtime.prepare(build_run_spec(task, NodeFacts()))
+        await self.runtime.start(build_run_spec(task, NodeFacts()), None)
 
     async def change_container(self, request: ContainerRequest) -> None:
         node = self._membership.node

@@ -13,7 +13,7 @@ from typing import assert_never
 
 from cluster.agent.tasks import local_restart, overlap
 from cluster.agent.tasks import state_machine as steps
-from cluster.agent.tasks.local_restart import Cause
+from cluster.agent.tasks.local_restart import ExitCause
 from cluster.agent.tasks.local_task import LocalTask
 from cluster.dispatch.messages import is_reportable
 from cluster.model.assignment import Assignment
@@ -286,10 +286,10 @@ class Host:
         self._report(local)
 
 
-def _cause(local: LocalTask) -> Cause:
+def _cause(local: LocalTask) -> ExitCause:
     if local.interruption:
-        return Cause.REBOOT
-    return Cause.FAILURE if local.exit and local.exit.code else Cause.SUCCESS
+        return ExitCause.REBOOT
+    return ExitCause.FAILURE if local.exit and local.exit.code else ExitCause.SUCCESS
 
 
 def _is_idle(local: LocalTask) -> bool:

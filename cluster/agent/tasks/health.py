@@ -30,7 +30,7 @@ _REASON_LENGTH_MAX = 200
 """Characters of a check's output that the managers are told."""
 _REASON_HEAD_LENGTH = 60
 """Of longer output; the rest is its end, where curl and tracebacks name the cause."""
-_COLOUR = re.compile(r"\x1b\[[\d;]*[A-Za-z]")
+_COLOR = re.compile(r"\x1b\[[\d;]*[A-Za-z]")
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +92,7 @@ def judge(probe: Probe, before: HealthReport, result: CheckResult, age_s: float)
     return HealthReport(health, streak, results)
 
 
-def trouble(report: HealthReport) -> str:
+def failure_message(report: HealthReport) -> str:
     """Return why a task is not well, for people, in one line; empty: the last check has passed."""
     last = report.results[-1] if report.results else None
     if last is None or last.has_passed:
@@ -104,7 +104,7 @@ def trouble(report: HealthReport) -> str:
 
 def _summary(output: str) -> str:
     """Return one short line without control characters: clients print it to terminals."""
-    text = " ".join("".join(c if c.isprintable() else " " for c in _COLOUR.sub("", output)).split())
+    text = " ".join("".join(c if c.isprintable() else " " for c in _COLOR.sub("", output)).split())
     if len(text) <= _REASON_LENGTH_MAX:
         return text
     head = f"{text[:_REASON_HEAD_LENGTH]} ... "

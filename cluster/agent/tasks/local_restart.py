@@ -26,7 +26,7 @@ MANAGER_TIMEOUT_AFTER_BOOT_S = 10.0
 """The same after a reboot, when the node must first connect to managers and peers."""
 
 
-class Cause(Enum):
+class ExitCause(Enum):
     """The reason for the end of a task's process."""
 
     SUCCESS = auto()
@@ -58,7 +58,7 @@ def is_superseded(task: Task, endpoints: Mapping[str, Iterable[Endpoint]]) -> bo
     )
 
 
-def restart_delay_s(task: Task, status: TaskStatus, cause: Cause, now: float) -> float | None:
+def restart_delay_s(task: Task, status: TaskStatus, cause: ExitCause, now: float) -> float | None:
     """Return the time until the restart, or None if the restart policy allows none.
 
     Args:
@@ -70,9 +70,9 @@ def restart_delay_s(task: Task, status: TaskStatus, cause: Cause, now: float) ->
     policy = task.spec.restart
     if policy.condition is RestartCondition.NONE:
         return None
-    if cause is Cause.REBOOT:
+    if cause is ExitCause.REBOOT:
         return MANAGER_TIMEOUT_AFTER_BOOT_S
-    if cause is Cause.SUCCESS and policy.condition is RestartCondition.ON_FAILURE:
+    if cause is ExitCause.SUCCESS and policy.condition is RestartCondition.ON_FAILURE:
         return None
     attempts = (*(task.history.attempts if task.history else ()), *status.attempts)
     used = sum(not policy.window_s or at >= now - policy.window_s for at in attempts)
@@ -81,10 +81,10 @@ def restart_delay_s(task: Task, status: TaskStatus, cause: Cause, now: float) ->
     return max(policy.delay_s, MANAGER_TIMEOUT_S)
 
 
-def restarted(task: Task, status: TaskStatus, cause: Cause, now: float) -> TaskStatus:
+def restarted(task: Task, status: TaskStatus, cause: ExitCause, now: float) -> TaskStatus:
     """Return the status after a restart at Unix time `now`. A reboot uses no attempt."""
     attempts = status.attempts
-    if task.spec.restart.attempts_max and cause is not Cause.REBOOT:
+    if task.spec.restart.attempts_max and cause is not ExitCause.REBOOT:
         attempts = (*attempts, now)[-ATTEMPTS_RECORDED_MAX:]
     return replace(
         status,

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
-from cluster.agent.drain import Row
+from cluster.agent.drain import ScopeMember
 from cluster.agent.tasks.files import Contents
 from cluster.agent.tasks.health_monitor import HealthChecks
 from cluster.agent.tasks.run_spec import NodeFacts
@@ -79,8 +79,8 @@ class LocalTask:
     @property
     def needs_sandbox(self) -> bool:
         """Whether the node's plan has its sandbox."""
-        is_under_way = TaskState.PREPARING <= self.status.state <= TaskState.RUNNING
-        return not self.is_on_host and (is_under_way or self.has_process)
+        is_in_progress = TaskState.PREPARING <= self.status.state <= TaskState.RUNNING
+        return not self.is_on_host and (is_in_progress or self.has_process)
 
     @property
     def phase(self) -> Phase | None:
@@ -96,7 +96,7 @@ class LocalTask:
                 return None
 
 
-class Network(Protocol):
+class TaskNetwork(Protocol):
     """The data plane, as a task sees it (`plan_loop`)."""
 
     def sandbox(self, task: TaskId) -> Path | None:
@@ -119,14 +119,14 @@ class Network(Protocol):
         """Return why a task cannot have its host-mode ports; empty: it can."""
         ...
 
-    def is_drained(self, task: TaskId, pending: AbstractSet[Row]) -> bool:
+    def is_drained(self, task: TaskId, pending: AbstractSet[ScopeMember]) -> bool:
         """Return whether no plan, here or elsewhere, gives a draining task new connections.
 
         pending: those who must say so themselves, as long as they live.
         """
         ...
 
-    def suspects(self, task: TaskId) -> frozenset[Row]:
+    def suspects(self, task: TaskId) -> frozenset[ScopeMember]:
         """Return who may be dead, and else still may connect to a draining task."""
         ...
 
@@ -149,7 +149,7 @@ class TaskContext:
     """What all tasks of a node share."""
 
     runtime: Runtime
-    network: Network
+    network: TaskNetwork
     memory: TaskStateStore
     contents: Callable[[], Contents]
     """Returns the secrets and configs that managers have sent since the daemon started."""

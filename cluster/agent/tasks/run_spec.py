@@ -42,7 +42,7 @@ def identity(task: Task) -> tuple[tuple[str, str], ...]:
     )
 
 
-def execution(task: Task, node: NodeFacts) -> RunSpec:
+def build_run_spec(task: Task, node: NodeFacts) -> RunSpec:
     """Return what the runtime needs to run `task` on `node`; placeholders are filled.
 
     Raises:
@@ -107,7 +107,7 @@ def _filled(spec: TaskSpec, values: Mapping[str, Value]) -> TaskSpec:
     )
 
 
-def _dns_options(wanted: tuple[str, ...]) -> tuple[str, ...]:
+def _dns_options(requested: tuple[str, ...]) -> tuple[str, ...]:
     """Return options of resolv.conf(5); names are asked as they are unless `ndots` is wanted."""
-    has_ndots = any(option.startswith("ndots:") for option in wanted)
-    return wanted if has_ndots else ("ndots:0", *wanted)
+    has_ndots = any(option.startswith("ndots:") for option in requested)
+    return requested if has_ndots else ("ndots:0", *requested)

@@ -16,14 +16,14 @@ from dataclasses import replace
 from signal import SIGKILL
 from typing import assert_never
 
-from cluster.agent.drain import Row
+from cluster.agent.drain import ScopeMember
 from cluster.agent.state_file import WITHHELD_LOGIN
 from cluster.agent.tasks import state_machine as machine
 from cluster.agent.tasks.files import has_contents, task_files
-from cluster.agent.tasks.health import Probe, probe_of, trouble
-from cluster.agent.tasks.local_restart import Cause, restart_delay_s, restarted
+from cluster.agent.tasks.health import Probe, failure_message, probe_of
+from cluster.agent.tasks.local_restart import ExitCause, restart_delay_s, restarted
 from cluster.agent.tasks.local_task import LocalTask, TaskContext
-from cluster.agent.tasks.run_spec import execution
+from cluster.agent.tasks.run_spec import build_run_spec
 from cluster.allocation.records import Phase
 from cluster.model.container import HealthCheck
 from cluster.model.errors import ClusterError, InvalidArgumentError
@@ -63,10 +63,10 @@ _LOST = 128 + SIGKILL
 class TaskRunner:
     """Runs one task."""
 
-    def __init__(self, host: TaskContext, local: LocalTask) -> None:
+    def __init__(self, context: TaskContext, local: LocalTask) -> None:
         """Begin with what is known; `local` is shared with the worker."""
         self.local = local
-        self._host = host
+        self._context = context
         self._wake = asyncio.Event()
         self._probed = asyncio.Event()
         self._checks: asyncio.Task[None] | None = None
@@ -88,23 +88,23 @@ class TaskRunner:
         is_well = local.status.state is TaskState.RUNNING and not is_restarting
         if probe is not None:
             local.health = HealthReport(Health.HEALTHY if is_well else Health.STARTING)
-        self._host.spawn(self._watch())
+        self._context.spawn(self._watch())
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(ADOPT_PROBE_S):
                 await self._probed.wait()
         local.is_adopting = False
         if not local.has_process:
-            self._is_exit_final = local.is_started and not self._host.was_down_briefly
+            self._is_exit_final = local.is_started and not self._context.was_down_briefly
             return
         self._begin_checks(probe)
-        self._host.spawn(self._renew_socket())
-        local.status = replace(local.status, pid=self._host.runtime.pid(local.task.id))
+        self._context.spawn(self._renew_socket())
+        local.status = replace(local.status, pid=self._context.runtime.pid(local.task.id))
         if local.status.is_opening:
-            self._host.spawn(self._await_open_ports())
+            self._context.spawn(self._await_open_ports())
 
     async def _renew_socket(self) -> None:
         try:
-            await self._host.runtime.renew_socket(self._execution())
+            await self._context.runtime.renew_socket(self._run_spec())
         except TaskRuntimeError as error:
             logger.warning("task=%s cannot use the API: %s", self.local.task.id, error)
 
@@ -117,7 +117,7 @@ class TaskRunner:
                 await self._perform(step)
             except Exception as error:
                 logger.exception("task=%s step=%r failed, will retry", self.local.task.id, step)
-                self._note(f"{type(error).__name__}: {error}")
+                self._set_error(f"{type(error).__name__}: {error}")
                 await asyncio.sleep(RETRY_AFTER_S)
                 continue
             if isinstance(step, machine.Remove):
@@ -128,7 +128,7 @@ class TaskRunner:
         local = self.local
         while local.has_process:
             try:
-                end = await self._host.runtime.wait(local.task.id)
+                end = await self._context.runtime.wait(local.task.id)
             except TaskRuntimeError as error:
                 self._lost(str(error))
             except Exception:
@@ -139,7 +139,7 @@ class TaskRunner:
         if self._checks is not None:
             self._checks.cancel()
         self._probed.set()
-        self._host.changed(local.task.id)
+        self._context.changed(local.task.id)
         self._wake.set()
 
     def _lost(self, reason: str) -> None:
@@ -148,7 +148,7 @@ class TaskRunner:
             local.exit = Exit(_LOST, f"the task's process is gone: {reason}")
         else:
             local.is_started = False  # it was only prepared
-            local.interruption = NODE_SHUT_DOWN if self._host.is_shutting_down() else ""
+            local.interruption = NODE_SHUT_DOWN if self._context.is_shutting_down() else ""
 
     def _view(self) -> machine.TaskView:
         local = self.local
@@ -162,15 +162,17 @@ class TaskRunner:
             health=local.health.health,
             failure=local.failure,
             interruption=local.interruption,
-            has_sandbox=local.is_on_host or self._host.network.sandbox(local.task.id) is not None,
-            has_names=local.is_on_host or self._host.network.has_names(local.task),
-            may_restart=self._restart_delay_s() is not None and self._host.may_restart(local.task),
-            is_restart_due=self._is_restart_due and not self._host.is_shutting_down(),
+            has_sandbox=local.is_on_host
+            or self._context.network.sandbox(local.task.id) is not None,
+            has_names=local.is_on_host or self._context.network.has_names(local.task),
+            may_restart=self._restart_delay_s() is not None
+            and self._context.may_restart(local.task),
+            is_restart_due=self._is_restart_due and not self._context.is_shutting_down(),
             is_drained=local.is_drained,
-            is_remembered=self._host.memory.holds(local.task.id),
-            may_overlap=not local.is_started and self._host.may_overlap(local.task),
+            is_remembered=self._context.memory.holds(local.task.id),
+            may_overlap=not local.is_started and self._context.may_overlap(local.task),
             has_login=local.task.spec.registry_auth != WITHHELD_LOGIN,
-            has_files=has_contents(local.task.spec, self._host.contents()),
+            has_files=has_contents(local.task.spec, self._context.contents()),
         )
 
     async def _perform(self, step: machine.Step) -> None:  # noqa: C901  (one case per step)
@@ -187,7 +189,9 @@ class TaskRunner:
             case machine.Start():
                 await self._start()
             case machine.AwaitManagers():
-                self._manager_wait = self._manager_wait or self._host.spawn(self._await_managers())
+                self._manager_wait = self._manager_wait or self._context.spawn(
+                    self._await_managers()
+                )
                 await self._wake.wait()
             case machine.Restart():
                 await self._restart()
@@ -196,7 +200,7 @@ class TaskRunner:
             case machine.Stop():
                 await self._stop()
             case machine.Remove():
-                await self._host.runtime.remove(self.local.task.id)
+                await self._context.runtime.remove(self.local.task.id)
             case machine.Wait():
                 await self._wake.wait()
             case _:
@@ -205,26 +209,26 @@ class TaskRunner:
     def _explain(self, step: machine.AwaitRecord | machine.AwaitFiles) -> None:
         """Tell the managers what a task waits for that could run."""
         if isinstance(step, machine.AwaitFiles):
-            self._tell(AWAITS_FILES)
+            self._set_message(AWAITS_FILES)
             return
-        trouble = self._host.memory.last_error
-        self._note(f"cannot remember the task: {trouble}" if trouble else "")
+        error = self._context.memory.last_error
+        self._set_error(f"cannot remember the task: {error}" if error else "")
 
     async def _await_sandbox(self) -> None:
-        local, network = self.local, self._host.network
+        local, network = self.local, self._context.network
         local.failure = network.fatal_error(local.task.id)
         if not local.failure:
-            self._note(network.last_error(local.task.id))
+            self._set_error(network.last_error(local.task.id))
             await self._wake.wait()
 
     async def _report(self, step: machine.Report) -> None:
         local = self.local
         if is_ended(step.state):
-            await self._host.runtime.retire(local.task.id)
+            await self._context.runtime.retire(local.task.id)
         is_running = step.state is TaskState.RUNNING
         local.status = TaskStatus(
             state=step.state,
-            timestamp=self._host.now(),
+            timestamp=self._context.now(),
             message=step.message,
             error=step.error,
             exit_code=step.exit_code,
@@ -234,58 +238,61 @@ class TaskRunner:
             attempts=local.status.attempts,
         )
         if local.status.is_opening:
-            self._host.spawn(self._await_open_ports())
+            self._context.spawn(self._await_open_ports())
         level = logging.WARNING if step.error else logging.INFO
         logger.log(level, "task=%s state=%s error=%s", local.task.id, step.state.name, step.error)
-        self._host.changed(local.task.id)
+        self._context.changed(local.task.id)
 
     def _may_listen(self) -> bool:
         """Return whether others might connect to the task before it listens."""
         task = self.local.task
-        return bool(task.attachments or self._host.declared_ports(task.id))
+        return bool(task.attachments or self._context.declared_ports(task.id))
 
-    def _note(self, error: str) -> None:
+    def _set_error(self, error: str) -> None:
         """Tell the managers why the task does not get on; its state stays."""
         local = self.local
         if local.status.error != error and not is_ended(local.status.state):
-            local.status = replace(local.status, error=error, timestamp=self._host.now())
-            self._host.changed(local.task.id)
+            local.status = replace(local.status, error=error, timestamp=self._context.now())
+            self._context.changed(local.task.id)
 
     async def _prepare(self) -> None:
         local = self.local
-        local.failure = self._host.network.port_conflict(local.task)
+        local.failure = self._context.network.port_conflict(local.task)
         if local.failure:
             return
         try:
-            await self._host.runtime.prepare(self._execution(), self._tell_progress)
+            await self._context.runtime.prepare(self._run_spec(), self._report_progress)
         except (TaskRuntimeError, ClusterError) as error:
             local.failure = str(error)
         else:
             local.is_prepared = True
 
-    def _tell_progress(self, message: str) -> None:
+    def _report_progress(self, message: str) -> None:
         """Say how preparing gets on, now and then: the managers write down each word."""
         status = self.local.status
-        if status.state is TaskState.PREPARING and self._host.now() > status.timestamp + PROGRESS_S:
-            self._tell(message)
+        if (
+            status.state is TaskState.PREPARING
+            and self._context.now() > status.timestamp + PROGRESS_S
+        ):
+            self._set_message(message)
 
-    def _tell(self, message: str) -> None:
+    def _set_message(self, message: str) -> None:
         local = self.local
         if local.status.message != message:
-            local.status = replace(local.status, message=message, timestamp=self._host.now())
-            self._host.changed(local.task.id)
+            local.status = replace(local.status, message=message, timestamp=self._context.now())
+            self._context.changed(local.task.id)
 
     async def _start(self) -> None:
         local = self.local
-        async with self._host.starts:
-            sandbox = self._host.network.sandbox(local.task.id)
-            if self._host.is_shutting_down() or (sandbox is None and not local.is_on_host):
+        async with self._context.starts:
+            sandbox = self._context.network.sandbox(local.task.id)
+            if self._context.is_shutting_down() or (sandbox is None and not local.is_on_host):
                 return
             local.is_launching = True
             try:
-                files = task_files(local.task, self._host.node(), self._host.contents())
-                pid = await self._host.runtime.start(
-                    replace(self._execution(), files=files), sandbox
+                files = task_files(local.task, self._context.node(), self._context.contents())
+                pid = await self._context.runtime.start(
+                    replace(self._run_spec(), files=files), sandbox
                 )
             except (TaskRuntimeError, InvalidArgumentError) as error:
                 local.failure = str(error)
@@ -297,47 +304,51 @@ class TaskRunner:
         local.is_started, local.exit = True, None
         local.status = replace(local.status, pid=pid)
         self._begin_checks(probe)
-        self._host.spawn(self._watch())
+        self._context.spawn(self._watch())
 
-    def _exit_cause(self) -> Cause:
+    def _exit_cause(self) -> ExitCause:
         local = self.local
         if local.interruption:
-            return Cause.REBOOT
-        return Cause.FAILURE if local.failure or (local.exit and local.exit.code) else Cause.SUCCESS
+            return ExitCause.REBOOT
+        return (
+            ExitCause.FAILURE
+            if local.failure or (local.exit and local.exit.code)
+            else ExitCause.SUCCESS
+        )
 
     def _restart_delay_s(self) -> float | None:
         local = self.local
         if local.exit is None or self._is_exit_final or is_ended(local.status.state):
             return None
-        return restart_delay_s(local.task, local.status, self._exit_cause(), self._host.now())
+        return restart_delay_s(local.task, local.status, self._exit_cause(), self._context.now())
 
     async def _await_managers(self) -> None:
         """Report that the task is not serving. If the managers commit that, leave it to them."""
-        local, host = self.local, self._host
+        local, context = self.local, self._context
         if (delay_s := self._restart_delay_s()) is None:
             return
         is_running = local.status.state is TaskState.RUNNING
         local.status = replace(
-            local.status, timestamp=host.now(), message="exited", pid=0, is_opening=is_running
+            local.status, timestamp=context.now(), message="exited", pid=0, is_opening=is_running
         )
-        host.changed(local.task.id)
+        context.changed(local.task.id)
         try:
             async with asyncio.timeout(delay_s):
-                await host.wait_until_committed(local.task.id)
+                await context.wait_until_committed(local.task.id)
         except TimeoutError:
             self._is_restart_due = True
             self._wake.set()
-            await host.wait_until_committed(local.task.id)
+            await context.wait_until_committed(local.task.id)
         self._is_exit_final = True
         self._wake.set()
 
     async def _restart(self) -> None:
-        local, host, cause = self.local, self._host, self._exit_cause()
-        if host.is_superseded(local.task):
+        local, context, cause = self.local, self._context, self._exit_cause()
+        if context.is_superseded(local.task):
             self._is_exit_final = True
             return
         try:
-            await host.runtime.reset(self._execution())
+            await context.runtime.reset(self._run_spec())
         except TaskRuntimeError as error:
             logger.warning("task not restarted: task=%s error=%s", local.task.id, error)
             self._is_exit_final = True
@@ -352,61 +363,61 @@ class TaskRunner:
             return
         logger.info("task restarted without a manager: task=%s cause=%s", local.task.id, cause.name)
         local.failure, local.is_draining, local.is_drained = "", False, False
-        if not host.is_shutting_down():
+        if not context.is_shutting_down():
             local.interruption = ""
-        local.status = restarted(local.task, local.status, cause, host.now())
+        local.status = restarted(local.task, local.status, cause, context.now())
         if local.status.is_opening:
-            host.spawn(self._await_open_ports())
-        host.changed(local.task.id)
+            context.spawn(self._await_open_ports())
+        context.changed(local.task.id)
 
     def _probe(self) -> Probe | None:
         task = self.local.task
-        image = self._host.runtime.image(task.id)
+        image = self._context.runtime.image(task.id)
         return probe_of(task.spec.health, HealthCheck() if image is None else image.config.health)
 
     async def execute(self, spec: ExecSpec) -> Exec:
         """Start a further command in the running task; see `Runtime.execute`."""
-        return await self._host.runtime.execute(self._execution(), spec)
+        return await self._context.runtime.execute(self._run_spec(), spec)
 
-    def _execution(self) -> RunSpec:
-        return execution(self.local.task, self._host.node())
+    def _run_spec(self) -> RunSpec:
+        return build_run_spec(self.local.task, self._context.node())
 
     def _begin_checks(self, probe: Probe | None) -> None:
         if probe is not None:
-            self._checks = self._host.spawn(self._check(probe))
+            self._checks = self._context.spawn(self._check(probe))
 
     async def _check(self, probe: Probe) -> None:
         """Follow the task's health, until it is unhealthy or its process ends."""
         local = self.local
         while local.health.health is not Health.UNHEALTHY:
             try:
-                async for report in self._host.health.monitor(self.execute, probe, local.health):
-                    self._take_health(report)
+                async for report in self._context.health.monitor(self.execute, probe, local.health):
+                    self._update_health(report)
             except Exception:
                 logger.exception("task=%s cannot be checked, will retry", local.task.id)
                 await asyncio.sleep(RETRY_AFTER_S)
 
-    def _take_health(self, report: HealthReport) -> None:
+    def _update_health(self, report: HealthReport) -> None:
         local = self.local
         local.health = report
         if is_ended(local.task.desired_state):
             return  # what it says while it stops is nobody's trouble
         if report.health is Health.UNHEALTHY:
-            local.failure = trouble(report)
-        self._note(trouble(report))
+            local.failure = failure_message(report)
+        self._set_error(failure_message(report))
         self._wake.set()
 
     async def _await_open_ports(self) -> None:
         """Let traffic come once the task listens: a process runs before it can be reached."""
         local, clock = self.local, asyncio.get_running_loop().time
-        missing = declared = self._host.declared_ports(local.task.id)
+        missing = declared = self._context.declared_ports(local.task.id)
         pause_s, pause_s_max = OPENING_POLL_S
         # A task that restarted in place is RUNNING before its first health check.
         while local.has_process and local.health.health not in (Health.NONE, Health.HEALTHY):  # noqa: ASYNC110
             await asyncio.sleep(pause_s_max)
         deadline = clock() + (OPENING_TIMEOUT_S if declared else UNDECLARED_S)
         while local.has_process and clock() < deadline:
-            found = await self._host.open_ports(local.task.id)
+            found = await self._context.open_ports(local.task.id)
             if found is None:
                 missing = set[tuple[str, int]]()
                 break
@@ -422,17 +433,17 @@ class TaskRunner:
             closed = ", ".join(f"{number}/{protocol}" for protocol, number in sorted(missing))
             message = f"started, but nothing listens on {closed}" if closed else "started"
             local.status = replace(local.status, is_opening=False, message=message)
-            self._host.changed(local.task.id)
+            self._context.changed(local.task.id)
 
     async def _drain(self) -> None:
         local = self.local
         was_serving = local.phase is Phase.SERVING
         local.is_draining = True  # nor does one that did not listen yet begin to serve
-        self._host.changed(local.task.id)
+        self._context.changed(local.task.id)
         if was_serving:
             in_time = await self._wait_until_acknowledged()
             if local.has_process:
-                self._host.drained(in_time)
+                self._context.drained(in_time)
                 await asyncio.sleep(DRAIN_GRACE_S)
                 await self._delay_stop()
         local.is_drained = True
@@ -443,7 +454,7 @@ class TaskRunner:
         clock = asyncio.get_running_loop().time
         begun = clock()
         while local.has_process and is_ended(local.task.desired_state) and not local.is_deleted:
-            deadline = begun + self._host.stop_delay_s(local.task.service)
+            deadline = begun + self._context.stop_delay_s(local.task.service)
             if clock() >= deadline:
                 return
             with contextlib.suppress(TimeoutError):
@@ -452,14 +463,14 @@ class TaskRunner:
             self._wake.clear()
 
     async def _wait_until_acknowledged(self) -> bool:
-        local, network = self.local, self._host.network
+        local, network = self.local, self._context.network
         clock = asyncio.get_running_loop().time
         begun = clock()
-        pending: frozenset[Row] = frozenset()
+        pending: frozenset[ScopeMember] = frozenset()
         while local.has_process and not network.is_drained(local.task.id, pending):
             pending |= network.suspects(local.task.id)
             limit_s = DRAIN_SUSPECT_S if pending else DRAIN_TIMEOUT_S
-            if self._host.is_shutdown_near():
+            if self._context.is_shutdown_near():
                 limit_s = DRAIN_SHUTDOWN_S
             if clock() >= begun + limit_s:
                 logger.warning("task=%s stopped, though other nodes still use it", local.task.id)
@@ -471,7 +482,7 @@ class TaskRunner:
         return True
 
     async def _stop(self) -> None:
-        local, runtime = self.local, self._host.runtime
+        local, runtime = self.local, self._context.runtime
         spec = local.task.spec
         try:
             await runtime.stop(local.task.id, signal=spec.stop_signal, grace_s=spec.stop_grace_s)

@@ -20,7 +20,7 @@ class TaskTable:
 
     def __init__(self) -> None:
         self.runners: dict[TaskId, TaskRunner] = {}
-        self._told: Assignment | None = None
+        self._received: Assignment | None = None
         self._networks: dict[NetworkId, Network] = {}
         self._services: dict[ServiceId, ServiceInfo] = {}
         self._allocations: dict[TaskId, tuple[Allocation, ...]] = {}
@@ -30,7 +30,7 @@ class TaskTable:
     @property
     def assignment(self) -> Assignment | None:
         """What is assigned or still here; None: no assignment was taken yet."""
-        if self._told is None:
+        if self._received is None:
             return None
         tasks = {task: runner.local.task for task, runner in sorted(self.runners.items())}
         return Assignment(
@@ -42,30 +42,36 @@ class TaskTable:
         """Whether there are tasks of which it is not known yet whether they run."""
         return any(runner.local.is_adopting for runner in self.runners.values())
 
-    def take(self, told: Assignment) -> list[Task]:
-        """Make `told` what is assigned; return the tasks that have no runner yet."""
-        self._told = told
+    def take(self, assignment: Assignment) -> list[Task]:
+        """Make `assignment` what is assigned; return the tasks that have no runner yet."""
+        self._received = assignment
         for task_id, runner in self.runners.items():
-            task = told.tasks.get(task_id)
+            task = assignment.tasks.get(task_id)
             runner.local.is_deleted = task is None
             if task is not None:
                 runner.local.task = task
         kept = [r.local.task for r in self.runners.values() if r.local.is_deleted]
         networks = {attachment.network for task in kept for attachment in task.attachments}
         services = {task.service for task in kept}
-        self._networks = {n: v for n, v in self._networks.items() if n in networks} | told.networks
-        self._services = {s: v for s, v in self._services.items() if s in services} | told.services
-        left = networks - told.networks.keys()
-        self._directory = {n: v for n, v in self._directory.items() if n in left} | told.directory
+        self._networks = {
+            n: v for n, v in self._networks.items() if n in networks
+        } | assignment.networks
+        self._services = {
+            s: v for s, v in self._services.items() if s in services
+        } | assignment.services
+        left = networks - assignment.networks.keys()
+        self._directory = {
+            n: v for n, v in self._directory.items() if n in left
+        } | assignment.directory
         deleted = {task.id for task in kept}
         self._allocations = {
             t: v for t, v in self._allocations.items() if t in deleted
-        } | told.allocations
-        return [task for task_id, task in told.tasks.items() if task_id not in self.runners]
+        } | assignment.allocations
+        return [task for task_id, task in assignment.tasks.items() if task_id not in self.runners]
 
     def service_of(self, task: Task) -> ServiceInfo | None:
         """Return a task's service, or None if it was removed."""
-        return None if self._told is None else self._told.services.get(task.service)
+        return None if self._received is None else self._received.services.get(task.service)
 
     def declared_ports(self, task: TaskId) -> set[tuple[str, int]]:
         """Return the ports (protocol, number in its sandbox) that a task's service declares."""
@@ -123,10 +129,10 @@ class TaskTable:
         self._reported[task] = status
         return status
 
-    def ahead_of(self, told: Assignment) -> dict[TaskId, TaskStatus]:
+    def ahead_of(self, assignment: Assignment) -> dict[TaskId, TaskStatus]:
         """Return the statuses that the managers seem to have missed."""
         return {
             task: status
             for task, runner in self.runners.items()
-            if task in told.tasks and (status := runner.local.missed_status)
+            if task in assignment.tasks and (status := runner.local.missed_status)
         }

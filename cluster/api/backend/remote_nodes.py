@@ -12,7 +12,7 @@ from cluster.model.ids import NodeId, TaskId
 from cluster.runtime.base import LogLine
 
 if TYPE_CHECKING:
-    from cluster.dispatch.http_client import Reply
+    from cluster.dispatch.http_client import StreamedResponse
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +27,7 @@ class TaskLogLine:
 class RemoteNodes(NodeContext, Protocol):
     """Requests from this node to managers, and from a manager to any node."""
 
-    def ask_managers(self, path: str) -> AbstractAsyncContextManager[Reply]:
+    def ask_managers(self, path: str) -> AbstractAsyncContextManager[StreamedResponse]:
         """Send a GET request from this worker to a manager's API.
 
         Args:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from cluster.aio.fault_barrier import FaultBarrier
 from cluster.allocation.issue import Issuer
 from cluster.dispatch import assignments, cluster_info
-from cluster.dispatch.assignments import Sources, View
+from cluster.dispatch.assignments import SnapshotView, Sources
 from cluster.dispatch.messages import AssignmentDiff, ClusterInfoDiff, FullAssignment
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import NodeId
@@ -30,16 +30,16 @@ class SharedView:
         self._barrier = FaultBarrier("sessions")
         self._cached_diff: tuple[ClusterInfo, ClusterInfo, ClusterInfoDiff] | None = None
 
-    def refresh(self) -> View:
+    def refresh(self) -> SnapshotView:
         """Update the view to the replica's latest snapshot, and return it."""
         snapshot = self._replica.snapshot()
         if snapshot is not self.view.snapshot:
             before, self.view = self.view, assignments.view_of(snapshot, self.view)
-            for node in assignments.concerned(self.view, before):
+            for node in assignments.affected_nodes(self.view, before):
                 self._on_change(node)
         return self.view
 
-    def assignment(self, view: View, node: NodeId) -> Assignment:
+    def assignment(self, view: SnapshotView, node: NodeId) -> Assignment:
         """Return the assignment of `node` in `view`."""
         return assignments.assignment_of(view, node, self._issuer, self._barrier)
 
@@ -67,14 +67,16 @@ class NodeFeed:
         """Whether the feed has produced its first message."""
         return self._info is not None
 
-    def info_update(self, view: View) -> ClusterInfo | ClusterInfoDiff | None:
+    def info_update(self, view: SnapshotView) -> ClusterInfo | ClusterInfoDiff | None:
         """Return the message that updates the node's cluster info, or None if it is current."""
         old, self._info = self._info, view.info
         if old is view.info:
             return None
         return view.info if old is None else self._shared.info_diff(old, view.info)
 
-    def assignment_update(self, view: View) -> Iterable[FullAssignment | AssignmentDiff] | None:
+    def assignment_update(
+        self, view: SnapshotView
+    ) -> Iterable[FullAssignment | AssignmentDiff] | None:
         """Return the pages that update the node's assignment, or None if it is current."""
         sources = assignments.sources_of(view, self._node)
         if assignments.is_same(sources, self._sources):

@@ -15,11 +15,11 @@ from dataclasses import dataclass, replace
 from cluster.dispatch.requests import LivenessEntry
 from cluster.model.ids import NodeId
 
-GONE_KEPT_S = 60.0
+DISCONNECTED_RETENTION_S = 60.0
 """How long a node without a session is still reported as gone."""
-REPORT_AFTER_S = 1.0
+REPORT_INTERVAL_S = 1.0
 """Seconds between two reports to the leader when no session began or ended."""
-REPORTS_KEPT_S = 60.0
+REPORT_RETENTION_S = 60.0
 """How long the last report of a manager that is silent counts."""
 
 
@@ -39,11 +39,11 @@ class LivenessTable:
         self._own: dict[NodeId, LastSeen] = {}
         self._reports: dict[NodeId, tuple[float, dict[NodeId, LastSeen]]] = {}
 
-    def saw(self, node: NodeId, now: float, *, is_restarting: bool = False) -> None:
+    def record_contact(self, node: NodeId, now: float, *, is_restarting: bool = False) -> None:
         """Note a message of the node."""
         self._own[node] = LastSeen(now, is_connected=True, is_restarting=is_restarting)
 
-    def lost(self, node: NodeId, now: float) -> None:
+    def record_disconnect(self, node: NodeId, now: float) -> None:
         """Note that the node's session here is over; the node was last heard of before that."""
         seen = self._own.get(node)
         self._own[node] = (
@@ -55,25 +55,25 @@ class LivenessTable:
         self._own = {
             node: seen
             for node, seen in self._own.items()
-            if seen.is_connected or now - seen.at < GONE_KEPT_S
+            if seen.is_connected or now - seen.at < DISCONNECTED_RETENTION_S
         }
         return tuple(
             LivenessEntry(node, max(0.0, now - seen.at), seen.is_connected, seen.is_restarting)
             for node, seen in sorted(self._own.items())
         )
 
-    def receive(self, manager: NodeId, sightings: Sequence[LivenessEntry], now: float) -> None:
+    def receive(self, manager: NodeId, entries: Sequence[LivenessEntry], now: float) -> None:
         """Note the list of another manager in place of its last one."""
         self._reports[manager] = (
             now,
-            {s.node: LastSeen(now - s.age_s, s.is_connected, s.is_restarting) for s in sightings},
+            {s.node: LastSeen(now - s.age_s, s.is_connected, s.is_restarting) for s in entries},
         )
 
     def reporters(self, since: float) -> set[NodeId]:
         """Return the managers whose last report came since then."""
         return {manager for manager, (at, _) in self._reports.items() if at >= since}
 
-    def joined(self, now: float, nodes: Collection[NodeId]) -> dict[NodeId, LastSeen]:
+    def merged(self, now: float, nodes: Collection[NodeId]) -> dict[NodeId, LastSeen]:
         """Return what is known of each of `nodes` that anyone has seen.
 
         A node is connected if it is with any manager.
@@ -81,16 +81,16 @@ class LivenessTable:
         self._reports = {
             manager: report
             for manager, report in self._reports.items()
-            if now - report[0] < REPORTS_KEPT_S
+            if now - report[0] < REPORT_RETENTION_S
         }
-        joined: dict[NodeId, LastSeen] = {}
+        merged: dict[NodeId, LastSeen] = {}
         for table in (self._own, *(table for _, table in self._reports.values())):
             for node, seen in table.items():
-                known = joined.get(node)
-                joined[node] = seen if known is None else _join(known, seen)
-        return {node: seen for node, seen in joined.items() if node in nodes}
+                known = merged.get(node)
+                merged[node] = seen if known is None else _merge(known, seen)
+        return {node: seen for node, seen in merged.items() if node in nodes}
 
 
-def _join(one: LastSeen, other: LastSeen) -> LastSeen:
+def _merge(one: LastSeen, other: LastSeen) -> LastSeen:
     latest = one if one.at >= other.at else other
     return replace(latest, is_connected=one.is_connected or other.is_connected)

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from dataclasses import replace
 
-from cluster.dispatch.admission import described
+from cluster.dispatch.admission import describe_change
 from cluster.dispatch.messages import Registration
 from cluster.dispatch.sessions.statuses import RETRY_S, Propose
 from cluster.model.conditions import Condition
@@ -80,7 +80,9 @@ class RegistrationSync:
     async def _store(self) -> None:
         while True:
             node = self._replica.snapshot().nodes.get(self._node)
-            change = None if node is None else described(node, self._registration, self._address)
+            change = (
+                None if node is None else describe_change(node, self._registration, self._address)
+            )
             if change is None:
                 return
             if self._rate_limit.take(self._node, now=asyncio.get_running_loop().time()):

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from cluster.dispatch.requests import LivenessReport
-from cluster.dispatch.sessions.liveness import REPORT_AFTER_S, LivenessTable
+from cluster.dispatch.sessions.liveness import REPORT_INTERVAL_S, LivenessTable
 from cluster.model.errors import ClusterError
 
 logger = logging.getLogger(__name__)
@@ -74,7 +74,7 @@ class LivenessReporter:
                 reported_at, self.is_isolated = loop.time(), False
             await asyncio.sleep(REPORT_INTERVAL_S_MIN)
             with suppress(TimeoutError):
-                async with asyncio.timeout(REPORT_AFTER_S):
+                async with asyncio.timeout(REPORT_INTERVAL_S):
                     await self._is_due.wait()
 
     def _isolate(self, error: ClusterError) -> None:

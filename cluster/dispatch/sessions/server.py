@@ -137,8 +137,8 @@ class SessionServer:
         self._loop = asyncio.get_running_loop()
         self._shared = SharedView(replica, self._wake)
         self._sessions: dict[NodeId, _Session] = {}
-        self._sightings = LivenessTable()
-        self._reporter = LivenessReporter(self._sightings, forward, self._wake_all)
+        self._liveness = LivenessTable()
+        self._reporter = LivenessReporter(self._liveness, forward, self._wake_all)
         self._statuses = StatusBatcher(propose)
         self._descriptions = TokenBuckets(rate=DESCRIPTIONS_PER_S, most=DESCRIPTIONS_BURST)
         self._begun = self._malformed = self._silent = self._sent = 0
@@ -159,7 +159,7 @@ class SessionServer:
         identity: as the handshake has proved it. address: the IP address that the node came from.
         """
         try:
-            hello = await self._hello(channel)
+            hello = await self._receive_hello(channel)
             await self._serve(channel, identity, hello, address)
         except* ChannelClosedError as errors:
             logger.info(
@@ -168,24 +168,24 @@ class SessionServer:
         except* (SessionClosedError, MalformedMessageError, TimeoutError) as errors:
             await self._end(channel, identity.node, first_of(errors))
 
-    async def send_away_removed(self, channel: Channel, identity: PeerIdentity) -> None:
+    async def reject_removed(self, channel: Channel, identity: PeerIdentity) -> None:
         """Tell a node that it was removed: with the words of a session that ends for that."""
         await self._end(channel, identity.node, _removed())
 
-    def receive_sightings(self, manager: NodeId, report: LivenessReport) -> None:
+    def receive_liveness(self, manager: NodeId, report: LivenessReport) -> None:
         """Take what another manager sees."""
-        self._sightings.receive(manager, report.sightings, self._loop.time())
+        self._liveness.receive(manager, report.sightings, self._loop.time())
 
     def reporting(self, within_s: float) -> set[NodeId]:
         """Return the other managers that have reported here within so many seconds."""
-        return self._sightings.reporters(self._loop.time() - within_s)
+        return self._liveness.reporters(self._loop.time() - within_s)
 
-    def sightings(self) -> Mapping[NodeId, LivenessSample]:
+    def liveness(self) -> Mapping[NodeId, LivenessSample]:
         """Return what all managers that reported see of each node: for the leader."""
-        behind = self._clock() - self._loop.time()
-        seen = self._sightings.joined(self._loop.time(), self._replica.snapshot().nodes)
+        clock_offset_s = self._clock() - self._loop.time()
+        seen = self._liveness.merged(self._loop.time(), self._replica.snapshot().nodes)
         return {
-            n: LivenessSample(n, s.at + behind, s.is_connected, s.is_restarting)
+            n: LivenessSample(n, s.at + clock_offset_s, s.is_connected, s.is_restarting)
             for n, s in seen.items()
         }
 
@@ -193,7 +193,7 @@ class SessionServer:
         """Return whether the node has its session here."""
         return node in self._sessions
 
-    async def ask_to_dial_back(self, node: NodeId, request: DialBack) -> None:
+    async def request_tunnel(self, node: NodeId, request: DialBack) -> None:
         """Send the request down the node's session.
 
         Raises:
@@ -241,8 +241,8 @@ class SessionServer:
 
     # One session.
 
-    async def _hello(self, channel: Channel) -> Hello:
-        self._check_touch()
+    async def _receive_hello(self, channel: Channel) -> Hello:
+        self._check_not_isolated()
         if len(self._sessions) >= self._sessions_max:
             raise SessionClosedError(CloseCode.GOING_AWAY, "this manager has too many sessions")
         async with asyncio.timeout(HELLO_S):
@@ -274,28 +274,28 @@ class SessionServer:
         if older is not None:
             older.changed.set()
         self._begun += 1
-        self._sightings.saw(node, self._loop.time())
+        self._liveness.record_contact(node, self._loop.time())
         self._reporter.report_soon()
         logger.info("session begun: node=%s address=%s", node, address)
         try:
             async with TaskGroup() as group:
-                group.create_task(self._tell(session))
+                group.create_task(self._send_updates(session))
                 group.create_task(registration.run())
-                group.create_task(self._listen(session, group))
+                group.create_task(self._receive_messages(session, group))
         finally:
             if self._sessions.get(node) is session:
                 del self._sessions[node]
-                self._sightings.lost(node, self._loop.time())
+                self._liveness.record_disconnect(node, self._loop.time())
                 self._reporter.report_soon()
 
-    async def _tell(self, session: _Session) -> None:
+    async def _send_updates(self, session: _Session) -> None:
         """Tell the node all that concerns it, again whenever that changes."""
         period_s = self._shared.refresh().info.heartbeat_period_s
         await session.send(Welcome(session.id, period_s))
         await self._catch_up(session)
         while True:
             session.changed.clear()
-            self._check_touch()
+            self._check_not_isolated()
             if self._sessions.get(session.node) is not session:
                 raise SessionClosedError(CloseCode.SUPERSEDED, "the node has begun another session")
             view = self._shared.refresh()
@@ -323,13 +323,13 @@ class SessionServer:
                 f"the node has already seen {session.sequence}",
             ) from None
 
-    async def _listen(self, session: _Session, group: TaskGroup) -> None:
+    async def _receive_messages(self, session: _Session, group: TaskGroup) -> None:
         while True:
             grace_s = HEARTBEATS_MISSED_MAX * self._shared.view.info.heartbeat_period_s
             try:
                 async with asyncio.timeout(grace_s):  # a node that does not read is silent, too
                     data = await session.channel.receive()
-                    self._check_still_welcome(session)
+                    self._record_contact(session)
                     await self._receive(session, self._decode(data), group)
             except TimeoutError:
                 self._silent += 1
@@ -337,17 +337,17 @@ class SessionServer:
                     CloseCode.SILENT, f"no heartbeat for {grace_s:g} seconds"
                 ) from None
 
-    def _check_touch(self) -> None:
+    def _check_not_isolated(self) -> None:
         if self._reporter.is_isolated:
             raise SessionClosedError(
                 CloseCode.GOING_AWAY, "this manager is out of touch with the leader"
             )
 
-    def _check_still_welcome(self, session: _Session) -> None:
+    def _record_contact(self, session: _Session) -> None:
         if self._clock() > session.identity.not_after:
             raise SessionClosedError(CloseCode.REFUSED, "the node's certificate has expired")
         if self._sessions.get(session.node) is session:
-            self._sightings.saw(
+            self._liveness.record_contact(
                 session.node, self._loop.time(), is_restarting=session.is_restarting
             )
 
@@ -356,7 +356,7 @@ class SessionServer:
             case Heartbeat(number=number):
                 if message.is_restarting and not session.is_restarting:
                     session.is_restarting = True
-                    self._check_still_welcome(session)
+                    self._record_contact(session)
                     self._reporter.report_soon()
                 session.registration.set_conditions(message.conditions)
                 session.registration.repair_status()

@@ -55,8 +55,8 @@ class StatusBatcher:
         self._waiting = 0
         """Statuses in the queue."""
         self._wake = asyncio.Event()
-        self._room = asyncio.Event()
-        self._room.set()
+        self._has_capacity = asyncio.Event()
+        self._has_capacity.set()
         self._proposals = 0
         self._statuses = 0
         self._retries = 0
@@ -64,14 +64,14 @@ class StatusBatcher:
     async def submit(self, node: NodeId, reports: Sequence[StatusReport]) -> None:
         """Return when the statuses (<= STATUSES_MAX) are part of the replicated state."""
         while self._waiting >= WAITING_MAX:
-            await self._room.wait()
+            await self._has_capacity.wait()
         submission = _Submission(node, reports, asyncio.get_running_loop().create_future())
         self._queue.append(submission)
         self._count(len(reports))
         try:
             await submission.done
         finally:
-            self._forget(submission)
+            self._release(submission)
 
     async def run(self) -> None:
         """Propose until cancelled."""
@@ -89,9 +89,9 @@ class StatusBatcher:
     def _count(self, more: int) -> None:
         self._waiting += more
         (self._wake.set if self._waiting else self._wake.clear)()
-        (self._room.set if self._waiting < WAITING_MAX else self._room.clear)()
+        (self._has_capacity.set if self._waiting < WAITING_MAX else self._has_capacity.clear)()
 
-    def _forget(self, submission: _Submission) -> None:
+    def _release(self, submission: _Submission) -> None:
         if submission.is_waiting:
             submission.is_waiting = False
             self._count(-len(submission.reports))
@@ -106,7 +106,7 @@ class StatusBatcher:
             self._queue.popleft()
             if first.is_waiting:
                 size += len(first.reports)
-                self._forget(first)
+                self._release(first)
                 batch.append(first)
         return batch
 

@@ -28,7 +28,7 @@ from cluster.dispatch.listener import ControlPort, PortStats
 from cluster.dispatch.manager_client import ManagerClient
 from cluster.dispatch.messages import ManagerAddress
 from cluster.dispatch.requests import LivenessReport
-from cluster.dispatch.reverse_tunnel import DialBacks, NodeConnector
+from cluster.dispatch.reverse_tunnel import NodeConnector, TunnelBroker
 from cluster.dispatch.sessions.server import ServerStats, SessionServer
 from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.ids import NodeId
@@ -165,14 +165,14 @@ class Manager:
             hand_over=self.raft.transfer_leadership,
         )
         self._events = EventRoutes(backend)
-        dial_backs = DialBacks(self.sessions.ask_to_dial_back)
-        self.nodes = NodeConnector(dial_backs, self._reachable_managers, peers.connect_through)
+        tunnel_broker = TunnelBroker(self.sessions.request_tunnel)
+        self.nodes = NodeConnector(tunnel_broker, self._reachable_managers, peers.connect_through)
         endpoints = Handlers(
             cluster=record.cluster,
             replica=self.replica,
             admission=admission,
             sessions=self.sessions,
-            dial_backs=dial_backs,
+            tunnel_broker=tunnel_broker,
             raft_join=self._add_voter,
             read_barrier=self.raft.read_barrier,
             has_caught_up=self.ready.is_set,
@@ -348,7 +348,7 @@ class Manager:
         address = self.raft.members().get(leader)
         if leader != self._record.node and address is not None:
             manager = ManagerAddress(NodeId(leader), host_port(*address))
-            await self._peers.report_sightings(manager, report)
+            await self._peers.report_liveness(manager, report)
 
     async def _lead(self) -> None:
         """Run the leader's loops during each term in which this manager is the leader."""
@@ -392,7 +392,7 @@ class Manager:
         # No leader saw the nodes fall silent during a loss of quorum, so it counts as a cold start.
         is_recovering = asyncio.get_running_loop().time() < self._recovering_until
         unseen = self.replica.snapshot().nodes if is_recovering else self._unseen()
-        return LivenessInputs(started_at, self.sessions.sightings(), self._dead(), unseen)
+        return LivenessInputs(started_at, self.sessions.liveness(), self._dead(), unseen)
 
 
 def _split(address: str) -> tuple[str, int]:

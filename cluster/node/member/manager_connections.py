@@ -18,7 +18,7 @@ from cluster.control.volume_removal import RemovalPermit, VolumeRemoval
 from cluster.dispatch.admission import host_port
 from cluster.dispatch.assignments import managers_in
 from cluster.dispatch.channel import Channel
-from cluster.dispatch.http_client import Reply
+from cluster.dispatch.http_client import StreamedResponse
 from cluster.dispatch.manager_client import ManagerClient
 from cluster.dispatch.messages import ManagerAddress
 from cluster.model.assignment import ClusterInfo
@@ -88,7 +88,7 @@ class ManagerConnections:
         except (ClusterError, OSError) as error:
             logger.warning("failed to open a reverse tunnel to the manager: error=%s", error)
 
-    def get(self, path: str) -> AbstractAsyncContextManager[Reply]:
+    def get(self, path: str) -> AbstractAsyncContextManager[StreamedResponse]:
         """Return a context manager for a manager's response to a read-only API request."""
         return self._client.reading(self._managers, path)
 

@@ -78,7 +78,7 @@ class Bench:
     async def _wait_until_committed(self, _: TaskId) -> None:
         await self.managers_respond.wait()
 
-    async def _host_answers(self, address: str, port: int) -> bool:  # noqa: ARG002
+    async def _probe_host(self, address: str, port: int) -> bool:  # noqa: ARG002
         await asyncio.sleep(0.01)
         return self.hosts_answer
 
@@ -90,7 +90,7 @@ class Bench:
         async def apply_names(plan: NodePlan, *, is_early: bool) -> None:  # noqa: ARG001
             self.named.append(plan)
 
-        async def apply_edges(edges: HttpsRoutes, _: Contents) -> None:
+        async def apply_routes(edges: HttpsRoutes, _: Contents) -> None:
             self.edges = edges
 
         worker = Worker(
@@ -100,12 +100,12 @@ class Bench:
             driver=self.driver,
             gossip=self.peer,
             apply_names=apply_names,
-            apply_edges=apply_edges,
+            apply_routes=apply_routes,
             report=lambda task, status: self.reports.append((task, status)),
             wait_until_committed=self._wait_until_committed,
             state_directory=self.directory / "worker",
             boot_id=self.boot_id,
-            host_answers=self._host_answers,
+            probe_host=self._probe_host,
             now=lambda: self.started_at + asyncio.get_running_loop().time(),
         )
         async with asyncio.TaskGroup() as group:

@@ -32,18 +32,18 @@ def of(service: str, number: int, since: int, *ports: RecordPort) -> EndpointRec
 
 
 def test_peace() -> None:
-    settled = resolve_conflicts([endpoint(B, 2), endpoint(C, 3)])
-    assert (settled.lost, settled.conflicts) == (set(), 0)
-    assert [e.owner for e in settled.at.values()] == [B, C]
+    resolved = resolve_conflicts([endpoint(B, 2), endpoint(C, 3)])
+    assert (resolved.lost, resolved.conflicts) == (set(), 0)
+    assert [e.owner for e in resolved.at.values()] == [B, C]
 
 
 def test_an_address_is_the_later_tasks() -> None:
     old = endpoint(B, 2)
     new = Endpoint(C, replace(old.record, task=TaskId("a"), allocation=old.record.allocation + 1))
     for order in ([old, new], [new, old]):
-        settled = resolve_conflicts(order)
-        assert list(settled.at.values()) == [new]
-        assert settled.conflicts == 1
+        resolved = resolve_conflicts(order)
+        assert list(resolved.at.values()) == [new]
+        assert resolved.conflicts == 1
 
 
 def test_a_tie_is_broken_the_same_way_everywhere() -> None:
@@ -53,28 +53,28 @@ def test_a_tie_is_broken_the_same_way_everywhere() -> None:
 
 def test_a_virtual_address_is_the_later_services() -> None:
     old, new = of("old", 2, 10), of("new", 3, 20)
-    settled = resolve_conflicts([Endpoint(B, old), Endpoint(C, new)])
-    assert settled.vip_of(old) is None
-    assert settled.vip_of(new) == new.vip
-    assert settled.has_name(old)
-    assert settled.conflicts == 1
+    resolved = resolve_conflicts([Endpoint(B, old), Endpoint(C, new)])
+    assert resolved.vip_of(old) is None
+    assert resolved.vip_of(new) == new.vip
+    assert resolved.has_name(old)
+    assert resolved.conflicts == 1
 
 
 def test_a_name_is_the_later_services() -> None:
     old = replace(of("web", 2, 10), service=ServiceId("zzz"), vip=None)
     new = replace(of("Web", 3, 20), service=ServiceId("aaa"))
-    settled = resolve_conflicts([Endpoint(B, old), Endpoint(C, new)])
-    assert not settled.has_name(old)
-    assert settled.has_name(new)
+    resolved = resolve_conflicts([Endpoint(B, old), Endpoint(C, new)])
+    assert not resolved.has_name(old)
+    assert resolved.has_name(new)
 
 
 def test_a_port_is_the_later_services_and_the_loser_keeps_its_others() -> None:
     other = RecordPort(Protocol.TCP, 9090, 80)
     old, new = of("old", 2, 10, HTTP, other), of("new", 3, 20, HTTP)
-    settled = resolve_conflicts([Endpoint(B, old), Endpoint(C, new)])
-    assert not settled.has_port(old, HTTP)
-    assert settled.has_port(old, other)
-    assert settled.has_port(new, HTTP)
+    resolved = resolve_conflicts([Endpoint(B, old), Endpoint(C, new)])
+    assert not resolved.has_port(old, HTTP)
+    assert resolved.has_port(old, other)
+    assert resolved.has_port(new, HTTP)
 
 
 def test_protocols_have_ports_of_their_own() -> None:
@@ -88,10 +88,10 @@ def test_a_stale_record_does_not_borrow_its_services_age() -> None:
     """`old` gave the port up and changed again later; one of its nodes still says the first."""
     stale, fresh = of("old", 2, 10, HTTP), of("old", 4, 30, DNS)
     new = of("new", 3, 20, HTTP)
-    settled = resolve_conflicts([Endpoint(B, stale), Endpoint(B, fresh), Endpoint(C, new)])
-    assert not settled.has_port(stale, HTTP)
-    assert settled.has_port(new, HTTP)
-    assert settled.has_port(fresh, DNS)
+    resolved = resolve_conflicts([Endpoint(B, stale), Endpoint(B, fresh), Endpoint(C, new)])
+    assert not resolved.has_port(stale, HTTP)
+    assert resolved.has_port(new, HTTP)
+    assert resolved.has_port(fresh, DNS)
 
 
 def of_slot(number: int, since: int, phase: Phase = Phase.SERVING) -> EndpointRecord:
@@ -146,9 +146,9 @@ records = st.lists(
 def test_order_makes_no_difference_and_somebody_wins(found: list[Endpoint], rng: Random) -> None:
     shuffled = list(found)
     rng.shuffle(shuffled)
-    settled = resolve_conflicts(found)
-    assert resolve_conflicts(shuffled).lost == settled.lost
+    resolved = resolve_conflicts(found)
+    assert resolve_conflicts(shuffled).lost == resolved.lost
     for vip in {e.record.vip for e in found} - {None}:
         rivals = [e.record for e in found if e.record.vip == vip]
         latest = max(rivals, key=lambda r: (r.service_allocation, r.service))
-        assert {r.service for r in rivals if settled.vip_of(r) == vip} == {latest.service}
+        assert {r.service for r in rivals if resolved.vip_of(r) == vip} == {latest.service}

@@ -16,9 +16,9 @@ from cluster.agent.gossip_view import (
     Endpoint,
     GossipView,
     RawRecord,
-    Reader,
-    Restarts,
-    recall,
+    RecordReader,
+    RestartCache,
+    merge_cached,
     with_lost,
 )
 from cluster.allocation.records import INGRESS_SCOPE, Phase, encode
@@ -45,9 +45,9 @@ REMEMBERED = GossipView(live={B: "192.0.2.2", C: ""}, records={NET: (TWO, THREE)
 
 
 def read(
-    gossip_view: GossipView, scopes: Collection[str] = (NET,), reader: Reader | None = None
+    gossip_view: GossipView, scopes: Collection[str] = (NET,), reader: RecordReader | None = None
 ) -> DecodedRecords:
-    reader = reader or Reader(A, VERIFIER)
+    reader = reader or RecordReader(A, VERIFIER)
     for heard in reader.unread(gossip_view, scopes):
         reader.examine(heard)
     assert reader.unread(gossip_view, scopes) == []
@@ -107,16 +107,16 @@ def test_what_was_not_allocated_is_counted_by_owner() -> None:
     ],
 )
 def test_only_the_clusters_own_managers_are_believed(verifier: Verifier) -> None:
-    assert read(said(TWO), reader=Reader(A, verifier)).unsigned == {B: 1}
+    assert read(said(TWO), reader=RecordReader(A, verifier)).unsigned == {B: 1}
 
 
 def test_an_earlier_key_is_believed_while_the_managers_say_so() -> None:
     both = Verifier(CLUSTER, (new_key(bytes(32)).public, KEY.public))
-    assert read(said(TWO), reader=Reader(A, both)).unsigned == {}
+    assert read(said(TWO), reader=RecordReader(A, both)).unsigned == {}
 
 
 def test_values_are_read_once() -> None:
-    reader = Reader(A, VERIFIER)
+    reader = RecordReader(A, VERIFIER)
     first = read(said(TWO, THREE), reader=reader)
     assert read(said(TWO, THREE), reader=reader) == first
     assert [h.record for h in reader.unread(said(TWO, THREE, replace(TWO, key="x")), [NET])] == [
@@ -126,7 +126,7 @@ def test_values_are_read_once() -> None:
 
 def test_a_phase_needs_no_proof() -> None:
     """It is the node's own to say: many tasks that drain at once cost nothing."""
-    reader = Reader(A, VERIFIER)
+    reader = RecordReader(A, VERIFIER)
     read(said(TWO), reader=reader)
     reader.verifier = Verifier(CLUSTER, ())
     draining = replace(TWO, value=signed(B, record(2, Phase.DRAINING)))
@@ -138,7 +138,7 @@ def test_a_phase_needs_no_proof() -> None:
 
 
 def test_the_value_before_stands_in_until_the_next_is_read() -> None:
-    reader = Reader(A, VERIFIER)
+    reader = RecordReader(A, VERIFIER)
     first = read(said(TWO), reader=reader)
     changed = said(replace(TWO, value=signed(B, record(2, Phase.DRAINING))), THREE)
     assert reader.reading(changed, [NET]) == first
@@ -146,7 +146,7 @@ def test_the_value_before_stands_in_until_the_next_is_read() -> None:
 
 
 def test_what_is_no_longer_said_is_forgotten() -> None:
-    reader = Reader(A, VERIFIER)
+    reader = RecordReader(A, VERIFIER)
     read(said(TWO), reader=reader)
     reader.reading(said(), [NET])
     assert reader.unread(said(TWO), [NET]) != []
@@ -154,7 +154,9 @@ def test_what_is_no_longer_said_is_forgotten() -> None:
 
 def test_who_says_much_makes_nobody_wait() -> None:
     flood = tuple(RawRecord(B, f"k{n}", b"junk") for n in range(100))
-    assert THREE in [h.record for h in Reader(A, VERIFIER).unread(said(*flood, THREE), [NET])[:2]]
+    assert THREE in [
+        h.record for h in RecordReader(A, VERIFIER).unread(said(*flood, THREE), [NET])[:2]
+    ]
 
 
 @given(st.data())
@@ -174,16 +176,16 @@ def test_no_byte_of_a_record_can_be_changed_but_its_phase(data: st.DataObject) -
 
 def test_unknown_members_are_recalled_for_a_while() -> None:
     now = GossipView(live={A: ""})
-    assert recall(now, REMEMBERED, unknown_live=True, silent_live=True) == GossipView(
+    assert merge_cached(now, REMEMBERED, unknown_live=True, silent_live=True) == GossipView(
         {A: "", B: "192.0.2.2", C: ""}, records={NET: (TWO, THREE)}
     )
-    late = recall(now, REMEMBERED, unknown_live=False, silent_live=False)
+    late = merge_cached(now, REMEMBERED, unknown_live=False, silent_live=False)
     assert (late.live, late.records) == ({A: ""}, {NET: ()})
 
 
 def test_the_dead_are_not_recalled() -> None:
     now = GossipView(live={A: ""}, dead=frozenset({B}))
-    seen = recall(now, REMEMBERED, unknown_live=True, silent_live=True)
+    seen = merge_cached(now, REMEMBERED, unknown_live=True, silent_live=True)
     assert B not in seen.live
     assert seen.records == {NET: (THREE,)}
 
@@ -191,29 +193,31 @@ def test_the_dead_are_not_recalled() -> None:
 def test_what_is_said_replaces_what_is_remembered() -> None:
     fresh = RawRecord(B, "fresh", signed(B, record(4)))
     now = GossipView(live={B: "192.0.2.22", C: ""}, records={NET: (fresh,)})
-    seen = recall(now, REMEMBERED, unknown_live=True, silent_live=True)
+    seen = merge_cached(now, REMEMBERED, unknown_live=True, silent_live=True)
     assert seen.records == {NET: (fresh, THREE)}
     assert seen.live[B] == "192.0.2.22"
-    assert recall(now, REMEMBERED, unknown_live=True, silent_live=False).records == {NET: (fresh,)}
+    assert merge_cached(now, REMEMBERED, unknown_live=True, silent_live=False).records == {
+        NET: (fresh,)
+    }
 
 
 def test_what_was_said_before_a_restart_stands_in() -> None:
-    restarts = Restarts(3.0)
-    assert not restarts.look({B: 1, C: 1}, GossipView(), 0.0)
+    restarts = RestartCache(3.0)
+    assert not restarts.update({B: 1, C: 1}, GossipView(), 0.0)
     assert restarts.complete(said(TWO, THREE)) == said(TWO, THREE)
 
-    assert restarts.look({B: 2, C: 1}, said(TWO, THREE), 1.0)
+    assert restarts.update({B: 2, C: 1}, said(TWO, THREE), 1.0)
     assert restarts.complete(said(THREE)) == said(THREE, TWO)
-    assert not restarts.look({B: 2, C: 1}, said(THREE, TWO), 2.0)
+    assert not restarts.update({B: 2, C: 1}, said(THREE, TWO), 2.0)
     assert restarts.complete(said(THREE)) == said(THREE, TWO)
-    assert not restarts.look({B: 2, C: 1}, said(THREE, TWO), 4.0)
+    assert not restarts.update({B: 2, C: 1}, said(THREE, TWO), 4.0)
     assert restarts.complete(said(THREE)) == said(THREE)
 
 
 def test_who_speaks_after_a_restart_may_take_it_back() -> None:
-    restarts = Restarts(3.0)
-    restarts.look({B: 1}, GossipView(), 0.0)
-    restarts.look({B: 2}, said(TWO), 1.0)
+    restarts = RestartCache(3.0)
+    restarts.update({B: 1}, GossipView(), 0.0)
+    restarts.update({B: 2}, said(TWO), 1.0)
     fresh = RawRecord(B, "fresh", signed(B, record(4)))
     assert restarts.complete(said(fresh)) == said(fresh)
     assert restarts.complete(said()) == said()

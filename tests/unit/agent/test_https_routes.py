@@ -6,7 +6,13 @@ from dataclasses import replace
 from ipaddress import IPv4Address
 
 from cluster.agent.gossip_view import Endpoint
-from cluster.agent.https_routes import credentials, edge_ports, edges, secrets_named, secrets_of
+from cluster.agent.https_routes import (
+    credentials,
+    plan_https_routes,
+    plan_proxy_ports,
+    secrets_named,
+    secrets_of,
+)
 from cluster.agent.traffic import TrafficStatus
 from cluster.allocation.records import PUBLISHED_BY_HOSTNAME, Phase, RecordPort
 from cluster.model.assignment import ClusterInfo, FileContent, HttpsInfo, NodeInfo
@@ -29,7 +35,7 @@ def test_every_name_leads_to_the_replicas_that_serve() -> None:
     endpoints = (named(A, 1), named(B, 2), named(B, 3, Phase.DRAINING))
     addresses = sorted(e.record.gateway_address for e in endpoints[:2] if e.record.gateway_address)
     backends = tuple(ProxyBackend(IPv4Address(str(a)), 8000) for a in addresses)
-    secure, clear = edge_ports((SITE,), endpoints, taken=())
+    secure, clear = plan_proxy_ports((SITE,), endpoints, taken=())
     assert secure == ProxyPort(
         443,
         (
@@ -41,12 +47,12 @@ def test_every_name_leads_to_the_replicas_that_serve() -> None:
 
 
 def test_port_80_is_left_to_who_publishes_it() -> None:
-    assert [port.port for port in edge_ports((SITE,), (), taken={80})] == [443]
-    assert edge_ports((), (named(A, 1),), taken=()) == ()
+    assert [port.port for port in plan_proxy_ports((SITE,), (), taken={80})] == [443]
+    assert plan_proxy_ports((), (named(A, 1),), taken=()) == ()
 
 
 def test_authorities_may_ask_before_there_is_a_certificate() -> None:
-    secure, clear = edge_ports((), (), taken=(), proofs=("token.print",))
+    secure, clear = plan_proxy_ports((), (), taken=(), proofs=("token.print",))
     assert (secure.routes, secure.key_authorizations, clear.key_authorizations) == (
         (),
         (),
@@ -56,20 +62,20 @@ def test_authorities_may_ask_before_there_is_a_certificate() -> None:
 
 def test_a_name_belongs_to_the_first_that_has_it() -> None:
     later = HttpsInfo(ServiceId("late"), ("b.org",), "bytes", None)
-    routes = edge_ports((SITE, later), (), taken=())[0].routes
+    routes = plan_proxy_ports((SITE, later), (), taken=())[0].routes
     assert {route.mode for route in routes} == {ProtocolMode.HTTP}
 
 
 def test_a_secret_has_key_and_certificate_in_one() -> None:
     contents = {FileId(name): FileContent(name.encode()) for name in ("pair", "ca")}
     assert secrets_of((SITE,)) == contents.keys()
-    (found,) = credentials(edge_ports((SITE,), (), taken=()), contents).values()
+    (found,) = credentials(plan_proxy_ports((SITE,), (), taken=()), contents).values()
     assert (found.chain, found.key, found.client_ca) == (b"pair", b"pair", b"ca")
 
 
 def test_empty_client_ca_yields_no_credential() -> None:
     contents = {FileId("pair"): FileContent(b"pair"), FileId("ca"): FileContent(b"")}
-    assert credentials(edge_ports((SITE,), (), taken=()), contents) == {}
+    assert credentials(plan_proxy_ports((SITE,), (), taken=()), contents) == {}
 
 
 def node(index: int) -> NodeInfo:
@@ -88,7 +94,7 @@ def test_node_without_keys_forwards_sites_and_serves_challenges_and_passthrough(
     https = (replace(SITE, proxy_protocol=1), challenge, HttpsInfo(WEB, ("c.org",), "bytes", None))
     nodes = (KEYLESS, ROOTLESS, node(3), replace(node(4), state=NodeState.DOWN))
     info = ClusterInfo(ClusterId("c"), nodes, https=https)
-    ports = edges(info, KEYLESS, (), ()).ports
+    ports = plan_https_routes(info, KEYLESS, (), ()).ports
     routes = {route.name: route for route in ports[0].routes}
     tunnel = ProxyBackend(IPv4Address("100.64.3.254"), 443)
     assert routes["b.org"] == ProxyRoute("b.org", (tunnel,), ProtocolMode.FORWARD)
@@ -99,7 +105,11 @@ def test_node_without_keys_forwards_sites_and_serves_challenges_and_passthrough(
 def test_rootless_tls_node_is_reached_at_its_advertised_address() -> None:
     info = ClusterInfo(ClusterId("c"), (KEYLESS, ROOTLESS), https=(SITE,))
     for balancers, version in (((), 0), (("192.0.2.0/24",), 2)):
-        route = edges(replace(info, web_balancers=balancers), KEYLESS, (), ()).ports[0].routes[0]
+        route = (
+            plan_https_routes(replace(info, web_balancers=balancers), KEYLESS, (), ())
+            .ports[0]
+            .routes[0]
+        )
         assert route.backends == (ProxyBackend(IPv4Address(ROOTLESS.address), 443),)
         assert route.proxy_protocol == version
 
@@ -107,7 +117,7 @@ def test_rootless_tls_node_is_reached_at_its_advertised_address() -> None:
 def test_forwarding_avoids_a_tls_node_that_shuts_down() -> None:
     nodes = (KEYLESS, replace(node(2), is_shutting_down=True), node(3))
     info = ClusterInfo(ClusterId("c"), nodes, https=(SITE,))
-    route = edges(info, KEYLESS, (), ()).ports[0].routes[0]
+    route = plan_https_routes(info, KEYLESS, (), ()).ports[0].routes[0]
     assert route.backends == (ProxyBackend(IPv4Address("100.64.3.254"), 443),)
 
 
@@ -116,5 +126,5 @@ def test_forwarding_avoids_a_suspected_tls_node_unless_it_is_the_last() -> None:
     info = ClusterInfo(ClusterId("c"), (KEYLESS, *tls), https=(SITE,))
     for other, expected in ((TrafficStatus.ACTIVE, 8), (TrafficStatus.DEAD, 7)):
         statuses = {tls[0].id: TrafficStatus.AVOIDED, tls[1].id: other}
-        route = edges(info, KEYLESS, (), (), statuses=statuses).ports[0].routes[0]
+        route = plan_https_routes(info, KEYLESS, (), (), statuses=statuses).ports[0].routes[0]
         assert route.backends == (ProxyBackend(IPv4Address(f"100.64.{expected}.254"), 443),)

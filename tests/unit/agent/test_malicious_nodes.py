@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.agent.gossip_watcher import READ_PER_LOOK_MAX
+from cluster.agent.gossip_watcher import VERIFIED_PER_REFRESH_MAX
 from cluster.agent.worker import Worker
 from cluster.allocation.records import (
     INGRESS_SCOPE,
@@ -161,12 +161,12 @@ async def test_its_flood_keeps_nobody_from_being_heard(tmp_path: Path) -> None:
         worker.set_assignment(TOLD)
         await settled_plan(bench)
         wish = encode_body(replace(TWO, vip=THREE.address))
-        for number in range(READ_PER_LOOK_MAX + 10):
+        for number in range(VERIFIED_PER_REFRESH_MAX + 10):
             value = encode(Phase.SERVING, wish, number.to_bytes(64))
             bench.ether.say(MALLORY, NET, f"k{number}", value)
         bench.ether.say(C, NET, THREE.task, None)
         await wait_until(lambda: [len(n.remotes) for n in bench.driver.plan.networks] == [1])
-        await wait_until(lambda: worker.stats().plan.unsigned == READ_PER_LOOK_MAX + 10)
+        await wait_until(lambda: worker.stats().plan.unsigned == VERIFIED_PER_REFRESH_MAX + 10)
 
 
 @virtual

@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cluster.agent.gossip_view import DecodedRecords, Endpoint
-from cluster.agent.plan_cache import Memo
-from cluster.agent.planner import View, plan
+from cluster.agent.plan_cache import PlanCache
+from cluster.agent.planner import PlanInputs, plan
 from cluster.allocation.records import INGRESS_SCOPE, Phase
 from cluster.model.assignment import ClusterInfo
 from cluster.model.container import ContainerOptions, NodeNetwork
@@ -64,8 +64,8 @@ def ip(text: str) -> IPv4Address:
     return IPv4Address(text)
 
 
-def view(*endpoints: Endpoint, live: dict[NodeId, str] | None = None) -> View:
-    return View(
+def view(*endpoints: Endpoint, live: dict[NodeId, str] | None = None) -> PlanInputs:
+    return PlanInputs(
         node=A,
         assignment=assignment(ONE, services=(service(EndpointMode.VIP, published()),)),
         info=info(),
@@ -81,20 +81,20 @@ def view(*endpoints: Endpoint, live: dict[NodeId, str] | None = None) -> View:
     )
 
 
-def planned(seen: View) -> NodePlan:
+def planned(seen: PlanInputs) -> NodePlan:
     """Return the plan, which is the same after another one, and leaves no trace in the next."""
-    made, memo, other = plan(seen), Memo(), view(endpoint(B, 2))
+    made, cache, other = plan(seen), PlanCache(), view(endpoint(B, 2))
     assert made is not None
     for each in (other, seen, seen, other):
-        assert plan(each, memo) == plan(each)
+        assert plan(each, cache) == plan(each)
     return made.plan
 
 
-def overlay(seen: View) -> Network:
+def overlay(seen: PlanInputs) -> Network:
     return planned(seen).networks[0]
 
 
-def names(seen: View) -> dict[str, list[str]]:
+def names(seen: PlanInputs) -> dict[str, list[str]]:
     return {name.name: [str(a) for a in name.addresses] for name in overlay(seen).names}
 
 
@@ -263,7 +263,7 @@ def test_mtu_option() -> None:
     assert made.mtu == 1300
 
 
-def encrypted(seen: View, keys: dict[NodeId, bytes]) -> View:
+def encrypted(seen: PlanInputs, keys: dict[NodeId, bytes]) -> PlanInputs:
     """Return a view in which the network is encrypted and these nodes have told their keys."""
     clear = network()
     spec = replace(clear.spec, options={"encrypted": ""})
@@ -370,7 +370,9 @@ def test_node_speaks_for_its_own_gateway_subnet_only() -> None:
     assert planned(seen).ports[0].backends == (IngressBackend(1, ip("100.64.1.11"), 80),)
 
 
-def losing(*endpoints: Endpoint, lost: dict[NodeId, str], words: tuple[Endpoint, ...]) -> View:
+def losing(
+    *endpoints: Endpoint, lost: dict[NodeId, str], words: tuple[Endpoint, ...]
+) -> PlanInputs:
     seen = view(*endpoints, live={C: ""})
     return replace(seen, reading=replace(seen.reading, lost=lost, stranded_endpoints={NET: words}))
 
@@ -447,8 +449,8 @@ def test_endpoint_with_an_ipv6_address_is_left_out() -> None:
 
 
 def test_only_what_changed_is_planned_again() -> None:
-    memo = Memo()
-    first, same, other = (plan(view(endpoint(B, slot)), memo) for slot in (2, 2, 3))
+    cache = PlanCache()
+    first, same, other = (plan(view(endpoint(B, slot)), cache) for slot in (2, 2, 3))
     assert first is not None
     assert same is not None
     assert other is not None

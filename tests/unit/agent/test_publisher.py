@@ -112,7 +112,7 @@ def test_gossip_says_what_is_wanted(wanted: list[Publication]) -> None:
     peer = EtherPeer(ether, A)
     publisher = Publisher(peer)
     for publication in wanted:
-        publisher.say(publication)
+        publisher.sync(publication)
         said = {
             RecordKey(scope, key): value
             for scope in peer.scopes
@@ -120,7 +120,9 @@ def test_gossip_says_what_is_wanted(wanted: list[Publication]) -> None:
         }
         assert said == publication.records
         assert peer.scopes == publication.scopes
-        assert difference(publisher.said, publication) == difference(Publication(), Publication())
+        assert difference(publisher.published, publication) == difference(
+            Publication(), Publication()
+        )
     assert publisher.refused == 0
 
 
@@ -133,6 +135,6 @@ def test_refusal_hinders_nothing_else() -> None:
     ether = Ether(A)
     publisher = Publisher(Choosy(ether, A))
     places = {RecordKey("s1", "k"): b"1", RecordKey("s2", "k"): b"2"}
-    publisher.say(Publication(frozenset({"s1", "s2"}), places))
+    publisher.sync(Publication(frozenset({"s1", "s2"}), places))
     assert ether.said_by(A, "s2") == {"k": b"2"}
     assert publisher.refused == 1

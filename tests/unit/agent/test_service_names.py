@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from cluster.agent.gossip_view import DecodedRecords, Endpoint
-from cluster.agent.planner import View, plan
+from cluster.agent.planner import PlanInputs, plan
 from cluster.agent.tasks.stack_start import DELAY_S_MAX, QUIET_S, STACK_LABEL, StackStart
 from cluster.allocation.records import EndpointRecord, Phase
 from cluster.model.assignment import Assignment, DirectoryEntry
@@ -36,7 +36,7 @@ def planned(
 ) -> NodePlan:
     """Return the plan of a node that runs `CLIENT`, a task of `web`, in `phase`."""
     endpoints = tuple(Endpoint(B, it) for it in records)
-    view = View(
+    view = PlanInputs(
         node=A,
         assignment=replace(
             assignment(CLIENT, networks=2), directory={NET: {ServiceId("db"): entry}}

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from cluster.agent.gossip_view import DecodedRecords
-from cluster.agent.planner import View, plan
+from cluster.agent.planner import PlanInputs, plan
 from cluster.agent.traffic import TrafficStatus, traffic_status
 from cluster.allocation.records import Phase
 from cluster.model.ids import NodeId
@@ -19,11 +19,11 @@ ONLY_B = frozenset({B})
 OWN, ON_B, ON_C = "10.0.1.11", "10.0.1.12", "10.0.1.13"
 
 
-def suspecting(seen: View, *nodes: NodeId) -> View:
+def suspecting(seen: PlanInputs, *nodes: NodeId) -> PlanInputs:
     return replace(seen, reading=replace(seen.reading, unresponsive=frozenset(nodes)))
 
 
-def backends(seen: View) -> list[str]:
+def backends(seen: PlanInputs) -> list[str]:
     return [str(address) for address in overlay(seen).services[0].backends]
 
 

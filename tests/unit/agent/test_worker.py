@@ -14,7 +14,7 @@ import pytest
 
 from cluster.agent.drain_acks import APPLIED_KEY, encode_applied
 from cluster.agent.gossip_watcher import JOIN_S
-from cluster.agent.port_conflicts import FREE_AFTER_S, LOOK_S
+from cluster.agent.port_conflicts import FREE_AFTER_S, POLL_INTERVAL_S
 from cluster.agent.state_file import StateFile, WorkerState
 from cluster.agent.tasks.runner import AWAITS_FILES
 from cluster.allocation.records import INGRESS_SCOPE, Phase, decode_untrusted
@@ -955,7 +955,9 @@ async def test_a_taken_host_port_rejects_the_task_and_no_running_one(tmp_path: P
 
         bench.driver.taken = set()
         took_s = await wait_until(lambda: bench.driver.plan.ports)
-        assert took_s >= FREE_AFTER_S - LOOK_S  # a program that is restarted gets its port back
+        assert (
+            took_s >= FREE_AFTER_S - POLL_INTERVAL_S
+        )  # a program that is restarted gets its port back
 
 
 @virtual

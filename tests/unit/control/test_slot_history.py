@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from cluster.agent.tasks.local_restart import Cause, is_allowed, restart_delay_s, restarted
+from cluster.agent.tasks.local_restart import ExitCause, is_allowed, restart_delay_s, restarted
 from cluster.allocation.issue import Issuer
 from cluster.control.slots import is_live
 from cluster.dispatch.assignments import assignment_of, view_of
@@ -75,9 +75,9 @@ def test_managers_and_nodes_share_one_count_of_attempts(world: World) -> None:
     world.handle(f"{WEB} attempts=2\nrun")
     end(world, TaskState.FAILED)
     task = newest(world)
-    assert restart_delay_s(task, task.status, Cause.FAILURE, world.now)
-    status = restarted(task, task.status, Cause.FAILURE, world.now)
-    assert restart_delay_s(task, status, Cause.FAILURE, world.now) is None
+    assert restart_delay_s(task, task.status, ExitCause.FAILURE, world.now)
+    status = restarted(task, task.status, ExitCause.FAILURE, world.now)
+    assert restart_delay_s(task, status, ExitCause.FAILURE, world.now) is None
     world.apply([ReportStatus(task.id, task.node, replace(status, state=TaskState.FAILED))])
     assert "create" not in world.handle("decide")
 

@@ -21,12 +21,12 @@ from cluster.dispatch.admission import Admission
 from cluster.dispatch.connections import PortLimits
 from cluster.dispatch.handlers import Handlers
 from cluster.dispatch.http_client import http_session
-from cluster.dispatch.join import Joined, join
+from cluster.dispatch.join import JoinResult, join
 from cluster.dispatch.listener import ControlPort
 from cluster.dispatch.manager_client import ManagerClient
 from cluster.dispatch.messages import ManagerAddress, Registration
 from cluster.dispatch.requests import LivenessReport
-from cluster.dispatch.reverse_tunnel import DialBacks
+from cluster.dispatch.reverse_tunnel import TunnelBroker
 from cluster.dispatch.sessions.server import SessionServer
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.cluster import Cluster, ClusterSpec, RootCa
@@ -159,7 +159,7 @@ class Manager:
         world: World,
         *,
         handshake_s: float = 5.0,
-        stranger_s: float = 30.0,
+        unauthenticated_timeout_s: float = 30.0,
         limits: PortLimits | None = None,
     ) -> None:
         self.world = world
@@ -174,7 +174,7 @@ class Manager:
         """What this manager does not know before it asks the others."""
         self.barriers = 0
         self._handshake_s = handshake_s
-        self._stranger_s = stranger_s
+        self._stranger_s = unauthenticated_timeout_s
         self._limits = limits
 
     @property
@@ -195,7 +195,7 @@ class Manager:
             clock=world.clock,
             rng=world.rng,
         )
-        self.dial_backs = DialBacks(self.sessions.ask_to_dial_back)
+        self.tunnel_broker = TunnelBroker(self.sessions.request_tunnel)
         endpoints = Handlers(
             cluster=world.cluster.id,
             replica=world.replica,
@@ -207,7 +207,7 @@ class Manager:
                 rng=world.rng,
             ),
             sessions=self.sessions,
-            dial_backs=self.dial_backs,
+            tunnel_broker=self.tunnel_broker,
             raft_join=self._raft_join,
             read_barrier=self._read_barrier,
             has_caught_up=lambda: self.has_caught_up,
@@ -224,7 +224,7 @@ class Manager:
             cluster=world.cluster.id,
             clock=world.clock,
             handshake_s=self._handshake_s,
-            stranger_s=self._stranger_s,
+            unauthenticated_timeout_s=self._stranger_s,
             limits=self._limits,
         )
         host, bound = await self.port.open(LOCALHOST, port)
@@ -294,7 +294,7 @@ REGISTRATION = Registration(NodeDescription(hostname="joiner", nano_cpus=2_000_0
 
 async def join_with(
     world: World, addresses: Sequence[str], token: str, registration: Registration = REGISTRATION
-) -> Joined:
+) -> JoinResult:
     """Join as a new node."""
     return await join(addresses, token, new_request(), registration, clock=world.clock)
 

@@ -15,7 +15,7 @@ from cluster.dispatch.admission import (
     Admission,
     check_ingress,
     check_networks,
-    described,
+    describe_change,
     host_port,
     new_node,
 )
@@ -80,12 +80,12 @@ def test_addresses_are_as_asked_or_as_seen() -> None:
 
 def test_what_a_node_says_again_is_no_change() -> None:
     node = admit(Snapshot())
-    assert described(node, REGISTRATION, "192.0.2.9") is None
-    moved = described(node, REGISTRATION, "192.0.2.10")
+    assert describe_change(node, REGISTRATION, "192.0.2.9") is None
+    moved = describe_change(node, REGISTRATION, "192.0.2.10")
     assert moved is not None
     assert (moved.address, moved.data_address) == ("192.0.2.10", "192.0.2.10")
     promoted = replace(node, spec=NodeSpec(Role.MANAGER))
-    change = described(promoted, REGISTRATION, "192.0.2.9")
+    change = describe_change(promoted, REGISTRATION, "192.0.2.9")
     assert change is not None
     assert change.manager_address == "192.0.2.9:2377"
 

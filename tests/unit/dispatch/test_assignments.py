@@ -14,9 +14,9 @@ from cluster.allocation.issue import Issuer
 from cluster.allocation.tokens import Verifier, new_key
 from cluster.dispatch.assignments import (
     PAGE_OBJECTS,
-    View,
+    SnapshotView,
+    affected_nodes,
     assignment_of,
-    concerned,
     diff_pages,
     difference,
     full_pages,
@@ -183,7 +183,7 @@ def test_nodes_answer_an_authority_and_serve_a_name_once_it_has_a_certificate() 
     )
     validated = HttpsInfo(ServiceId(""), ("acme-tls/1 a.org",), "acme-tls/1", FileId("proof"))
     during = view_of(replace(before.snapshot, certificates={ordered.key: ordered}), before)
-    assert N1 in concerned(during, before)
+    assert N1 in affected_nodes(during, before)
     assert not is_same(sources_of(during, N1), sources_of(before, N1))
     assert during.info.https == (validated,)
     assert assignment_of(during, N1, Issuer()).files == {FileId("proof"): FileContent(b"proof")}
@@ -280,7 +280,7 @@ def test_a_node_is_concerned_by_its_own_tasks_and_their_services_and_networks() 
     old = before.snapshot
     same = view_of(replace(old, index=2), before)
     assert same.info is before.info
-    assert list(concerned(same, before)) == []
+    assert list(affected_nodes(same, before)) == []
 
     running = ReportStatus(TaskId("t2"), N2, TaskStatus(TaskState.RUNNING))
     other = replace(old.services[ServiceId("s1")], spec=ServiceSpec("other", SPEC))
@@ -292,7 +292,7 @@ def test_a_node_is_concerned_by_its_own_tasks_and_their_services_and_networks() 
         (replace(old, files={}), [N1, N2]),
     ):
         view = view_of(snapshot, before)
-        assert sorted(concerned(view, before)) == nodes
+        assert sorted(affected_nodes(view, before)) == nodes
         assert not is_same(sources_of(view, nodes[0]), sources_of(before, nodes[0]))
         if nodes == [N2]:
             assert is_same(sources_of(view, N1), sources_of(before, N1))
@@ -410,7 +410,7 @@ def test_what_does_not_fit_is_not_taken() -> None:
 
 
 def test_views_can_be_empty() -> None:
-    assert view_of(Snapshot()) == View(Snapshot(), view_of(Snapshot()).info)
+    assert view_of(Snapshot()) == SnapshotView(Snapshot(), view_of(Snapshot()).info)
 
 
 @pytest.mark.parametrize("value", [None, "false", "true"])

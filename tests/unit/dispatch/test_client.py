@@ -69,18 +69,18 @@ class ScriptedManager:
     channel: MemoryChannel
     sequence: int = 1
     has_quorum: bool = True
-    heard: list[NodeMessage] = field(default_factory=list[NodeMessage])
+    received: list[NodeMessage] = field(default_factory=list[NodeMessage])
 
     async def send(self, message: ManagerMessage) -> None:
         await self.channel.send(encode(message))
 
-    async def hear(self) -> NodeMessage:
+    async def receive(self) -> NodeMessage:
         message = decode_from_node_untrusted(await self.channel.receive())
-        self.heard.append(message)
+        self.received.append(message)
         return message
 
     async def welcome(self, *managers: ManagerAddress) -> Hello:
-        hello = await self.hear()
+        hello = await self.receive()
         assert isinstance(hello, Hello)
         await self.send(Welcome("s", 0.02))
         if hello.sequence > self.sequence:
@@ -93,7 +93,7 @@ class ScriptedManager:
     async def serve(self, *managers: ManagerAddress) -> None:
         await self.welcome(*managers)
         while True:
-            match await self.hear():
+            match await self.receive():
                 case Heartbeat(number=number):
                     await self.send(HeartbeatAck(number))
                 case StatusBatch(number=number) if self.has_quorum:
@@ -102,17 +102,17 @@ class ScriptedManager:
                     pass
 
     def statuses(self) -> list[StatusReport]:
-        return [r for m in self.heard if isinstance(m, StatusBatch) for r in m.statuses]
+        return [r for m in self.received if isinstance(m, StatusBatch) for r in m.statuses]
 
 
-Behaviour = Callable[[ScriptedManager], Awaitable[object]]
+Behavior = Callable[[ScriptedManager], Awaitable[object]]
 
 
 @dataclass
 class Network:
     """Managers that can be reached: name -> what they do with a session."""
 
-    behaviours: dict[NodeId, Behaviour] = field(default_factory=dict[NodeId, Behaviour])
+    behaviors: dict[NodeId, Behavior] = field(default_factory=dict[NodeId, Behavior])
     sessions: list[tuple[NodeId, ScriptedManager]] = field(
         default_factory=list[tuple[NodeId, ScriptedManager]]
     )
@@ -121,14 +121,14 @@ class Network:
 
     async def connect(self, manager: ManagerAddress) -> MemoryChannel:
         self.attempts.append(manager.node)
-        behaviour = self.behaviours.get(manager.node)
-        if behaviour is None:
+        behavior = self.behaviors.get(manager.node)
+        if behavior is None:
             raise UnavailableError(f"{manager.address} is not there")
         ours, theirs = channel_pair()
         scripted = ScriptedManager(theirs)
         self.sessions.append((manager.node, scripted))
         assert self.group is not None
-        self.group.create_task(_quietly(behaviour(scripted)))
+        self.group.create_task(_quietly(behavior(scripted)))
         return ours
 
 
@@ -169,9 +169,9 @@ async def test_it_is_told_and_stays() -> None:
         assert client.stats().manager == M1.node
         assert agent.infos[0].cluster == "c"
         manager = network.sessions[0][1]
-        await wait_until(lambda: sum(isinstance(m, Heartbeat) for m in manager.heard) > 3)
+        await wait_until(lambda: sum(isinstance(m, Heartbeat) for m in manager.received) > 3)
         assert network.attempts == [M1.node]
-    assert manager.heard[0] == Hello(REGISTRATION, 0, can_dial_back=True)
+    assert manager.received[0] == Hello(REGISTRATION, 0, can_dial_back=True)
 
 
 @virtual
@@ -182,8 +182,8 @@ async def test_log_request_of_an_older_manager_gets_a_notice_and_keeps_the_sessi
         manager = network.sessions[0][1]
         for message in (LogRequest(7, TaskId("t1")), LogCredit(7, 1), LogStop(7)):
             await manager.send(message)
-        await wait_until(lambda: LogEnd(7, NOTICE) in manager.heard)
-        (data,) = [it for it in manager.heard if isinstance(it, LogData)]
+        await wait_until(lambda: LogEnd(7, NOTICE) in manager.received)
+        (data,) = [it for it in manager.received if isinstance(it, LogData)]
         assert [(it.task, NOTICE.encode() in it.data) for it in data.records] == [("t1", True)]
         await asyncio.sleep(1)
         assert (client.stats().sessions, client.stats().failures) == (1, 0)
@@ -224,7 +224,7 @@ async def test_a_manager_without_power_is_noticed_by_its_silence() -> None:
 
 @virtual
 async def test_silence_from_the_start_is_noticed_too() -> None:
-    network = Network({M1.node: lambda m: m.hear(), M2.node: lambda m: m.serve(M1, M2)})
+    network = Network({M1.node: lambda m: m.receive(), M2.node: lambda m: m.serve(M1, M2)})
     quick = ClientTiming(SessionTiming(welcome_s=0.05, ack_s=1), 0.001, 0.01, 0)
     async with client_of(network, M1, M2, timing=quick) as (client, _):
         await wait_until(lambda: client.stats().manager == M2.node)
@@ -236,7 +236,7 @@ async def test_it_waits_only_when_all_have_failed() -> None:
     async with client_of(network, M1, M2) as (_, agent):
         await wait_until(lambda: len(network.attempts) >= 6)
         assert {*network.attempts[:2]} == {*network.attempts[2:4]} == {M1.node, M2.node}
-        network.behaviours[M2.node] = lambda m: m.serve(M1, M2)
+        network.behaviors[M2.node] = lambda m: m.serve(M1, M2)
         await wait_until(lambda: len(agent.assignments) == 1)
 
 
@@ -246,13 +246,13 @@ async def test_malformed_managers_are_left() -> None:
         await manager.channel.send(b"\x00")
 
     async def rush(manager: ScriptedManager) -> None:
-        await manager.hear()
+        await manager.receive()
         await manager.send(StatusAck(1))
 
     network = Network({M1.node: babble, M2.node: rush})
     async with client_of(network, M1, M2) as (client, _):
         await wait_until(lambda: client.stats().failures > 3)
-        network.behaviours[M1.node] = lambda m: m.serve(M1)
+        network.behaviors[M1.node] = lambda m: m.serve(M1)
         await wait_until(lambda: client.stats().manager == M1.node)
 
 
@@ -290,7 +290,7 @@ async def test_only_the_latest_status_waits() -> None:
 
 @virtual
 async def test_it_does_not_go_back_in_time_unless_all_managers_do() -> None:
-    def at(sequence: int) -> Behaviour:
+    def at(sequence: int) -> Behavior:
         async def serve(manager: ScriptedManager) -> None:
             manager.sequence = sequence
             await manager.serve(M1, M2)
@@ -303,14 +303,14 @@ async def test_it_does_not_go_back_in_time_unless_all_managers_do() -> None:
         await network.sessions[0][1].channel.close(CloseCode.GOING_AWAY, "")
         await wait_until(lambda: len(agent.assignments) == 2)
         assert client.stats().manager == M1.node
-        hellos = [s.heard[0] for _, s in network.sessions if s.heard]
+        hellos = [s.received[0] for _, s in network.sessions if s.received]
         assert hellos[1] == Hello(REGISTRATION, 10, can_dial_back=True)
         # The cluster was restored from a backup: now nobody knows state 10.
-        network.behaviours = {M1.node: at(3), M2.node: at(3)}
+        network.behaviors = {M1.node: at(3), M2.node: at(3)}
         await network.sessions[-1][1].channel.close(CloseCode.GOING_AWAY, "")
         before = len(agent.assignments)
         await wait_until(lambda: len(agent.assignments) > before)
-        assert network.sessions[-1][1].heard[0] == Hello(REGISTRATION, 0, can_dial_back=True)
+        assert network.sessions[-1][1].received[0] == Hello(REGISTRATION, 0, can_dial_back=True)
 
 
 @virtual
@@ -338,7 +338,7 @@ async def test_a_slow_agent_does_not_cost_the_session() -> None:
         await wait_until(lambda: len(agent.infos) == 1)
         manager = network.sessions[0][1]
         await manager.send(FullAssignment(2, Assignment(), is_last=True))
-        await wait_until(lambda: sum(isinstance(m, Heartbeat) for m in manager.heard) > 8)
+        await wait_until(lambda: sum(isinstance(m, Heartbeat) for m in manager.received) > 8)
         assert agent.assignments == []
         release.set()
         await wait_until(lambda: len(agent.assignments) == 1)

@@ -40,13 +40,13 @@ def service(name: str, network: NetworkId = W1, hostname: str = "", replicas: in
     )
 
 
-def with_services(before: assignments.View, *services: Service) -> assignments.View:
+def with_services(before: assignments.SnapshotView, *services: Service) -> assignments.SnapshotView:
     return assignments.view_of(
         replace(before.snapshot, services={it.id: it for it in services}), before
     )
 
 
-def assigned(view: assignments.View) -> Assignment:
+def assigned(view: assignments.SnapshotView) -> Assignment:
     return assignments.assignment_of(view, N1, Issuer())
 
 
@@ -59,7 +59,7 @@ def test_node_learns_only_of_services_on_its_own_networks() -> None:
 def test_new_service_sends_one_entry_to_the_nodes_of_its_network() -> None:
     before = with_services(EMPTY, service("db"))
     view = with_services(before, service("db"), service("cache"))
-    assert list(assignments.concerned(view, before)) == [N1]
+    assert list(assignments.affected_nodes(view, before)) == [N1]
     assert not assignments.is_same(
         assignments.sources_of(view, N1), assignments.sources_of(before, N1)
     )
@@ -100,7 +100,7 @@ def test_differences_lead_to_the_same_directory_as_a_new_session(
             message = decode_from_manager_untrusted(encode(page))
             assert isinstance(message, AssignmentDiff)
             received = assignments.patch(
-                received, assignments.Difference(message.changed, message.removed)
+                received, assignments.AssignmentChanges(message.changed, message.removed)
             )
         assert received == assigned(assignments.view_of(view.snapshot))
 

@@ -101,9 +101,9 @@ async def test_from_the_token_to_a_running_task(world: World) -> None:
             client.report({T1: TaskStatus(TaskState.RUNNING, 1.0, pid=42)})
             await wait_until(lambda: world.snapshot().tasks[T1].status.pid == 42)
             await wait_until(lambda: client.stats().statuses_waiting == 0)
-            assert manager.sessions.sightings()[worker.node].has_session
+            assert manager.sessions.liveness()[worker.node].has_session
         await wait_until(lambda: not manager.sessions.has_session(worker.node))
-        assert not manager.sessions.sightings()[worker.node].has_session
+        assert not manager.sessions.liveness()[worker.node].has_session
 
 
 async def test_a_session_moves_when_its_manager_stops(world: World) -> None:
@@ -335,7 +335,7 @@ async def test_workers_ask_for_containers_of_their_own(world: World) -> None:
 
 
 async def test_idle_connections_end_and_so_do_those_of_removed_nodes(world: World) -> None:
-    manager = Manager(world, stranger_s=0.2)
+    manager = Manager(world, unauthenticated_timeout_s=0.2)
     idle, removed = world.certify(Role.WORKER), world.certify(Role.WORKER)
     async with running(manager), AsyncExitStack() as stack:
         node = await world.add_node(idle, Role.WORKER)

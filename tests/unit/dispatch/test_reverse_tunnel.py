@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from cluster.dispatch.channel import CloseCode
 from cluster.dispatch.connections import NODE_DIAL_BACKS_MAX
 from cluster.dispatch.messages import DialBack, Hello, encode
-from cluster.dispatch.reverse_tunnel import DialBacks
+from cluster.dispatch.reverse_tunnel import TunnelBroker
 from cluster.dispatch.splice import CREDIT, DATA, DATA_BYTES_MAX, END, WINDOW, splice
 from cluster.model.errors import FailedPreconditionError, ForbiddenError
 from cluster.model.ids import NodeId
@@ -77,28 +77,28 @@ def test_any_messages_end_in_a_closed_connection(messages: list[bytes]) -> None:
 
 async def test_a_ticket_is_good_once_and_for_its_node_only() -> None:
     sent: asyncio.Queue[DialBack] = asyncio.Queue()
-    dial_backs = DialBacks(lambda _, request: sent.put(request))
+    tunnel_broker = TunnelBroker(lambda _, request: sent.put(request))
     thief, right, again = (channel_pair()[0] for _ in range(3))
     async with asyncio.TaskGroup() as group:
-        connecting = group.create_task(dial_backs.connect(NODE))
+        connecting = group.create_task(tunnel_broker.connect(NODE))
         ticket = (await sent.get()).ticket
-        await dial_backs.accept(NodeId("n2"), ticket, thief)
-        group.create_task(dial_backs.accept(NODE, ticket, right))
+        await tunnel_broker.accept(NodeId("n2"), ticket, thief)
+        group.create_task(tunnel_broker.accept(NODE, ticket, right))
         with await connecting:
-            await dial_backs.accept(NODE, ticket, again)
+            await tunnel_broker.accept(NODE, ticket, again)
             assert [it.closed_with is None for it in (thief, right, again)] == [False, True, False]
 
 
 async def test_connections_never_take_the_place_of_a_session() -> None:
     async def ask(node: NodeId, request: DialBack) -> None:
-        group.create_task(dial_backs.accept(node, request.ticket, channel_pair()[0]))
+        group.create_task(tunnel_broker.accept(node, request.ticket, channel_pair()[0]))
 
-    dial_backs = DialBacks(ask)
+    tunnel_broker = TunnelBroker(ask)
     for _ in range(2):  # places come back
         async with asyncio.TaskGroup() as group:
-            held = [await dial_backs.connect(NODE) for _ in range(NODE_DIAL_BACKS_MAX)]
+            held = [await tunnel_broker.connect(NODE) for _ in range(NODE_DIAL_BACKS_MAX)]
             with pytest.raises(FailedPreconditionError, match="at most"):
-                await dial_backs.connect(NODE)
+                await tunnel_broker.connect(NODE)
             for connection in held:
                 connection.close()
 

@@ -47,7 +47,7 @@ from cluster.control.standalone import CreateContainer, RemoveContainer, StartCo
 from cluster.control.volume_removal import RemovalPermit, VolumeRemoval, decide_removal
 from cluster.dispatch import messages as m
 from cluster.dispatch import requests as r
-from cluster.dispatch.admission import check_networks, described, new_node
+from cluster.dispatch.admission import check_networks, describe_change, new_node
 from cluster.dispatch.assignments import assignment_of, full_pages, view_of
 from cluster.dispatch.handlers import Handlers
 from cluster.model.assignment import Assignment
@@ -136,7 +136,7 @@ ROUTES = {
     r.VOLUME_REMOVAL_PATH,  # see SAMPLES
     r.DIAL_BACK_PATH,  # reports in SAMPLES; HTTP in api/test_node_client.py
     r.CA_PATH, r.API_PATH,  # read-only; see api/test_forwarding.py
-    r.RAFT_JOIN_PATH, r.SIGHTINGS_PATH, r.LOGS_PATH, r.NODE_API_PATH,  # managers only
+    r.RAFT_JOIN_PATH, r.LIVENESS_PATH, r.LOGS_PATH, r.NODE_API_PATH,  # managers only
 }  # fmt: skip
 LISTS = ("/nodes", "/tasks", "/services?status=1", "/networks", f"/networks/{NETWORK}?verbose=1")
 
@@ -227,7 +227,7 @@ def handle(message: object) -> list[c.Change]:
     authority = authority_of(WORLD.cluster)
     match message:
         case m.Hello():
-            change = described(BASE.nodes[WORKER], message.registration, "192.0.2.1")
+            change = describe_change(BASE.nodes[WORKER], message.registration, "192.0.2.1")
             return [change] if change else []
         case m.StatusBatch():
             return [c.ReportStatus(s.task, WORKER, s.status) for s in message.statuses]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.agent.tasks.health import RESULTS_MAX, Probe, judge, pause_s, probe_of, trouble
+from cluster.agent.tasks.health import RESULTS_MAX, Probe, failure_message, judge, pause_s, probe_of
 from cluster.model.container import HealthCheck
 from cluster.model.health import CheckResult, Health, HealthReport
 
@@ -70,7 +70,7 @@ def test_a_task_is_unhealthy_after_as_many_failures_in_a_row(
 
 def test_the_reason_is_plain_text_and_keeps_the_end_of_long_output() -> None:
     def reason(output: str) -> str:
-        return trouble(HealthReport(Health.HEALTHY, 1, (CheckResult(0.0, 0.1, 1, output),)))
+        return failure_message(HealthReport(Health.HEALTHY, 1, (CheckResult(0.0, 0.1, 1, output),)))
 
     assert reason("\x1b[31mno\x1b[0m\x07\x1b\ndb") == "health check failed: no db"
     meter = "\r  0     0    0     0 --:--:-- --:--:-- --:--:--     0" * 9

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from cluster.agent.tasks.run_spec import NodeFacts, execution
+from cluster.agent.tasks.run_spec import NodeFacts, build_run_spec
 from cluster.model.container import ContainerOptions, DnsOptions, NodeNetwork
 from cluster.model.task import short_id
 from tests.unit.agent.objects import task
@@ -15,27 +15,27 @@ NODE = NodeFacts("node-1", "x86_64", "100.64.1.1", ("192.0.2.53", "192.0.2.54"))
 def test_host_gateway_is_the_node() -> None:
     one = task(1)
     hosts = (("host-gateway", "node"), ("192.0.2.9", "db"))
-    made = execution(replace(one, spec=replace(one.spec, hosts=hosts)), NODE)
+    made = build_run_spec(replace(one, spec=replace(one.spec, hosts=hosts)), NODE)
     own, *further = made.init_hosts
     assert own == (one.attachments[0].address, short_id(one.id))
     assert further == [("100.64.1.1", "node"), ("192.0.2.9", "db")]
 
 
 def test_dns_options() -> None:
-    made = execution(task(1), NODE)
+    made = build_run_spec(task(1), NODE)
     assert (made.dns_servers, made.dns_options) == (("127.0.0.11",), ("ndots:0",))
     dns = DnsOptions(("192.0.2.1",), ("example.org",), ("timeout:1",))
-    made = execution(task(options=ContainerOptions(dns=dns)), NODE)
+    made = build_run_spec(task(options=ContainerOptions(dns=dns)), NODE)
     assert made.dns_servers == ("127.0.0.11",)  # which asks 192.0.2.1
     assert (made.dns_search, made.dns_options) == (("example.org",), ("ndots:0", "timeout:1"))
     dns = DnsOptions((), (".",), ("ndots:2",))
-    made = execution(task(options=ContainerOptions(dns=dns)), NODE)
+    made = build_run_spec(task(options=ContainerOptions(dns=dns)), NODE)
     assert (made.dns_search, made.dns_options) == ((), ("ndots:2",))
 
 
 def test_on_the_nodes_network_a_task_has_its_name_and_resolvers() -> None:
     options = ContainerOptions(network=NodeNetwork.HOST)
-    made = execution(task(networks=(), options=options), NODE)
+    made = build_run_spec(task(networks=(), options=options), NODE)
     assert made.hostname == "node-1"
     assert made.init_hosts == (("127.0.1.1", "node-1"),)
     assert made.dns_servers == NODE.resolvers

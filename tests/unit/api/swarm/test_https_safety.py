@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from cluster.agent.https_routes import edge_ports
+from cluster.agent.https_routes import plan_proxy_ports
 from cluster.cli.terminal.hostnames import format_hostnames
 from cluster.client.json_object import JsonObject
 from cluster.control.orchestrator import decide
@@ -178,7 +178,7 @@ async def test_withheld_hostname_is_not_routed_to_wildcard_of_other_service(
     await api.post("/services/create", other("*.test"), 201)
     await store_unchecked(backend, https)
     sites, table = cluster_info(backend.snapshot()).https, RouteTable()
-    table.apply(edge_ports(sites, (), ())[0])
+    table.apply(plan_proxy_ports(sites, (), ())[0])
     assert table.find("a.test") is not table.find("b.test")
     assert stored(backend).id not in {site.service for site in sites}
 

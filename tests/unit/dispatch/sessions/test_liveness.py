@@ -3,7 +3,12 @@
 from __future__ import annotations
 
 from cluster.dispatch.requests import LivenessEntry
-from cluster.dispatch.sessions.liveness import GONE_KEPT_S, REPORTS_KEPT_S, LastSeen, LivenessTable
+from cluster.dispatch.sessions.liveness import (
+    DISCONNECTED_RETENTION_S,
+    REPORT_RETENTION_S,
+    LastSeen,
+    LivenessTable,
+)
 from cluster.model.ids import NodeId
 
 A, B = NodeId("a"), NodeId("b")
@@ -11,44 +16,44 @@ M1, M2 = NodeId("m1"), NodeId("m2")
 
 
 def test_a_lost_session_is_reported_with_the_last_word_heard() -> None:
-    sightings = LivenessTable()
-    sightings.saw(A, 10.0)
-    assert sightings.report(11.0) == (LivenessEntry(A, 1.0, is_connected=True),)
-    sightings.lost(A, 12.0)
-    assert sightings.report(13.0) == (LivenessEntry(A, 3.0, is_connected=False),)
-    assert sightings.joined(13.0, [A]) == {A: LastSeen(10.0, is_connected=False)}
-    assert sightings.report(10.0 + GONE_KEPT_S) == ()
+    table = LivenessTable()
+    table.record_contact(A, 10.0)
+    assert table.report(11.0) == (LivenessEntry(A, 1.0, is_connected=True),)
+    table.record_disconnect(A, 12.0)
+    assert table.report(13.0) == (LivenessEntry(A, 3.0, is_connected=False),)
+    assert table.merged(13.0, [A]) == {A: LastSeen(10.0, is_connected=False)}
+    assert table.report(10.0 + DISCONNECTED_RETENTION_S) == ()
 
 
 def test_the_leader_joins_what_managers_report() -> None:
     leader = LivenessTable()
-    leader.saw(A, 100.0)
-    leader.lost(A, 101.0)
+    leader.record_contact(A, 100.0)
+    leader.record_disconnect(A, 101.0)
     leader.receive(M1, [LivenessEntry(A, 0.5, is_connected=True)], 102.0)
     leader.receive(M2, [LivenessEntry(B, 3.0, is_connected=False)], 102.0)
-    assert leader.joined(102.0, [A, B]) == {
+    assert leader.merged(102.0, [A, B]) == {
         A: LastSeen(101.5, is_connected=True),
         B: LastSeen(99.0, is_connected=False),
     }
-    assert leader.joined(102.0, [B]) == {B: LastSeen(99.0, is_connected=False)}
+    assert leader.merged(102.0, [B]) == {B: LastSeen(99.0, is_connected=False)}
 
 
 def test_a_report_replaces_the_managers_last_one() -> None:
     leader = LivenessTable()
     leader.receive(M1, [LivenessEntry(A, 0.0, is_connected=True)], 1.0)
     leader.receive(M1, [], 2.0)
-    assert leader.joined(2.0, [A]) == {}
+    assert leader.merged(2.0, [A]) == {}
 
 
 def test_a_silent_managers_report_ages_and_is_dropped() -> None:
     leader = LivenessTable()
     leader.receive(M1, [LivenessEntry(A, 0.0, is_connected=True)], 1.0)
-    assert leader.joined(31.0, [A]) == {A: LastSeen(1.0, is_connected=True)}
-    assert leader.joined(1.0 + REPORTS_KEPT_S, [A]) == {}
+    assert leader.merged(31.0, [A]) == {A: LastSeen(1.0, is_connected=True)}
+    assert leader.merged(1.0 + REPORT_RETENTION_S, [A]) == {}
 
 
 def test_a_report_never_makes_a_node_look_older() -> None:
     leader = LivenessTable()
-    leader.saw(A, 50.0)
+    leader.record_contact(A, 50.0)
     leader.receive(M1, [LivenessEntry(A, 30.0, is_connected=False)], 51.0)
-    assert leader.joined(51.0, [A]) == {A: LastSeen(50.0, is_connected=True)}
+    assert leader.merged(51.0, [A]) == {A: LastSeen(50.0, is_connected=True)}

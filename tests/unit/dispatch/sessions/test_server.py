@@ -31,7 +31,7 @@ from cluster.dispatch.messages import (
     encode,
 )
 from cluster.dispatch.requests import LivenessEntry, LivenessReport
-from cluster.dispatch.sessions.liveness import REPORT_AFTER_S
+from cluster.dispatch.sessions.liveness import REPORT_INTERVAL_S
 from cluster.dispatch.sessions.registration import DESCRIPTIONS_BURST
 from cluster.dispatch.sessions.reporter import ISOLATION_TIMEOUT_S
 from cluster.dispatch.sessions.server import SessionServer
@@ -336,13 +336,13 @@ async def test_heartbeats_are_answered_and_seen(served: Served) -> None:
     end = await served.session(node)
     await end.send(Heartbeat(5))
     assert await end.expect(HeartbeatAck) == HeartbeatAck(5)
-    sighting = served.server.sightings()[node]
-    assert sighting.has_session
-    assert sighting.last_heartbeat_at == pytest.approx(NOW, abs=5)
+    sample = served.server.liveness()[node]
+    assert sample.has_session
+    assert sample.last_heartbeat_at == pytest.approx(NOW, abs=5)
     await wait_until(lambda: bool(served.reports and served.reports[-1].sightings))
     assert served.reports[-1].sightings[0].node == node
     await end.channel.close(CloseCode.NORMAL, "")
-    await wait_until(lambda: not served.server.sightings()[node].has_session)
+    await wait_until(lambda: not served.server.liveness()[node].has_session)
     await wait_until(lambda: not served.reports[-1].sightings[0].is_connected)
 
 
@@ -356,7 +356,7 @@ async def test_a_manager_out_of_touch_with_the_leader_sends_nodes_to_others(
         beating = served.group.create_task(end.beat())
         await asyncio.sleep(2 * ISOLATION_TIMEOUT_S)
         served.has_leader = False
-        await asyncio.sleep(ISOLATION_TIMEOUT_S - REPORT_AFTER_S)
+        await asyncio.sleep(ISOLATION_TIMEOUT_S - REPORT_INTERVAL_S)
         assert served.server.has_session(node), "an election takes a while"
 
         assert (await end.ended()).code == CloseCode.GOING_AWAY
@@ -367,7 +367,7 @@ async def test_a_manager_out_of_touch_with_the_leader_sends_nodes_to_others(
         )  # fmt: skip
 
         served.has_leader = True
-        await asyncio.sleep(2 * REPORT_AFTER_S)
+        await asyncio.sleep(2 * REPORT_INTERVAL_S)
         end = await served.session(node)
         await end.channel.close(CloseCode.NORMAL, "")
 
@@ -375,10 +375,10 @@ async def test_a_manager_out_of_touch_with_the_leader_sends_nodes_to_others(
 async def test_the_leader_joins_reports(served: Served) -> None:
     node = await served.new_node()
     report = LivenessReport((LivenessEntry(node, 2.0, is_connected=True),))
-    served.server.receive_sightings(NodeId("m2"), report)
-    sighting = served.server.sightings()[node]
-    assert sighting.has_session
-    assert sighting.last_heartbeat_at == pytest.approx(NOW - 2.0, abs=0.5)
+    served.server.receive_liveness(NodeId("m2"), report)
+    sample = served.server.liveness()[node]
+    assert sample.has_session
+    assert sample.last_heartbeat_at == pytest.approx(NOW - 2.0, abs=0.5)
 
 
 async def test_a_silent_node_loses_its_session(served: Served) -> None:
@@ -399,7 +399,7 @@ async def test_the_newest_session_of_a_node_counts(served: Served) -> None:
     assert (await first.ended()).code == CloseCode.SUPERSEDED
     await second.send(Heartbeat(1))
     await second.expect(HeartbeatAck)
-    assert served.server.sightings()[node].has_session
+    assert served.server.liveness()[node].has_session
     await second.channel.close(CloseCode.NORMAL, "")
 
 
