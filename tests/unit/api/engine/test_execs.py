@@ -159,7 +159,7 @@ async def test_exec_exits_with_126_when_it_cannot_start(
 async def test_invalid_exec_requests_are_rejected(api: Caller) -> None:
     assert "No exec command" in await api.refused("POST", "/containers/web.1/exec", 400, {})
     privileged = {"Cmd": ["true"], "Privileged": True}
-    assert "not offered" in await api.refused("POST", "/containers/web.1/exec", 501, privileged)
+    assert "not supported" in await api.refused("POST", "/containers/web.1/exec", 501, privileged)
     assert "No such exec" in await api.refused("GET", "/exec/x/json", 404)
     await api.refused("POST", "/containers/nobody/exec", 404, {"Cmd": ["true"]})
 

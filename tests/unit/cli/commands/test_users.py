@@ -110,7 +110,7 @@ async def test_removal_ends_open_connections(site: Site) -> None:
             site.client("ann").delete("/hivewire/users/rob")
             events.read()
 
-    with pytest.raises(DaemonUnreachableError, match="broke off"):
+    with pytest.raises(DaemonUnreachableError, match="the response is incomplete"):
         await asyncio.to_thread(follow)
     await site.shell.run("user", "add", "rob", "-o", str(site.home / "another"))
     with pytest.raises(ApiError, match="revoked or has expired"):
