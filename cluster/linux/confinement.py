@@ -10,7 +10,7 @@ to it (CVE-2018-15664). Neither Python nor the C library loads code from the new
 
 from __future__ import annotations
 
-import _locale  # `locale` imports `re`, which would enlarge the supervisor of every task
+import _locale  # `locale` imports `re`, which would enlarge the shim of every task
 import contextlib
 import errno
 import os

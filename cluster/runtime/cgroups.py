@@ -163,8 +163,8 @@ class Cgroups:
 
 def default_pids_max(settings: Path = KERNEL_SETTINGS) -> int:
     """Return a task's default PID limit: a quarter of the host's limit, within fixed bounds."""
-    machine = min(int((settings / name).read_text()) for name in ("pid_max", "threads-max"))
-    return min(max(DEFAULT_PIDS_MIN, machine // 4), DEFAULT_PIDS_MAX)
+    host_limit = min(int((settings / name).read_text()) for name in ("pid_max", "threads-max"))
+    return min(max(DEFAULT_PIDS_MIN, host_limit // 4), DEFAULT_PIDS_MAX)
 
 
 def _detect_unified(mount_point: Path, own_groups: Path) -> Cgroups | None:  # noqa: ARG001

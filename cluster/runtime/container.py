@@ -201,7 +201,7 @@ def image_of(directory: Path, record: str = IMAGE) -> Image | None:
     except (FileNotFoundError, NotADirectoryError):
         return None
     except msgspec.DecodeError:
-        return None  # truncated by a power loss, which also ended the task
+        return None  # truncated by a power loss, which also stopped the task
 
 
 def _runtime() -> tuple[str, ...]:

@@ -38,7 +38,7 @@ TWO_NAMES = image(NGINX, "docker.io/library/nginx:1", "example.com/web:1", PINNE
 
 
 @pytest.mark.parametrize(
-    ("stored", "asked", "removed"),
+    ("stored", "requested", "removed"),
     [
         (ONE_NAME, "nginx:1", ["nginx:1", PINNED[18:]]),
         (ONE_NAME, "abab", ["nginx:1", PINNED[18:]]),
@@ -81,7 +81,7 @@ def test_find_matches_reference_id_and_prefix() -> None:
     images = [TWO_TAGS, image(REDIS, "docker.io/library/redis:latest")]
     for name in ("nginx", "nginx:1", PINNED, f"nginx:9@{PINNED[-71:]}", NGINX, NGINX[7:], "aba"):
         assert find(images, name) is images[0], name
-    with pytest.raises(InvalidArgumentError, match="several"):
+    with pytest.raises(InvalidArgumentError, match="several images match"):
         find(images, "a")
     with pytest.raises(NotFoundError, match="No such image: nginx:2"):
         find(images, "nginx:2")
