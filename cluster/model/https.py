@@ -23,9 +23,12 @@ ACME_PROTOCOL = "acme-tls/1"
 """What an authority speaks that validates a name (ALPN, RFC 8737)."""
 PASSTHROUGH = "passthrough"
 BACKEND_PROTOCOLS = ("http", "h2", "bytes")
+"""Protocols that the proxy can use toward tasks: HTTP/1.1 (the default), HTTP/2 or raw TCP."""
 _PREFIX = "hivewire."
 """Of labels that change what the cluster does: others with it are misspelt."""
-_OPTIONS = ("port", "tls", "client-ca", "speaks", "proxy-protocol", "balancers")
+_OPTIONS = ("port", "tls", "client-ca", "backend-protocol", "proxy-protocol", "balancers")
+_DEPRECATED_PROTOCOL_OPTION = "speaks"
+"""Name of the `backend-protocol` option in 0.2.0, accepted for one more release."""
 _NAME = re.compile(r"(?:\*\.)?(?:[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?\.)*[a-z0-9-]{1,63}")
 _NAME_LENGTH_MAX = 253
 
@@ -83,11 +86,7 @@ def read_https(labels: Mapping[str, str], ports: tuple[int, ...]) -> Https | Non
             f"authorities validate {wildcard} by DNS alone, which the cluster does not serve: "
             f"{LABEL}.tls=SECRET names a secret with key and certificate (PEM)"
         )
-    speech = options.get("speaks", BACKEND_PROTOCOLS[0])
-    if speech not in BACKEND_PROTOCOLS:
-        raise InvalidArgumentError(
-            f"label {LABEL}.speaks is one of {', '.join(BACKEND_PROTOCOLS)}, not {speech!r}"
-        )
+    protocol = _backend_protocol(options)
     is_passthrough = tls == PASSTHROUGH
     if is_passthrough and options.get("client-ca"):
         raise InvalidArgumentError(
@@ -106,7 +105,7 @@ def read_https(labels: Mapping[str, str], ports: tuple[int, ...]) -> Https | Non
         port=_port(options.get("port", ""), ports),
         secret="" if is_passthrough else tls,
         client_ca=options.get("client-ca", ""),
-        speech="bytes" if is_passthrough else speech,
+        speech="bytes" if is_passthrough else protocol,
         is_automatic=not tls,
         proxy_protocol=int(version),
         balancers=_balancers(options.get("balancers", "")),
@@ -120,12 +119,29 @@ def balancers_of(services: Iterable[Https | None]) -> tuple[str, ...]:
 
 def _reject_unknown_labels(labels: Iterable[str]) -> None:
     known = (LABEL, *(f"{LABEL}.{option}" for option in _OPTIONS), *SERVICE_LABELS)
+    deprecated = f"{LABEL}.{_DEPRECATED_PROTOCOL_OPTION}"
     endings = [label.removeprefix(_PREFIX) for label in known]
     for label in sorted(labels):
-        if label.lower().startswith(_PREFIX) and label not in known:
+        if label.lower().startswith(_PREFIX) and label not in (*known, deprecated):
             near = difflib.get_close_matches(label.lower().removeprefix(_PREFIX), endings, n=1)
             hint = f"did you mean {_PREFIX}{near[0]}?" if near else f"there are {', '.join(known)}"
             raise InvalidArgumentError(f"label {label} is not known: {hint}")
+
+
+def _backend_protocol(options: Mapping[str, str]) -> str:
+    given = [it for it in ("backend-protocol", _DEPRECATED_PROTOCOL_OPTION) if it in options]
+    protocol = options[given[0]] if given else BACKEND_PROTOCOLS[0]
+    if protocol not in BACKEND_PROTOCOLS:
+        raise InvalidArgumentError(
+            f"invalid label {LABEL}.{given[0]} {protocol!r}: "
+            f"expected one of {', '.join(BACKEND_PROTOCOLS)}"
+        )
+    if options.get(_DEPRECATED_PROTOCOL_OPTION, protocol) != protocol:
+        raise InvalidArgumentError(
+            f"label {LABEL}.backend-protocol conflicts with its deprecated alias "
+            f"{LABEL}.{_DEPRECATED_PROTOCOL_OPTION}: remove the alias"
+        )
+    return protocol
 
 
 def _is_name(text: str) -> bool:

@@ -108,9 +108,10 @@ def _h2_conflict(
     if not overlap:
         return None
     return (
-        f"service {service} has {LABEL}.speaks=h2 and its certificate (secret {https.secret}) "
-        f"covers {min(overlap)} of service {other}, so browsers would send requests for {other} "
-        f"to {service}: give {service} a certificate for its own hostnames only"
+        f"service {service} has {LABEL}.backend-protocol=h2 and its certificate (secret "
+        f"{https.secret}) covers {min(overlap)} of service {other}, so browsers would send "
+        f"requests for {other} to {service}: give {service} a certificate for its own "
+        "hostnames only"
     )
 
 

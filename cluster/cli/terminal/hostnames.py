@@ -18,8 +18,11 @@ _LABEL = "hivewire.https"
 _PORT = "443"
 _AUTOMATIC = "auto"
 """A certificate that the cluster orders: there is no label for it."""
-_LABELS = {"target": "port", **{key: key for key in ("tls", "client-ca", "speaks",
-                                                     "proxy-protocol")}}  # fmt: skip
+_LABELS = {
+    "target": "port",
+    "speaks": "backend-protocol",  # deprecated alias
+    **{key: key for key in ("tls", "client-ca", "backend-protocol", "proxy-protocol")},
+}
 """Key of `--publish` -> label."""
 
 
@@ -46,17 +49,19 @@ def with_hostnames(labels: Mapping[str, str], texts: Sequence[str]) -> dict[str,
         if options.pop("published", _PORT) != _PORT or options.keys() - _LABELS.keys() or not host:
             raise click.UsageError(
                 f"invalid name {text!r}: use published={_PORT},target=…,host=…, and perhaps tls=…,"
-                "client-ca=…,speaks=…,proxy-protocol=…"
+                "client-ca=…,backend-protocol=…,proxy-protocol=…"
             )
         for key, value in options.items():
-            if settings.setdefault(key, value) != value:
+            if settings.setdefault(_LABELS[key], value) != value:
                 raise click.UsageError(
                     f"invalid name {text!r}: all names of a service have the same {key}"
                 )
         known = filter(None, changed.get(_LABEL, "").split(","))
         changed[_LABEL] = ",".join(dict.fromkeys((*known, host)))
     for key, value in settings.items():
-        changed[f"{_LABEL}.{_LABELS[key]}"] = value
+        changed[f"{_LABEL}.{key}"] = value
+    if "backend-protocol" in settings:
+        changed.pop(f"{_LABEL}.speaks", None)
     if settings.get("tls") == _AUTOMATIC:
         del changed[f"{_LABEL}.tls"]
     return changed

@@ -70,6 +70,14 @@ def test_misspelt_labels(label: str, hint: str) -> None:
         read_https({label: "80"}, ())
 
 
+def test_backend_protocol_is_read_from_the_label_or_its_deprecated_alias() -> None:
+    expected = Https(("app.example.com",), 80, speech="h2", is_automatic=True)
+    assert read(80, backend_protocol="h2") == read(80, speaks="h2") == expected
+    assert read(80, backend_protocol="h2", speaks="h2") == expected
+    with pytest.raises(InvalidArgumentError, match="conflicts with its deprecated alias"):
+        read(80, backend_protocol="h2", speaks="bytes")
+
+
 def test_a_port_that_cannot_be_told() -> None:
     for ports in ((), (80, 8080)):
         with pytest.raises(InvalidArgumentError, match=r"hivewire\.https\.port"):

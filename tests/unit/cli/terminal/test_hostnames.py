@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+import pytest
+
 from cluster.api.engine.event_diff import events_between
+from cluster.cli.terminal.hostnames import with_hostnames
 from cluster.model.acme_certificate import AcmeCertificate
 from cluster.model.ids import FileId
 from cluster.state.changes import PutCertificate
@@ -79,3 +82,9 @@ async def test_why_there_is_no_certificate_is_shown(shell: Shell) -> None:
 def _labels(shell: Shell) -> Mapping[str, str]:
     (service,) = shell.backend.snapshot().services.values()
     return service.spec.labels
+
+
+@pytest.mark.parametrize("key", ["backend-protocol", "speaks"])
+def test_backend_protocol_replaces_the_deprecated_label(key: str) -> None:
+    labels = with_hostnames({"hivewire.https.speaks": "bytes"}, [f"host=a.org,{key}=h2"])
+    assert labels == {"hivewire.https": "a.org", "hivewire.https.backend-protocol": "h2"}
