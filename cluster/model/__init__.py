@@ -1,39 +1,43 @@
-"""The objects of a cluster as plain immutable values, named after SwarmKit's nomenclature (pure).
+"""Immutable values that describe the objects of a cluster, named as in SwarmKit (pure).
 
-Each object is a Spec (the user's wish) and what became of it. Addresses are text here, so that the
-values travel and persist as they are; `dataplane` has them as numbers.
+Each object consists of a spec, which is the desired state set by the user, and of the state that
+the cluster has derived or observed. IP addresses are strings here, so that the values can be
+serialized directly; `dataplane` uses `ipaddress` objects.
+
+Field names and enum values are part of the wire and disk formats (see `docs/formats.md`).
 
 Modules:
-    acme_certificate: Certificates for names on the web that the cluster orders by itself, by ACME
+    acme_certificate: Certificates for HTTPS hostnames that the cluster obtains automatically
+        through ACME (pure).
+    assignment: The state that managers send to a node: its assignment and cluster-wide information
         (pure).
-    assignment: An assignment: one node's part of the state, and the cluster's common facts (pure).
-    barrier: Lets pure code isolate failures per object; `cluster.aio.fault_barrier` does the
-        logging.
-    cluster: The cluster itself: settings, trust and address space (pure).
-    conditions: Node conditions: shortages of disk space and of room in kernel tables (pure).
-    container: What a container has besides its command: mounts, secrets, health checks, limits
+    barrier: The interface through which pure code isolates an exception to a single object (pure).
+    cluster: The cluster object: settings, certificate authorities, keys and address pools (pure).
+    conditions: Node conditions that report low disk space and nearly full kernel tables (pure).
+    container: Container settings of a task: mounts, secrets, health check, DNS, logging and limits
         (pure).
-    errors: Errors of requests, split by who must act (pure).
-    finding: What `hivewire doctor` finds out about a machine and its ways to the others (pure).
-    health: How a task is, as its health check tells (pure).
-    https: What a service says of its names on the web, by labels that begin with `hivewire.https`
+    errors: The errors with which the cluster rejects a request (pure).
+    finding: Results of the host and connectivity checks of `hivewire doctor` (pure).
+    health: The health status of a task, as determined by its health check (pure).
+    https: Parses a service's HTTPS settings from its `hivewire.https` labels (pure).
+    ids: Object IDs: 25 base36 characters as in Docker Swarm, so that ID prefixes can be matched
         (pure).
-    ids: Identifiers: 25 characters of base36, like Swarm's, so that prefix matching works (pure).
     labels: The service labels that hivewire interprets (pure).
     link_local: The service label that lets tasks connect to link-local addresses (pure).
-    logs: Lines of output, and options that select some of them (pure).
-    meta: Version and times of a replicated object (pure).
-    network: Overlay networks (pure).
-    node: Nodes: machines that are members of the cluster (pure).
-    secret_config: Secrets and configs: what the cluster keeps, and gives to tasks as files (pure).
-    service: Services: what a user asks to run (pure).
-    task: Tasks: attempts at running one replica of a service (pure).
-    templates: Placeholders that a task's node fills: the part of Go's templates that Swarm offers
+    logs: Output streams of a task, and the options for reading its logs (pure).
+    meta: The version and timestamps of a replicated object (pure).
+    network: Overlay networks and their specs (pure).
+    node: Nodes: the hosts that are members of the cluster (pure).
+    secret_config: Secrets and configs: data that the cluster stores and mounts into tasks as files
+        (pure).
+    service: Services, their specs and the state of their updates (pure).
+    task: Tasks: single attempts to run one replica of a service (pure).
+    templates: Expands the subset of Go templates that Docker Swarm supports in service specs
         (pure).
     text: Makes untrusted text safe to print (pure).
     units: Parses and formats durations, sizes and CPU counts (pure).
-    user: People and programs that use the API over TCP (pure).
-    version: The version of hivewire; a constant, because finding it in the installation costs a
-        megabyte.
+    user: Users that access the API over TCP with a client certificate (pure).
+    version: The version of hivewire, as a constant to avoid loading `importlib.metadata` at
+        startup.
     volume: Volume bindings, and the mounts and labels that make a task stateful (pure).
 """

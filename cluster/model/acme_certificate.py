@@ -1,6 +1,7 @@
-"""Certificates for names on the web that the cluster orders by itself, by ACME (pure).
+"""Certificates for HTTPS hostnames that the cluster obtains automatically through ACME (pure).
 
-The private keys in here are for managers, and for nodes' memory; nothing shows them.
+The private keys in these objects are stored only on managers; other nodes hold them in memory. They
+are excluded from `repr` and never displayed.
 """
 
 from __future__ import annotations
@@ -14,77 +15,81 @@ from cluster.model.meta import Meta
 
 
 class ChallengeType(StrEnum):
-    """How an authority validates a name."""
+    """The method by which an ACME server validates control of a hostname."""
 
     TLS_ALPN = "tls-alpn-01"
-    """By port 443, which the edge always has (RFC 8737)."""
+    """Validation on port 443, which the HTTPS proxy always owns (RFC 8737)."""
     HTTP = "http-01"
-    """By port 80, which may be a service's (RFC 8555, 8.3)."""
+    """Validation on port 80, which a service may have published instead (RFC 8555, 8.3)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Challenge:
-    """What proves to the authority that one name is ours."""
+    """An ACME challenge that proves the cluster's control of one hostname."""
 
     name: str
     url: str
-    """Where the authority is asked to validate it."""
+    """The URL to which the client posts to start the validation."""
     file: FileId
-    """What nodes call `credential`."""
+    """The ID under which `credential` is distributed to the nodes."""
     credential: bytes = field(repr=False)
-    """What every node answers the authority with.
+    """The data with which every node responds to the ACME server's validation request.
 
-    tls-alpn-01: private key and certificate, PEM. http-01: the key authorization, ASCII.
+    For tls-alpn-01, this is a PEM private key and certificate. For http-01, it is the ASCII key
+    authorization.
     """
     type: ChallengeType = ChallengeType.TLS_ALPN
 
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """An order under way (RFC 8555, 7.1.3)."""
+    """An ACME order that is in progress (RFC 8555, 7.1.3)."""
 
     url: str
     finalize: str
     key: bytes = field(repr=False)
-    """PEM: the private key of the certificate to come."""
+    """PEM private key of the requested certificate."""
     challenges: tuple[Challenge, ...] = ()
-    """Empty: the authority remembers that the names are ours."""
+    """Challenges to complete. Empty if the ACME server still has valid authorizations."""
     begun_at: float = 0.0
-    """Unix time, seconds; as all times here."""
+    """Creation time of the order, in Unix seconds."""
     is_answered: bool = False
-    """The authority was asked to validate the challenges."""
+    """Whether validation of the challenges has been requested from the ACME server."""
 
 
 @dataclass(frozen=True, slots=True)
 class AcmeCertificate:
-    """The certificate for one set of names, and how the cluster gets the next one."""
+    """The certificate for one set of hostnames, and the state of its issuance or renewal.
+
+    All times are Unix seconds.
+    """
 
     names: tuple[str, ...]
-    """Sorted."""
+    """The hostnames that the certificate covers, sorted."""
     directory: str = ""
-    """The authority that was asked last."""
+    """Directory URL of the most recently used ACME server."""
     file: FileId = FileId("")
-    """What nodes call `credential`."""
+    """The ID under which `credential` is distributed to the nodes."""
     credential: bytes = field(default=b"", repr=False)
-    """PEM: private key, certificate, its issuers; empty: there is none yet."""
+    """PEM private key, certificate and issuer chain. Empty until the first issuance."""
     expires_at: float = 0.0
     renew_at: float = 0.0
     order: Order | None = None
     failures: int = 0
-    """In a row."""
+    """Number of consecutive failed attempts."""
     retry_at: float = 0.0
     failed_challenge: ChallengeType | None = None
-    """By which the authority could not validate a name: the next order tries another one."""
+    """The challenge type that last failed validation. The next order tries the other type."""
     error: str = ""
-    """Why the last step failed; empty: it did not."""
+    """Error message of the last step, or empty if it succeeded."""
     meta: Meta = Meta()
 
     @property
     def key(self) -> str:
-        """Return what it is found by."""
+        """The key of this certificate in `Snapshot.certificates`."""
         return certificate_key(self.names)
 
 
 def certificate_key(names: Iterable[str]) -> str:
-    """Return what the certificate for these names is found by."""
+    """Return the lookup key of a certificate: its hostnames, sorted and joined with commas."""
     return ",".join(sorted(names))

@@ -1,7 +1,7 @@
-"""An assignment: one node's part of the state, and the cluster's common facts (pure).
+"""The state that managers send to a node: its assignment and cluster-wide information (pure).
 
-Managers compute these values from a snapshot, the dispatcher carries them (whole, then
-differences), the agent persists and obeys them.
+Managers compute these values from a snapshot. The dispatcher sends them in full at the start of a
+session and incrementally afterwards. The agent persists and applies them.
 """
 
 from __future__ import annotations
@@ -19,35 +19,38 @@ from dataplane.addressing import GATEWAY_POOL
 
 @dataclass(frozen=True, slots=True)
 class ServiceInfo:
-    """What an agent needs of a service to publish and balance its endpoints."""
+    """The service attributes that an agent needs to publish and load-balance its endpoints."""
 
     id: ServiceId
     name: str
     endpoint_mode: EndpointMode
     endpoint: Endpoint
     https_port: int = 0
-    """That its tasks answer on for its names on the web; 0: it has none."""
+    """The task port to which the HTTPS proxy connects, or 0 without HTTPS hostnames."""
     allows_link_local: bool = False
-    """See `cluster.model.link_local`."""
+    """Whether the service's tasks may connect to 169.254.0.0/16 (see `link_local`)."""
     stop_delay_s: float = 0.0
-    """See `cluster.model.labels.stop_delay_s`."""
+    """Seconds between a task's removal from load balancing and its stop signal."""
     restart_labels: tuple[tuple[str, str], ...] | None = None
-    """The current labels that decide whether a task is at-most-one; a task's own copy may be
-    outdated. None: no task may restart without a manager."""
+    """The service's current labels that determine whether its tasks are at-most-one.
+
+    A task's own copy of the labels may be outdated. None means that the node must not restart any
+    of the service's tasks without a manager.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class DirectoryEntry:
-    """The names and the VIP that a service has on one network, with or without tasks."""
+    """The DNS names and the VIP of a service on one network, whether or not it has tasks."""
 
     name: str
     vip: str = ""
-    """Empty in dnsrr mode, and until the address is allocated."""
+    """The service's virtual IP address. Empty in dnsrr mode, and until it is allocated."""
     aliases: tuple[str, ...] = ()
     hostnames: tuple[str, ...] = ()
-    """The hostnames of its slots, if they do not depend on the task or its node."""
+    """The hostnames of the service's replicas, if they do not depend on the task or its node."""
     allocation: int = 0
-    """See `Endpoint.allocation`."""
+    """Raft index of the service's latest VIP and port allocation (`Endpoint.allocation`)."""
     created_at: float = 0.0
     """Creation time of the service, in Unix seconds."""
 
@@ -57,19 +60,19 @@ Directory = dict[NetworkId, dict[ServiceId, DirectoryEntry]]
 
 @dataclass(frozen=True, slots=True)
 class Allocation:
-    """What one node may publish of one task in one scope, proven by the managers."""
+    """An endpoint record, signed by the managers, that a node may publish for one of its tasks."""
 
     scope: str
     key: str
     body: bytes
-    """The record (`cluster.allocation.records`)."""
+    """The encoded endpoint record (see `cluster.allocation.records`)."""
     token: bytes
-    """The managers' signature (`cluster.allocation.tokens`)."""
+    """The managers' Ed25519 signature of the record (see `cluster.allocation.tokens`)."""
 
 
 @dataclass(frozen=True, slots=True)
 class FileContent:
-    """A secret or config, for the tasks that read it."""
+    """The content of a secret or config, as sent to a node whose tasks use it."""
 
     data: bytes = field(repr=False)
     is_template: bool = False
@@ -77,29 +80,31 @@ class FileContent:
 
 @dataclass(frozen=True, slots=True)
 class Assignment:
-    """Everything that one node is to run, with the networks and services its tasks belong to.
+    """The tasks that one node must run, with the networks, services and secrets that they need.
 
-    Sent in the order of the fields; it counts as a whole.
+    The fields are transmitted in the order of their declaration, and take effect together.
     """
 
     networks: dict[NetworkId, Network] = field(default_factory=dict[NetworkId, Network])
     services: dict[ServiceId, ServiceInfo] = field(default_factory=dict[ServiceId, ServiceInfo])
     tasks: dict[TaskId, Task] = field(default_factory=dict[TaskId, Task])
-    """Every task with this node, until the managers delete it."""
+    """All tasks assigned to this node, including ended ones that the managers have not deleted."""
     allocations: dict[TaskId, tuple[Allocation, ...]] = field(
         default_factory=dict[TaskId, tuple[Allocation, ...]]
     )
-    """Of its tasks."""
+    """The signed endpoint records that the node may publish, by task."""
     files: dict[FileId, FileContent] = field(default_factory=dict[FileId, FileContent])
-    """Secrets and configs of the tasks that have not ended, and secrets of names on the web.
-    Nodes have them in memory only."""
+    """The secrets and configs of unfinished tasks, and the certificates of HTTPS hostnames.
+
+    Nodes keep them in memory only.
+    """
     directory: Directory = field(default_factory=Directory)
-    """All services on `networks`."""
+    """DNS names and VIPs of all services that are attached to one of `networks`."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeInfo:
-    """What every node knows of every other."""
+    """The attributes of a node that are distributed to all other nodes."""
 
     id: NodeId
     index: int
@@ -110,75 +115,85 @@ class NodeInfo:
     gossip_port: int
     data_address: str
     manager_address: str
-    """`host:port`; empty for a worker."""
+    """`host:port` of the manager's control port. Empty for a worker."""
     tunnel_key: bytes = b""
-    """See `NodeDescription`, also for the next."""
+    """The node's WireGuard public key (`NodeDescription.tunnel_key`)."""
     gossip_key: bytes = b""
+    """The node's public keys for gossip encryption and signatures (see `NodeDescription`)."""
     terminates_tls: bool = True
-    """Whether it receives the sites' private keys; otherwise it forwards their connections."""
+    """Whether the node receives HTTPS private keys. If not, it forwards TLS to another node."""
     is_rootless: bool = False
-    """Its proxy listens outside its network namespace, beyond the reach of the ingress tunnel."""
+    """Whether the node runs rootless.
+
+    Its HTTPS proxy then listens outside its network namespace, where the ingress tunnel cannot
+    reach it.
+    """
     is_shutting_down: bool = False
-    """See `NodeDescription`."""
+    """Whether the node's host is shutting down (`NodeDescription.is_shutting_down`)."""
 
 
 @dataclass(frozen=True, slots=True)
 class HttpsInfo:
-    """A service that every node answers for by its names on the web; or a challenge for one name.
+    """A route of the HTTPS proxy: a service's hostnames, or a tls-alpn-01 challenge for a hostname.
 
-    Challenges have no service. Their name is the protocol of those who validate, and the name.
+    A challenge has no service. Its entry in `names` consists of the ACME ALPN protocol ID and the
+    hostname.
     """
 
     service: ServiceId
     names: tuple[str, ...]
     speech: str
+    """The protocol between the proxy and the tasks (`Https.speech`), or `ACME_PROTOCOL`."""
     secret: FileId | None
-    """With key and certificate; None: the tasks speak TLS themselves."""
+    """ID of the file with the private key and certificate, or None if the tasks terminate TLS."""
     client_ca: FileId | None = None
     proxy_protocol: int = 0
-    """Version of the header that connections to the tasks begin with; 0: with none."""
+    """Version of the PROXY protocol header that is sent to the tasks, or 0 for no header."""
 
     @property
     def needs_site_key(self) -> bool:
-        """Whether serving it requires a site's private key; a challenge's key is disposable."""
+        """Whether this route uses a site's private key, rather than a disposable challenge key."""
         return self.secret is not None and self.speech != ACME_PROTOCOL
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterInfo:
-    """The cluster's common facts: sent with each session, and again whenever they change."""
+    """Cluster-wide information that each node receives when it connects and after every change."""
 
     cluster: ClusterId
     nodes: tuple[NodeInfo, ...] = ()
-    """Sorted by id."""
+    """All nodes of the cluster, sorted by ID."""
     allocation_keys: tuple[bytes, ...] = ()
-    """Public halves: whose allocations are believed. With none, nobody's."""
+    """Public keys that verify endpoint records. If empty, all records are rejected."""
     data_path_port: int = 4789
     encrypted_path_port: int = 0
-    """UDP port of the nodes' encrypted tunnels; 0: no network needs any."""
+    """UDP port of the WireGuard tunnels between nodes, or 0 if no network is encrypted."""
     is_ingress_encrypted: bool = False
     https: tuple[HttpsInfo, ...] = ()
-    """A name belongs to the first that has it."""
+    """The HTTPS routes. If several routes list the same hostname, the first one applies."""
     web_balancers: tuple[str, ...] = ()
-    """Networks of those who must begin with a PROXY header when they ask for such a name."""
+    """CIDRs of external load balancers, whose HTTPS connections must start with a PROXY header."""
     web_proofs: tuple[str, ...] = ()
-    """Key authorizations that port 80 answers authorities with (RFC 8555, 8.3)."""
+    """Key authorizations that are served on port 80 for http-01 challenges (RFC 8555, 8.3)."""
     node_addresses: tuple[str, ...] = ()
-    """Of all nodes' machines, IPv4, sorted; none where no node has an edge."""
+    """Sorted IP addresses of all nodes' hosts. Empty if no node runs an HTTPS proxy."""
     gateway_pool: str = str(GATEWAY_POOL)
     heartbeat_period_s: float = 5.0
     ca: bytes = b""
-    """The roots (PEM) to trust; empty: a manager of an older version, which has but one."""
+    """PEM root certificates to trust. Empty if the manager's release predates CA rotation."""
     issuer: bytes = b""
-    """SHA-256 of the root (PEM) that signs certificates now: who has one of another renews it."""
+    """SHA-256 of the PEM root certificate that currently signs node certificates.
+
+    A node whose certificate has a different issuer renews it.
+    """
 
     @property
     def restarting_nodes(self) -> frozenset[NodeId]:
-        """The nodes that have announced a daemon restart."""
+        """The IDs of the nodes that have announced a daemon restart."""
         return frozenset(it.id for it in self.nodes if it.state is NodeState.DISCONNECTED)
 
     def https_served_by(self, node: NodeId) -> tuple[HttpsInfo, ...]:
-        """Return the entries of `https` that a node serves itself, and whose secrets it gets."""
+        """Return the HTTPS routes that a node serves itself, and whose secrets it receives."""
         if not self.https or any(it.id == node and it.terminates_tls for it in self.nodes):
             return self.https
         return tuple(https for https in self.https if not https.needs_site_key)

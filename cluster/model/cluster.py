@@ -1,4 +1,4 @@
-"""The cluster itself: settings, trust and address space (pure)."""
+"""The cluster object: settings, certificate authorities, keys and address pools (pure)."""
 
 from __future__ import annotations
 
@@ -11,33 +11,39 @@ from cluster.model.user import User
 from dataplane.addressing import GATEWAY_POOL
 
 HEARTBEAT_PERIOD_S = 5.0
-"""Swarm's default (swarmkit manager/dispatcher)."""
+"""Default interval between a node's heartbeats, as in SwarmKit's dispatcher."""
 REPLACEMENT_DELAY_S = 30.0
 TASK_HISTORY_LIMIT = 5
-"""Ended tasks kept per slot (Swarm's default)."""
+"""Default number of ended tasks that are kept per slot, as in Docker Swarm."""
 NODE_CERTIFICATE_VALIDITY_S = 90 * 24 * 3600.0
 RENEWAL_GRACE_S = 365 * 24 * 3600.0
-"""A cluster that was off for a year comes back by itself."""
+"""Default time during which an expired node certificate can still be renewed.
+
+It lets a cluster that was powered off for up to a year recover automatically.
+"""
 DEFAULT_ADDRESS_POOL = ("10.0.0.0/8",)
 DEFAULT_SUBNET_SIZE = 24
 BACKUP_KEY_BYTES = 32
 LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"
 ENCRYPTED_PATH_PORT = 7947
-"""Beside gossip's, which is open between the nodes anyway; people's own WireGuard has 51820."""
+"""Default UDP port of the WireGuard tunnels between nodes.
+
+It is adjacent to the gossip port, and avoids 51820, which the host's own WireGuard may use.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class AllocationKey:
-    """An Ed25519 key pair that the managers sign allocations with, raw."""
+    """A raw Ed25519 key pair with which the managers sign endpoint records."""
 
     public: bytes
     secret: bytes = field(repr=False)
-    """Only managers hold it."""
+    """The 32-byte private key, which never leaves the managers."""
 
 
 @dataclass(frozen=True, slots=True)
 class JoinTokens:
-    """The current join token of each role."""
+    """The current tokens for joining the cluster as a worker or as a manager."""
 
     worker: str = field(repr=False)
     manager: str = field(repr=False)
@@ -45,26 +51,26 @@ class JoinTokens:
 
 @dataclass(frozen=True, slots=True)
 class Acme:
-    """Who issues certificates for names on the web (RFC 8555)."""
+    """Settings of the ACME server that issues certificates for HTTPS hostnames (RFC 8555)."""
 
     directory: str = ""
-    """URL of the authority's directory; empty: nobody is asked."""
+    """Directory URL of the ACME server. If empty, no certificates are ordered."""
     mail: str = ""
-    """Where the authority may write to; empty: nowhere."""
+    """Contact email address of the ACME account, or empty for none."""
     is_agreed: bool = False
-    """The user agrees to the authority's terms of service."""
+    """Whether the user has accepted the ACME server's terms of service."""
     ca_certificate: str = ""
-    """PEM: who vouches for the directory itself; empty: whom this machine trusts."""
+    """PEM CA certificate that verifies the ACME server. Empty selects the host's trust store."""
 
     @property
     def is_usable(self) -> bool:
-        """Return whether certificates can be ordered."""
+        """Whether an ACME server is configured and its terms of service are accepted."""
         return bool(self.directory) and self.is_agreed
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterSpec:
-    """What the user wished for the cluster."""
+    """The user-configurable settings of the cluster."""
 
     labels: dict[str, str] = field(default_factory=dict[str, str])
     task_history_limit: int = TASK_HISTORY_LIMIT
@@ -73,70 +79,73 @@ class ClusterSpec:
     acme: Acme = Acme()
     autolock: bool = False
     docker: str = "{}"
-    """The spec as the client sent it, JSON, so that it reads back what it wrote."""
+    """The spec as the Docker client sent it, in JSON, so that the API can return it unchanged."""
     renewal_grace_s: float = RENEWAL_GRACE_S
-    """How long after its end the certificate of a member can still be renewed."""
+    """Seconds after its expiry during which a node's certificate can still be renewed."""
     tls_constraints: tuple[str, ...] = ()
-    """Placement constraints that a node must meet to receive the sites' private keys."""
+    """Placement constraints that a node must meet to receive HTTPS private keys."""
     replacement_delay_s: float = REPLACEMENT_DELAY_S
-    """Time from a DOWN node's first missed heartbeat until its tasks are replaced."""
+    """Seconds from a DOWN node's first missed heartbeat until its tasks are replaced."""
 
 
 @dataclass(frozen=True, slots=True)
 class RootCa:
-    """A root certificate and its key, PEM."""
+    """A root CA certificate and its private key, both in PEM format."""
 
     certificate: bytes
     key: bytes = field(repr=False)
-    """PKCS#8, not encrypted."""
+    """The private key as unencrypted PKCS#8."""
 
 
 @dataclass(frozen=True, slots=True)
 class NextCa:
-    """The root that is to replace the cluster's."""
+    """The new root CA during a CA rotation."""
 
     root: RootCa
     is_signing: bool = False
-    """All nodes trust it, so it signs their certificates; before that, the old one does."""
+    """Whether the new CA signs node certificates. It starts to once all nodes trust it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """The one cluster object of a replicated state."""
+    """The cluster's settings and key material. The replicated state has one such object."""
 
     id: ClusterId
     spec: ClusterSpec
     ca_certificate: bytes
-    """PEM."""
+    """The root CA certificate, in PEM format."""
     ca_key: bytes = field(repr=False)
-    """PEM, PKCS#8. Only managers hold it; the Raft log is encrypted at rest."""
+    """The root CA's private key (PEM, PKCS#8). Only managers store it, encrypted at rest."""
     join_tokens: JoinTokens
     allocation_keys: tuple[AllocationKey, ...] = ()
-    """The first signs, all are accepted; none: in a cluster of an older version."""
+    """Keys for endpoint records. The first key signs, and all keys are accepted for verification.
+
+    Empty in a cluster that was created by an older release, until the leader generates a key.
+    """
     address_pool: tuple[str, ...] = DEFAULT_ADDRESS_POOL
-    """Networks that subnets are carved from."""
+    """CIDRs from which the subnets of overlay networks are allocated."""
     subnet_size: int = DEFAULT_SUBNET_SIZE
     gateway_pool: str = str(GATEWAY_POOL)
-    """CIDR, a /12 that each node has its gateway subnet from (see `dataplane.addressing`)."""
+    """The /12 from which each node's gateway subnet is taken (see `dataplane.addressing`)."""
     data_path_port: int = 4789
     encrypted_path_port: int = ENCRYPTED_PATH_PORT
-    """UDP port of the nodes' encrypted tunnels."""
+    """UDP port of the WireGuard tunnels between nodes."""
     encrypts_networks: bool = False
-    """Every network is encrypted, whether its request says so or not."""
+    """Whether every network is encrypted, even if it is created without the `encrypted` option."""
     next_ca: NextCa | None = None
-    """None: the root is not being replaced."""
+    """The new root CA while a CA rotation is in progress, otherwise None."""
     unlock_key: bytes = field(default=b"", repr=False)
-    """What opens the managers' own keys after a restart, 32 bytes; empty: nothing is locked."""
+    """The 32-byte key that unlocks a manager after a restart. Empty if autolock is disabled."""
     acme_key: bytes = field(default=b"", repr=False)
-    """PEM: private key of the accounts at ACME authorities; empty: none was needed yet."""
+    """PEM private key of the cluster's ACME accounts. Empty until it is first needed."""
     past_validity_s: float = 0.0
-    """The longest that certificates of earlier specs were valid, seconds; 0: there was no other."""
+    """The longest node certificate validity of earlier specs, or 0 if it was never shortened."""
     users: tuple[User, ...] = ()
     user_ca: RootCa | None = None
-    """Signs for the API's TCP port, and nothing else; None: there are no users."""
+    """The separate CA for API access over TCP, or None if there are no users."""
     meta: Meta = Meta()
     backup_key: bytes = field(default=b"", repr=False)
-    """Encrypts backups. Empty in clusters created by 0.1.0: use `effective_backup_key`."""
+    """The stored key for backups, which older clusters lack. Use `effective_backup_key`."""
 
     @property
     def effective_backup_key(self) -> bytes:
@@ -149,12 +158,12 @@ class Cluster:
 
     @property
     def trusted_roots(self) -> bytes:
-        """The roots (PEM) that all nodes are to trust now."""
+        """The concatenated PEM root certificates that all nodes must currently trust."""
         return self.ca_certificate + (self.next_ca.root.certificate if self.next_ca else b"")
 
     @property
     def signer(self) -> RootCa:
-        """The root that signs certificates now."""
+        """The root CA that currently signs node certificates."""
         if self.next_ca is not None and self.next_ca.is_signing:
             return self.next_ca.root
         return RootCa(self.ca_certificate, self.ca_key)

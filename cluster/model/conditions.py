@@ -1,7 +1,7 @@
-"""Node conditions: shortages of disk space and of room in kernel tables (pure).
+"""Node conditions that report low disk space and nearly full kernel tables (pure).
 
-A condition begins with the first sample that is low. It ends only after the resource has had a
-wider margin for `RECOVERY_S`, because every change is a write to Raft.
+A condition is set by the first sample that falls below the threshold. It is cleared only after the
+resource has stayed above a higher threshold for `RECOVERY_S`, because every change is a Raft write.
 
 Source: the kubelet's node conditions and its eviction-pressure-transition-period.
 """
@@ -13,17 +13,20 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 RECOVERY_S = 10.0
-"""Short, because new replicas on a single node wait this long after space was freed."""
+"""How long a resource must stay recovered before its condition is cleared.
+
+It is short because, on a single node, new replicas wait this long after space was freed.
+"""
 RECOVERY_FACTOR = 1.25
-"""A resource has recovered when this many times its margin is free."""
+"""A resource has recovered when its free amount exceeds the low threshold by this factor."""
 TABLE_MARGIN_SHARE = 0.2
 DISK_MARGIN_SHARE = 0.1
 DISK_MARGIN_BYTES_MAX, DISK_MARGIN_INODES_MAX = 2 << 30, 100_000
-"""Caps on the margin: a tenth of a large disk is plenty of room."""
+"""Upper limits of the low thresholds, because a tenth of a large disk is still ample space."""
 
 
 class Condition(StrEnum):
-    """A shortage that a node reports."""
+    """A resource shortage that a node reports to the managers."""
 
     CONNTRACK_PRESSURE = "ConntrackPressure"
     DISK_PRESSURE = "DiskPressure"
@@ -31,7 +34,7 @@ class Condition(StrEnum):
 
 
 class Resource(StrEnum):
-    """A quantity that a node measures."""
+    """A resource whose usage each node monitors."""
 
     DISK_BYTES = "disk_bytes"
     DISK_INODES = "disk_inodes"
@@ -54,21 +57,21 @@ _PHRASES: Mapping[Condition, str] = {
 
 @dataclass(frozen=True, slots=True)
 class ResourceSample:
-    """The use of one resource, in the unit that the resource names."""
+    """One measurement of a resource's usage, in bytes, inodes or table entries."""
 
     resource: Resource
     used: int
     limit: int
-    """0 if the resource is unlimited."""
+    """The resource's capacity, or 0 if it is unlimited."""
 
     @property
     def is_low(self) -> bool:
-        """Whether the resource's condition begins."""
+        """Whether the free amount is low enough to set the resource's node condition."""
         return self._is_within(self._margin)
 
     @property
     def has_recovered(self) -> bool:
-        """Whether the resource has enough room for its condition to end."""
+        """Whether the free amount is high enough to clear the resource's node condition."""
         return not self._is_within(self._margin * RECOVERY_FACTOR)
 
     @property
@@ -84,16 +87,16 @@ class ResourceSample:
 
 
 class ConditionTracker:
-    """Turns a series of samples into conditions that do not flap."""
+    """Derives node conditions from resource samples, with hysteresis to prevent flapping."""
 
     def __init__(self) -> None:
         self._last_short_at: dict[Resource, float] = {}
 
     def observe(self, samples: Iterable[ResourceSample], now: float) -> frozenset[Condition]:
-        """Record samples and return the current conditions.
+        """Record new samples and return the current node conditions.
 
         Args:
-            samples: A resource without a sample counts as recovered.
+            samples: The latest measurements. A resource without a sample counts as recovered.
             now: Monotonic time in seconds.
         """
         for sample in samples:
@@ -107,5 +110,5 @@ class ConditionTracker:
 
 
 def describe_conditions(conditions: Iterable[Condition]) -> str:
-    """Return a phrase that follows a node's name, such as `is low on disk space or inodes`."""
+    """Return a phrase to print after a node's name, such as `is low on disk space or inodes`."""
     return " and ".join(f"{_PHRASES[it]} ({it})" for it in sorted(conditions))

@@ -1,9 +1,11 @@
-"""What a container has besides its command: mounts, secrets, health checks, limits (pure).
+"""Container settings of a task: mounts, secrets, health check, DNS, logging and limits (pure).
 
-Every value is as the user asked; what is empty or 0 comes from the image, or is Docker's default.
+Values are stored as the user specified them. An empty or zero value selects the image's setting or
+Docker's default.
 
-Structs and not dataclasses: every task of the cluster has them, and what has its default is left
-out of the log and of messages. Their copies with a difference: `msgspec.structs.replace`.
+These types are msgspec structs rather than dataclasses because every task contains them, and
+structs omit default values from the Raft log and from messages. Use `msgspec.structs.replace` to
+make a modified copy.
 """
 
 from __future__ import annotations
@@ -15,22 +17,22 @@ from msgspec import Struct
 from cluster.model.ids import FileId
 
 ENGINE_SOCKETS = ("/var/run/docker.sock", "/run/docker.sock")
-"""A bind of one of these is the node's API, whatever the machine has at that path."""
+"""Bind mount sources that are mapped to the node's API socket instead of the host's file."""
 HOST_IMAGE = "host"
-"""Stands for the node's own programs."""
+"""The special image name that runs a task with the programs installed on the host."""
 
 
 def is_container_image(image: str) -> bool:
-    """Whether `image` is one of a registry, and not the node's or a directory's programs."""
+    """Return whether `image` is a registry reference, rather than `host` or a root directory."""
     return image != HOST_IMAGE and not image.startswith("/")
 
 
 HOST_GATEWAY = "host-gateway"
-"""Stands for the node's own address in a line of /etc/hosts."""
+"""The placeholder for the node's own address in an extra /etc/hosts entry, as in Docker."""
 
 
 class MountKind(StrEnum):
-    """What is mounted."""
+    """The type of a mount, as in Docker's `--mount type=`."""
 
     BIND = "bind"
     VOLUME = "volume"
@@ -38,56 +40,59 @@ class MountKind(StrEnum):
 
 
 class Mount(Struct, frozen=True, omit_defaults=True):
-    """A file system or a part of one that a container sees at `target`."""
+    """A bind mount, volume or tmpfs that is mounted into a container at `target`."""
 
     kind: MountKind
     target: str
     source: str = ""
-    """A path of the node, or a volume's name; empty: an anonymous volume, or a tmpfs."""
+    """A host path or a volume name. Empty for an anonymous volume or a tmpfs."""
     is_read_only: bool = False
     propagation: str = ""
-    """Of a bind: `rprivate` (the default), `rslave`, …"""
+    """Propagation mode of a bind mount, such as `rslave`. Empty means `rprivate`."""
     is_recursive: bool = True
-    """A bind shows what is mounted below its source, too."""
+    """Whether a bind mount includes the mounts below its source."""
     creates_source: bool = False
-    """A bind whose source is missing makes a directory of it."""
+    """Whether the source directory of a bind mount is created if it does not exist."""
     is_not_copied: bool = False
-    """A new volume stays empty; else it gets what the image has at `target`."""
+    """Whether a new volume stays empty instead of receiving the image's files at `target`."""
     subpath: str = ""
-    """Only this directory of the volume."""
+    """The subdirectory of the volume to mount. Empty means the entire volume."""
     driver: str = ""
-    """Of a volume; empty: `local`."""
+    """The volume driver. Empty means `local`."""
     driver_options: tuple[tuple[str, str], ...] = ()
     labels: tuple[tuple[str, str], ...] = ()
-    """Of a volume that is made for this mount."""
+    """Labels to set on the volume if this mount creates it."""
     size_bytes: int = 0
-    """Of a tmpfs; 0: no limit but the node's memory."""
+    """Size limit of a tmpfs. If 0, only the node's memory limits it."""
     mode: int = 0
-    """Of a tmpfs; 0: 1777."""
+    """Permission bits of a tmpfs. 0 means 1777."""
 
 
 def is_engine_socket(mount: Mount) -> bool:
-    """Return whether a task asks for the Engine API of its node."""
+    """Return whether the mount gives the task access to its node's Docker Engine API socket."""
     return mount.kind is MountKind.BIND and mount.source in ENGINE_SOCKETS
 
 
 class FileReference(Struct, frozen=True, omit_defaults=True):
-    """A secret or config that a task sees as a file."""
+    """A reference to a secret or config that is mounted into a task as a file."""
 
     id: FileId
     name: str
     target: str
-    """A path; a secret's is below /run/secrets unless it is absolute."""
+    """The file's path in the container. A secret's relative path is resolved in /run/secrets."""
     uid: int = 0
     gid: int = 0
     mode: int = 0o444
 
 
 class HealthCheck(Struct, frozen=True, omit_defaults=True):
-    """How to tell whether a task is well."""
+    """The command and timing of a task's health check, as in Docker's HEALTHCHECK."""
 
     test: tuple[str, ...] = ()
-    """`NONE`, or `CMD` and an argument list, or `CMD-SHELL` and a line; empty: the image's."""
+    """The check to run: `("NONE",)`, `("CMD", *args)` or `("CMD-SHELL", line)`.
+
+    If empty, the image's health check is used.
+    """
     interval_s: float = 0.0
     timeout_s: float = 0.0
     retries: int = 0
@@ -96,59 +101,62 @@ class HealthCheck(Struct, frozen=True, omit_defaults=True):
 
 
 class Ulimit(Struct, frozen=True, omit_defaults=True):
-    """A resource limit of each process, as setrlimit(2) has it; -1: none."""
+    """A per-process resource limit (see setrlimit(2)). The value -1 means unlimited."""
 
     name: str
-    """`nofile`, `memlock`, …"""
+    """Docker's name of the limit, such as `nofile` or `memlock`."""
     soft: int
     hard: int
 
 
 class DnsOptions(Struct, frozen=True, omit_defaults=True):
-    """What /etc/resolv.conf says besides the cluster's own DNS server."""
+    """A task's resolver settings, in addition to the cluster's built-in DNS server."""
 
     servers: tuple[str, ...] = ()
-    """Where names are asked that the cluster does not know."""
+    """Upstream DNS servers for names that the cluster cannot resolve."""
     search: tuple[str, ...] = ()
     options: tuple[str, ...] = ()
 
 
 class NodeNetwork(StrEnum):
-    """Networks that every node has by itself; Docker's names."""
+    """The predefined local networks of every node, named as in Docker."""
 
     BRIDGE = "bridge"
-    """The way out through the node, and in by published ports."""
+    """Outbound access through the node, and inbound access through published ports."""
     HOST = "host"
-    """The node's own: its addresses and ports."""
+    """The host's network stack: the task shares the node's addresses and ports."""
     NONE = "none"
 
 
 class LogDriver(Struct, frozen=True, omit_defaults=True):
-    """How a task's output is kept."""
+    """The settings for storing a task's stdout and stderr."""
 
     name: str = ""
-    """`json-file`, `local` or `none`; empty: the node's own way."""
+    """The log driver: `json-file`, `local` or `none`. Empty selects the node's default."""
     bytes_max: int = 0
-    """Of output that is kept; 0: the node's default."""
+    """Maximum size of the retained output. 0 selects the node's default."""
 
 
 class ContainerOptions(Struct, frozen=True, omit_defaults=True):
-    """What few tasks ask for."""
+    """Less common container settings, such as capabilities, ulimits and sysctls."""
 
     groups: tuple[str, ...] = ()
-    """Further groups of the user."""
+    """Supplementary groups of the container's user."""
     dns: DnsOptions = DnsOptions()
     network: NodeNetwork | None = None
-    """None: the networks of the cluster that its service names; without any, `bridge`."""
+    """The node-local network to use.
+
+    If None, the task joins its service's overlay networks, or `bridge` if there are none.
+    """
     ulimits: tuple[Ulimit, ...] = ()
     capabilities_added: tuple[str, ...] = ()
-    """`CAP_NET_ADMIN`, …; `ALL`."""
+    """Linux capabilities to add, such as `CAP_NET_ADMIN`, or `ALL`."""
     capabilities_dropped: tuple[str, ...] = ()
     sysctls: tuple[tuple[str, str], ...] = ()
     has_init: bool = False
-    """A small init is the container's first process: it passes signals on and reaps."""
+    """Whether PID 1 is a minimal init process that forwards signals and reaps zombies."""
     is_read_only: bool = False
-    """Its root file system is."""
+    """Whether the container's root file system is read-only."""
     has_tty: bool = False
     is_stdin_open: bool = False
     has_no_new_privileges: bool = False

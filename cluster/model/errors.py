@@ -1,49 +1,49 @@
-"""Errors of requests, split by who must act (pure).
+"""The errors with which the cluster rejects a request (pure).
 
-The API maps each class to one HTTP status; the texts are what a user reads, so they name the
-object and what to do.
+The API maps each class to one HTTP status. Messages are shown to users, so they name the affected
+object and the remedy.
 """
 
 from __future__ import annotations
 
 
 class ClusterError(Exception):
-    """Base of everything the cluster refuses or cannot do now; nothing was changed."""
+    """Base class for rejected requests. Except for `UnavailableError`, no state was changed."""
 
 
 class InvalidArgumentError(ClusterError):
-    """The request makes no sense as it stands: the caller must change it."""
+    """The request is invalid, and fails again unless the caller changes it."""
 
 
 class NotFoundError(ClusterError):
-    """The named object does not exist."""
+    """The requested object does not exist."""
 
 
 class ConflictError(ClusterError):
-    """The name, port or address is taken."""
+    """The requested name, port, address or volume is already in use."""
 
 
 class ForbiddenError(ClusterError):
-    """The caller may not do this."""
+    """The caller is not authorized to perform the operation."""
 
 
 class FailedPreconditionError(ClusterError):
-    """The object is in use, or the cluster is not in a state that allows this."""
+    """The object is in use, or the cluster's current state does not allow the operation."""
 
 
 class OutOfSequenceError(ClusterError):
-    """The object has changed since the caller read it: read again and retry."""
+    """The object was modified after the caller read it. Read it again and retry."""
 
     def __init__(self, message: str = "update out of sequence") -> None:
         super().__init__(message)
 
 
 class UnimplementedError(ClusterError):
-    """Known, but not offered."""
+    """The requested Docker feature is recognized but not supported."""
 
 
 class UnavailableError(ClusterError):
-    """No leader or no quorum now: retry later. The outcome of a write is unknown."""
+    """The cluster has no leader or no quorum. Retry later; the result of a write is unknown."""
 
 
 ERRORS: dict[str, type[ClusterError]] = {

@@ -1,4 +1,4 @@
-"""What `hivewire doctor` finds out about a machine and its ways to the others (pure)."""
+"""Results of the host and connectivity checks of `hivewire doctor` (pure)."""
 
 from __future__ import annotations
 
@@ -7,21 +7,22 @@ from enum import StrEnum
 
 
 class Severity(StrEnum):
-    """How much a finding matters."""
+    """The severity of a `hivewire doctor` finding."""
 
     OK = "ok"
     WARNING = "warning"
-    """The node works, with less than it could have."""
+    """The node works, but with reduced functionality or performance."""
     ERROR = "trouble"
+    """The check failed, and an operator must fix the problem."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """The result of one check."""
+    """The result of one `hivewire doctor` check."""
 
     node: str
-    """Hostname: this machine's, or that of the node at the other end."""
+    """Hostname of the local node or, for a connectivity check, of the remote node."""
     check: str
     verdict: Severity
     text: str
-    """What was found; where something is wrong, also how to mend it."""
+    """A description of the result, including the remedy if there is a problem."""

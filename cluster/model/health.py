@@ -1,4 +1,4 @@
-"""How a task is, as its health check tells (pure)."""
+"""The health status of a task, as determined by its health check (pure)."""
 
 from __future__ import annotations
 
@@ -7,41 +7,41 @@ from enum import StrEnum
 
 
 class Health(StrEnum):
-    """What the last checks of a task say; Docker's words."""
+    """The health status of a task, with the same values as in Docker."""
 
     NONE = "none"
-    """It has no health check."""
+    """The task has no health check."""
     STARTING = "starting"
-    """It has not passed yet."""
+    """The health check has not passed yet."""
     HEALTHY = "healthy"
     UNHEALTHY = "unhealthy"
-    """It failed too often in a row."""
+    """The health check has reached its limit of consecutive failures."""
 
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
-    """How one check went."""
+    """The result of one run of a task's health check command."""
 
     began_at: float
-    """Unix time, seconds."""
+    """Start time of the check, in Unix seconds."""
     ended_at: float
     exit_code: int
-    """0: the task is well; -1: the check did not come to its end."""
+    """The command's exit code: 0 if the task is healthy, or -1 if the check did not finish."""
     output: str = ""
-    """The beginning of what it wrote, or why it did not end."""
+    """The beginning of the command's output, or the reason why the check did not finish."""
 
     @property
     def has_passed(self) -> bool:
-        """Whether the task is well."""
+        """Whether the health check command exited with code 0."""
         return self.exit_code == 0
 
 
 @dataclass(frozen=True, slots=True)
 class HealthReport:
-    """A task's health and what it follows from."""
+    """A task's health status and its recent health check results."""
 
     health: Health = Health.NONE
     failing_streak: int = 0
-    """Failures in a row that count."""
+    """Number of consecutive failed checks that count toward the retry limit."""
     results: tuple[CheckResult, ...] = ()
-    """The last ones, oldest first."""
+    """The most recent check results, oldest first."""

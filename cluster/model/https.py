@@ -1,6 +1,6 @@
-"""What a service says of its names on the web, by labels that begin with `hivewire.https` (pure).
+"""Parses a service's HTTPS settings from its `hivewire.https` labels (pure).
 
-Labels, for docker's clients refuse fields of ports that they do not know.
+The settings are labels because Docker clients reject unknown fields in port definitions.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from cluster.model.errors import InvalidArgumentError
 from cluster.model.labels import SERVICE_LABELS
 
 LABEL = "hivewire.https"
-"""Names, separated by commas; the other labels begin with this and a dot."""
+"""The label that lists the hostnames, separated by commas. Options use `LABEL.<option>`."""
 NAMES_MAX = BALANCERS_MAX = 100
 PORT = 443
 REDIRECT_PORT = 80
 ACME_PROTOCOL = "acme-tls/1"
-"""What an authority speaks that validates a name (ALPN, RFC 8737)."""
+"""The ALPN protocol ID that an ACME server uses for tls-alpn-01 validation (RFC 8737)."""
 PASSTHROUGH = "passthrough"
 BACKEND_PROTOCOLS = ("http", "h2", "bytes")
 """Protocols that the proxy can use toward tasks: HTTP/1.1 (the default), HTTP/2 or raw TCP."""
 _PREFIX = "hivewire."
-"""Of labels that change what the cluster does: others with it are misspelt."""
+"""The reserved label prefix. An unknown label with this prefix is rejected as a misspelling."""
 _OPTIONS = ("port", "tls", "client-ca", "backend-protocol", "proxy-protocol", "balancers")
 _DEPRECATED_PROTOCOL_OPTION = "speaks"
 """Name of the `backend-protocol` option in 0.2.0, accepted for one more release."""
@@ -35,39 +35,49 @@ _NAME_LENGTH_MAX = 253
 
 @dataclass(frozen=True, slots=True)
 class Https:
-    """A service that every node answers for at port 443."""
+    """The HTTPS settings of a service whose hostnames every node serves on port 443."""
 
     names: tuple[str, ...]
-    """In lower case; `*.example.com` stands for one label more."""
+    """The lowercase hostnames. The wildcard in `*.example.com` matches exactly one DNS label."""
     port: int
-    """That its tasks listen on."""
+    """The task port to which the proxy forwards connections."""
     secret: str = ""
-    """Name of the secret with key and certificate; empty: the tasks have their own, or the cluster
-    orders one."""
+    """Name of the secret with the private key and certificate.
+
+    Empty if the tasks terminate TLS, or if the cluster obtains the certificate through ACME.
+    """
     client_ca: str = ""
-    """Name of the secret with the certificates of those who may come; empty: everybody may."""
+    """Name of the secret with the CAs for client certificates. If empty, none is required."""
     speech: str = BACKEND_PROTOCOLS[0]
+    """The protocol between the proxy and the tasks: one of `BACKEND_PROTOCOLS`."""
     is_automatic: bool = False
-    """The cluster orders the certificate, and renews it."""
+    """Whether the cluster obtains and renews the certificate through ACME."""
     proxy_protocol: int = 0
-    """Version of the header that connections to its tasks begin with; 0: with none."""
+    """Version of the PROXY protocol header that is sent to the tasks, or 0 for no header."""
     balancers: tuple[str, ...] = ()
-    """Networks of those who must begin with such a header when they connect to a node, sorted; as
-    they come before the name, for all services: see `balancers_of`."""
+    """Sorted CIDRs of external load balancers, whose connections must start with a PROXY header.
+
+    The header precedes the hostname, so the setting applies to all services (see `balancers_of`).
+    """
 
     @property
     def is_passthrough(self) -> bool:
-        """Return whether the tasks speak TLS themselves."""
+        """Whether the proxy passes TLS through, so that the tasks terminate it."""
         return not self.secret and not self.is_automatic
 
 
 def read_https(labels: Mapping[str, str], ports: tuple[int, ...]) -> Https | None:
-    """Return what a service's labels say; None: nothing.
+    """Parse the HTTPS settings in a service's labels.
 
-    ports: that its tasks listen on, as far as the service says so.
+    Args:
+        labels: All labels of the service.
+        ports: The service's TCP target ports, from which the default backend port is taken.
+
+    Returns:
+        The settings, or None if the service has no `hivewire.https` label.
 
     Raises:
-        Invalid: they cannot be had, with the reason.
+        InvalidArgumentError: If a setting is invalid, or a `hivewire.*` label is unknown.
     """
     _reject_unknown_labels(labels)
     own = {key: value for key, value in labels.items() if f"{key}.".startswith(f"{LABEL}.")}
@@ -77,20 +87,22 @@ def read_https(labels: Mapping[str, str], ports: tuple[int, ...]) -> Https | Non
     names = tuple(dict.fromkeys(n.strip().lower() for n in own.get(LABEL, "").split(",")))
     if not 1 <= len(names) <= NAMES_MAX or not all(map(_is_name, names)):
         raise InvalidArgumentError(
-            f"label {LABEL} names the hosts, as in `{LABEL}=app.example.com,example.com`"
+            f"invalid label {LABEL} {own.get(LABEL, '')!r}: expected 1 to {NAMES_MAX} "
+            "comma-separated hostnames, such as app.example.com,example.com"
         )
     tls = options.get("tls", "")
     wildcard = next((name for name in names if name.startswith("*")), "")
     if not tls and wildcard:
         raise InvalidArgumentError(
-            f"authorities validate {wildcard} by DNS alone, which the cluster does not serve: "
-            f"{LABEL}.tls=SECRET names a secret with key and certificate (PEM)"
+            f"wildcard hostname {wildcard} requires ACME DNS validation, which is not "
+            f"supported: set {LABEL}.tls=SECRET to a secret with a PEM key and certificate"
         )
     protocol = _backend_protocol(options)
     is_passthrough = tls == PASSTHROUGH
     if is_passthrough and options.get("client-ca"):
         raise InvalidArgumentError(
-            f"{LABEL}.client-ca has no effect where the tasks speak TLS themselves"
+            f"label {LABEL}.client-ca has no effect with tls={PASSTHROUGH}, because the tasks "
+            "terminate TLS: remove one of the two labels"
         )
     if options.get("client-ca") == "":  # typically an unset variable in a Compose file
         raise InvalidArgumentError(
@@ -99,7 +111,9 @@ def read_https(labels: Mapping[str, str], ports: tuple[int, ...]) -> Https | Non
         )
     version = options.get("proxy-protocol", "0")
     if version not in ("0", "1", "2"):
-        raise InvalidArgumentError(f"label {LABEL}.proxy-protocol is 1 or 2, not {version!r}")
+        raise InvalidArgumentError(
+            f"invalid label {LABEL}.proxy-protocol {version!r}: expected 1 or 2"
+        )
     return Https(
         names=names,
         port=_port(options.get("port", ""), ports),
@@ -113,7 +127,10 @@ def read_https(labels: Mapping[str, str], ports: tuple[int, ...]) -> Https | Non
 
 
 def balancers_of(services: Iterable[Https | None]) -> tuple[str, ...]:
-    """Return who must begin with a PROXY header: services that name anybody name the same."""
+    """Return the CIDRs of the load balancers that must send a PROXY header.
+
+    All services that set `balancers` have the same value, so the first one is used.
+    """
     return next((https.balancers for https in services if https and https.balancers), ())
 
 
@@ -124,8 +141,12 @@ def _reject_unknown_labels(labels: Iterable[str]) -> None:
     for label in sorted(labels):
         if label.lower().startswith(_PREFIX) and label not in (*known, deprecated):
             near = difflib.get_close_matches(label.lower().removeprefix(_PREFIX), endings, n=1)
-            hint = f"did you mean {_PREFIX}{near[0]}?" if near else f"there are {', '.join(known)}"
-            raise InvalidArgumentError(f"label {label} is not known: {hint}")
+            hint = (
+                f"did you mean {_PREFIX}{near[0]}?"
+                if near
+                else f"expected one of {', '.join(known)}"
+            )
+            raise InvalidArgumentError(f"unknown label {label}: {hint}")
 
 
 def _backend_protocol(options: Mapping[str, str]) -> str:
@@ -152,22 +173,26 @@ def _balancers(text: str) -> tuple[str, ...]:
     named = [part.strip() for part in text.split(",") if part.strip()]
     if len(named) > BALANCERS_MAX:
         raise InvalidArgumentError(
-            f"label {LABEL}.balancers names more than {BALANCERS_MAX} networks"
+            f"invalid label {LABEL}.balancers: expected at most {BALANCERS_MAX} networks"
         )
     try:
         return tuple(map(str, sorted({IPv4Network(part) for part in named})))
     except ValueError as error:
         raise InvalidArgumentError(
-            f"label {LABEL}.balancers names IPv4 addresses and networks, as in "
-            f"`10.0.5.0/24,192.0.2.7`: {error}"
+            f"invalid label {LABEL}.balancers: expected IPv4 addresses or CIDRs such as "
+            f"10.0.5.0/24,192.0.2.7 ({error})"
         ) from error
 
 
 def _port(text: str, ports: tuple[int, ...]) -> int:
     if text:
         if not text.isdecimal() or not 1 <= int(text[:6]) <= 65535:  # noqa: PLR2004
-            raise InvalidArgumentError(f"label {LABEL}.port is a port of the tasks, not {text!r}")
+            raise InvalidArgumentError(
+                f"invalid label {LABEL}.port {text!r}: expected a port number from 1 to 65535"
+            )
         return int(text)
     if len(set(ports)) != 1:
-        raise InvalidArgumentError(f"say by label {LABEL}.port which port the tasks listen on")
+        raise InvalidArgumentError(
+            f"missing label {LABEL}.port: set it to the port on which the service's tasks listen"
+        )
     return ports[0]

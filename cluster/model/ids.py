@@ -1,4 +1,4 @@
-"""Identifiers: 25 characters of base36, like Swarm's, so that prefix matching works (pure)."""
+"""Object IDs: 25 base36 characters as in Docker Swarm, so that prefix matching works (pure)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ NetworkId = NewType("NetworkId", str)
 ServiceId = NewType("ServiceId", str)
 TaskId = NewType("TaskId", str)
 FileId = NewType("FileId", str)
-"""Of a secret or config."""
+"""The ID of a secret or config."""
 
 ID_LENGTH = 25
 """128 random bits in base36 need at most 25 digits."""
@@ -19,7 +19,7 @@ _DIGITS = "0123456789abcdefghijklmnopqrstuvwxyz"
 
 
 def new_id(rng: Random) -> str:
-    """Return a fresh identifier: 128 bits of `rng`, base36, padded to 25 characters."""
+    """Return a new object ID: 128 random bits in base36, padded to 25 characters."""
     return base36(rng.getrandbits(128), ID_LENGTH)
 
 
@@ -33,13 +33,13 @@ def base36(number: int, width: int) -> str:
 
 
 def is_id(text: str) -> bool:
-    """Return whether `text` has the shape of an identifier."""
+    """Return whether `text` is a well-formed object ID (25 lowercase base36 characters)."""
     return len(text) == ID_LENGTH and all(c in _DIGITS for c in text)
 
 
 def is_same_name(a: str, b: str) -> bool:
-    """Return whether two services, or two networks, with these names would be one.
+    """Return whether two service or network names are equal, ignoring case.
 
-    Case makes no difference, as in Swarm: it makes none in DNS (RFC 4343).
+    Names are case-insensitive as in Docker Swarm, because they are used in DNS (RFC 4343).
     """
     return a.lower() == b.lower()

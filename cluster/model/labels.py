@@ -18,18 +18,21 @@ STOP_DELAY_LABEL = "hivewire.stop-delay"
 DURATION_LABELS = (REPLACEMENT_DELAY_LABEL, DRAIN_TIMEOUT_LABEL, STOP_DELAY_LABEL)
 SERVICE_LABELS = (*BOOLEAN_LABELS, *DURATION_LABELS)
 REPLACEMENT_DELAY_S_MAX = 24 * 3600.0
-"""After a day, the tasks of a DOWN node are orphaned regardless of the delay."""
+"""Upper limit of the replacement delay: a DOWN node's tasks are orphaned after a day anyway."""
 DURATION_S_MAX = REPLACEMENT_DELAY_S_MAX
 DRAIN_TIMEOUT_S = 300.0
 VOLUMES_MISSING_LABEL = "hivewire.volumes-missing"
-"""Node label that keeps bound tasks off a restored manager until it is activated."""
+"""Node label that marks a manager restored without its volumes.
+
+Tasks that are bound to the node's volumes do not start there until the node is activated.
+"""
 
 
 def check_container_labels(labels: Mapping[str, str]) -> None:
-    """Reject these labels on a container, where they have no effect.
+    """Reject hivewire's service labels among container labels, where they would have no effect.
 
     Raises:
-        Invalid: If one of them is present.
+        InvalidArgumentError: If `labels` contains one of `SERVICE_LABELS`.
     """
     for label in SERVICE_LABELS:
         if label in labels:
@@ -40,27 +43,35 @@ def check_container_labels(labels: Mapping[str, str]) -> None:
 
 
 def check_duration_labels(labels: Mapping[str, str]) -> None:
-    """Validate a service's duration labels.
+    """Validate the service labels whose value is a duration.
 
     Raises:
-        Invalid: If one is not a duration of at most a day.
+        InvalidArgumentError: If a value is malformed or longer than 24 hours.
     """
     for label in DURATION_LABELS:
         _duration_s(labels, label, 0.0)
 
 
 def replacement_delay_s(labels: Mapping[str, str], default_s: float = 0.0) -> float:
-    """Return the replacement delay that a service's labels set, or else `default_s`."""
+    """Return how many seconds to wait before replacing a service's tasks on a DOWN node.
+
+    Args:
+        labels: The service's labels.
+        default_s: The result if the replacement-delay label is not set.
+
+    Raises:
+        InvalidArgumentError: If the label is not a valid duration.
+    """
     return _duration_s(labels, REPLACEMENT_DELAY_LABEL, default_s)
 
 
 def drain_timeout_s(labels: Mapping[str, str]) -> float:
-    """Return how long a service's tasks may keep running on a drained node."""
+    """Return how many seconds a service's tasks may keep running on a drained node."""
     return _duration_s(labels, DRAIN_TIMEOUT_LABEL, DRAIN_TIMEOUT_S)
 
 
 def stop_delay_s(labels: Mapping[str, str]) -> float:
-    """Return the time between a task's removal from load balancing and its stop signal."""
+    """Return the seconds between a task's removal from load balancing and its stop signal."""
     return _duration_s(labels, STOP_DELAY_LABEL, 0.0)
 
 

@@ -1,7 +1,7 @@
 """The service label that lets tasks connect to link-local addresses (pure).
 
-169.254.0.0/16 is closed by default, because cloud metadata services there hand out the machine's
-credentials and its user data, which may contain a join token.
+169.254.0.0/16 is blocked by default, because cloud metadata services in that range expose the
+host's credentials and its user data, which may contain a join token.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ def allows_link_local(labels: Mapping[str, str]) -> bool:
 
 
 def check_link_local_label(labels: Mapping[str, str]) -> None:
-    """Validate the label among a service's labels.
+    """Validate a service's `hivewire.allow-link-local` label, if it is set.
 
     Raises:
-        Invalid: If its value is neither `true` nor `false`.
+        InvalidArgumentError: If the value is neither `true` nor `false`.
     """
     value = labels.get(LINK_LOCAL_LABEL, "false")
     if value not in ("true", "false"):

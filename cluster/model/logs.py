@@ -1,4 +1,4 @@
-"""Lines of output, and options that select some of them (pure)."""
+"""Output streams of a task, and the options for reading its logs (pure)."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from enum import StrEnum
 
 
 class LogStream(StrEnum):
-    """Where a line was written."""
+    """The output stream to which a task wrote a log line."""
 
     STDOUT = "stdout"
     STDERR = "stderr"
@@ -15,16 +15,16 @@ class LogStream(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class LogOptions:
-    """Which part of a task's output is wanted."""
+    """Options that select the log lines to return, as in `docker logs`."""
 
     follow: bool = False
     tail: int | None = None
-    """Only the last so many lines of each task; None: all."""
+    """Number of most recent lines to return for each task, or None for all lines."""
     since_ns: int = 0
-    """Unix time, nanoseconds."""
+    """Lines written before this Unix time, in nanoseconds, are omitted."""
     stdout: bool = True
     stderr: bool = True
 
     def has(self, stream: LogStream) -> bool:
-        """Return whether lines of `stream` are wanted."""
+        """Return whether the options select the lines of `stream`."""
         return self.stdout if stream is LogStream.STDOUT else self.stderr

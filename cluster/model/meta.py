@@ -1,4 +1,4 @@
-"""Version and times of a replicated object (pure)."""
+"""The version and timestamps of a replicated object (pure)."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Meta:
-    """Version and times of an object."""
+    """The version, creation time and modification time of a replicated object."""
 
     version: int = 0
-    """Raft index of its last change: Docker's `Version.Index`; set by `state.apply`."""
+    """Raft index of the object's last change (Docker's `Version.Index`). Set by `state.apply`."""
     created_at: float = 0.0
-    """Unix time, seconds, by the clock of the manager that proposed it."""
+    """Creation time in Unix seconds, by the clock of the manager that proposed the object."""
     updated_at: float = 0.0

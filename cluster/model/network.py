@@ -1,4 +1,4 @@
-"""Overlay networks (pure)."""
+"""Overlay networks and their specs (pure)."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ from cluster.model.meta import Meta
 
 INGRESS_NETWORK_NAME = "ingress"
 MTU_OPTION = "com.docker.network.driver.mtu"
-"""Option of a network: bytes that its interfaces carry at most, everywhere."""
+"""The network option that sets the MTU, in bytes, of the network's interfaces on all nodes."""
 ENCRYPTED_OPTION = "encrypted"
-"""Option of a network: nobody outside of its nodes can read what its tasks say, or join in."""
+"""The network option that encrypts and authenticates the network's traffic between nodes."""
 
 
 @dataclass(frozen=True, slots=True)
 class SubnetSpec:
-    """One subnet that the user asked for."""
+    """A user-specified subnet of an overlay network."""
 
     subnet: str
-    """CIDR."""
+    """The subnet in CIDR notation."""
     gateway: str = ""
     ip_range: str = ""
-    """CIDR inside the subnet that addresses are given from; empty: all of it."""
+    """The CIDR from which addresses are allocated. Empty means the whole subnet."""
 
 
 @dataclass(frozen=True, slots=True)
 class NetworkSpec:
-    """What the user wished for a network."""
+    """The user-specified configuration of an overlay network."""
 
     name: str
     labels: dict[str, str] = field(default_factory=dict[str, str])
@@ -37,25 +37,28 @@ class NetworkSpec:
     internal: bool = False
     ingress: bool = False
     subnets: tuple[SubnetSpec, ...] = ()
-    """At most one for now; empty: carved from the cluster's pool."""
+    """At most one subnet. If empty, a subnet is allocated from the cluster's address pool."""
     docker: str = "{}"
-    """The request as the client sent it, JSON."""
+    """The creation request as the Docker client sent it, in JSON."""
 
     @property
     def is_encrypted(self) -> bool:
-        """Whether nodes encrypt what they send each other for it."""
+        """Whether the network's traffic between nodes is encrypted."""
         return self.options.get(ENCRYPTED_OPTION, "false") not in ("false", "0")
 
 
 @dataclass(frozen=True, slots=True)
 class Network:
-    """An overlay network. The `ingress` network has no tasks' interfaces: it is routed."""
+    """An overlay network, with its allocated VXLAN identifier and subnet.
+
+    The `ingress` network is routed, so tasks have no interface in it.
+    """
 
     id: NetworkId
     spec: NetworkSpec
     vni: int = 0
-    """VXLAN network identifier, 4097..2^24-1; 0: not allocated yet."""
+    """The VXLAN network identifier (4097 to 2^24-1), or 0 until it is allocated."""
     subnet: str = ""
-    """CIDR; empty: not allocated yet."""
+    """The subnet in CIDR notation. Empty until it is allocated."""
     gateway: str = ""
     meta: Meta = Meta()

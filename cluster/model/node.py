@@ -1,4 +1,4 @@
-"""Nodes: machines that are members of the cluster (pure)."""
+"""Nodes: the hosts that are members of the cluster (pure)."""
 
 from __future__ import annotations
 
@@ -15,20 +15,22 @@ GOSSIP_PORT = 7946
 RESTART_GRACE_S = 120.0
 """How long a node keeps its tasks and traffic after it announces a daemon restart."""
 REMOVED_NODES_MAX = 1024
-"""Removed nodes that are remembered; then the one removed first is forgotten. Without a
-node object nobody opens that one a session, and it is in no list of members.
+"""Maximum number of removed nodes that are recorded. Beyond it, the oldest record is dropped.
+
+A node whose record was dropped has no node object either, so it still cannot open a session and
+appears in no member list.
 """
 
 
 class Role(StrEnum):
-    """What a node is trusted with."""
+    """The role of a node. Managers store the cluster state and keys; workers only run tasks."""
 
     MANAGER = "manager"
     WORKER = "worker"
 
 
 class Availability(StrEnum):
-    """Whether the scheduler may use a node."""
+    """The scheduling availability of a node, as set by `docker node update --availability`."""
 
     ACTIVE = "active"
     PAUSE = "pause"
@@ -36,45 +38,45 @@ class Availability(StrEnum):
 
 
 class NodeState(StrEnum):
-    """What the managers believe of a node."""
+    """The liveness state of a node, as determined by the managers."""
 
     UNKNOWN = "unknown"
     DOWN = "down"
     READY = "ready"
     DISCONNECTED = "disconnected"
-    """Its daemon announced a restart. Its tasks keep serving, but it receives no new ones."""
+    """The daemon announced a restart. The node keeps its tasks, but receives no new ones."""
 
 
 class Feature(StrEnum):
-    """What tasks may ask for that not every machine can do; a node's runtime says what it can."""
+    """An optional capability of a node that some tasks require. Each node reports its own set."""
 
     LIMITS = "limits"
-    """Limits of memory, processor time and processes."""
+    """The node can enforce memory, CPU and process limits."""
     USERS = "users"
-    """To run as a user of one's own choice; without it, there is only the daemon's."""
+    """The node can run tasks as any user. Without this, tasks run as the daemon's user."""
     IMAGES = "images"
-    """To run container images; without it, there are only processes."""
+    """The node can run container images. Without this, it can run only host processes."""
     ENCRYPTION = "encryption"
-    """To be in encrypted networks."""
+    """The node can attach tasks to encrypted networks."""
     CLEAR_NETWORKS = "clear-networks"
-    """To be in others; the ingress network is one of either kind."""
+    """The node can attach tasks to unencrypted networks, which may include the ingress network."""
 
 
 ENCRYPTION_NEEDS = (
-    "it takes WireGuard (Linux 5.6, module wireguard), or TUN devices that the daemon's user may "
-    "open (/dev/net/tun)"
+    "encryption requires the wireguard kernel module (Linux 5.6 or later), or access to "
+    "/dev/net/tun for the daemon's user"
 )
-"""What a machine without that feature lacks."""
+"""The host requirements of `Feature.ENCRYPTION`, for use in error messages."""
 
 
 def go_architecture(machine: str) -> str:
-    """Return what Docker calls the architecture that `uname -m` calls `machine`."""
+    """Convert an architecture from `uname -m` to Docker's name, such as `x86_64` to `amd64`."""
     return {"x86_64": "amd64", "aarch64": "arm64"}.get(machine, machine)
 
 
 @dataclass(frozen=True, slots=True)
 class NodeSpec:
-    """What the user wished for a node."""
+    """The user-configurable settings of a node."""
 
     role: Role
     name: str = ""
@@ -84,51 +86,51 @@ class NodeSpec:
 
 @dataclass(frozen=True, slots=True)
 class ListeningPort:
-    """A port of the machine that a program of its own listens on: no service gets it there."""
+    """A port on which another program on the host listens, so services cannot publish it there."""
 
     protocol: str
     port: int
     program: str = ""
-    """Its name; empty: not known."""
+    """Name of the listening program, or empty if it is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeDescription:
-    """What a node says of itself when it registers."""
+    """The attributes that a node reports about itself when it registers with a manager."""
 
     hostname: str
     os: str = "linux"
     architecture: str = "x86_64"
     nano_cpus: int = 0
-    """Billionths of a core."""
+    """CPU capacity, in billionths of a core."""
     memory_bytes: int = 0
     engine_version: str = ""
     engine_labels: dict[str, str] = field(default_factory=dict[str, str])
     features: frozenset[Feature] = frozenset(Feature)
     networks: tuple[str, ...] = ()
-    """CIDRs that its machine uses already; the cluster's own keep clear of them."""
+    """CIDRs that the host already uses. The allocator avoids them when it chooses subnets."""
     addresses: tuple[str, ...] = ()
-    """All IPv4 addresses of its machine."""
+    """All IPv4 addresses of the host."""
     listening: tuple[ListeningPort, ...] = ()
-    """As of its registration, and of the last change that concerned a published port."""
+    """The host's listening ports, as of the registration or the last change to a published port."""
     tunnel_key: bytes = b""
-    """Public key of its end of the encrypted tunnels, 32 bytes; empty: it has none yet."""
+    """The node's 32-byte WireGuard public key. Empty if it has none yet."""
     gossip_key: bytes = b""
-    """Public keys that its gossip is sealed and signed with, 65 bytes (see `gossip.keys`)."""
+    """The public keys for gossip encryption and signatures, 65 bytes (see `gossip.keys`)."""
     trusted: bytes = b""
-    """SHA-256 of the roots that it trusts, as one PEM text, 32 bytes."""
+    """SHA-256 digest of the concatenated PEM root certificates that the node trusts."""
     issuer: bytes = b""
-    """SHA-256 of the root (PEM) that has signed its certificate, 32 bytes."""
+    """SHA-256 digest of the PEM root certificate that signed the node's certificate."""
     is_shutting_down: bool = False
-    """The machine is shutting down, or has not registered since. It receives no new tasks."""
+    """Whether the host announced a shutdown and has not registered since."""
     has_just_rebooted: bool = False
-    """The node recently returned from a reboot, so other nodes may be about to return too."""
+    """Whether the node recently rebooted, in which case other nodes may be about to return too."""
     conditions: frozenset[Condition] = frozenset()
-    """Its shortages. Heartbeats update them between registrations."""
+    """The node's resource shortages. Heartbeats update them between registrations."""
 
 
 def sanitized_description(description: NodeDescription) -> NodeDescription:
-    """Return the description without control characters."""
+    """Return a copy of the description with control characters replaced by spaces."""
     return replace(
         description,
         hostname=printable(description.hostname),
@@ -141,9 +143,10 @@ def sanitized_description(description: NodeDescription) -> NodeDescription:
 
 
 def with_status(description: NodeDescription, source: NodeDescription) -> NodeDescription:
-    """Return `description` with the fields of `source` that do not change a node's version.
+    """Return `description` with the shutdown flag, reboot flag and conditions of `source`.
 
-    These fields are transient status. Managers of all releases must compute the same versions.
+    These fields are transient status, so changing them does not change the node's version. Managers
+    of all releases must compute the same versions.
     """
     return replace(
         description,
@@ -167,71 +170,73 @@ def check_release(description: NodeDescription) -> None:
 
 
 def without_zone(address: str) -> str:
-    """Return an IP address without its IPv6 zone, in which earlier releases stored any text."""
+    """Return an IP address without its IPv6 zone suffix, which old releases did not validate."""
     return address.partition("%")[0]
 
 
 @dataclass(frozen=True, slots=True)
 class Absence:
-    """How far the leader's timers for a DOWN node have run."""
+    """The replicated progress of the leader's task replacement timers for a DOWN node."""
 
     elapsed_s: float = 0.0
-    """The longest replacement delay that has expired."""
+    """The longest replacement delay, among the node's services, that has already expired."""
     is_held: bool = False
-    """Replacement is on hold after a cold start, or because most nodes fell silent together."""
+    """Whether task replacement is on hold after a cold start or an outage of most nodes."""
 
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A member of the cluster."""
+    """A host that is a member of the cluster, as recorded by the managers."""
 
     id: NodeId
     spec: NodeSpec
     description: NodeDescription
     index: int = 0
-    """1..4094, given by the managers at the join; unique among nodes (see
-    `dataplane.addressing`)."""
+    """A unique number from 1 to 4094, assigned when the node joins (see `dataplane.addressing`)."""
     address: str = ""
-    """Advertised IP address, without port: gossip and control."""
+    """The advertised IP address for gossip and control traffic, without a port."""
     gossip_port: int = GOSSIP_PORT
     data_address: str = ""
-    """Data-path IP address."""
+    """The IP address for overlay network traffic (Docker's data path address)."""
     manager_address: str = ""
-    """`host:port` of a manager's control port (2377); empty for a worker."""
+    """`host:port` of the manager's control port (2377 by default). Empty for a worker."""
     state: NodeState = NodeState.UNKNOWN
     message: str = ""
     meta: Meta = Meta()
     absence: Absence | None = None
-    """None if it is not DOWN, or if 0.1.0 marked it DOWN, which had no replacement delay."""
+    """The task replacement timers of a DOWN node.
+
+    None if the node is not DOWN, or if it was marked DOWN by a release without replacement delays.
+    """
 
 
 def can_start_tasks(node: Node) -> bool:
-    """Return whether the node is READY and not shutting down, whatever its availability."""
+    """Return whether the node is READY and not shutting down, regardless of its availability."""
     return node.state is NodeState.READY and not node.description.is_shutting_down
 
 
 def node_name(node: Node) -> str:
-    """Return what a node is called: its given name, else its host name."""
+    """Return a node's display name: its user-assigned name, or else its hostname."""
     return node.spec.name or printable(node.description.hostname)
 
 
 def current_conditions(node: Node) -> frozenset[Condition]:
-    """Return a node's conditions; none if it is down, because its last report is outdated."""
+    """Return a node's conditions, or an empty set if it is DOWN and its last report is outdated."""
     return frozenset() if node.state is NodeState.DOWN else node.description.conditions
 
 
 @dataclass(frozen=True, slots=True)
 class RemovedNode:
-    """A node that the managers removed: it stays out, though its certificates are valid yet."""
+    """A record that bars a removed node from the cluster while its certificates are still valid."""
 
     id: NodeId
     until: float
-    """Unix time, seconds, when they have expired; it is remembered at least until then."""
+    """Unix time in seconds by which all of the node's certificates have expired."""
 
     @property
     def error_message(self) -> str:
-        """Why it is refused, and what to do, for people."""
+        """The error message, including the remedy, with which the node's requests are rejected."""
         return (
-            f"node {self.id} was removed from this cluster and is not let in again: "
-            "`swarm leave --force` on that machine, then join again, which makes a new node"
+            f"node {self.id} was removed from this cluster and cannot reconnect: run `swarm "
+            "leave --force` on that host, then join again as a new node"
         )

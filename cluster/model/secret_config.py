@@ -1,6 +1,6 @@
-"""Secrets and configs: what the cluster keeps, and gives to tasks as files (pure).
+"""Secrets and configs: data that the cluster stores and mounts into tasks as files (pure).
 
-The data never changes: an update makes a new object under the same name, and renames the old one.
+The data is immutable. An update creates a new object with the same name and renames the old one.
 """
 
 from __future__ import annotations
@@ -15,65 +15,68 @@ from cluster.model.templates import check
 
 SECRET_BYTES_MAX = 500 * 1024
 CONFIG_BYTES_MAX = 1000 * 1024
-"""Swarm's limits; data must be smaller (swarmkit manager/controlapi)."""
+"""Exclusive size limit of a config. Both limits match SwarmKit's manager/controlapi."""
 FILES_BYTES_MAX = 64 * 1024 * 1024
-"""All secrets and configs together: every manager has them in memory and in its snapshots."""
+"""Limit on the total size of all secrets and configs, which every manager keeps in memory."""
 
 TEMPLATE_FUNCTIONS = ("secret", "config", "env")
-"""What the data of a template may call, with one name."""
+"""The functions available in a templated secret or config. Each takes a name as its argument."""
 
 
 class FileKind(StrEnum):
-    """Whether people may read it again."""
+    """Distinguishes secrets, whose data the API never returns, from configs."""
 
-    SECRET = "secret"  # noqa: S105  (Docker's word, no password)
+    SECRET = "secret"  # noqa: S105 - not a password
     CONFIG = "config"
 
     @property
     def bytes_max(self) -> int:
-        """Return the size that its data must stay below."""
+        """The exclusive size limit for data of this kind, in bytes."""
         return SECRET_BYTES_MAX if self is FileKind.SECRET else CONFIG_BYTES_MAX
 
 
 @dataclass(frozen=True, slots=True)
 class SecretOrConfig:
-    """A secret or config."""
+    """A secret or config, including its data."""
 
     id: FileId
     kind: FileKind
     name: str
-    """Unique among those of its kind."""
+    """The name, which is unique among all secrets or among all configs."""
     data: bytes = field(repr=False)
     labels: dict[str, str] = field(default_factory=dict[str, str])
     is_template: bool = False
-    """Each task gets it with Go's `{{…}}` filled in."""
+    """Whether the data is a Go template that is expanded for each task."""
     revision: int = 1
-    """1, 2, …: which update of its name has made it."""
+    """The version number among objects with this name. It is 1 at first, and counts updates."""
     replaced: str = ""
-    """The name that it had until an update or rollback; empty: it has it."""
+    """The original name if an update or rollback has superseded this version, otherwise empty."""
     meta: Meta = Meta()
 
 
 def template_text(data: bytes) -> str:
-    """Return data as text in which placeholders can be filled; `template_data` undoes it."""
+    """Decode secret or config data to a string for template expansion, preserving invalid UTF-8."""
     return data.decode(errors="surrogateescape")
 
 
 def template_data(text: str) -> bytes:
-    """Return the data whose text it is."""
+    """Encode an expanded template back to bytes. This is the inverse of `template_text`."""
     return text.encode(errors="surrogateescape")
 
 
 def check_template(kind: FileKind, data: bytes) -> None:
-    """Refuse data that no node could fill.
+    """Validate the template in a secret's or config's data.
+
+    An error for a config quotes the offending placeholder. An error for a secret never quotes data.
 
     Raises:
-        Invalid, Unimplemented: of a config it quotes the placeholder, of a secret nothing.
+        InvalidArgumentError: If a placeholder is unterminated or refers to an unknown field.
+        UnimplementedError: If a placeholder uses unsupported template syntax.
     """
     try:
         check("Data", template_text(data), TEMPLATE_FUNCTIONS)
     except (InvalidArgumentError, UnimplementedError) as error:
         if kind is FileKind.CONFIG:
             raise
-        text = "Data: a placeholder of the secret is not offered, or has no end"
+        text = "Data: the secret's template contains an unsupported or unterminated placeholder"
         raise type(error)(text) from None

@@ -1,4 +1,4 @@
-"""Tasks: attempts at running one replica of a service (pure)."""
+"""Tasks: single attempts to run one replica of a service (pure)."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from cluster.model.text import printable
 
 SHORT_ID_LENGTH = 12
 STATUS_TEXT_LENGTH_MAX = 1024
-"""Longest message or error of a status."""
+"""Maximum length, in characters, of the message and of the error in a task status."""
 TIMESTAMP_S_MAX = 2**63 / 1e9
-"""Linux keeps the time in 64-bit nanoseconds, so no clock shows more (the year 2262)."""
+"""The latest valid timestamp (year 2262), because Linux stores time as 64-bit nanoseconds."""
 NODE_RESTARTED = "node restarted"
 """Status message of a task whose process was gone after a reboot."""
 NODE_SHUT_DOWN = "node shut down"
 """Status message of a task that its node stopped in preparation for a shutdown."""
 ATTEMPTS_RECORDED_MAX = 100
-"""Most restart attempts that a status or a slot's history lists."""
+"""Maximum number of restart times that are stored in a `TaskStatus` or `SlotHistory`."""
 _INT32_MAX = 2**31 - 1
 
 
 class TaskState(IntEnum):
-    """A task's life, in order, with Swarm's numbers. A task's state never goes back."""
+    """The lifecycle states of a task, numbered as in SwarmKit. A task's state never decreases."""
 
     NEW = 0
     PENDING = 64
@@ -46,26 +46,26 @@ class TaskState(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class TaskStatus:
-    """What was last seen of a task."""
+    """The most recently observed state of a task."""
 
     state: TaskState = TaskState.NEW
     timestamp: float = 0.0
-    """Unix time, seconds, by the clock of whoever saw it."""
+    """Time of the observation in Unix seconds, by the clock of the node or manager that made it."""
     message: str = ""
     error: str = ""
     exit_code: int = 0
     pid: int = 0
     is_opening: bool = False
-    """It runs, but has not opened the ports of its service yet: it gets no traffic."""
+    """Whether the task is running but not yet listening on its ports, so it receives no traffic."""
     restarts: int = 0
-    """How often its node restarted it in place. Orders statuses that have the same state."""
+    """How many times the node restarted the task in place. Orders statuses with the same state."""
     attempts: tuple[float, ...] = ()
-    """Unix times of those restarts that count against `RestartPolicy.attempts_max`."""
+    """Unix times of the in-place restarts that count against `RestartPolicy.attempts_max`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Attachment:
-    """A task's interface in one network."""
+    """A task's IP address and DNS aliases on one network."""
 
     network: NetworkId
     address: str
@@ -75,68 +75,84 @@ class Attachment:
 
 @dataclass(frozen=True, slots=True)
 class SlotHistory:
-    """A summary of the earlier tasks of a slot; see `cluster.control.slot_history`."""
+    """A summary of a slot's earlier tasks, used for scheduling (see `control.slot_history`)."""
 
     last_good_node: NodeId | None = None
     """The node that last ran the slot with the same image."""
     is_restart: bool = False
-    """The previous task had the same spec, and ended although no manager stopped it."""
+    """Whether the previous task had the same spec and ended without being stopped by a manager."""
     avoided_nodes: tuple[NodeId, ...] = ()
-    """Nodes that rejected the slot or on which it failed repeatedly, the most recent last."""
+    """Nodes that rejected the slot's task or on which it failed repeatedly, oldest first."""
     failures: tuple[float, ...] = ()
     """Unix times of the recent failures on `last_good_node`."""
     attempts: tuple[float, ...] = ()
-    """Unix times of the restart attempts used so far, for a node that has lost its managers."""
+    """Unix times of earlier restarts, so that a disconnected node can enforce the restart limit."""
 
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """One attempt at one replica. Once it has ended, a new task replaces it in its slot."""
+    """One attempt to run a replica of a service. After it ends, a new task takes over its slot."""
 
     id: TaskId
     service: ServiceId
     service_name: str
     spec: TaskSpec
     slot: int = 0
-    """1.. for replicated services; 0 for global ones, where the node takes its place."""
+    """The replica number, starting at 1. It is 0 for a task of a global service."""
     node: NodeId | None = None
-    """None: not scheduled yet."""
+    """The node to which the task is assigned, or None if it has not been scheduled."""
     spec_version: int = 0
-    """`Service.spec_version` that it was made from."""
+    """The `Service.spec_version` from which the task was created."""
     is_update: bool = False
-    """An update took away a task that served, or will, to have this one instead."""
+    """Whether a rolling update created this task to replace a serving or starting one."""
     moved_from: TaskId | None = None
     """The task that this one replaces because of a drain, a constraint or a rebalance."""
     standby_for: TaskId | None = None
-    """The task that must stop before this one starts. `state.apply` clears it when the desired
-    state becomes RUNNING, so a task that has it was never told to run."""
+    """For a standby task, the task that must stop before this one starts.
+
+    `state.apply` clears the field when the desired state becomes RUNNING, so a task that still has
+    it was never instructed to run.
+    """
     desired_state: TaskState = TaskState.RUNNING
     status: TaskStatus = TaskStatus()
     serving_since: float = 0.0
-    """When it first ran with its ports open: unix time, by its node's clock; set by `state.apply`.
-    0: it never did."""
+    """Unix time, by its node's clock, at which the task first ran with its ports open.
+
+    The value is 0 if the task never served. Set by `state.apply`.
+    """
     attachments: tuple[Attachment, ...] = ()
     allocation: int = 0
-    """Raft index of its addresses' allocation, which tells who had an address last; set by
-    `state.apply`."""
+    """Raft index at which the task's addresses were allocated. Set by `state.apply`.
+
+    If two tasks claim the same address, the one with the higher index wins.
+    """
     host_ports: tuple[PortSpec, ...] | None = None
-    """The host-mode ports that it answers on its node, published ports filled in; they are its own
-    for life. None: not allocated yet."""
+    """The host-mode ports that the task publishes on its node, or None until they are allocated.
+
+    They do not change during the task's lifetime.
+    """
     gateway_host: int = 0
-    """Host part (2..254) of its address in its node's gateway subnet; given with the node."""
+    """Host part (2 to 254) of the task's address in its assigned node's gateway subnet."""
     service_labels: dict[str, str] = field(default_factory=dict[str, str])
     is_removed_at_end: bool = False
-    """It is forgotten once it has ended; only where it has no service."""
+    """Whether a standalone container is deleted when it exits (`docker run --rm`)."""
     meta: Meta = Meta()
     history: SlotHistory | None = None
     replaces: TaskId | None = None
-    """The task on a DOWN node that is kept if it returns before this one serves."""
+    """The task on a DOWN node that this one replaces.
+
+    If that node returns before this task serves, the original task is kept instead.
+    """
     reserved_vnis: tuple[int, ...] = ()
-    """VNIs of its networks that were deleted before it stopped; not reused until it has."""
+    """VNIs of the task's deleted networks, which must not be reused until the task has stopped."""
 
 
 def sanitized_status(status: TaskStatus) -> TaskStatus:
-    """Return the status with short, printable texts and numbers that every client can decode."""
+    """Return a copy of an untrusted status that is safe to store and display.
+
+    Strings are truncated and made printable, and numbers are clamped to ranges that every client
+    can decode.
+    """
     safe = replace(
         status,
         timestamp=min(max(0.0, status.timestamp), TIMESTAMP_S_MAX),
@@ -158,14 +174,15 @@ def is_interruption(status: TaskStatus) -> bool:
 
 
 def is_standalone(task: Task) -> bool:
-    """Return whether a task has no service: `docker run` made it, and nothing replaces it."""
+    """Return whether a task is a standalone container (`docker run`), not a service replica."""
     return str(task.service) == task.id
 
 
 def task_name(task: Task) -> str:
-    """Return `<service>.<slot>.<task id>` (global services: the node's id for the slot).
+    """Return a task's name, `<service>.<slot>.<task ID>`.
 
-    What has no service is called as its user said.
+    A global service's task has its node ID in place of the slot. A standalone container has its
+    container name.
     """
     if is_standalone(task):
         return task.service_name
@@ -173,28 +190,28 @@ def task_name(task: Task) -> str:
 
 
 def slot_name(task: Task) -> str:
-    """Return `<service>.<slot>`: the part of `task_name` that a task shares with its successors."""
+    """Return `<service>.<slot>`, the part of a task's name that it shares with its replacements."""
     return f"{task.service_name}.{task.slot or task.node or '?'}"
 
 
 def container_id(task: TaskId) -> str:
-    """Return the id by which clients know the container of a task: 64 hex digits, like Docker's.
+    """Return the Docker-style ID (64 hex digits) of a task's container.
 
-    It is another than the task's, for `docker inspect ID` shows the container where it finds one.
+    It must differ from the task ID, because `docker inspect ID` prefers a container to a task.
     """
     return sha256(task.encode()).hexdigest()
 
 
 def short_id(task: TaskId) -> str:
-    """Return the beginning of a container's id: what people type, and its default host name."""
+    """Return the 12-character short ID of a task's container, which is its default hostname."""
     return container_id(task)[:SHORT_ID_LENGTH]
 
 
 def hostname(task: Task) -> str:
-    """Return the host name that the task has."""
+    """Return the hostname of a task's container: the one in its spec, or else its short ID."""
     return task.spec.hostname or short_id(task.id)
 
 
 def is_ended(state: TaskState) -> bool:
-    """Return whether nothing of a task in this state runs any more."""
+    """Return whether `state` is a terminal task state, that is, any state after RUNNING."""
     return state > TaskState.RUNNING

@@ -1,10 +1,12 @@
-"""Placeholders that a task's node fills: the part of Go's templates that Swarm offers (pure).
+"""Expands the subset of Go templates that Docker Swarm supports in service specs (pure).
 
-`{{.Node.Hostname}}`, `{{.Service.Labels.zone}}`, `{{index .Service.Labels "com.example.zone"}}`.
-What is not offered (conditions, loops, pipes) is refused when the service is made.
-Source: swarmkit template/context.go, Go's text/template.
+Examples are `{{.Node.Hostname}}`, `{{.Service.Labels.zone}}` and `{{index .Service.Labels
+"com.example.zone"}}`. Conditions, loops and pipelines are not supported, and are rejected when the
+service is created.
 
 Invariant: parsing takes linear time, because workers can submit templates.
+
+Source: SwarmKit template/context.go, Go's text/template.
 """
 
 from __future__ import annotations
@@ -21,10 +23,10 @@ from cluster.model.task import Task, task_name
 
 Value = str | Mapping[str, str]
 Functions = Mapping[str, Callable[[str], str]]
-"""Further functions of one text, as `{{secret "name"}}`."""
+"""Template functions by name. Each takes one string, as in `{{secret "name"}}`."""
 
 HOSTNAME_TEMPLATE_LENGTH_MAX = 1024
-"""Managers expand a hostname template for every task that they assign."""
+"""Length limit of a hostname template, which managers expand for every task that they assign."""
 SLOT_HOSTNAMES_MAX = 64
 _FIELD = re.compile(r"\.([A-Za-z]+\.[A-Za-z]+)(?:\.([A-Za-z0-9_]+))?")
 _CALL = re.compile(r'([a-z]+)\s+(?:\.([A-Za-z]+\.[A-Za-z]+)\s+)?"((?:[^"\\]|\\.)*)"')
@@ -39,12 +41,18 @@ _EXAMPLE: Mapping[str, Value] = {
 
 
 def is_template(text: str) -> bool:
-    """Whether only the task's node knows the whole text."""
+    """Return whether `text` contains a `{{` template placeholder."""
     return "{{" in text
 
 
 def values_of(task: Task, hostname: str, architecture: str) -> Mapping[str, Value]:
-    """Return what placeholders stand for in a task that runs on the node with these names."""
+    """Return the values of the template fields, such as `Service.Name`, for one task.
+
+    Args:
+        task: The task whose spec or secrets are expanded.
+        hostname: Hostname of the task's node.
+        architecture: CPU architecture of the task's node, as printed by `uname -m`.
+    """
     return {
         "Service.ID": task.service,
         "Service.Name": task.service_name,
@@ -59,10 +67,15 @@ def values_of(task: Task, hostname: str, architecture: str) -> Mapping[str, Valu
 
 
 def with_hostname(task: Task, hostname: str, architecture: str) -> Task:
-    """Return the task with its hostname template expanded for the given node.
+    """Return a copy of the task with its hostname template expanded.
 
     An invalid template, which an earlier release may have stored, is left unchanged. It then fails
     only its own task, when the node prepares it.
+
+    Args:
+        task: The task, which is returned as is if its hostname has no placeholders.
+        hostname: Hostname of the task's node.
+        architecture: CPU architecture of the task's node, as printed by `uname -m`.
     """
     spec = task.spec
     if not is_template(spec.hostname) or len(spec.hostname) > HOSTNAME_TEMPLATE_LENGTH_MAX:
@@ -97,10 +110,16 @@ def slot_hostnames(service: Service) -> tuple[str, ...]:
 
 
 def check(path: str, text: str, functions: tuple[str, ...] = ()) -> None:
-    """Refuse a template that no node could fill; `path`: where it stands, for people.
+    """Validate a template by expanding it with example values.
+
+    Args:
+        path: Name of the spec field that contains the template, used in error messages.
+        text: The template.
+        functions: Names of the template functions that are allowed in this field.
 
     Raises:
-        Invalid, Unimplemented: it names what is not there, or does what is not offered.
+        InvalidArgumentError: If a placeholder is unterminated or refers to an unknown field.
+        UnimplementedError: If a placeholder uses unsupported syntax or an unsupported function.
     """
     try:
         expand(text, _EXAMPLE, dict.fromkeys(functions, str))
@@ -109,10 +128,16 @@ def check(path: str, text: str, functions: tuple[str, ...] = ()) -> None:
 
 
 def expand(text: str, values: Mapping[str, Value], functions: Functions | None = None) -> str:
-    """Return `text` with its placeholders filled; a label that is not there is empty.
+    """Return `text` with its template placeholders replaced. A missing label expands to "".
+
+    Args:
+        text: The template.
+        values: The field values, as returned by `values_of`.
+        functions: The functions that the template may call.
 
     Raises:
-        Invalid, Unimplemented: see `check`.
+        InvalidArgumentError: If a placeholder is unterminated or refers to an unknown field.
+        UnimplementedError: If a placeholder uses unsupported syntax or an unsupported function.
     """
     parts: list[str] = []
     position, trims_next = 0, False
@@ -125,7 +150,7 @@ def expand(text: str, values: Mapping[str, Value], functions: Functions | None =
             return "".join((*parts, literal))
         end = text.find("}}", start + 2)
         if end < 0:
-            raise InvalidArgumentError("a {{ has no }}")
+            raise InvalidArgumentError("unterminated template placeholder: missing }}")
         action = text[start + 2 : end]
         trims_next = action.endswith("-") and action[-2:-1].isspace()
         if trims_next:
@@ -147,16 +172,19 @@ def _fill(expression: str, values: Mapping[str, Value], functions: Functions) ->
             return _call(call[1], key, functions)
     else:
         raise UnimplementedError(
-            f"{{{{{expression}}}}} is not offered; use {{{{.Node.Hostname}}}} and so on"
+            f"template expression {{{{{expression}}}}} is not supported: "
+            "expected a field such as {{.Node.Hostname}}"
         )
     value = values.get(name)
     if value is None or isinstance(value, str) is (key is not None):
         known = ", ".join(f".{it}" for it in sorted(_EXAMPLE))
-        raise InvalidArgumentError(f"{{{{{expression}}}}} names nothing; there are {known}")
+        raise InvalidArgumentError(
+            f"unknown template field {{{{{expression}}}}}: expected one of {known}"
+        )
     return value if isinstance(value, str) else value.get(key, "")
 
 
 def _call(name: str, argument: str, functions: Functions) -> str:
     if name not in functions:
-        raise UnimplementedError(f"function {name} is not offered here")
+        raise UnimplementedError(f"template function {name} is not supported in this field")
     return functions[name](argument)

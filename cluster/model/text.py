@@ -13,5 +13,5 @@ def printable(text: str) -> str:
 
 
 def loggable(value: object) -> str:
-    """Return an untrusted value as one short line for a log."""
+    """Convert an untrusted value to a single printable line of limited length, for logging."""
     return printable(str(value)[:LOGGED_LENGTH_MAX])

@@ -1,4 +1,4 @@
-"""People and programs that use the API over TCP (pure)."""
+"""Users that access the API over TCP with a client certificate (pure)."""
 
 from __future__ import annotations
 
@@ -6,24 +6,24 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 USERS_MAX = 256
-"""They are part of the cluster object, which every change of it writes whole."""
+"""Maximum number of users. They are stored in the cluster object, which is always written whole."""
 
 
 class UserRole(StrEnum):
-    """What a user may do."""
+    """The access level of an API user."""
 
     ADMIN = "admin"
-    """Everything, which is as much as root on every node."""
+    """Full access, which is equivalent to root on every node."""
     READ_ONLY = "read-only"
 
 
 @dataclass(frozen=True, slots=True)
 class User:
-    """The holder of one client certificate."""
+    """An API user, identified by one client certificate."""
 
     name: str
     role: UserRole
     fingerprint: bytes
-    """SHA-256 of the certificate (DER), 32 bytes."""
+    """SHA-256 digest of the DER-encoded client certificate."""
     expires_at: float
-    """Unix time, seconds."""
+    """Expiry time of the client certificate, in Unix seconds."""

@@ -1,4 +1,4 @@
-"""The version of hivewire; a constant, because finding it in the installation costs a megabyte."""
+"""The version of hivewire, as a constant to avoid loading `importlib.metadata` at startup."""
 
 VERSION = "0.3.0"
-"""As in pyproject.toml; a test compares them."""
+"""The release version. A test checks that it matches pyproject.toml."""

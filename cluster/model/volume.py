@@ -1,7 +1,7 @@
 """Volume bindings, and the mounts and labels that make a task stateful (pure).
 
-See `docs/guides/volumes.md` for the rules and `docs/decisions/0023-slots-are-bound-to-their-volumes.md`
-for the reasons.
+See `docs/guides/volumes.md` for the rules, and
+`docs/decisions/0023-slots-are-bound-to-their-volumes.md` for the reasons.
 """
 
 from __future__ import annotations
@@ -22,29 +22,33 @@ _NODE_PLACEHOLDERS = {"Node.ID": "{{.Node.ID}}"}
 
 @dataclass(frozen=True, slots=True)
 class VolumeBinding:
-    """Records the node on which one slot keeps one volume."""
+    """Ties a service replica to the node that stores one of its local volumes."""
 
     volume: str
     """The volume's name, or the source path of a bind mount."""
     service: str
-    """The service's name, because its ID changes when it is redeployed."""
+    """The service's name. Its ID is not used, because redeploying the service changes the ID."""
     slot: int
-    """0 for a global service."""
+    """The replica number, or 0 for a global service."""
     node: NodeId
     node_name: str
-    """For messages after the node's removal."""
+    """The node's name, kept so that messages can show it after the node is removed."""
     is_released: bool = False
-    """A released binding has one effect: it is not derived again from the task history."""
+    """Whether the operator released the binding.
+
+    A released binding does not affect placement. It is kept only so that it is not derived again
+    from the task history.
+    """
 
     @property
     def owner(self) -> str:
-        """The slot's name, as `cluster.model.task.slot_name` returns it."""
+        """The name of the slot that owns the binding, in the form `<service>.<slot>`."""
         return f"{self.service}.{self.slot or self.node}"
 
 
 @dataclass(frozen=True, slots=True)
 class VolumeMove:
-    """A lease that keeps all tasks away from some volumes on two nodes."""
+    """A lease that locks volumes on a source and a target node while their data is moved."""
 
     id: str
     volumes: tuple[str, ...]
@@ -53,7 +57,7 @@ class VolumeMove:
     target_name: str
     renewals: int = 0
     is_stopped: bool = False
-    """All users have confirmed their stop, so the copy may begin."""
+    """Whether all tasks that use the volumes are confirmed stopped, so that copying may begin."""
 
 
 def local_mounts(spec: TaskSpec, labels: Mapping[str, str]) -> list[Mount]:
@@ -75,20 +79,28 @@ def local_mounts(spec: TaskSpec, labels: Mapping[str, str]) -> list[Mount]:
 
 
 def is_node_bound(spec: TaskSpec, labels: Mapping[str, str]) -> bool:
-    """Return whether a task writes to local storage, given the labels of its service."""
+    """Return whether a task writes to node-local storage, which binds its slot to that node.
+
+    Args:
+        spec: The task spec.
+        labels: The labels of its service.
+    """
     return bool(spec.mounts) and any(not it.is_read_only for it in local_mounts(spec, labels))
 
 
 def is_at_most_one(spec: TaskSpec, labels: Mapping[str, str]) -> bool:
-    """Return whether a task must not overlap with another task of its slot."""
+    """Return whether a task must never run at the same time as another task of the same replica.
+
+    This is the default for node-bound tasks. The `hivewire.at-most-one` service label overrides it.
+    """
     setting = labels.get(AT_MOST_ONE_LABEL)
     return setting == "true" or (setting != "false" and is_node_bound(spec, labels))
 
 
 def volume_name(task: Task, mount: Mount) -> str:
-    """Return the mount's source with templates expanded, except for the node's placeholders.
+    """Return the mount's source with all template placeholders expanded, except the node's.
 
-    Those remain, so that the result is the same before and after the task is scheduled.
+    The node's placeholders remain, so the result is the same before and after scheduling.
     """
     if not is_template(mount.source):
         return mount.source
@@ -109,10 +121,11 @@ def written_volumes(task: Task, labels: Mapping[str, str]) -> list[str]:
 
 
 def check_stateful_labels(spec: TaskSpec, labels: Mapping[str, str]) -> None:
-    """Validate a service's node-bound and at-most-one labels.
+    """Validate a service's `hivewire.node-bound` and `hivewire.at-most-one` labels.
 
     Raises:
-        Invalid: If a value is neither `true` nor `false`, or if there is no mount to bind.
+        InvalidArgumentError: If a value is neither `true` nor `false`, or if the service is
+            declared node-bound but has no local mount.
     """
     for label in (NODE_BOUND_LABEL, AT_MOST_ONE_LABEL):
         if labels.get(label, "true") not in ("true", "false"):

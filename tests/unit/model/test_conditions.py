@@ -1,4 +1,4 @@
-"""Thresholds and hysteresis of node conditions."""
+"""Tests of the thresholds and hysteresis of node conditions."""
 
 from __future__ import annotations
 
@@ -31,7 +31,9 @@ MIB, GIB = 1 << 20, 1 << 30
         (Resource.NEIGHBOR_ENTRIES, -5, 1024, True),
     ],
 )
-def test_resource_is_low(resource: Resource, free: int, limit: int, *, is_low: bool) -> None:
+def test_resource_is_low_at_or_below_its_threshold(
+    resource: Resource, free: int, limit: int, *, is_low: bool
+) -> None:
     assert ResourceSample(resource, limit - free, limit).is_low == is_low
 
 

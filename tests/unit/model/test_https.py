@@ -1,4 +1,4 @@
-"""Labels of names on the web: what they mean, and what is refused by name."""
+"""Tests of the parsing and validation of `hivewire.https` labels."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def read(*ports: int, **options: str) -> Https | None:
     return read_https({"hivewire.https": names, "other": "x", **labels}, ports)
 
 
-def test_what_labels_say() -> None:
+def test_labels_are_parsed_into_https_settings() -> None:
     assert read_https({"hivewire": "x", "org.hivewire.other": "y"}, ()) is None
     assert read(80, tls="pair") == Https(("app.example.com",), 80, "pair")
     assert read(names="B.org, *.b.org", port="8080", tls="pair", client_ca="ours", speaks="h2") == (
@@ -37,18 +37,18 @@ def test_what_labels_say() -> None:
 @pytest.mark.parametrize(
     ("options", "why"),
     [
-        ({"names": ""}, "names the hosts"),
-        ({"names": "a b"}, "names the hosts"),
+        ({"names": ""}, "comma-separated hostnames"),
+        ({"names": "a b"}, "comma-separated hostnames"),
         ({"tls": "pair", "speaks": "spdy"}, "'spdy'"),
         ({"tls": "pair", "port": "http"}, "'http'"),
-        ({"proxy_protocol": "3"}, "is 1 or 2, not '3'"),
+        ({"proxy_protocol": "3"}, "'3': expected 1 or 2"),
         ({"balancers": "10.0.0.1/8"}, "10.0.0.1/8 has host bits set"),
-        ({"balancers": "2001:db8::/32"}, "names IPv4 addresses"),
-        ({"balancers": ",".join(f"10.0.0.{n}" for n in range(101))}, "more than 100"),
+        ({"balancers": "2001:db8::/32"}, "expected IPv4 addresses"),
+        ({"balancers": ",".join(f"10.0.0.{n}" for n in range(101))}, "at most 100"),
         ({"tls": "passthrough", "client_ca": "ours"}, "has no effect"),
     ],
 )
-def test_what_cannot_be_had(options: dict[str, str], why: str) -> None:
+def test_invalid_label_value_is_rejected(options: dict[str, str], why: str) -> None:
     with pytest.raises(InvalidArgumentError, match=why):
         read(80, **options)
 
@@ -60,13 +60,11 @@ def test_what_cannot_be_had(options: dict[str, str], why: str) -> None:
         ("hivewire.https.client_ca", "did you mean hivewire.https.client-ca?"),
         ("hivewire.HTTPS", "did you mean hivewire.https?"),
         ("hivewire.htps", "did you mean hivewire.https?"),
-        ("hivewire.x", "there are hivewire.https, hivewire.https.port, "),
+        ("hivewire.x", "expected one of hivewire.https, hivewire.https.port, "),
     ],
 )
-def test_misspelt_labels(label: str, hint: str) -> None:
-    with pytest.raises(
-        InvalidArgumentError, match=re.escape(f"label {label} is not known: {hint}")
-    ):
+def test_unknown_label_is_rejected_with_a_suggestion(label: str, hint: str) -> None:
+    with pytest.raises(InvalidArgumentError, match=re.escape(f"unknown label {label}: {hint}")):
         read_https({label: "80"}, ())
 
 
@@ -78,13 +76,13 @@ def test_backend_protocol_is_read_from_the_label_or_its_deprecated_alias() -> No
         read(80, backend_protocol="h2", speaks="bytes")
 
 
-def test_a_port_that_cannot_be_told() -> None:
+def test_port_label_is_required_without_a_single_target_port() -> None:
     for ports in ((), (80, 8080)):
         with pytest.raises(InvalidArgumentError, match=r"hivewire\.https\.port"):
             read(*ports, tls="pair")
 
 
-def test_certificates_are_automatic_where_the_service_brings_none() -> None:
+def test_certificate_is_automatic_without_a_tls_label() -> None:
     assert read(80) == Https(("app.example.com",), 80, is_automatic=True)
-    with pytest.raises(InvalidArgumentError, match=r"validate \*\.b\.org by DNS alone"):
+    with pytest.raises(InvalidArgumentError, match=r"\*\.b\.org requires ACME DNS validation"):
         read(80, names="b.org,*.b.org")

@@ -1,4 +1,4 @@
-"""Placeholders: what they stand for, and what is refused."""
+"""Tests of the expansion and validation of Go template placeholders."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ TASK = Task(
         ('{{env "X"}}', "<X>"),
     ],
 )
-def test_placeholders(template: str, text: str) -> None:
+def test_placeholders_are_expanded(template: str, text: str) -> None:
     values = values_of(TASK, "host1", "x86_64")
     assert expand(template, values, {"env": lambda name: f"<{name}>"}) == text
 
@@ -46,22 +46,22 @@ def test_placeholders(template: str, text: str) -> None:
 @pytest.mark.parametrize(
     ("template", "reason"),
     [
-        ("{{.Service.Name", "has no }}"),
-        ("{{.Service.Nam}}", "names nothing"),
-        ("{{.Service.Labels}}", "names nothing"),
-        ("{{if .Task.Slot}}x{{end}}", "not offered"),
-        ('{{secret "x"}}', "function secret is not offered here"),
-        ('{{index "x"}}', "not offered"),
+        ("{{.Service.Name", "missing }}"),
+        ("{{.Service.Nam}}", "unknown template field"),
+        ("{{.Service.Labels}}", "unknown template field"),
+        ("{{if .Task.Slot}}x{{end}}", "not supported"),
+        ('{{secret "x"}}', "function secret is not supported in this field"),
+        ('{{index "x"}}', "not supported"),
     ],
 )
-def test_what_no_node_can_fill_is_refused(template: str, reason: str) -> None:
+def test_invalid_or_unsupported_template_is_rejected(template: str, reason: str) -> None:
     with pytest.raises(ClusterError, match=reason):
         check("Env", template)
 
 
 def test_expand_finishes_on_a_megabyte_of_hostile_input() -> None:
     """A quadratic parser needs hours for either text."""
-    with pytest.raises(ClusterError, match="has no"):
+    with pytest.raises(ClusterError, match="unterminated"):
         expand("{{" * 500_000, {})
     spaces = " " * 1_000_000
     assert expand(spaces + "x{{/**/}}", {}) == spaces + "x"
