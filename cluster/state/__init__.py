@@ -1,17 +1,19 @@
-"""The replicated state: a snapshot of all objects, and the changes that make the next one (pure).
+"""The replicated state: snapshots of all objects, and the changes that transform them (pure).
 
-Every manager applies the same changes in the same order, so everything here is deterministic.
+Every manager applies the same changes in the same order, so all code here must be deterministic.
 
 Modules:
-    apply: Snapshot x changes -> snapshot (pure, deterministic).
-    changes: The changes that make the next snapshot (pure).
-    codec: Changes and snapshots as bytes: msgpack, typed on the way in (pure).
+    apply: Applies a transaction to a snapshot and produces the next snapshot (pure, deterministic).
+    changes: The changes that can be applied to the replicated state (pure).
+    codec: Encodes transactions and snapshots as MessagePack, and decodes them with type checks
+        (pure).
     https: Checks a service's HTTPS settings against the secrets and services of the cluster (pure).
-    ports: Finds who holds a port of the nodes: a service, or the nodes themselves (pure).
-    secrets_configs: Applies changes of secrets and configs, or refuses them in Swarm's words
+    ports: Detects conflicts between published ports, and lists the ports of the cluster itself
+        (pure).
+    secrets_configs: Applies changes to secrets and configs, with Docker-compatible error messages
         (pure).
     snapshot: All replicated objects at one Raft index (pure).
-    tasks: The table of all tasks, which a change copies only the touched groups of (pure).
+    tasks: The copy-on-write table of all tasks, indexed by ID, service and node (pure).
     volume_moves: The transitions of a volume move, and the tasks that it affects (pure).
     volumes: Queries on the table of volume bindings (pure).
 """

@@ -1,8 +1,14 @@
-"""Snapshot x changes -> snapshot (pure, deterministic).
+"""Applies a transaction to a snapshot and produces the next snapshot (pure, deterministic).
 
-Invariants: names of services, networks, secrets and configs are unique, each among their kind; a
-task's state and desired state never go back; a node that was removed does not come back; a
-transaction that is refused leaves no trace.
+Invariants:
+- Names of services, networks, secrets and configs are unique within their kind.
+- A task's state and desired state never decrease.
+- A removed node cannot be added again.
+- A rejected transaction changes nothing.
+
+Status messages that this module writes into objects are replicated state, and must be identical in
+all releases that can share a cluster. Exception messages are only returned to the proposer and
+cached for its retries. They are never compared, so their wording may change.
 """
 
 from __future__ import annotations
@@ -39,18 +45,24 @@ class _Versioned(Protocol):
 
 
 CERTIFICATE_MARGIN_S = 3600.0
-"""How long after the removal of a node a certificate for it may have been made: another manager's
-clock is behind, or it was making one."""
+"""How long after a node's removal a certificate may still have been issued for it.
+
+Another manager's clock may be behind, or that manager may have been signing one at the time.
+"""
 _Id = TypeVar("_Id")
 _Object = TypeVar("_Object")
 
 
 def apply(snapshot: Snapshot, changes: Iterable[c.Change], index: int) -> Snapshot:
-    """Return the snapshot after the transaction `changes`, whose Raft index is `index`.
+    """Apply a transaction atomically and return the resulting snapshot.
+
+    Args:
+        snapshot: The current state, which is not modified.
+        changes: The changes of the transaction, in order.
+        index: Raft index of the transaction, which becomes the version of changed objects.
 
     Raises:
-        OutOfSequence, NotFound, Conflict, FailedPrecondition, Forbidden: refused; nothing has
-            changed.
+        ClusterError: If any change is rejected, for example because of a version or name conflict.
     """
     draft = SnapshotDraft(snapshot, index)
     for change in changes:
@@ -59,10 +71,10 @@ def apply(snapshot: Snapshot, changes: Iterable[c.Change], index: int) -> Snapsh
 
 
 class SnapshotDraft:
-    """The next snapshot in the making: copies a table when it first changes it.
+    """A mutable builder for the next snapshot, which copies a table before modifying it.
 
-    Invariant: a change that is refused has changed nothing, so changes of many transactions may
-    follow each other in one draft, each a transaction of its own.
+    Invariant: a rejected change leaves the draft unmodified. One draft can therefore accumulate
+    many single-change transactions (see `apply_next`).
     """
 
     def __init__(self, base: Snapshot, index: int) -> None:
@@ -80,7 +92,7 @@ class SnapshotDraft:
         self._stale_copies = base.stale_copies
 
     def snapshot(self) -> Snapshot:
-        """Return what it has become; it must not be used any more."""
+        """Return the resulting snapshot. Do not modify the draft while that snapshot is in use."""
         return Snapshot(
             index=self._index,
             cluster=self._cluster,
@@ -97,10 +109,10 @@ class SnapshotDraft:
         )
 
     def apply_next(self, change: c.Change, index: int) -> None:
-        """Apply the transaction of one change, whose Raft index is `index`.
+        """Apply a transaction that consists of a single change and has Raft index `index`.
 
         Raises:
-            As `apply`; nothing has changed.
+            ClusterError: If the change is rejected. The draft is then unmodified.
         """
         last_index, self._index = self._index, index
         try:
@@ -110,7 +122,11 @@ class SnapshotDraft:
             raise
 
     def apply(self, change: c.Change) -> None:  # noqa: C901, PLR0912, PLR0915  (one match)
-        """Apply one change of the transaction that the draft was made for, or raise as `apply`."""
+        """Apply one change of the draft's current transaction.
+
+        Raises:
+            ClusterError: If the change is rejected. The draft is then unmodified.
+        """
         match change:
             case c.PutCluster():
                 self._put_cluster(change)
@@ -199,7 +215,7 @@ class SnapshotDraft:
         if node.id in self._removed:
             raise ForbiddenError(self._removed[node.id].error_message)
         if any(n.index == node.index and n.id != node.id for n in self._nodes.values()):
-            raise ConflictError(f"node index {node.index} is taken")
+            raise ConflictError(f"node index {node.index} is already in use by another node")
         self._nodes = {**self._nodes, node.id: replace(node, meta=self._stamp(node.meta))}
 
     def _delete_node(self, change: c.DeleteNode) -> None:
@@ -220,7 +236,7 @@ class SnapshotDraft:
                 self._tasks.put(replace(task, status=status, meta=self._stamp(task.meta)))
 
     def _record_removal(self, node_id: NodeId, now: float) -> None:
-        """Remember a node that was removed, and forget some whose certificates have expired."""
+        """Record a node as removed, and drop older records whose certificates have expired."""
         longest_s = NODE_CERTIFICATE_VALIDITY_S
         if self._cluster is not None:
             longest_s = max(longest_s, _validity_s(self._cluster))
@@ -295,7 +311,7 @@ class SnapshotDraft:
                     else self._index
                 ),
                 endpoint=old.endpoint if old is not None else None,
-                # How far the last update came says nothing of the next one.
+                # The status of the previous update does not apply to the next one.
                 update_status=service.update_status if has_changed else None,
             ),
         }
@@ -370,7 +386,7 @@ class SnapshotDraft:
                     merged = replace(merged, meta=replace(node.meta, updated_at=change.timestamp))
             case c.DescribeNode():
                 described = with_status(node.description, change.description)
-                if described != node.description:  # likewise
+                if described != node.description:  # does not change the version either
                     node = replace(node, description=described)
                     self._nodes = {**self._nodes, change.id: node}
                 merged = replace(
@@ -388,9 +404,9 @@ class SnapshotDraft:
             self._nodes = {**self._nodes, change.id: stamped}
 
     def _without_duplicate_key(self, node: NodeId, description: NodeDescription) -> NodeDescription:
-        """Return what a node says of itself, without a tunnel's key that is another node's.
+        """Return the description, with its WireGuard key cleared if another node has the same key.
 
-        With it a node would keep the other one's traffic from it.
+        By claiming another node's key, a node could keep that node from receiving its traffic.
         """
         key = description.tunnel_key
         others = (n for n in self._nodes.values() if n.id != node and n.description.tunnel_key)
@@ -403,9 +419,9 @@ def _merged_task(
     change: c.AllocateTask | c.AssignTask | c.SetDesiredState | c.ReportStatus,
     meta: Meta,
 ) -> Task:
-    """Return the task after `change`, with `meta`; the very same task when nothing changes.
+    """Return the task with `change` and `meta` applied, or the same object if nothing changes.
 
-    The hottest path of every manager: statuses are most of what a busy cluster commits.
+    This is the hottest path on a manager, because a busy cluster mostly commits task statuses.
     """
     state = task.status.state
     match change:
@@ -450,7 +466,7 @@ def _serving_since(status: TaskStatus) -> float:
 
 
 def _validity_s(cluster: Cluster) -> float:
-    """Return the longest that any certificate of the cluster has been valid, seconds."""
+    """Return the longest node certificate validity that the cluster has ever used, in seconds."""
     return max(cluster.spec.node_certificate_validity_s, cluster.past_validity_s)
 
 

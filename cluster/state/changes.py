@@ -1,10 +1,13 @@
-"""The changes that make the next snapshot (pure).
+"""The changes that can be applied to the replicated state (pure).
 
-Two kinds. `Put…` and `Delete…` carry whole objects and an expected version: a user's request, or a
-loop's, that must not overwrite what it has not seen. The others merge one fact into an object and
-are safe whatever happened to it meanwhile: an object that is gone, or further along, is left alone.
+There are two kinds of changes:
 
-A transaction is a sequence of changes: all apply, or none.
+- `Put…` and `Delete…` changes write whole objects. Most have an expected version, so that a user or
+  a control loop cannot overwrite a modification that it has not seen.
+- The other changes merge one fact into an object, and are safe under concurrent modification. They
+  are ignored if the object was deleted or has already advanced further.
+
+A transaction is a sequence of changes that is applied atomically. All timestamps are Unix seconds.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from cluster.model.task import Attachment, Task, TaskState, TaskStatus
 from cluster.model.volume import VolumeBinding, VolumeMove
 
 ABSENT = 0
-"""Expected version of an object that must not exist yet."""
+"""The value of `expect` that requires the object not to exist yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,12 +35,12 @@ class PutCluster:
 
     cluster: Cluster
     expect: int | None = None
-    """Version that the object must have now; ABSENT: it must not exist; None: any."""
+    """The object's required version, `ABSENT` if it must not exist, or None for no check."""
 
 
 @dataclass(frozen=True, slots=True)
 class PutNode:
-    """Create or replace a node. Refused: one that was removed."""
+    """Create or replace a node. Rejected if the node was removed from the cluster."""
 
     node: Node
     expect: int | None = None
@@ -45,17 +48,17 @@ class PutNode:
 
 @dataclass(frozen=True, slots=True)
 class DeleteNode:
-    """Delete a node, which stays out from then on; its tasks are ORPHANED."""
+    """Delete a node, bar it from reconnecting, and mark its tasks as ORPHANED."""
 
     id: NodeId
     expect: int | None = None
     timestamp: float = 0.0
-    """Unix time, seconds; 0, in logs of older versions: not told, and nothing keeps it out."""
+    """Time of the removal in Unix seconds. If 0, the node is not barred from reconnecting."""
 
 
 @dataclass(frozen=True, slots=True)
 class PutNetwork:
-    """Create or replace a network. Refused: a name that another network has."""
+    """Create or replace a network. Rejected if another network has the same name."""
 
     network: Network
     expect: int | None = None
@@ -63,20 +66,23 @@ class PutNetwork:
 
 @dataclass(frozen=True, slots=True)
 class DeleteNetwork:
-    """Delete a network. Refused while a service or task is attached to it."""
+    """Delete a network. Rejected while a service or task is attached to it."""
 
     id: NetworkId
     ignored_tasks: tuple[TaskId, ...] = ()
-    """Stopping tasks on unreachable nodes. They reserve the VNI instead of blocking the change."""
+    """Tasks that are being stopped on unreachable nodes.
+
+    They do not block the deletion, but the network's VNI stays reserved until they have stopped.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class PutService:
     """Create or replace a service.
 
-    Refused: a name that another service has; an ingress port that another service has. When the
-    task spec differs, `spec_version` moves on. The endpoint is kept as it was: the allocator
-    replaces what no longer fits.
+    The change is rejected if another service has the same name or a conflicting published port.
+    `Service.spec_version` increases if the task spec differs. The existing endpoint is kept; the
+    allocator later replaces the parts that no longer match.
     """
 
     service: Service
@@ -85,10 +91,11 @@ class PutService:
 
 @dataclass(frozen=True, slots=True)
 class SetUpdateStatus:
-    """Tell how far an update of a service is.
+    """Record the progress of a service's rolling update.
 
-    Left alone when the status is no longer `expect`: a newer update has begun. The service's
-    version stays, so that a user's request made meanwhile is not out of sequence.
+    The change is ignored if the current status differs from `expect`, because a newer update has
+    begun. The service's version stays the same, so a concurrent user request does not fail with
+    "update out of sequence".
     """
 
     id: ServiceId
@@ -98,10 +105,10 @@ class SetUpdateStatus:
 
 @dataclass(frozen=True, slots=True)
 class RollBackService:
-    """Give a service its previous spec back, because the update to the present one failed.
+    """Restore a service's previous spec after a failed update.
 
-    Left alone when the status is no longer `expect`, or when the service cannot have the previous
-    spec any more (see `state.ports.can_roll_back`).
+    The change is ignored if the current status differs from `expect`, or if the previous spec is no
+    longer valid (see `state.ports.can_roll_back`).
     """
 
     id: ServiceId
@@ -118,21 +125,21 @@ class DeleteService:
 
 @dataclass(frozen=True, slots=True)
 class PutTask:
-    """Create a task; an existing one of the same id is left alone."""
+    """Create a task. Ignored if a task with the same ID exists."""
 
     task: Task
 
 
 @dataclass(frozen=True, slots=True)
 class DeleteTask:
-    """Forget a task."""
+    """Delete a task from the replicated state. Ignored if the task does not exist."""
 
     id: TaskId
 
 
 @dataclass(frozen=True, slots=True)
 class AllocateNetwork:
-    """Give a network its VNI, subnet and gateway."""
+    """Store the VNI, subnet and gateway that were allocated to a network."""
 
     id: NetworkId
     vni: int
@@ -142,9 +149,10 @@ class AllocateNetwork:
 
 @dataclass(frozen=True, slots=True)
 class AllocateService:
-    """Give a service its virtual IPs and published ports.
+    """Store the VIPs and published ports that were allocated to a service.
 
-    Left alone when the service is no longer at `version` (it changed; the allocator looks again).
+    The change is ignored if the service's version is no longer `version`. The allocator then
+    retries.
     """
 
     id: ServiceId
@@ -154,7 +162,7 @@ class AllocateService:
 
 @dataclass(frozen=True, slots=True)
 class AllocateTask:
-    """Give a NEW task its addresses: it is PENDING from then on."""
+    """Store the IP addresses that were allocated to a NEW task, and advance it to PENDING."""
 
     id: TaskId
     attachments: tuple[Attachment, ...]
@@ -163,7 +171,7 @@ class AllocateTask:
 
 @dataclass(frozen=True, slots=True)
 class AssignTask:
-    """Give a PENDING task to a node: it is ASSIGNED from then on."""
+    """Assign a PENDING task to a node, and advance it to ASSIGNED."""
 
     id: TaskId
     node: NodeId
@@ -173,7 +181,7 @@ class AssignTask:
 
 @dataclass(frozen=True, slots=True)
 class SetDesiredState:
-    """Raise what a task should become; lowering is ignored."""
+    """Advance a task's desired state. Ignored if `state` is not later than the current one."""
 
     id: TaskId
     state: TaskState
@@ -181,9 +189,9 @@ class SetDesiredState:
 
 @dataclass(frozen=True, slots=True)
 class ReportStatus:
-    """Tell what was seen of a task; an earlier state than the known one is ignored.
+    """Record the observed status of a task. Ignored if a later state is already recorded.
 
-    `node` must be the task's node (None: a manager speaks for a task without one).
+    `node` must be the task's node. It is None when a manager reports on an unscheduled task.
     """
 
     id: TaskId
@@ -193,19 +201,19 @@ class ReportStatus:
 
 @dataclass(frozen=True, slots=True)
 class SetNodeState:
-    """Tell what the managers believe of a node."""
+    """Record a node's liveness state, such as READY or DOWN, as determined by the leader."""
 
     id: NodeId
     state: NodeState
     message: str
     timestamp: float = 0.0
-    """Unix time, seconds; 0: not told."""
+    """Time of the change in Unix seconds. If 0, the node's `updated_at` is left unchanged."""
     absence: Absence | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class DescribeNode:
-    """Tell what a node says of itself at registration."""
+    """Record the description and addresses that a node reported when it registered."""
 
     id: NodeId
     description: NodeDescription
@@ -217,34 +225,34 @@ class DescribeNode:
 
 @dataclass(frozen=True, slots=True)
 class PutFile:
-    """Create a secret or config. Refused: a name that another one has; no room for it."""
+    """Create a secret or config. Rejected if its name is in use or it exceeds the size quota."""
 
     file: SecretOrConfig
 
 
 @dataclass(frozen=True, slots=True)
 class RelabelFile:
-    """Give a secret or config another name and other labels; its data stays for ever."""
+    """Change the name and labels of a secret or config. Its data is immutable."""
 
     id: FileId
     name: str
     labels: dict[str, str]
     timestamp: float
     replaced: str = ""
-    """See `SecretOrConfig`."""
+    """The new value of `SecretOrConfig.replaced`: the original name of a superseded version."""
     expect: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class DeleteFile:
-    """Delete a secret or config. Refused while a service uses it."""
+    """Delete a secret or config. Rejected while a service uses it."""
 
     id: FileId
 
 
 @dataclass(frozen=True, slots=True)
 class PutCertificate:
-    """Create or replace a certificate for names on the web."""
+    """Create or replace an ACME certificate for HTTPS hostnames."""
 
     certificate: AcmeCertificate
     expect: int | None = None
@@ -252,21 +260,21 @@ class PutCertificate:
 
 @dataclass(frozen=True, slots=True)
 class DeleteCertificate:
-    """Forget a certificate; one that is gone already is no trouble."""
+    """Delete an ACME certificate. Ignored if it does not exist."""
 
     key: str
 
 
 @dataclass(frozen=True, slots=True)
 class PutVolumeBinding:
-    """Create or replace the binding of one slot and volume."""
+    """Create or replace the record of which node stores a replica's volume."""
 
     binding: VolumeBinding
 
 
 @dataclass(frozen=True, slots=True)
 class ReleaseVolume:
-    """Release all bindings of a volume on one node."""
+    """Release all bindings of a volume on one node, so that its replicas can run elsewhere."""
 
     volume: str
     node: NodeId
@@ -274,18 +282,22 @@ class ReleaseVolume:
 
 @dataclass(frozen=True, slots=True)
 class BeginMove:
-    """Start a volume move. Refused if it overlaps with another one, or its source is stale."""
+    """Start moving volumes to another node.
+
+    The change is rejected if one of the volumes is already being moved, or if the source has only a
+    stale copy.
+    """
 
     move: VolumeMove
 
 
 class MoveStep(StrEnum):
-    """A transition of a volume move."""
+    """A state transition of a volume move between two nodes."""
 
     RENEW = "renew"
     CONFIRM_STOP = "confirm-stop"
     INSTALL = "install"
-    """Mark the target's copies as stale before they become visible, in case of an abort."""
+    """Mark the target's copies as stale before they become visible, in case the move is aborted."""
     COMPLETE = "complete"
     """Rebind the volumes, mark the source's copies as stale instead, and end the move."""
     ABORT = "abort"
@@ -293,7 +305,10 @@ class MoveStep(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class AdvanceMove:
-    """Apply a step. After the move's end, INSTALL and COMPLETE are refused, and others ignored."""
+    """Apply one step to a volume move.
+
+    If the move has already ended, INSTALL and COMPLETE are rejected and other steps are ignored.
+    """
 
     id: str
     step: MoveStep
@@ -301,7 +316,7 @@ class AdvanceMove:
 
 @dataclass(frozen=True, slots=True)
 class ForgetStaleCopy:
-    """Allow tasks to use a volume name on a node again."""
+    """Record that a node deleted its stale copy of a volume, so tasks may use the name again."""
 
     volume: str
     node: NodeId
@@ -324,4 +339,4 @@ CHANGES: tuple[type[Change], ...] = (
     ReleaseVolume,
     BeginMove, AdvanceMove, ForgetStaleCopy,
 )  # fmt: skip
-"""All kinds, in the order of their tags on the wire: append only."""
+"""All change types. The position of a type is its tag on the wire, so only append to this tuple."""

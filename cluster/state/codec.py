@@ -1,8 +1,8 @@
-"""Changes and snapshots as bytes: msgpack, typed on the way in (pure).
+"""Encodes transactions and snapshots as MessagePack, and decodes them with type checks (pure).
 
-A transaction is an array of [tag, change]; the tag is the position in `changes.CHANGES`. A snapshot
-is a map with the fields of `Snapshot`: a new one is written and read without a change here. Written
-by managers of this cluster only, so a mismatch is corruption.
+A transaction is an array of [tag, change] pairs, where the tag is the position in
+`changes.CHANGES`. A snapshot is a map of the fields of `Snapshot`, so a new field needs no change
+here. Only the cluster's managers write this data, so a decoding error indicates corruption.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from cluster.state.tasks import tasks_of
 class _StoredTask(Task):
     """A task whose spec is not decoded yet."""
 
-    spec: msgspec.Raw  # type: ignore[assignment]  # it never leaves this module
+    spec: msgspec.Raw  # type: ignore[assignment]  # private to this module
 
 
 _spec_decoder = msgspec.msgpack.Decoder(TaskSpec)
 _TAGS = {kind: tag for tag, kind in enumerate(CHANGES)}
 _MAP_32 = b"\xdf"
-"""Begins a MessagePack map with a 32-bit number of entries."""
+"""The MessagePack marker of a map with a 32-bit entry count."""
 _VALUES_PER_PART = 512
-"""Keeping a bytes object for each task would leave the heap fragmented."""
+"""Values joined into one chunk. A separate bytes object per task would fragment the heap."""
 _encoder = msgspec.msgpack.Encoder()
 _envelope = msgspec.msgpack.Decoder(list[tuple[int, msgspec.Raw]])
 _decoders = [msgspec.msgpack.Decoder(kind) for kind in CHANGES]
@@ -47,31 +47,31 @@ _table_decoders: dict[str, msgspec.msgpack.Decoder[Any]] = {
 
 
 class CorruptStateError(Exception):
-    """Bytes that no manager of this version can have written."""
+    """A transaction or snapshot cannot be decoded: it is corrupt or has an unknown format."""
 
 
 def encode_changes(changes: Sequence[Change]) -> bytes:
-    """Return a transaction as bytes."""
+    """Encode a transaction as MessagePack, for the Raft log."""
     return _encoder.encode([(_TAGS[type(change)], change) for change in changes])
 
 
 def decode_changes(data: bytes) -> tuple[Change, ...]:
-    """Return the transaction that `encode_changes` made `data` from.
+    """Decode a transaction that `encode_changes` produced.
 
     Raises:
-        CorruptStateError: it did not.
+        CorruptStateError: If `data` is not a valid transaction.
     """
     try:
         return tuple(_decoders[tag].decode(raw) for tag, raw in _envelope.decode(data))
     except (msgspec.MsgspecError, IndexError) as error:
-        raise CorruptStateError(f"a transaction cannot be read: {error}") from error
+        raise CorruptStateError(f"failed to decode Raft transaction: {error}") from error
 
 
 def encode_snapshot(snapshot: Snapshot) -> bytes:
-    """Return a snapshot as bytes.
+    """Encode a snapshot as one MessagePack map.
 
-    The result is one MessagePack map, encoded in small steps: a single call would hold the GIL for
-    tens of milliseconds. `bytes.join` releases it for large results.
+    The map is encoded in small steps, because a single call would hold the GIL for tens of
+    milliseconds. `bytes.join` releases the GIL for large results.
     """
     tables = fields(snapshot)
     parts = [_map_header(len(tables))]
@@ -96,28 +96,29 @@ def _map_header(entries: int) -> bytes:
 
 
 def decode_snapshot(data: bytes) -> Snapshot:
-    """Return the snapshot that `encode_snapshot` made `data` from.
+    """Decode a snapshot that `encode_snapshot` produced.
 
     Raises:
-        CorruptStateError: it did not.
+        CorruptStateError: If `data` is not a valid snapshot.
     """
     try:
         found: dict[str, Any] = {
             name: _table_decoders[name].decode(raw)
             for name, raw in _tables.decode(data).items()
-            if name in _table_decoders  # a later version may write more
+            if name in _table_decoders  # a later release may add tables
         }
         tasks = tasks_of(_with_specs(found.pop("tasks", {}).values()))
     except msgspec.MsgspecError as error:
-        raise CorruptStateError(f"a snapshot cannot be read: {error}") from error
+        raise CorruptStateError(f"failed to decode cluster state snapshot: {error}") from error
     return Snapshot(**found, tasks=tasks)
 
 
 def _with_specs(tasks: Iterable[_StoredTask]) -> Iterator[Task]:
-    """Yield the tasks; replicas share one spec, which is most of a task's objects."""
+    """Yield the tasks with their specs decoded. Equal specs share one object, to save memory."""
     decode = cache(_spec_decoder.decode)
     for task in tasks:
-        # Nobody else has the task yet. Building another costs as much as sharing specs saves.
+        # The task is not shared yet, so it is safe to mutate. Copying it would cost as much as
+        # sharing the specs saves.
         object.__setattr__(task, "spec", decode(bytes(task.spec)))
         object.__setattr__(task, "__class__", Task)
         yield task

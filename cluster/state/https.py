@@ -20,12 +20,12 @@ _CACHED_CERTIFICATES_MAX = 256
 
 
 def secrets_by_name(snapshot: Snapshot) -> dict[str, SecretOrConfig]:
-    """Return the cluster's secrets, without its configs."""
+    """Return the cluster's secrets, keyed by name. Configs are not included."""
     return {file.name: file for file in snapshot.files.values() if file.kind is FileKind.SECRET}
 
 
 def missing_secret(https: Https, secrets: Mapping[str, SecretOrConfig]) -> str | None:
-    """Return an error message if the certificate or the client CA is not among `secrets`."""
+    """Return an error message if the certificate or client CA secret is missing, otherwise None."""
     for option, name in (("tls", https.secret), ("client-ca", https.client_ca)):
         if name and name not in secrets:
             return f"secret {name} of label {LABEL}.{option} does not exist"
@@ -33,7 +33,7 @@ def missing_secret(https: Https, secrets: Mapping[str, SecretOrConfig]) -> str |
 
 
 def https_problem(spec: ServiceSpec, snapshot: Snapshot) -> str | None:
-    """Return an error message if the HTTPS settings of `spec` are unsafe in this cluster."""
+    """Return an error message if `spec` has a missing HTTPS secret or a hostname conflict."""
     if spec.https is None:
         return None
     return missing_secret(spec.https, secrets_by_name(snapshot)) or name_conflict(spec, snapshot)
@@ -51,7 +51,7 @@ def name_conflict(spec: ServiceSpec, snapshot: Snapshot) -> str | None:
     secrets = secrets_by_name(snapshot)
     for other, https in _other_services(spec, snapshot):
         if shared := sorted({*spec.https.names} & {*https.names}):
-            return f"{shared[0]} is the name of service {other} already"
+            return f"hostname {shared[0]} is already in use by service {other}"
         conflict = _h2_conflict(spec.name, spec.https, other, https, secrets)
         if conflict := conflict or _h2_conflict(other, https, spec.name, spec.https, secrets):
             return conflict
@@ -59,19 +59,25 @@ def name_conflict(spec: ServiceSpec, snapshot: Snapshot) -> str | None:
 
 
 def covers_other_service(names: Collection[str], spec: ServiceSpec, snapshot: Snapshot) -> bool:
-    """Return whether a certificate for `names` covers a hostname of a service other than `spec`."""
+    """Return whether a certificate would also be valid for a hostname of another service.
+
+    Args:
+        names: The DNS names in the certificate.
+        spec: The service that uses the certificate.
+        snapshot: The cluster state.
+    """
     own = spec.https.names if spec.https else ()
     return any(_overlap(names, own, https.names) for _, https in _other_services(spec, snapshot))
 
 
 def covers(names: Collection[str], hostname: str) -> bool:
-    """Return whether `names` has the hostname or its wildcard (RFC 9525, 6.3)."""
+    """Return whether `names` contains the hostname or a matching wildcard (RFC 9525, 6.3)."""
     return hostname in names or f"*.{hostname.partition('.')[2]}" in names
 
 
 @lru_cache(maxsize=_CACHED_CERTIFICATES_MAX)
 def certificate_names(pem: bytes) -> frozenset[str]:
-    """Return the DNS names of the first certificate, in lower case; none if it is unreadable."""
+    """Return the lowercase DNS names of the first certificate in `pem` (empty if invalid)."""
     from cryptography import x509  # noqa: PLC0415  (slow to import, and rarely needed)
 
     try:

@@ -1,4 +1,4 @@
-"""Finds who holds a port of the nodes: a service, or the nodes themselves (pure)."""
+"""Detects conflicts between published ports, and lists the ports of the cluster itself (pure)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from dataplane.plan import VXLAN_PORT
 
 
 def published_ports(service: Service) -> tuple[PortSpec, ...]:
-    """Return the ports that a service holds: those allocated, and those that its spec names."""
+    """Return a service's published ports: the allocated ones and those that its spec sets."""
     allocated = service.endpoint.ports if service.endpoint else ()
     return (*allocated, *(p for p in service.spec.ports if p.published_port))
 
@@ -21,10 +21,18 @@ def published_ports(service: Service) -> tuple[PortSpec, ...]:
 def clashing_port(
     snapshot: Snapshot, service_id: ServiceId, ports: Iterable[PortSpec]
 ) -> tuple[PortSpec, Service] | None:
-    """Return the first of `ports` that another service holds, with that service.
+    """Find a requested port that another service already publishes.
 
-    Swarm's rule: two host-mode ports never clash here (the scheduler keeps them on different
-    nodes); any other pair with the same protocol and number does.
+    As in Docker Swarm, two ports conflict if they have the same protocol and number, unless both
+    use host mode. The scheduler keeps such host-mode tasks on different nodes.
+
+    Args:
+        snapshot: The cluster state.
+        service_id: The requesting service, whose own ports are ignored.
+        ports: The requested ports.
+
+    Returns:
+        The first conflicting port and the service that publishes it, or None.
     """
     requested = [p for p in ports if p.published_port]
     if not requested:
@@ -40,7 +48,10 @@ def clashing_port(
 
 
 def can_roll_back(snapshot: Snapshot, service: Service) -> bool:
-    """Return whether a service can have its previous spec: all that it names is still there."""
+    """Return whether a service's previous spec can be restored.
+
+    Its networks, secrets and configs must still exist, and its published ports must be free.
+    """
     spec = service.previous_spec
     return (
         spec is not None
@@ -51,10 +62,14 @@ def can_roll_back(snapshot: Snapshot, service: Service) -> bool:
 
 
 def cluster_ports(snapshot: Snapshot, *, trusts_workers: bool = True) -> set[tuple[str, int]]:
-    """Return (protocol, port) of everything that the nodes say to each other.
+    """Return the (protocol, port) pairs that nodes use for control, gossip and overlay traffic.
 
-    Published, such a port would take the cluster's own new connections on every node.
-    Without `trusts_workers`, nonstandard gossip ports that only workers report are omitted.
+    Services must not publish these ports, because that would intercept the cluster's own new
+    connections on every node.
+
+    Args:
+        snapshot: The cluster state.
+        trusts_workers: If False, omit nonstandard gossip ports that only workers report.
     """
     cluster = snapshot.cluster
     held = {("udp", cluster.data_path_port if cluster is not None else VXLAN_PORT)}

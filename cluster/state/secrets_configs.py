@@ -1,4 +1,4 @@
-"""Applies changes of secrets and configs, or refuses them in Swarm's words (pure)."""
+"""Applies changes to secrets and configs, with Docker-compatible error messages (pure)."""
 
 from __future__ import annotations
 
@@ -28,10 +28,19 @@ def changed_files(
     services: Mapping[ServiceId, Service],
     index: int,
 ) -> dict[FileId, SecretOrConfig]:
-    """Return all secrets and configs after `change`, whose Raft index is `index`.
+    """Return the table of secrets and configs after one change.
+
+    Args:
+        files: The current secrets and configs, which are not modified.
+        change: The change to apply.
+        services: All services, to check that a deleted object is not in use.
+        index: Raft index of the change, which becomes the object's version.
 
     Raises:
-        Conflict, NotFound, OutOfSequence, FailedPrecondition: it is refused.
+        ConflictError: If the name is already in use.
+        NotFoundError: If the object to modify or delete does not exist.
+        OutOfSequenceError: If the object does not have the expected version.
+        FailedPreconditionError: If the object is in use, or the total size limit is exceeded.
     """
     if isinstance(change, PutFile):
         new = change.file
@@ -40,7 +49,7 @@ def changed_files(
         return {**files, new.id: replace(new, meta=replace(new.meta, version=index))}
     file = files.get(change.id)
     if file is None:
-        raise NotFoundError(f"there is no secret or config {change.id}")
+        raise NotFoundError(f"secret or config {change.id} not found")
     match change:
         case RelabelFile():
             if change.expect not in (None, file.meta.version):
@@ -64,7 +73,11 @@ def changed_files(
 
 
 def check_references(spec: TaskSpec, files: Files) -> None:
-    """Raise Invalid, in Swarm's words, for secrets or configs of a spec that are not there."""
+    """Check that all secrets and configs that a task spec refers to exist.
+
+    Raises:
+        InvalidArgumentError: If any are missing. The message is Docker-compatible.
+    """
     for kind, named in ((FileKind.SECRET, spec.secrets), (FileKind.CONFIG, spec.configs)):
         found = {file.id for r in named if (file := files.get(r.id)) and file.kind is kind}
         missing = [reference.name for reference in named if reference.id not in found]
@@ -76,7 +89,7 @@ def check_references(spec: TaskSpec, files: Files) -> None:
 
 
 def references(spec: TaskSpec) -> set[FileId]:
-    """Return the secrets and configs that a task needs."""
+    """Return the IDs of the secrets and configs that a task spec refers to."""
     return {reference.id for reference in (*spec.secrets, *spec.configs)}
 
 
@@ -95,8 +108,8 @@ def _check_free(kind: FileKind, name: str, files: Files) -> None:
 def _check_total_size(file: SecretOrConfig, files: Files) -> None:
     if sum(len(kept.data) for kept in files.values()) + len(file.data) > FILES_BYTES_MAX:
         raise FailedPreconditionError(
-            f"all secrets and configs together may have {FILES_BYTES_MAX >> 20} MiB: "
-            f"remove some to make room for {file.kind} {file.name}"
+            f"failed to create {file.kind} {file.name}: secrets and configs are limited to "
+            f"{FILES_BYTES_MAX >> 20} MiB in total; remove some unused ones first"
         )
 
 

@@ -24,35 +24,39 @@ _K = TypeVar("_K")
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The replicated state. The tables are never changed once they are in a snapshot."""
+    """The complete replicated state at one Raft index. Its tables must never be modified."""
 
     index: int = 0
-    """Raft index of the last change in it."""
+    """Raft index of the last transaction that was applied."""
     cluster: Cluster | None = None
     nodes: dict[NodeId, Node] = field(default_factory=dict[NodeId, Node])
     networks: dict[NetworkId, Network] = field(default_factory=dict[NetworkId, Network])
     services: dict[ServiceId, Service] = field(default_factory=dict[ServiceId, Service])
     tasks: Tasks = field(default_factory=partial(tasks_of, ()))
     files: dict[FileId, SecretOrConfig] = field(default_factory=dict[FileId, SecretOrConfig])
-    """Secrets and configs."""
+    """All secrets and configs, by ID."""
     removed: dict[NodeId, RemovedNode] = field(default_factory=dict[NodeId, RemovedNode])
-    """In the order of their removal; at most REMOVED_NODES_MAX."""
+    """Records of removed nodes, oldest first. At most `REMOVED_NODES_MAX` are kept."""
     certificates: dict[str, AcmeCertificate] = field(default_factory=dict[str, AcmeCertificate])
-    """For names on the web, by their `certificate_key`."""
+    """ACME certificates for HTTPS hostnames, by `certificate_key`."""
     volumes: dict[str, dict[str, VolumeBinding]] = field(
         default_factory=dict[str, dict[str, VolumeBinding]]
     )
-    """Bindings by volume name, then by owner."""
+    """Volume bindings by volume name, then by slot name (`VolumeBinding.owner`)."""
     moves: dict[str, VolumeMove] = field(default_factory=dict[str, VolumeMove])
     """Volume moves in progress, by ID."""
     stale_copies: dict[str, dict[NodeId, NodeId]] = field(
         default_factory=dict[str, dict[NodeId, NodeId]]
     )
-    """By volume name: each node on which a move left a copy, and the node with the current data."""
+    """Stale copies left by volume moves, as {volume: {node with the copy: node with the data}}."""
 
 
 def differing(before: Mapping[_K, object], after: Mapping[_K, object]) -> dict[_K, None]:
-    """Return the keys under which `after` has another object, or none any more, in its order."""
+    """Return the keys whose values were added, replaced or removed, comparing by identity.
+
+    Returns:
+        An ordered set: added and replaced keys in the order of `after`, then removed keys.
+    """
     if before is after:
         return {}
     if list(before) == list(after):  # the usual case needs no lookups

@@ -1,9 +1,8 @@
-"""The table of all tasks, which a change copies only the touched groups of (pure).
+"""The copy-on-write table of all tasks, indexed by ID, service and node (pure).
 
-There are tens of thousands of tasks, and most transactions change one. The table keeps them in
-groups: by service, by node, and by id to find one. A changed table has new groups where the changed
-tasks are, and shares all others with the table before; so whoever remembers a group sees by
-identity that nothing in it has changed.
+There can be tens of thousands of tasks, and most transactions change only one. The table therefore
+stores them in groups. A modified table has new copies of the affected groups and shares all others
+with its predecessor, so a caller can detect an unchanged group by identity.
 """
 
 from __future__ import annotations
@@ -16,22 +15,25 @@ from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.task import Task, TaskState
 
 _BUCKET_DIGITS = 2
-"""Digits of a task's id that choose its bucket: 1,296 buckets for random ids."""
+"""Number of trailing ID characters that select a task's bucket, which gives 1,296 buckets."""
 _K = TypeVar("_K", bound=Hashable)
 _T = TypeVar("_T")
 
 
 class Group(dict[TaskId, Task]):
-    """Tasks that have something in common, in the order in which they came to it.
+    """The tasks of one service, node or ID bucket, in insertion order.
 
-    Invariant: it does not change any more once its table is in a snapshot.
+    Invariant: a group is never modified once its table is part of a snapshot.
     """
 
     __slots__ = ("_derived",)
     _derived: dict[object, Any]
 
     def derive(self, function: Callable[[Group], _T]) -> _T:
-        """Return `function(self)`, which follows from these tasks alone: it is called only once."""
+        """Return `function(self)`, cached for the lifetime of this group.
+
+        The result of `function` must depend only on the group's tasks.
+        """
         try:
             return self._derived[function]  # type: ignore[no-any-return]
         except AttributeError:
@@ -46,7 +48,7 @@ NO_TASKS = Group()
 
 
 class Tasks(Mapping[TaskId, Task]):
-    """All tasks; iterated service by service."""
+    """An immutable mapping of all tasks by ID. Iteration is grouped by service."""
 
     __slots__ = ("buckets", "by_node", "by_service")
 
@@ -57,10 +59,10 @@ class Tasks(Mapping[TaskId, Task]):
         by_node: Mapping[NodeId | None, Group],
     ) -> None:
         self.buckets = buckets
-        """By the end of their ids, to find one."""
+        """The tasks grouped by the last characters of their ID, for lookups by ID."""
         self.by_service = by_service
         self.by_node = by_node
-        """Those that their node has been given; under None those that wait for one."""
+        """The tasks grouped by assigned node. The key None holds the unassigned tasks."""
 
     def __getitem__(self, task_id: TaskId) -> Task:
         return self.buckets[_bucket(task_id)][task_id]
@@ -73,12 +75,12 @@ class Tasks(Mapping[TaskId, Task]):
         return sum(map(len, self.by_service.values()))
 
     def values(self) -> ValuesView[Task]:
-        """Return the tasks themselves."""
+        """Return a view of all tasks, grouped by service."""
         return _Values(self)
 
 
 class _Values(ValuesView[Task]):
-    """Goes through the groups, where the base class looks each task up by its id."""
+    """A values view that iterates over the groups directly, instead of looking up each ID."""
 
     def __init__(self, tasks: Tasks) -> None:
         super().__init__(tasks)
@@ -90,7 +92,7 @@ class _Values(ValuesView[Task]):
 
 
 def tasks_of(tasks: Iterable[Task]) -> Tasks:
-    """Return a table of `tasks`, whose ids differ."""
+    """Build a task table from tasks with unique IDs."""
     buckets: defaultdict[str, Group] = defaultdict(Group)
     by_service: defaultdict[ServiceId, Group] = defaultdict(Group)
     by_node: defaultdict[NodeId | None, Group] = defaultdict(Group)
@@ -102,7 +104,7 @@ def tasks_of(tasks: Iterable[Task]) -> Tasks:
 
 
 class TasksDraft:
-    """The next table in the making."""
+    """A mutable builder for the next task table, which leaves the base table unmodified."""
 
     def __init__(self, base: Tasks) -> None:
         self._base = base
@@ -111,17 +113,17 @@ class TasksDraft:
         self._by_node = _Groups(base.by_node)
 
     def tasks(self) -> Tasks:
-        """Return what it has become; the very same table when nothing was changed."""
+        """Return the resulting table, which is the base table itself if nothing was changed."""
         if not self._buckets.is_changed:
             return self._base
         return Tasks(self._buckets.all, self._by_service.all, self._by_node.all)
 
     def get(self, task_id: TaskId) -> Task | None:
-        """Return a task as it is now."""
+        """Return the draft's current version of a task, or None if it does not exist."""
         return self._buckets.all.get(_bucket(task_id), NO_TASKS).get(task_id)
 
     def put(self, task: Task) -> None:
-        """Add a task, or replace the one with its id, which has the same service."""
+        """Add a task, or replace the task with the same ID, which must have the same service."""
         old = self.get(task.id)
         if old is not None and _assigned_node(old) != _assigned_node(task):
             self._by_node.remove(_assigned_node(old), task.id)
@@ -130,25 +132,25 @@ class TasksDraft:
         self._by_node.put(_assigned_node(task), task)
 
     def remove(self, task: Task) -> None:
-        """Forget a task."""
+        """Remove an existing task from the table and its indexes."""
         self._buckets.remove(_bucket(task.id), task.id)
         self._by_service.remove(task.service, task.id)
         self._by_node.remove(_assigned_node(task), task.id)
 
 
 class _Groups(Generic[_K]):
-    """Groups in the making: copies a group, and the table of groups, when it first changes it."""
+    """One index of a draft. It copies a group, and the mapping of groups, on the first write."""
 
     def __init__(self, base: Mapping[_K, Group]) -> None:
         self.all = base
         self._own: dict[_K, Group] = {}
-        """The groups that were copied."""
+        """The groups that have been copied and may be modified."""
         self._table: dict[_K, Group] = {}
-        """`all`, once it was copied."""
+        """The private copy of `all`, which is created on the first write."""
 
     @property
     def is_changed(self) -> bool:
-        """Whether it differs from the base."""
+        """Whether the index has been modified since the draft was created."""
         return self.all is self._table
 
     def put(self, key: _K, task: Task) -> None:
@@ -156,7 +158,7 @@ class _Groups(Generic[_K]):
         self._changeable(key)[task.id] = task
 
     def remove(self, key: _K, task_id: TaskId) -> None:
-        """Take a task out of the group `key`."""
+        """Remove a task from the group `key`, and delete the group if it becomes empty."""
         group = self._changeable(key)
         del group[task_id]
         if not group:
@@ -176,9 +178,8 @@ def _bucket(task_id: TaskId) -> str:
 
 
 def _assigned_node(task: Task) -> NodeId | None:
-    """Return the node that runs, or ran, `task`.
+    """Return the node to which the scheduler assigned the task, or None if it has not yet.
 
-    A global service's task has its node from the start, but is nothing to run before the scheduler
-    has seen it.
+    A global service's task has a node from its creation, but must not run before it is ASSIGNED.
     """
     return task.node if task.status.state >= TaskState.ASSIGNED else None

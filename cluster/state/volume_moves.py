@@ -25,7 +25,7 @@ def locked_nodes(snapshot: Snapshot, volume: str) -> set[NodeId]:
 
 
 def running_users(snapshot: Snapshot, move: VolumeMove) -> list[Task]:
-    """Return the tasks and containers that must end before the volumes are copied."""
+    """Return the tasks and containers that must stop before a move can copy its volumes."""
     return [
         task
         for node in (move.source, move.target)
@@ -37,10 +37,10 @@ def running_users(snapshot: Snapshot, move: VolumeMove) -> list[Task]:
 
 
 def apply_move(snapshot: Snapshot, change: c.BeginMove | c.AdvanceMove) -> Snapshot:
-    """Return the snapshot with new moves, bindings and stale copies.
+    """Apply a step of a volume move, and return the resulting snapshot.
 
     Raises:
-        Conflict: If the move cannot begin, or can no longer be completed.
+        ConflictError: If the move cannot begin, or can no longer be completed.
     """
     if isinstance(change, c.BeginMove):
         return _begin(snapshot, change.move)
@@ -69,18 +69,19 @@ def _begin(snapshot: Snapshot, move: VolumeMove) -> Snapshot:
             raise ConflictError(f"volume {volume} is already being moved")
         if move.source in snapshot.stale_copies.get(volume, {}):
             raise ConflictError(
-                f"the source has a stale copy of {volume}: see `hivewire volume ls`"
+                f"the source node has only a stale copy of volume {volume}: see `hivewire "
+                "volume ls`"
             )
     return _put(snapshot, move)
 
 
 def _require_exclusive(snapshot: Snapshot, move: VolumeMove | None) -> VolumeMove:
     if move is None:
-        raise ConflictError("the move's lease has expired")
+        raise ConflictError("the volume move was aborted, or its lease has expired")
     if not move.is_stopped or running_users(snapshot, move):
         raise ConflictError("a task is still using the volume")
     if move.source not in snapshot.nodes or move.target not in snapshot.nodes:
-        raise ConflictError("the source or the target was removed from the cluster")
+        raise ConflictError("the source or target node was removed from the cluster")
     return move
 
 

@@ -1,4 +1,4 @@
-"""Transactions: what they change, what they refuse, and that a refusal leaves no trace."""
+"""Tests of the effects of transactions, and that a rejected one changes nothing."""
 
 from __future__ import annotations
 
@@ -136,7 +136,9 @@ def test_names_are_unique() -> None:
         (PublishMode.HOST, PublishMode.HOST, False),
     ],
 )
-def test_published_ports(mine: PublishMode, other: PublishMode, *, clashes: bool) -> None:
+def test_published_ports_conflict_unless_both_use_host_mode(
+    mine: PublishMode, other: PublishMode, *, clashes: bool
+) -> None:
     snapshot = after(PutService(service(ports=(PortSpec("tcp", 80, 8080, mine),))))
     change = PutService(service("b", ServiceId("b"), ports=(PortSpec("tcp", 1, 8080, other),)))
 
@@ -149,7 +151,7 @@ def test_published_ports(mine: PublishMode, other: PublishMode, *, clashes: bool
         apply(snapshot, [change], 2)
 
 
-def test_allocated_port_is_taken_too() -> None:
+def test_dynamically_allocated_port_conflicts_with_an_explicit_one() -> None:
     allocated = Endpoint(ports=(PortSpec("tcp", 80, 30000),))
     snapshot = after(
         PutService(service(ports=(PortSpec("tcp", 80),))), AllocateService(WEB, allocated, 1)
@@ -167,7 +169,7 @@ def test_same_port_of_other_protocol_is_free() -> None:
     assert len(apply(snapshot, [change], 2).services) == 2
 
 
-def test_spec_version_moves_only_with_the_task_spec() -> None:
+def test_spec_version_increases_only_when_the_task_spec_changes() -> None:
     snapshot = after(PutService(service()))
     scaled = replace(snapshot.services[WEB].spec, replicas=7)
     snapshot = apply(snapshot, [PutService(Service(WEB, scaled))], 2)
@@ -180,7 +182,7 @@ def test_spec_version_moves_only_with_the_task_spec() -> None:
 UPDATING = UpdateStatus(UpdateState.UPDATING, 1.0, "update in progress")
 
 
-def test_the_status_of_an_update_leaves_a_newer_one_alone() -> None:
+def test_update_status_is_ignored_after_a_newer_update_began() -> None:
     snapshot = after(PutService(service()), SetUpdateStatus(WEB, UPDATING, None))
     assert snapshot.services[WEB].update_status == UPDATING
     assert snapshot.services[WEB].meta.version == 1
@@ -190,7 +192,7 @@ def test_the_status_of_an_update_leaves_a_newer_one_alone() -> None:
     assert apply(snapshot, [PutService(service()), late], 7).services[WEB].update_status is None
 
 
-def test_a_rollback_restores_the_previous_spec_unless_its_port_is_taken() -> None:
+def test_rollback_restores_the_previous_spec_unless_its_port_is_in_use() -> None:
     old = service(ports=(PortSpec("tcp", 80, 80),))
     new = replace(service(image="/srv/root"), previous_spec=old.spec)
     snapshot = after(PutService(new))
@@ -204,7 +206,7 @@ def test_a_rollback_restores_the_previous_spec_unless_its_port_is_taken() -> Non
     assert apply(snapshot, [other, rollback], 5).services[WEB].spec == new.spec
 
 
-def test_network_in_use_stays() -> None:
+def test_network_in_use_cannot_be_deleted() -> None:
     snapshot = after(PutNetwork(network()), PutService(service(networks=(NET,))))
     with pytest.raises(FailedPreconditionError, match="network n-shop is in use by service s-web"):
         apply(snapshot, [DeleteNetwork(NET)], 3)
@@ -215,18 +217,18 @@ def test_network_in_use_stays() -> None:
         apply(snapshot, [DeleteNetwork(NET)], 4)
 
 
-def test_service_needs_its_networks() -> None:
+def test_service_is_rejected_when_its_network_is_missing() -> None:
     with pytest.raises(NotFoundError, match="network n-shop not found"):
         after(PutService(service(networks=(NET,))))
 
 
-def test_task_walks_forward_only() -> None:
+def test_task_state_never_decreases() -> None:
     snapshot = after(
         PutTask(task()),
-        AssignTask(TASK, NODE, 2, 1.0),  # not PENDING yet: left alone
+        AssignTask(TASK, NODE, 2, 1.0),  # ignored, because the task is not PENDING yet
         AllocateTask(TASK, (), 1.0),
         AssignTask(TASK, NODE, 2, 2.0),
-        AssignTask(TASK, NodeId("node-2"), 3, 3.0),  # too late
+        AssignTask(TASK, NodeId("node-2"), 3, 3.0),  # ignored, because it is already assigned
         ReportStatus(TASK, NODE, TaskStatus(TaskState.RUNNING, 4.0)),
         ReportStatus(TASK, NODE, TaskStatus(TaskState.READY, 5.0)),
         ReportStatus(TASK, NodeId("node-2"), TaskStatus(TaskState.FAILED, 5.0)),
@@ -240,8 +242,8 @@ def test_task_walks_forward_only() -> None:
     assert found.desired_state is TaskState.SHUTDOWN
 
 
-def test_allocations_say_when_they_were_made() -> None:
-    """Who had an address, port or name last is told by Raft's order, not by anyone's clock."""
+def test_allocations_record_their_raft_index() -> None:
+    """Conflicts over an address, port or name are resolved by Raft order, not by clocks."""
     ports = Endpoint(ports=(PortSpec("tcp", 80, 30000),))
     snapshot = after(PutService(service()), PutTask(task()))
     snapshot = apply(snapshot, [AllocateService(WEB, ports, 1)], 5)
@@ -254,7 +256,7 @@ def test_allocations_say_when_they_were_made() -> None:
     assert snapshot.services[WEB].endpoint == replace(ports, allocation=5)
 
 
-def test_facts_about_absent_objects_are_ignored() -> None:
+def test_changes_to_missing_objects_are_ignored() -> None:
     snapshot = after(
         SetDesiredState(TASK, TaskState.SHUTDOWN),
         SetNodeState(NODE, NodeState.DOWN, "heartbeat failure"),
@@ -276,7 +278,7 @@ def cluster(validity_s: float) -> Cluster:
     return Cluster(ClusterId("c"), spec, b"", b"", JoinTokens("", ""), ())
 
 
-def test_a_removed_node_does_not_come_back() -> None:
+def test_removed_node_cannot_be_added_again() -> None:
     snapshot = after(PutNode(W1), DeleteNode(NODE, timestamp=5.0))
 
     until = 5.0 + NODE_CERTIFICATE_VALIDITY_S + CERTIFICATE_MARGIN_S
@@ -289,14 +291,14 @@ def test_a_removed_node_does_not_come_back() -> None:
     assert tables.keys() == {field.name for field in fields(Snapshot)}
 
 
-def test_a_removed_node_is_remembered_as_long_as_any_certificate_may_be_valid() -> None:
+def test_removed_node_is_recorded_while_any_certificate_may_be_valid() -> None:
     year_s, month_s, hour_s = 365 * 86400.0, 30 * 86400.0, 3600.0
     specs = [PutCluster(cluster(s)) for s in (hour_s, year_s, month_s, hour_s)]
     removed = after(*specs, PutNode(W1), DeleteNode(NODE, timestamp=1.0)).removed
     assert removed[NODE].until == 1.0 + year_s + CERTIFICATE_MARGIN_S
 
 
-def test_removed_nodes_are_forgotten_once_expired_or_too_many() -> None:
+def test_removal_records_are_dropped_when_expired_or_over_the_limit() -> None:
     count = REMOVED_NODES_MAX + 2
     nodes = [replace(W1, id=NodeId(f"n{n}"), index=n + 1) for n in range(count)]
     snapshot = apply(Snapshot(), [PutNode(node) for node in nodes], 1)
@@ -324,7 +326,7 @@ def test_logs_and_snapshots_of_an_older_version_are_read() -> None:
 
 def test_node_index_is_unique() -> None:
     node = Node(NODE, NodeSpec(Role.WORKER), NodeDescription("w1"), index=1)
-    with pytest.raises(ConflictError, match="node index 1 is taken"):
+    with pytest.raises(ConflictError, match="node index 1 is already in use"):
         after(PutNode(node), PutNode(replace(node, id=NodeId("node-2"))))
 
 
@@ -341,7 +343,7 @@ def test_codecs_round_trip() -> None:
     assert decode_snapshot(encode_snapshot(snapshot)) == snapshot
 
 
-def test_a_changed_service_begins_a_new_update_whatever_came_of_the_last() -> None:
+def test_service_change_resets_the_update_status() -> None:
     snapshot = after(PutService(service()), SetUpdateStatus(WEB, UPDATING, None))
     changed = replace(snapshot.services[WEB], spec=service(image="/srv/root").spec)
     assert apply(snapshot, [PutService(changed)], 9).services[WEB].update_status is None

@@ -1,4 +1,4 @@
-"""A replica that waits with its snapshots has the same state as one transaction after another."""
+"""Tests that a replica that batches changes in a draft matches sequential application."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from cluster.store.replica import Replica, read_outcome
 
 
 def random_change(rng: Random) -> Change:
-    """Return any change of few objects, so that many are refused."""
+    """Return a random change to one of a few objects, so that many changes are rejected."""
     name = f"x{rng.randrange(3)}"
     other = f"x{rng.randrange(3)}"
     node, network = NodeId(name), NetworkId(name)
@@ -76,7 +76,7 @@ def random_change(rng: Random) -> Change:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_one_after_another(seed: int) -> None:
+def test_replica_matches_sequential_application(seed: int) -> None:
     rng = Random(seed)
     replica, expected = Replica(), Snapshot()
     seen: list[tuple[Snapshot, dict[str, object]]] = []
@@ -104,9 +104,9 @@ def test_one_after_another(seed: int) -> None:
     assert replica.snapshot() == expected
     assert 0 < refused < 190
     for snapshot, copied in seen:
-        assert _copied(snapshot) == copied, "what was seen does not change"
+        assert _copied(snapshot) == copied, "a returned snapshot was modified"
 
 
 def _copied(snapshot: Snapshot) -> dict[str, object]:
-    """Return the tables of a snapshot as they are now."""
+    """Return a shallow copy of each table in the snapshot."""
     return {f.name: copy(getattr(snapshot, f.name)) for f in fields(snapshot)}

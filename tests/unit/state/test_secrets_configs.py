@@ -1,4 +1,4 @@
-"""Secrets and configs in the replicated state: unique, bounded, kept while services use them."""
+"""Tests of secrets and configs in the replicated state: names, size limit and references."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def service(name: str, *secrets: str, config: str = "") -> PutService:
     return PutService(Service(ServiceId(name), ServiceSpec(name, task)))
 
 
-def test_names_are_unique_among_a_kind() -> None:
+def test_names_are_unique_within_a_kind() -> None:
     state = after(PutFile(SECRET), PutFile(CONFIG))
     assert [file.meta.version for file in state.files.values()] == [1, 2]
     again = SecretOrConfig(FileId("s2"), FileKind.SECRET, "key", b"other")
@@ -52,7 +52,7 @@ def test_names_are_unique_among_a_kind() -> None:
         apply(state, [PutFile(again)], 3)
 
 
-def test_a_secret_stays_while_services_use_it() -> None:
+def test_secret_in_use_cannot_be_deleted() -> None:
     state = after(PutFile(SECRET), service("web", "s1"), service("api", "s1"))
     with pytest.raises(FailedPreconditionError, match=r"'key' is in use .* services: api, web"):
         apply(state, [DeleteFile(SECRET.id)], 4)
@@ -60,13 +60,13 @@ def test_a_secret_stays_while_services_use_it() -> None:
     assert apply(state, [*gone, DeleteFile(SECRET.id)], 4).files == {}
 
 
-def test_a_service_needs_its_secrets_and_configs() -> None:
+def test_service_is_rejected_when_a_secret_or_config_is_missing() -> None:
     for wrong in (service("web", "s2"), service("web", config="s1")):
         with pytest.raises(InvalidArgumentError, match="not found: key"):
             after(PutFile(SECRET), wrong)
 
 
-def test_names_and_labels_may_change_and_data_never() -> None:
+def test_relabel_changes_name_and_labels_but_not_data() -> None:
     state = after(PutFile(SECRET))
     renamed = apply(state, [RelabelFile(SECRET.id, "old", {}, 2.0, "key", expect=1)], 2)
     file = renamed.files[SECRET.id]
@@ -75,7 +75,7 @@ def test_names_and_labels_may_change_and_data_never() -> None:
         apply(renamed, [RelabelFile(SECRET.id, "old", {}, 3.0, expect=1)], 3)
 
 
-def test_there_is_room_for_so_much() -> None:
+def test_total_size_of_secrets_and_configs_is_limited() -> None:
     many = FILES_BYTES_MAX // CONFIG_BYTES_MAX
     files = [
         SecretOrConfig(FileId(f"c{n}"), FileKind.CONFIG, f"c{n}", bytes(CONFIG_BYTES_MAX))
@@ -86,5 +86,5 @@ def test_there_is_room_for_so_much() -> None:
         apply(full, [PutFile(files[-1])], 2)
 
 
-def test_no_text_shows_the_data() -> None:
+def test_repr_omits_secret_data() -> None:
     assert "hush" not in f"{after(PutFile(SECRET))} {PutFile(SECRET)!r}"

@@ -1,4 +1,4 @@
-"""Tables are compared by identity, and a restored snapshot shares what is equal."""
+"""Tests that tables are compared by identity, and that a restored snapshot shares equal specs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ tables = st.dictionaries(st.integers(0, 4), st.integers(0, 1))
 
 
 @given(tables, tables)
-def test_differing(old: dict[int, int], new: dict[int, int]) -> None:
+def test_differing_returns_added_replaced_and_removed_keys(
+    old: dict[int, int], new: dict[int, int]
+) -> None:
     before, after = ({key: VERSIONS[key][v] for key, v in t.items()} for t in (old, new))
     assert list(differing(before, after)) == [k for k in new | old if old.get(k) != new.get(k)]
 
