@@ -1,7 +1,6 @@
-"""One manager's copy of the replicated state, and the way to change it.
+"""A manager's local copy of the replicated state, and the interface for changing it.
 
 Modules:
-    proposer: Changes -> consensus -> their outcome.
-    replica: One manager's copy of the replicated state: the latest snapshot, and waking those who
-        watch it.
+    proposer: Submits transactions to the consensus layer and returns their results.
+    replica: A manager's local copy of the replicated state, with change notifications.
 """

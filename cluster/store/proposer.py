@@ -1,4 +1,4 @@
-"""Changes -> consensus -> their outcome."""
+"""Submits transactions to the consensus layer and returns their results."""
 
 from __future__ import annotations
 
@@ -11,35 +11,40 @@ from cluster.state.codec import encode_changes
 from cluster.store.replica import read_outcome
 
 COMMAND_BYTES_MAX = 1280 * 1024
-"""Largest transaction that consensus takes (`consensus.config`)."""
+"""Maximum size of an encoded transaction that Raft accepts (see `consensus.config`)."""
 
 
 class Consensus(Protocol):
-    """What orders commands; on any manager."""
+    """The interface through which any manager appends commands to the replicated log."""
 
     async def propose(self, command: bytes) -> bytes:
-        """Return the outcome of `command` once it is committed and applied here or at the leader.
+        """Replicate a command, apply it exactly once, and return its encoded result.
 
-        Applied exactly once. Raises Unavailable when that cannot be known in time.
+        The call returns once the command is committed and applied on this manager or on the leader.
+
+        Raises:
+            UnavailableError: If the result is not known before the timeout.
         """
         ...
 
 
 class Proposer:
-    """Changes the replicated state."""
+    """Submits transactions that modify the replicated state."""
 
     def __init__(self, consensus: Consensus) -> None:
         self._consensus = consensus
 
     async def propose(self, changes: Sequence[Change]) -> int:
-        """Apply `changes` as one transaction and return its Raft index.
+        """Commit `changes` as one transaction and return its Raft index.
 
         Raises:
-            ClusterError: refused (nothing has changed), or Unavailable (the outcome is unknown).
+            UnavailableError: If it is unknown whether the transaction was committed.
+            ClusterError: If the transaction is rejected or too large. Nothing was changed.
         """
         command = encode_changes(changes)
         if len(command) > COMMAND_BYTES_MAX:
             raise InvalidArgumentError(
-                f"the request needs {len(command)} bytes; at most {COMMAND_BYTES_MAX} are allowed"
+                f"request too large: it needs {len(command)} bytes in the Raft log, but at "
+                f"most {COMMAND_BYTES_MAX} are allowed"
             )
         return read_outcome(await self._consensus.propose(command))

@@ -1,11 +1,11 @@
-"""One manager's copy of the replicated state: the latest snapshot, and waking those who watch it.
+"""A manager's local copy of the replicated state, with change notifications.
 
-Consensus drives it: `apply` with each committed command, in order, `dump` and `restore` for
-compaction. Most transactions are one status of one task, and come in batches: a new snapshot is
-made only when someone looks, not one (and a copy of all tasks) for each.
+The consensus layer calls `apply` with each committed command in order, and `dump` and `restore` for
+log compaction. Most transactions update the status of one task and arrive in batches. They are
+accumulated in a draft, and a new snapshot is built only when a reader requests one.
 
-Invariants: `apply` never raises, a refused transaction is an answer, not an error; what `snapshot`
-has returned does not change.
+Invariants: `apply` reports a rejected transaction in its result instead of raising. A snapshot that
+was returned never changes.
 """
 
 from __future__ import annotations
@@ -33,22 +33,22 @@ _decode = msgspec.msgpack.Decoder(tuple[str, str, int]).decode
 
 
 class Replica:
-    """A state machine for consensus, and a store to look at for everyone else."""
+    """The Raft state machine, from which other components read snapshots of the cluster state."""
 
     def __init__(self) -> None:
         self._snapshot = Snapshot()
         self._draft: SnapshotDraft | None = None
-        """What was applied since `_snapshot`."""
+        """The changes applied since `_snapshot` was built, if any."""
         self._watchers: set[asyncio.Event] = set()
 
     def snapshot(self) -> Snapshot:
-        """Return the state as of the last command applied here."""
+        """Return the cluster state as of the last command that this manager has applied."""
         if self._draft is not None:
             self._snapshot, self._draft = self._draft.snapshot(), None
         return self._snapshot
 
     def apply(self, index: int, command: bytes) -> bytes:
-        """Apply one committed command and return its encoded outcome (see `read_outcome`)."""
+        """Apply one committed command and return its encoded result (see `read_outcome`)."""
         try:
             self._apply(index, decode_changes(command))
         except ClusterError as error:
@@ -59,21 +59,21 @@ class Replica:
         return _encode(("", "", index))
 
     def dump(self) -> Callable[[], bytes]:
-        """Return what encodes the whole state as it is now; it may run later, and in a thread."""
+        """Return a function that encodes the current state. It may run later, in a thread."""
         return partial(encode_snapshot, self.snapshot())
 
     def restore(self, data: bytes) -> None:
-        """Become what was encoded.
+        """Replace the state with an encoded snapshot, and notify the watchers.
 
         Raises:
-            CorruptStateError: `data` is something else.
+            CorruptStateError: If `data` is not a valid snapshot.
         """
         self._snapshot, self._draft = decode_snapshot(data), None
         self._wake()
 
     @contextmanager
     def watch(self) -> Generator[asyncio.Event]:
-        """Lend an event that every change sets; it says that something changed, not what."""
+        """Yield an event that is set whenever the state changes. The caller must clear it."""
         changed = asyncio.Event()
         self._watchers.add(changed)
         try:
@@ -94,10 +94,10 @@ class Replica:
 
 
 def read_outcome(outcome: bytes) -> int:
-    """Return the Raft index of a command that was applied.
+    """Decode the result of `Replica.apply` and return the Raft index of the applied command.
 
     Raises:
-        ClusterError: it was refused; nothing has changed.
+        ClusterError: If the command was rejected. Nothing was changed.
     """
     kind, message, index = _decode(outcome)
     if kind:
