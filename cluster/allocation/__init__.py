@@ -1,13 +1,14 @@
-"""Signed endpoint records: what the managers allow a node to publish of each task (pure).
+"""Signed endpoint records, which authorize a node to publish its tasks in gossip (pure).
 
-A manager composes the record of a task in every scope (addresses, names, ports), signs it with the
-cluster's allocation key for the one node that runs the task, and sends both with the node's
-assignment. The node adds nothing but the phase; every other node checks the token before it
-believes anything.
+For each gossip scope of a task, a manager builds a record with the task's addresses, names and
+ports. It signs the record with the cluster's allocation key, for the one node that runs the task,
+and sends both in that node's assignment. The node adds only the task's phase. All other nodes
+verify the signature before they use the record.
 
 Modules:
-    build: Composes the records that a node may publish of one task, one for each scope (pure).
-    issue: Signs a task's records on the managers, once for as long as nothing changes (pure).
-    records: Encodes and decodes endpoint records, as nodes publish them in gossip (pure).
-    tokens: Allocation tokens: Ed25519 signatures of the managers (pure).
+    build: Builds the endpoint records that a node may publish for a task, one per gossip scope
+        (pure).
+    issue: Signs the endpoint records of tasks on a manager, and caches the results (pure).
+    records: Encodes and decodes the endpoint records that nodes publish in gossip (pure).
+    tokens: Allocation tokens: the managers' Ed25519 signatures of endpoint records (pure).
 """

@@ -1,7 +1,7 @@
-"""Composes the records that a node may publish of one task, one for each scope (pure).
+"""Builds the endpoint records that a node may publish for a task, one per gossip scope (pure).
 
-Invariants: no record is longer than gossip carries; a record says nothing that depends on time or
-on anyone else's records.
+Invariants: no record exceeds gossip's size limit. A record depends neither on the time nor on other
+records.
 """
 
 from __future__ import annotations
@@ -37,9 +37,16 @@ _PROTOCOLS = frozenset(Protocol)
 def gateway_address(
     task: Task, networks: Mapping[NetworkId, Network], subnet: IPv4Network
 ) -> Address | None:
-    """Return the task's address in `subnet`, its node's gateway subnet.
+    """Return the address that a task uses for egress and published ports.
 
-    None: it has none, or all its networks are internal, or it is on `host` or `none`.
+    Args:
+        task: The task.
+        networks: The known networks, by ID.
+        subnet: The gateway subnet of the task's node.
+
+    Returns:
+        The task's address in `subnet`. None if it has not been assigned one, is attached only to
+        internal networks, or uses the `host` or `none` network.
     """
     own = task.spec.options.network
     if not task.gateway_host or own in (NodeNetwork.HOST, NodeNetwork.NONE):
@@ -51,7 +58,7 @@ def gateway_address(
 
 
 def published_ports(ports: Iterable[PortSpec], mode: PublishMode) -> tuple[RecordPort, ...]:
-    """Return those of `ports` that are published in `mode`, sorted, without duplicates."""
+    """Return the ports that are published in `mode`, sorted and without duplicates."""
     return tuple(
         sorted(
             {
@@ -74,7 +81,14 @@ def ingress_ports(service: ServiceInfo) -> tuple[RecordPort, ...]:
 def build_records(
     task: Task, service: ServiceInfo, networks: Mapping[NetworkId, Network], subnet: IPv4Network
 ) -> Iterator[tuple[RecordKey, EndpointRecord]]:
-    """Yield the records of `task` on the node with this gateway subnet, and where they belong."""
+    """Yield the endpoint records of a task, each with the scope and key to publish it under.
+
+    Args:
+        task: The task, with its hostname template expanded.
+        service: The task's service.
+        networks: The known networks, by ID.
+        subnet: The gateway subnet of the task's node.
+    """
     bare = EndpointRecord(
         task=task.id,
         task_name=task_name(task),

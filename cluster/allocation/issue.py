@@ -1,6 +1,6 @@
-"""Signs a task's records on the managers, once for as long as nothing changes (pure).
+"""Signs the endpoint records of tasks on a manager, and caches the results (pure).
 
-Invariant: the same replicated state gives the same allocations, byte for byte, on every manager.
+Invariant: the same replicated state produces byte-identical records on every manager.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from cluster.model.templates import with_hostname
 from dataplane.addressing import gateway_subnet
 
 ISSUED_MAX = 50_000
-"""Tasks whose allocations are remembered; beyond that, the oldest are signed again."""
+"""Maximum number of tasks in the cache. Evicted entries are signed again when they are needed."""
 _PRUNE_AT_GROWTH = 1.5
 _NO_STATUS = TaskStatus()
 _NO_META = Meta()
@@ -31,7 +31,7 @@ _NO_META = Meta()
 
 @dataclass(frozen=True, slots=True)
 class _Basis:
-    """Everything that a task's allocations follow from."""
+    """All inputs that determine a task's signed records."""
 
     cluster: ClusterId
     key: AllocationKey
@@ -40,21 +40,21 @@ class _Basis:
     task: Task
     service: ServiceInfo
     internal: tuple[bool, ...]
-    """Of the task's networks."""
+    """For each of the task's networks, whether it is internal."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Issued:
-    """The allocations of one task."""
+    """The cache entry for one task."""
 
     sources: tuple[object, ...]
-    """What was given last. It is mostly the very same the next time, which is quick to see."""
+    """The arguments of the last call. They are usually the same objects, which compare quickly."""
     basis: _Basis
     allocations: tuple[Allocation, ...]
 
 
 class Issuer:
-    """Makes allocations; remembers what it made."""
+    """Builds and signs endpoint records, and caches them until their inputs change."""
 
     def __init__(self) -> None:
         self._signer: tuple[ClusterId, AllocationKey, Signer] | None = None
@@ -78,7 +78,15 @@ class Issuer:
         service: ServiceInfo,
         networks: Mapping[NetworkId, Network],
     ) -> tuple[Allocation, ...]:
-        """Return what `node` may publish of its `task`; nothing while the cluster has no key."""
+        """Return the signed endpoint records that a node may publish for one of its tasks.
+
+        Args:
+            cluster: Provides the signing key. If it has none yet, the result is empty.
+            node: The node that runs the task.
+            task: The task.
+            service: The task's service.
+            networks: The known networks, by ID.
+        """
         if not cluster.allocation_keys:
             return ()
         attached = tuple(networks.get(a.network) for a in task.attachments)

@@ -1,12 +1,11 @@
-"""Encodes and decodes endpoint records, as nodes publish them in gossip (pure).
+"""Encodes and decodes the endpoint records that nodes publish in gossip (pure).
 
-In every scope a node publishes one record per endpoint, under the task's id. A record is the body,
-which the managers have composed and signed, their token, and a phase, which is the node's own to
-say.
+In each scope, a node publishes one record per endpoint, keyed by the task ID. A record consists of
+a body built by the managers, their signature (the token), and a phase that the node sets.
 
-Wire: msgpack arrays; later versions may append fields, which this one ignores. Functions ending in
-`_untrusted` take bytes from the network: they return a value or raise MalformedRecord, nothing
-else.
+Records are MessagePack arrays. Later releases may append fields, which this one ignores. Functions
+whose names end in `_untrusted` accept bytes from the network, and raise no exception other than
+`MalformedRecordError`.
 """
 
 from __future__ import annotations
@@ -26,47 +25,47 @@ from dataplane.addressing import Address
 from dataplane.plan import Protocol
 
 RECORD_BYTES_MAX = 1024
-"""Gossip carries no longer values."""
+"""Maximum size of an encoded record, which equals gossip's limit for values."""
 BODY_BYTES_MAX = 944
-"""What is left beside phase, token and framing."""
+"""Maximum size of a record's body: `RECORD_BYTES_MAX` minus the phase, token and framing."""
 PORTS_MAX = 48
-"""Ports per record; a task with more of them has several records."""
+"""Maximum number of ports per record. A task with more ports has several records."""
 ALIASES_MAX = 64
 INGRESS_SCOPE = "ingress"
-"""Scope of published ports, which every node attaches to. The other scopes are network ids."""
+"""The gossip scope for published ports, which every node joins. Other scopes are network IDs."""
 _KIND = 1
 _NAME = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9_.-]{0,189}[A-Za-z0-9_])?")
 
 
 class MalformedRecordError(Exception):
-    """Bytes from another node that are no record; they are ignored and counted."""
+    """A gossip record from another node is invalid. The receiver counts and ignores it."""
 
 
 class Phase(IntEnum):
-    """What an endpoint may be used for."""
+    """The lifecycle phase of an endpoint, which determines whether it receives new connections."""
 
     STARTING = 0
-    """It has its address, so replies must reach it; nobody connects to it."""
+    """The task has an address and must receive replies, but gets no incoming connections yet."""
     SERVING = 1
     DRAINING = 2
-    """It is about to stop: reachable, but no node may give it new connections."""
+    """The task is about to stop. It is still reachable, but must not get new connections."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class RecordKey:
-    """Where a record is published."""
+    """The gossip scope and key under which an endpoint record is published."""
 
     scope: str
     key: str
 
 
 PUBLISHED_BY_HOSTNAME = 0
-"""As a published port: the task is reached by its service's names on the web."""
+"""The value of `RecordPort.published` for a port that is reached through the HTTPS proxy."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class RecordPort:
-    """A published port and the port of the sandbox behind it."""
+    """A published port and the task port to which it is forwarded."""
 
     protocol: Protocol
     published: int
@@ -75,21 +74,28 @@ class RecordPort:
 
 @dataclass(frozen=True, slots=True)
 class EndpointRecord:
-    """One task in one scope. In a network's scope it has an address; in `ingress`, ports."""
+    """Describes how to reach one task within one gossip scope.
+
+    A record in a network's scope has the task's address. A record in `ingress` has its published
+    ports.
+    """
 
     task: TaskId
     task_name: str
     service: ServiceId
     service_name: str
     phase: Phase = Phase.STARTING
-    """Not part of the body."""
+    """The task's lifecycle phase. The node sets it, so it is not part of the signed body."""
     allocation: int = 0
-    """Raft index: of two tasks that claim one address, the later allocation is right."""
+    """Raft index of the address allocation. The higher index wins an address conflict."""
     service_allocation: int = 0
-    """Likewise of two services that claim one name, virtual IP or published port."""
+    """Raft index of the service allocation. The higher index wins a name, VIP or port conflict."""
     mode: EndpointMode = EndpointMode.VIP
     address: Address | None = None
-    """None: in the scope `ingress`. Its MAC follows from it (`dataplane.addressing`)."""
+    """The task's overlay IP address, or None in the `ingress` scope.
+
+    The MAC address is derived from it (see `dataplane.addressing`).
+    """
     vip: Address | None = None
     aliases: tuple[str, ...] = ()
     hostname: str = ""
@@ -98,13 +104,13 @@ class EndpointRecord:
 
     @property
     def is_standalone(self) -> bool:
-        """Whether the task is a container without a service, whose names its node chose."""
+        """Whether the task is a standalone container, whose names were chosen by its node."""
         return str(self.service) == str(self.task)
 
 
 @dataclass(frozen=True, slots=True)
 class SignedRecord:
-    """A record whose body nobody has looked at."""
+    """A received endpoint record whose body has not been verified or decoded yet."""
 
     phase: Phase
     body: bytes
@@ -148,30 +154,38 @@ _body_decoder = msgspec.msgpack.Decoder(_Body)
 
 
 def encode(phase: Phase, body: bytes, token: bytes) -> bytes:
-    """Return the wire form of a record."""
+    """Encode an endpoint record for publication in gossip.
+
+    Args:
+        phase: The task's current lifecycle phase.
+        body: The record's body, from `encode_body`.
+        token: The managers' signature of the body.
+    """
     return _encoder.encode(_Wire(_KIND, phase, body, token))
 
 
 def decode_untrusted(data: bytes) -> SignedRecord:
-    """Return the record in `data`, its body as it is.
+    """Split a received record into its phase, body and token, without verifying the body.
 
     Raises:
-        MalformedRecord: it is none.
+        MalformedRecordError: If `data` is not an endpoint record.
     """
     wire = unpack_untrusted(data, _decoder)
     if wire.kind != _KIND:
-        raise MalformedRecordError(f"kind {wire.kind}")
+        raise MalformedRecordError(f"unexpected record kind {wire.kind}: expected {_KIND}")
     return SignedRecord(wire.phase, wire.body, wire.token)
 
 
 def unpack_untrusted(data: bytes, decoder: msgspec.msgpack.Decoder[_T]) -> _T:
-    """Return what `decoder` finds in a gossip record.
+    """Decode a received gossip record with `decoder`, after checking its size.
 
     Raises:
-        MalformedRecord: it is too long, or something else.
+        MalformedRecordError: If `data` is too long or does not match the decoder's type.
     """
     if len(data) > RECORD_BYTES_MAX:
-        raise MalformedRecordError(f"{len(data)} bytes")
+        raise MalformedRecordError(
+            f"record of {len(data)} bytes exceeds the limit of {RECORD_BYTES_MAX}"
+        )
     try:
         return decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
@@ -179,7 +193,7 @@ def unpack_untrusted(data: bytes, decoder: msgspec.msgpack.Decoder[_T]) -> _T:
 
 
 def encode_body(record: EndpointRecord) -> bytes:
-    """Return all of `record` but its phase; how long it is, is for the caller to look at."""
+    """Encode all fields of a record except its phase. The caller must enforce `BODY_BYTES_MAX`."""
     return _encoder.encode(
         _Body(
             task=record.task,
@@ -200,15 +214,15 @@ def encode_body(record: EndpointRecord) -> bytes:
 
 
 def is_name(text: str) -> bool:
-    """Return whether something may be called so in a record."""
+    """Return whether `text` is allowed as a name, alias or hostname in an endpoint record."""
     return _NAME.fullmatch(text) is not None
 
 
 def decode_body_untrusted(body: bytes, phase: Phase) -> EndpointRecord:
-    """Return the record with this body and phase.
+    """Decode and validate a record's body, and combine it with the given phase.
 
     Raises:
-        MalformedRecord: the body is none.
+        MalformedRecordError: If the body cannot be decoded or contains an invalid name.
     """
     try:
         record = decode_body(body, phase)
@@ -216,14 +230,16 @@ def decode_body_untrusted(body: bytes, phase: Phase) -> EndpointRecord:
         raise MalformedRecordError(str(error)) from error
     required = (record.task, record.task_name, record.service, record.service_name)
     if not all(map(_NAME.fullmatch, (*required, *record.aliases))):
-        raise MalformedRecordError("a name is empty, or has characters that no name has")
+        raise MalformedRecordError(
+            "a name or alias in the record is empty or contains invalid characters"
+        )
     if record.hostname and not _NAME.fullmatch(record.hostname):
-        raise MalformedRecordError("the host name has characters that no name has")
+        raise MalformedRecordError("the hostname in the record contains invalid characters")
     return record
 
 
 def decode_body(body: bytes, phase: Phase) -> EndpointRecord:
-    """Return the record with this phase and a body that a manager of this cluster made."""
+    """Decode a trusted body from one of the cluster's managers, and combine it with the phase."""
     wire = _body_decoder.decode(body)
     return EndpointRecord(
         task=TaskId(wire.task),

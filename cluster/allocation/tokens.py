@@ -1,11 +1,11 @@
-"""Allocation tokens: Ed25519 signatures of the managers (pure).
+"""Allocation tokens: the managers' Ed25519 signatures of endpoint records (pure).
 
-A token covers a domain, the cluster, the node that may publish, where (scope and key) and every
-byte of the record but its phase. Ed25519 is deterministic (RFC 8032): all managers make the same
-token, so nothing changes when another one sends it again.
+A token covers a domain separator, the cluster ID, the publishing node, the gossip scope and key,
+and the record's body. It does not cover the phase. Ed25519 is deterministic (RFC 8032), so all
+managers produce the same token, and a change of manager causes no update.
 
-The first key signs, all are accepted. So a key can be replaced in three steps, each known to every
-node before the next: accept the new one, sign with it, drop the old one.
+The first key signs, and all keys are accepted. A key can therefore be rotated in three steps, each
+of which must reach every node before the next: accept the new key, sign with it, drop the old key.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from cluster.model.cluster import AllocationKey
 from cluster.model.ids import ClusterId, NodeId
 
 DOMAIN = "hivewire allocation v1"
-"""No other use of the key signs anything that begins so."""
+"""The domain separator. No other message signed with an allocation key may start with it."""
 SECRET_BYTES = 32
 PUBLIC_BYTES = 32
 TOKEN_BYTES = 64
@@ -30,36 +30,51 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def new_key(secret: bytes) -> AllocationKey:
-    """Return the key pair of `secret`: 32 bytes of `secrets.token_bytes` or as good."""
+    """Derive an Ed25519 key pair from `secret`, which must be 32 cryptographically random bytes."""
     key = Ed25519PrivateKey.from_private_bytes(secret)
     return AllocationKey(key.public_key().public_bytes_raw(), secret)
 
 
 class Signer:
-    """Signs for one cluster with one key."""
+    """Signs endpoint records with one of a cluster's allocation keys."""
 
     def __init__(self, cluster: ClusterId, key: AllocationKey) -> None:
         self._cluster = cluster
         self._key = Ed25519PrivateKey.from_private_bytes(key.secret)
 
     def allocate(self, node: NodeId, scope: str, key: str, body: bytes) -> Allocation:
-        """Return the proof that `node` may publish `body` there."""
+        """Sign an endpoint record, which authorizes one node to publish it.
+
+        Args:
+            node: The node that may publish the record.
+            scope: The gossip scope: a network ID or `ingress`.
+            key: The record's key within the scope.
+            body: The encoded record.
+        """
         token = self._key.sign(_statement(self._cluster, node, scope, key, body))
         return Allocation(scope, key, body, token)
 
 
 @dataclass(frozen=True, slots=True)
 class Verifier:
-    """Knows whom to believe in one cluster; with no key, nobody."""
+    """Verifies the signatures of endpoint records. Without any keys, it rejects every record."""
 
     cluster: ClusterId
     keys: tuple[bytes, ...]
-    """Public halves of the managers' allocation keys; others' bytes raise ValueError when used."""
+    """The managers' raw Ed25519 public keys. A malformed key raises ValueError when it is used."""
 
     def is_allocated_untrusted(
         self, node: NodeId, scope: str, key: str, body: bytes, token: bytes
     ) -> bool:
-        """Return whether the managers allow `node` to publish `body` there."""
+        """Return whether `token` is a valid manager signature for a received endpoint record.
+
+        Args:
+            node: The node that published the record.
+            scope: The gossip scope in which it was published.
+            key: The record's key within the scope.
+            body: The encoded record.
+            token: The signature to verify.
+        """
         if len(token) != TOKEN_BYTES:
             return False
         statement = _statement(self.cluster, node, scope, key, body)
@@ -75,5 +90,5 @@ def _is_signed(public: bytes, token: bytes, statement: bytes) -> bool:
 
 
 def _statement(cluster: ClusterId, node: NodeId, scope: str, key: str, body: bytes) -> bytes:
-    # An array of strings with their lengths: no two different statements have the same bytes.
+    # MessagePack prefixes each field with its length, so different statements never encode equally.
     return _encode((DOMAIN, cluster, node, scope, key, body))

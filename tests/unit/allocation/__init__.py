@@ -1,1 +1,1 @@
-"""What managers allow a node to publish, and the proof of it."""
+"""Tests of `cluster.allocation`."""

@@ -1,4 +1,4 @@
-"""Issuing: the same state gives the same bytes, and nothing is signed twice."""
+"""Tests that endpoint records are signed deterministically, and are cached."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ def issued(
     return issuer.issue(cluster, node, task, web, {NET: inside or network()})
 
 
-def test_two_managers_agree() -> None:
+def test_issuers_produce_identical_records_for_the_same_state() -> None:
     made = issued(Issuer())
     assert [a.scope for a in made] == [NET, "ingress"]
     assert issued(Issuer()) == made
 
 
-def test_records_have_the_host_name_that_the_task_has_on_its_node() -> None:
-    """A placeholder in a record would have every other node refuse it."""
+def test_record_contains_the_expanded_hostname() -> None:
+    """Other nodes would reject a record that contained an unexpanded placeholder."""
 
     def hostname(text: str) -> str:
         named = replace(ONE, spec=replace(ONE.spec, hostname=text))
@@ -60,10 +60,10 @@ def test_records_have_the_host_name_that_the_task_has_on_its_node() -> None:
         return record.hostname
 
     assert hostname("{{.Node.Hostname}}-{{.Task.Slot}}") == f"h-{ONE.slot}"
-    assert hostname('{{index .Service.Labels "none"}}-') == "", "no name, so nobody is called so"
+    assert hostname('{{index .Service.Labels "none"}}-') == "", "an invalid hostname is omitted"
 
 
-def test_what_stays_the_same_is_not_signed_again() -> None:
+def test_record_is_not_signed_again_when_only_the_status_changes() -> None:
     issuer = Issuer()
     first = issued(issuer)
     later = replace(
@@ -75,7 +75,7 @@ def test_what_stays_the_same_is_not_signed_again() -> None:
     assert issued(issuer, task=later) is first
 
 
-def test_what_changes_is_signed_anew() -> None:
+def test_record_is_signed_again_when_an_input_changes() -> None:
     issuer = Issuer()
     first = issued(issuer)
     assert issued(issuer, port=8081) != first
@@ -89,11 +89,11 @@ def test_what_changes_is_signed_anew() -> None:
     assert renewed != first
 
 
-def test_a_cluster_without_keys_allows_nothing() -> None:
+def test_issuer_returns_no_records_without_a_key() -> None:
     assert issued(Issuer(), cluster=replace(STATE, allocation_keys=())) == ()
 
 
-def test_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_issuer_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(issue, "ISSUED_MAX", 2)
     issuer = Issuer()
     made = [issued(issuer, task=task(n)) for n in (1, 2, 3)]
@@ -102,7 +102,7 @@ def test_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert issued(issuer, task=task(1)) == made[0]
 
 
-def test_the_node_can_prove_what_it_got() -> None:
+def test_issued_records_pass_verification() -> None:
     verifier = Verifier(CLUSTER, (KEY.public,))
     for made in issued(Issuer()):
         assert verifier.is_allocated_untrusted(A, made.scope, made.key, made.body, made.token)

@@ -1,4 +1,4 @@
-"""Records: what is said is understood, what is not said does no harm."""
+"""Tests of the encoding of endpoint records, including malformed input."""
 
 from __future__ import annotations
 
@@ -63,12 +63,12 @@ endpoint_records = st.builds(
 )
 
 
-def test_gossip_carries_them() -> None:
+def test_record_size_limit_equals_the_gossip_limit() -> None:
     assert RECORD_BYTES_MAX == VALUE_BYTES_MAX
 
 
-def test_wire_form_is_stable() -> None:
-    """With the signature: Ed25519 gives the same one every time."""
+def test_wire_format_is_stable() -> None:
+    """The golden value includes the signature, because Ed25519 is deterministic."""
     assert signed(B, record(1)).hex() == GOLDEN.hex()
     decoded = decode_untrusted(GOLDEN)
     assert decode_body(decoded.body, decoded.phase) == record(1)
@@ -76,7 +76,7 @@ def test_wire_form_is_stable() -> None:
 
 @settings(max_examples=50, deadline=None)
 @given(endpoint_records)
-def test_round_trip(made: EndpointRecord) -> None:
+def test_body_survives_a_round_trip(made: EndpointRecord) -> None:
     assert decode_body_untrusted(encode_body(made), made.phase) == made
 
 
@@ -88,7 +88,7 @@ def test_bodies_of_the_largest_size_fit(phase: Phase, body: bytes, token: bytes)
 
 
 @given(st.binary(max_size=RECORD_BYTES_MAX + 10))
-def test_any_bytes(data: bytes) -> None:
+def test_decoders_raise_only_malformed_record_error_for_random_bytes(data: bytes) -> None:
     with contextlib.suppress(MalformedRecordError):
         decode_untrusted(data)
     with contextlib.suppress(MalformedRecordError):
@@ -96,7 +96,9 @@ def test_any_bytes(data: bytes) -> None:
 
 
 @given(st.sampled_from([record(1), ingress_record(B, 2)]), st.data())
-def test_mutated_bytes(made: EndpointRecord, data: st.DataObject) -> None:
+def test_body_decoder_raises_only_malformed_record_error_for_mutated_bytes(
+    made: EndpointRecord, data: st.DataObject
+) -> None:
     wire = bytearray(encode_body(made))
     for _ in range(data.draw(st.integers(1, 4))):
         wire[data.draw(st.integers(0, len(wire) - 1))] = data.draw(st.integers(0, 255))
@@ -104,7 +106,7 @@ def test_mutated_bytes(made: EndpointRecord, data: st.DataObject) -> None:
         assert isinstance(decode_body_untrusted(bytes(wire), Phase.SERVING), EndpointRecord)
 
 
-def test_deep_nesting_is_refused() -> None:
+def test_deep_nesting_is_rejected() -> None:
     with pytest.raises(MalformedRecordError):
         decode_untrusted(b"\x91" * RECORD_BYTES_MAX)
     with pytest.raises(MalformedRecordError):
@@ -134,7 +136,7 @@ def test_fields_of_a_later_version_are_ignored() -> None:
         replace(record(1), service_allocation=-1),
     ],
 )
-def test_nonsense_is_refused(bad: EndpointRecord) -> None:
+def test_body_with_an_invalid_field_is_rejected(bad: EndpointRecord) -> None:
     with pytest.raises(MalformedRecordError):
         decode_body_untrusted(encode_body(bad), Phase.SERVING)
 
@@ -149,6 +151,6 @@ def test_nonsense_is_refused(bad: EndpointRecord) -> None:
         encode_applied(["x"]),
     ],
 )
-def test_other_things_are_no_records(bad: bytes) -> None:
+def test_malformed_envelope_is_rejected(bad: bytes) -> None:
     with pytest.raises(MalformedRecordError):
         decode_untrusted(bad)

@@ -1,4 +1,4 @@
-"""Tokens: nothing but what the managers signed is allowed, to nobody but the node it is for."""
+"""Tests that a token is valid only for the signed record and the node that it was issued to."""
 
 from __future__ import annotations
 
@@ -60,55 +60,54 @@ def allows(
     return verifier.is_allocated_untrusted(node, scope, key, body, token)
 
 
-def test_what_was_signed_is_allowed() -> None:
+def test_signed_record_is_accepted() -> None:
     assert allows()
     assert len(TRUE.token) == TOKEN_BYTES
 
 
 @pytest.mark.parametrize("field", [f.name for f in fields(EndpointRecord) if f.name != "phase"])
-def test_every_field_is_bound(field: str) -> None:
+def test_token_is_rejected_when_any_field_changes(field: str) -> None:
     other = replace(RECORD, **{field: OTHERS[field]})  # type: ignore[arg-type]
     assert other != RECORD
     assert not allows(body=encode_body(other))
 
 
-def test_the_phase_is_the_nodes_own() -> None:
+def test_token_stays_valid_when_the_phase_changes() -> None:
     assert allows(body=encode_body(replace(RECORD, phase=Phase.DRAINING)))
 
 
-def test_node_place_and_cluster_are_bound() -> None:
+def test_token_is_rejected_for_another_node_scope_key_or_cluster() -> None:
     assert not allows(node=B)
     assert not allows(scope="net2")
     assert not allows(key="t1.1")
     assert not allows(verifier=Verifier(ClusterId("other"), VERIFIER.keys))
 
 
-def test_parts_do_not_run_into_each_other() -> None:
-    """The same letters, divided otherwise."""
+def test_token_is_rejected_when_field_boundaries_shift() -> None:
     assert not allows(scope="net", key="1t1")
     assert not allows(node=NodeId("an"), scope="et1")
 
 
 @given(st.binary(max_size=80), st.binary(max_size=80))
-def test_junk_is_not_allowed(body: bytes, token: bytes) -> None:
+def test_random_bodies_and_tokens_are_rejected(body: bytes, token: bytes) -> None:
     assert not allows(token=token)
     assert not allows(body=body)
     assert not allows(body=body, token=token)
 
 
 @given(st.integers(0, TOKEN_BYTES - 1), st.integers(1, 255))
-def test_every_byte_of_a_token_matters(place: int, mask: int) -> None:
+def test_token_is_rejected_when_any_byte_changes(place: int, mask: int) -> None:
     token = bytearray(TRUE.token)
     token[place] ^= mask
     assert not allows(token=bytes(token))
 
 
-def test_all_managers_make_the_same_token() -> None:
+def test_signing_is_deterministic() -> None:
     again = Signer(CLUSTER, new_key(KEY.secret)).allocate(A, "net1", "t1", TRUE.body)
     assert again == TRUE
 
 
-def test_keys_can_be_replaced() -> None:
+def test_verifier_accepts_exactly_its_keys_during_a_rotation() -> None:
     new = new_key(bytes(range(1, 33)))
     renewed = Signer(CLUSTER, new).allocate(A, "net1", "t1", TRUE.body)
     assert not allows(token=renewed.token)
@@ -119,6 +118,6 @@ def test_keys_can_be_replaced() -> None:
     assert not allows(verifier=Verifier(CLUSTER, ()))
 
 
-def test_secrets_are_not_shown() -> None:
+def test_key_repr_omits_the_secret() -> None:
     assert KEY.secret.hex() not in repr(KEY)
     assert repr(KEY.secret) not in repr(KEY)
