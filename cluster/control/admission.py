@@ -1,7 +1,7 @@
-"""Refuses invalid specs before the API proposes anything (pure).
+"""Validates network and service specs before the API proposes a change (pure).
 
-`state.apply` refuses again what two requests at once may bring about; here are the rules that need
-arithmetic, and texts for the user.
+`state.apply` repeats the checks that two concurrent requests could violate. This module has the
+rules that need address arithmetic, and the more detailed error messages.
 """
 
 from __future__ import annotations
@@ -17,19 +17,22 @@ from cluster.state.ports import clashing_port, cluster_ports
 from cluster.state.snapshot import Snapshot
 
 PREFIX_LENGTH_MAX = 29
-"""Smallest subnet: a gateway, a virtual IP and a few tasks (Swarm's limit)."""
+"""Prefix length of the smallest allowed subnet, which fits a gateway, a VIP and a few tasks.
+
+Docker Swarm has the same limit.
+"""
 UNUSABLE = tuple(
     IPv4Network(text) for text in ("0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3")
 )
-"""This network, loopback, link-local, multicast and reserved (RFC 6890)."""
+"""The "this network", loopback, link-local, multicast and reserved ranges (RFC 6890)."""
 
 
 def validate_network(spec: NetworkSpec, snapshot: Snapshot) -> None:
-    """Check the subnet that `spec` asks for.
+    """Validate the subnet, IP range and gateway of a new network.
 
     Raises:
-        Invalid: it makes no sense.
-        Conflict: it overlaps another network's, or nodes' own addresses.
+        InvalidArgumentError: If one of them is malformed or unusable.
+        ConflictError: If the subnet overlaps another network or contains a node's address.
     """
     if len(spec.subnets) > 1:
         raise InvalidArgumentError(f"network {spec.name}: at most one subnet is supported")
@@ -42,11 +45,16 @@ def validate_network(spec: NetworkSpec, snapshot: Snapshot) -> None:
 
 
 def check_ports(spec: ServiceSpec, snapshot: Snapshot, service_id: ServiceId) -> None:
-    """Check the published ports of `spec`, which the service `service_id` has or is to have.
+    """Check that the ports which a service spec publishes are available.
+
+    Args:
+        spec: The new spec of the service.
+        snapshot: The cluster state.
+        service_id: The service being created or updated, whose current ports are not conflicts.
 
     Raises:
-        Invalid: `spec` publishes a port twice.
-        FailedPrecondition: another service has it, or the nodes talk to each other there.
+        InvalidArgumentError: If the spec publishes a port twice.
+        FailedPreconditionError: If another service or the cluster itself uses one of the ports.
     """
     held = cluster_ports(snapshot, trusts_workers=False)
     seen: set[tuple[str, int]] = set()
@@ -54,13 +62,13 @@ def check_ports(spec: ServiceSpec, snapshot: Snapshot, service_id: ServiceId) ->
         key = (port.protocol, port.published_port)
         if port.published_port and key in seen:
             raise InvalidArgumentError(
-                f"published port {port.published_port}/{port.protocol} is given twice"
+                f"published port {port.published_port}/{port.protocol} is specified more than once"
             )
         seen.add(key)
         if key in held:
             raise FailedPreconditionError(
-                f"port '{port.published_port}' ({port.protocol}) is already in use by the nodes of "
-                "the cluster among themselves"
+                f"port '{port.published_port}' ({port.protocol}) is already in use by the "
+                "nodes of the cluster for internal traffic: publish a different port"
             )
     clash = clashing_port(snapshot, service_id, spec.ports)
     if clash is not None:
@@ -72,10 +80,10 @@ def check_ports(spec: ServiceSpec, snapshot: Snapshot, service_id: ServiceId) ->
 
 
 def check_ingress(spec: ServiceSpec, snapshot: Snapshot) -> None:
-    """Check that there is an ingress network if `spec` publishes ports through it.
+    """Check that an ingress network exists if `spec` publishes ports in ingress mode.
 
     Raises:
-        FailedPrecondition: there is none, with Swarm's words.
+        FailedPreconditionError: If there is no ingress network. The message is Docker-compatible.
     """
     is_needed = any(port.mode is PublishMode.INGRESS for port in spec.ports)
     if is_needed and not any(n.spec.ingress for n in snapshot.networks.values()):
@@ -91,10 +99,10 @@ def _as_what(port: PortSpec, held: tuple[PortSpec, ...]) -> str:
 
 
 def _subnet(text: str) -> IPv4Network:
-    """Return the subnet that the user wrote.
+    """Parse and validate a user-specified subnet.
 
     Raises:
-        Invalid: it is none, or none that can be used.
+        InvalidArgumentError: If it is malformed, too small or in a reserved range.
     """
     if ":" in text:
         raise InvalidArgumentError(f"subnet {text}: IPv6 is not supported yet")
@@ -102,7 +110,7 @@ def _subnet(text: str) -> IPv4Network:
         subnet = IPv4Network(text, strict=False)
     except ValueError:
         raise InvalidArgumentError(
-            f"subnet '{text}' is no CIDR address, for example 10.1.0.0/24"
+            f"invalid subnet '{text}': expected CIDR notation, such as 10.1.0.0/24"
         ) from None
     if "/" not in text or subnet.prefixlen > PREFIX_LENGTH_MAX:
         raise InvalidArgumentError(
@@ -112,7 +120,9 @@ def _subnet(text: str) -> IPv4Network:
         raise InvalidArgumentError(f"subnet {text} has host bits set: did you mean {subnet}?")
     for unusable in UNUSABLE:
         if subnet.overlaps(unusable):
-            raise InvalidArgumentError(f"subnet {text} overlaps {unusable}, which no host can use")
+            raise InvalidArgumentError(
+                f"subnet {text} overlaps the reserved range {unusable}: choose a different subnet"
+            )
     return subnet
 
 
@@ -120,7 +130,8 @@ def _check_reserved(subnet: IPv4Network, snapshot: Snapshot) -> None:
     pool = None if snapshot.cluster is None else IPv4Network(snapshot.cluster.gateway_pool)
     if pool is not None and subnet.overlaps(pool):
         raise InvalidArgumentError(
-            f"subnet {subnet} overlaps {pool}, which hivewire reserves for its nodes"
+            f"subnet {subnet} overlaps {pool}, which hivewire reserves for node gateway "
+            "addresses: choose a different subnet"
         )
 
 
@@ -131,7 +142,7 @@ def _check_range(config: SubnetSpec, subnet: IPv4Network) -> None:
         within = IPv4Network(config.ip_range)
     except ValueError:
         raise InvalidArgumentError(
-            f"IP range '{config.ip_range}' is no CIDR address without host bits"
+            f"invalid IP range '{config.ip_range}': expected CIDR notation without host bits"
         ) from None
     if not within.subnet_of(subnet):
         raise InvalidArgumentError(f"IP range {config.ip_range} is not inside subnet {subnet}")
@@ -147,9 +158,13 @@ def _check_gateway(config: SubnetSpec, subnet: IPv4Network) -> None:
     try:
         gateway = IPv4Address(config.gateway)
     except ValueError:
-        raise InvalidArgumentError(f"gateway '{config.gateway}' is no IPv4 address") from None
+        raise InvalidArgumentError(
+            f"invalid gateway '{config.gateway}': expected an IPv4 address"
+        ) from None
     if not _is_host(gateway, subnet):
-        raise InvalidArgumentError(f"gateway {config.gateway} is no host address of subnet {subnet}")
+        raise InvalidArgumentError(
+            f"invalid gateway '{config.gateway}': expected a host address in subnet {subnet}"
+        )
 
 
 def _is_host(address: IPv4Address, subnet: IPv4Network) -> bool:

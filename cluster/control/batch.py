@@ -1,9 +1,9 @@
-"""Runs all control loops in one transaction: from a new service to its assigned tasks (pure).
+"""Runs all task control loops in sequence and combines their changes in one transaction (pure).
 
-The loops run in the order of a task's life, each on what the ones before it have changed, so that
-one commit takes any number of replicas from nothing to their nodes. The transaction is kept well
-below what consensus takes; what does not fit waits for the next look. A cut is safe anywhere: any
-prefix of what a loop returns may be committed alone.
+The loops run in the order of a task's lifecycle, and each sees the changes of the previous ones. A
+single commit can therefore create, allocate and assign many replicas. The transaction is kept well
+below Raft's size limit, and changes that do not fit wait for the next pass. Truncating is safe,
+because any prefix of a loop's changes may be committed on its own.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from cluster.state.codec import encode_changes
 from cluster.state.snapshot import Snapshot
 
 BATCH_BYTES_MAX = 384 * 1024
-"""Largest transaction made here; consensus takes more (`store.proposer.COMMAND_BYTES_MAX`)."""
+"""Size limit of the combined transaction, well below `store.proposer.COMMAND_BYTES_MAX`."""
 LOOP_BYTES_MAX = BATCH_BYTES_MAX // 2
-"""One loop's part: new tasks leave room for their own allocation and assignment."""
+"""Size limit of one loop's changes, so that new tasks leave space for their own assignment."""
 
 
 def decide_all(
@@ -37,12 +37,17 @@ def decide_all(
     *,
     barrier: Barrier = no_barrier,
 ) -> list[Change]:
-    """Return what orchestrator, allocator, scheduler and reaper ask for, in this order.
+    """Return the changes of the orchestrator, allocator, scheduler and reaper, in that order.
 
-    But tasks are given up first: the others count on their places and addresses.
-    services: those to look at; None: all. (`incremental` knows which.)
-    index: see `allocator.decide`.
-    barrier: isolates waiting tasks, which are processed regardless of `services`.
+    Tasks of lost nodes are orphaned first, because the other loops reuse their slots and addresses.
+
+    Args:
+        snapshot: The cluster state.
+        now: Unix time in seconds.
+        rng: The source of new task IDs.
+        services: The services to reconcile, or None for all (see `incremental`).
+        index: The address usage cache from earlier calls, if any.
+        barrier: Isolates exceptions for unscheduled tasks, which are processed for all services.
     """
     loops: tuple[Callable[[Snapshot], list[Change]], ...] = (
         lambda view: reaper.orphan_tasks(view, now),

@@ -1,30 +1,34 @@
-"""The time of one look, which notes when time alone may change what is decided (pure)."""
+"""Deadline checks that also record when a control loop must run again (pure)."""
 
 from __future__ import annotations
 
 SKEW_S_MAX = 5.0
-"""A manager's timestamp that is further in the future comes from a wrong clock, its or ours."""
+"""Tolerated clock skew between managers. A timestamp further in the future is considered wrong."""
 
 
 def wait_start(timestamp: float, now: float) -> float:
-    """Return from when to count a wait that began at a manager's `timestamp` (unix seconds).
+    """Return the start time to use for a delay that began at a manager's timestamp.
 
-    How long ago a timestamp in the future was made is unknown. The wait is over then: otherwise it
-    would last for as long as a clock was wrong by, which may be years.
+    If the timestamp is in the future, a clock was wrong and the true start is unknown. The result
+    is then 0, so that the delay counts as expired instead of lasting as long as the clock error.
+
+    Args:
+        timestamp: When the delay began, in Unix seconds, possibly by another manager's clock.
+        now: The current Unix time in seconds.
     """
     return timestamp if timestamp <= now + SKEW_S_MAX else 0.0
 
 
 class DeadlineClock:
-    """Answers questions about deadlines, and remembers the next of them."""
+    """Checks deadlines against a fixed Unix time, and records the earliest one still pending."""
 
     def __init__(self, now: float) -> None:
         self.now = now
         self.next_at: float | None = None
-        """The earliest moment asked about that is still to come; None: there was none."""
+        """The earliest future deadline passed to `is_past`, or None if there was none."""
 
     def is_past(self, moment: float) -> bool:
-        """Return whether `moment` (unix seconds) has come."""
+        """Return whether the Unix time `moment` has passed. If not, record it in `next_at`."""
         if moment <= self.now:
             return True
         self.next_at = moment if self.next_at is None else min(self.next_at, moment)

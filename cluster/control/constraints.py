@@ -1,7 +1,8 @@
-"""What a node must have for a task: `node.role == manager` and so on, and features (pure).
+"""Parses and evaluates placement constraints such as `node.role == manager` (pure).
 
-Grammar and matching are swarmkit's (manager/constraint): two operators, values compared without
-regard to case, an absent label is the empty text, an unknown key matches no node.
+The grammar and matching follow SwarmKit's manager/constraint. The operators are `==` and `!=`,
+values are case-insensitive, a missing label equals the empty string, and an unknown key matches no
+node.
 """
 
 from __future__ import annotations
@@ -23,43 +24,44 @@ _VALUE = re.compile(r"[a-z0-9:\-_\s.*()?+\[\]\\^$|/]+", re.IGNORECASE)
 _NODE_LABELS = "node.labels."
 _ENGINE_LABELS = "engine.labels."
 _PARSED_MAX = 1024
-"""Different sets of constraints that are remembered."""
+"""Maximum number of parsed constraint lists in the cache."""
 
 
 @dataclass(frozen=True, slots=True)
 class Constraint:
-    """One condition on a node."""
+    """A parsed placement constraint, such as `node.role == manager`."""
 
     key: str
     is_equal: bool
-    """Whether the operator is `==`."""
+    """True for the operator `==`, False for `!=`."""
     value: str
 
 
 def parse_constraints(texts: Iterable[str]) -> tuple[Constraint, ...]:
-    """Return the constraints that `texts` say.
+    """Parse placement constraint expressions such as `node.role == manager`.
 
     Raises:
-        Invalid: one of them is no constraint.
+        InvalidArgumentError: If an expression is malformed.
     """
     return tuple(_parse(text) for text in texts)
 
 
 def meets(node: Node, texts: tuple[str, ...]) -> bool:
-    """Return whether `node` meets all constraints that `texts` say; what is none, no node meets."""
+    """Return whether `node` satisfies all placement constraints. Malformed ones never match."""
     constraints = _parsed(texts)
     return constraints is not None and matches(constraints, node)
 
 
 def matches(constraints: Sequence[Constraint], node: Node) -> bool:
-    """Return whether `node` meets all of `constraints`."""
+    """Return whether `node` satisfies all of the parsed placement constraints."""
     return all(_matches(constraint, node) for constraint in constraints)
 
 
 def required_features(spec: TaskSpec) -> frozenset[Feature]:
-    """Return what a node must be able to do for the task to run there at all.
+    """Return the node features without which a task cannot run.
 
-    Limits are not among it: without control groups it runs unlimited, as with Docker.
+    `Feature.LIMITS` is never required. As in Docker, a task runs without limits if cgroups are
+    unavailable.
     """
     user, _, group = spec.user.partition(":")
     required = {
@@ -70,7 +72,11 @@ def required_features(spec: TaskSpec) -> frozenset[Feature]:
 
 
 def label_of(node: Node, descriptor: str) -> str | None:
-    """Return the label that `node.labels.X` or `engine.labels.X` names; None: it names none."""
+    """Return the value of the label that `node.labels.X` or `engine.labels.X` refers to.
+
+    Returns:
+        The value, "" if the node lacks the label, or None if `descriptor` has neither form.
+    """
     lowered = descriptor.lower()
     if lowered.startswith(_NODE_LABELS):
         return node.spec.labels.get(descriptor[len(_NODE_LABELS) :], "")
@@ -81,9 +87,9 @@ def label_of(node: Node, descriptor: str) -> str | None:
 
 @lru_cache(maxsize=_PARSED_MAX)
 def _parsed(texts: tuple[str, ...]) -> tuple[Constraint, ...] | None:
-    """Return what `parse_constraints` does, made once for many nodes; None: one is none.
+    """Return the cached result of `parse_constraints`, or None if an expression is malformed.
 
-    The API lets none of those pass.
+    The API rejects malformed expressions, so None is not expected.
     """
     try:
         return parse_constraints(texts)
@@ -125,7 +131,7 @@ def _matches(constraint: Constraint, node: Node) -> bool:
 
 
 def _matches_address(constraint: Constraint, address: str) -> bool:
-    """Compare with an address or a CIDR; nonsense on either side matches nothing."""
+    """Compare an address with the constraint's address or CIDR. Invalid values never match."""
     try:
         inside = ip_address(address) in ip_network(constraint.value, strict=False)
     except ValueError:

@@ -1,17 +1,19 @@
-"""Runs the control loops for the services that may need something (pure, but for its memory).
+"""Runs the control loops only for services whose inputs have changed (pure, except for a cache).
 
-`batch.decide_all` looks at every task. Here, a service for which it had nothing to do is left alone
-until one of the things that its answer follows from is another object, or a deadline has come:
+Running `batch.decide_all` for all services reads every task. This module skips a service that
+needed no changes until one of its deadlines passes, or until one of these inputs changes:
 
-- the service itself, or one of its tasks;
-- a node that its tasks are on; for a global service, any node, and the tasks of a drained node;
+- the service or one of its tasks;
+- a node that runs one of its tasks;
+- for a global service, any node, and the tasks of a drained node;
 - for a service that follows other services' volumes, the volume bindings;
-- the cluster's settings, or a manager's support for volume bindings.
+- the cluster's settings.
 
-Services that wait for an address or a port, and tasks that wait for a node, are looked at each
-time: what they wait for may become free anywhere.
+Services that wait for an address or port, and tasks that wait for a node, are processed in every
+pass, because any change may free the resource that they need.
 
-Invariant: when nothing is due at once, `batch.decide_all` for all services returns nothing either.
+Invariant: when no immediate wakeup is requested, `batch.decide_all` returns no changes for any
+service.
 """
 
 from __future__ import annotations
@@ -31,30 +33,34 @@ from cluster.state.snapshot import Snapshot, differing
 from cluster.state.tasks import NO_TASKS
 
 TASKS_MAX = 1000
-"""About the most tasks of one look, which takes some 15 ms then; others run before the next."""
+"""Approximate limit on the tasks processed per pass, to avoid blocking the event loop."""
 SOON_S = 0.001
 
 
 class IncrementalBatch:
-    """Decides for one leader."""
+    """Runs the control loops during one leader's term, skipping services that have not changed."""
 
     def __init__(self, rng: Random, barrier: Barrier = no_barrier) -> None:
         self._barrier = barrier
         self._rng = rng
         self._addresses = UsageIndex()
         self._seen = Snapshot()
-        """The latest snapshot looked at."""
+        """The snapshot of the previous pass."""
         self._changed: dict[ServiceId, None] = {}
-        """Services to look at, in this order."""
+        """The ordered set of services that still need to be processed."""
         self._blocked: dict[ServiceId, None] = {}
         """Services that wait for an address or a port, or whose last decision failed."""
         self._due: dict[ServiceId, float] = {}
-        """When time alone may ask for something, unix seconds."""
+        """The next deadline of each service, in Unix seconds."""
         self._now = 0.0
-        """Of the last look."""
+        """Unix time of the previous pass, used to detect that the clock was set back."""
 
     def decide(self, snapshot: Snapshot, now: float) -> list[Change]:
-        """Return what is to be done next; call again when that is done, or `next_wakeup` is."""
+        """Return the next changes to commit, given the state and the Unix time in seconds.
+
+        Call this again after the changes are committed, or when the delay from `next_wakeup` has
+        passed.
+        """
         if snapshot is not self._seen:
             self._changed |= changed_services(self._seen, snapshot)
             self._changed |= self._blocked
@@ -66,7 +72,7 @@ class IncrementalBatch:
         selected = self._take(snapshot)
         changes = self._decide_isolated(snapshot, now, selected)
         if changes:
-            self._changed |= dict.fromkeys(selected)  # until nothing is left to do
+            self._changed |= dict.fromkeys(selected)  # process them until they converge
             return changes
         self._blocked |= dict.fromkeys(
             allocator.blocked_services(snapshot, selected, self._addresses, self._barrier)
@@ -79,7 +85,10 @@ class IncrementalBatch:
         return []
 
     def next_wakeup(self, snapshot: Snapshot, now: float) -> float | None:
-        """Return the seconds (> 0) after which time alone may ask for something; None: never."""
+        """Return the seconds (> 0) from Unix time `now` until `decide` must run again.
+
+        The result is None if only a change of the state can create new work.
+        """
         if self._changed:
             return SOON_S
         delays = [reaper.next_wakeup(snapshot, now), *(at - now for at in self._due.values())]
@@ -88,7 +97,7 @@ class IncrementalBatch:
     def _decide_isolated(
         self, snapshot: Snapshot, now: float, services: list[ServiceId]
     ) -> list[Change]:
-        """Decide for `services`; after a failure, bisect them to skip only those that cause it."""
+        """Run the loops for `services`. After an exception, bisect to skip the faulty ones."""
         with self._barrier(services[0] if len(services) == 1 else "batch"):
             return batch.decide_all(
                 snapshot, now, self._rng, services, self._addresses, barrier=self._barrier
@@ -100,7 +109,7 @@ class IncrementalBatch:
         return []
 
     def _take(self, snapshot: Snapshot) -> list[ServiceId]:
-        """Return the next services to look at, and forget what is known of them."""
+        """Dequeue the next services to process, and clear their deadlines and blocked flags."""
         taken: list[ServiceId] = []
         tasks = 0
         for service in self._changed:
@@ -116,7 +125,7 @@ class IncrementalBatch:
 
 
 def changed_services(before: Snapshot, after: Snapshot) -> dict[ServiceId, None]:
-    """Return the services for which other things may be decided now, in a stable order."""
+    """Return the services affected by the differences between two snapshots, in stable order."""
     if before.cluster is not after.cluster:
         return dict.fromkeys(all_services(after))
     changed = differing(before.services, after.services)

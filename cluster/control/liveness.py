@@ -8,10 +8,10 @@ All timers run on the leader's monotonic clock, and only their expiry is replica
 (`Node.absence`), so a wall-clock jump has no effect. A new leader restarts the running timers: it
 may wait longer than its predecessor, but never less.
 
-A worker that joined and never had a session is forgotten after `UNCONNECTED_S`: whoever has a
-join token could fill the cluster with such nodes. It may join again.
+A worker that joined but never opened a session is deleted after `UNCONNECTED_S`, because any holder
+of a join token could fill the cluster with such nodes. The worker may join again.
 
-Source: swarmkit manager/dispatcher (heartbeat failure, grace period multiplier 3).
+Source: SwarmKit manager/dispatcher (heartbeat failure, grace period multiplier 3).
 """
 
 from __future__ import annotations
@@ -31,51 +31,51 @@ from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS, Group
 
 GRACE_PERIODS = 3
-"""Heartbeat periods without a heartbeat until a node is DOWN."""
+"""Number of missed heartbeats after which a node is DOWN."""
 REPORTS_AFTER_S = 1.0
-"""A leader of this age has heard from the other managers which sessions they have."""
+"""Time that a new leader allows for the other managers to report their node sessions."""
 HEARTBEAT_FAILURE = "heartbeat failure"
-"""Swarm's message of a node that is DOWN."""
+"""Docker Swarm's status message for a DOWN node."""
 NEVER_CONNECTED = "never connected to a manager since it joined"
-"""The message of a node that is DOWN and has never been anything else."""
+"""Status message of a DOWN node that was never READY. It is stored and compared: do not reword."""
 UNCONNECTED_S = 300.0
-"""Since its join, until such a node is forgotten."""
+"""Time after joining at which a worker that has never connected is deleted."""
 HOLD_S = 180.0
 """How long task replacement is on hold after a cold start or the loss of most nodes."""
 HELD = f"{HEARTBEAT_FAILURE}; task replacement is on hold after a cluster-wide outage"
 RESTARTING = "the daemon is restarting"
 OUTAGE_WINDOW_S = 20.0
-"""Nodes that fall silent within this time plus one heartbeat period do so together."""
+"""Nodes that stop responding within this time plus one heartbeat period count as one outage."""
 OVERDUE_PERIODS = 1.5
-"""Heartbeat periods until a node counts as silent; leaves room for jitter and reporting."""
+"""Heartbeat periods after which a node counts as unresponsive, allowing for jitter and delays."""
 PERIOD_DELIVERY_S = 2.0
 """Time for a new heartbeat period to reach the nodes."""
 
 
 @dataclass(frozen=True, slots=True)
 class LivenessSample:
-    """What the managers, taken together, hear of one node."""
+    """The heartbeat and session status of one node, combined from the reports of all managers."""
 
     node: NodeId
     last_heartbeat_at: float
-    """Unix seconds, by the leader's clock, of the latest heartbeat."""
+    """Time of the node's latest heartbeat, in Unix seconds by the leader's clock."""
     has_session: bool
-    """Whether any manager has a session with it now."""
+    """Whether the node currently has a session with any manager."""
     is_restarting: bool = False
-    """Whether its latest session announced a daemon restart."""
+    """Whether the node announced a daemon restart in its latest session."""
 
 
 @dataclass(frozen=True, slots=True)
 class LivenessInputs:
-    """Everything that is known of the nodes' lives besides the replicated state."""
+    """The heartbeat and gossip observations from which the leader determines node states."""
 
     started_at: float
-    """When this leader began to lead, unix seconds."""
+    """Start of this leader's term, in Unix seconds."""
     samples: Mapping[NodeId, LivenessSample]
     dead: Collection[NodeId]
     """Nodes that gossip has declared dead."""
     unseen: Collection[NodeId] = ()
-    """Nodes that gossip has not heard since this daemon started; all after a loss of quorum."""
+    """Nodes that gossip has not seen since this daemon started; all nodes after a quorum loss."""
 
 
 @dataclass(slots=True)
@@ -87,14 +87,14 @@ class _Timers:
     """The heartbeat period that the node may have been using at `heartbeat_at`."""
     restarting_since: float | None = None
     silent_since: float | None = None
-    """When it missed its first heartbeat. None unless it is DOWN."""
+    """When the node missed its first heartbeat. None unless it is DOWN."""
     held_until: float = -math.inf
     is_earlier_failure: bool = False
-    """An earlier leader marked it DOWN, without a hold."""
+    """Whether an earlier leader marked the node DOWN without putting task replacement on hold."""
 
 
 class LivenessMonitor:
-    """Decides node states during one leader's term."""
+    """Marks nodes as READY, DISCONNECTED or DOWN during one leader's term."""
 
     def __init__(self) -> None:
         self._timers: dict[NodeId, _Timers] = {}
@@ -102,12 +102,12 @@ class LivenessMonitor:
         self._period_changed_at = 0.0
 
     def decide(self, snapshot: Snapshot, inputs: LivenessInputs, now: float) -> list[Change]:
-        """Return the changes of node states and absences, and the nodes to forget.
+        """Return the changes that update node states and delete workers that never connected.
 
         Args:
             snapshot: The replicated state.
-            inputs: Its times must move with `now` when the wall clock is set.
-            now: Unix time, in seconds.
+            inputs: The latest observations. Their times must shift with `now` if the clock is set.
+            now: Unix time in seconds.
         """
         term_s = now - inputs.started_at
         self._observe(snapshot, inputs, now)
@@ -125,7 +125,8 @@ class LivenessMonitor:
                 message = _message(node, state, absence)
                 changes.append(SetNodeState(node.id, state, message, now, absence))
             elif _should_delete(node, now):
-                # Without a timestamp it is not remembered as removed: it never had a gossip key.
+                # Omit the timestamp, so that the node is not recorded as removed. That is safe
+                # because it never had a gossip key.
                 changes.append(DeleteNode(node.id))
         return changes
 
@@ -191,7 +192,7 @@ class LivenessMonitor:
             timers.held_until = term_s + HOLD_S if is_held else -math.inf
 
     def _missed_at(self, timers: _Timers, term_s: float) -> float:
-        """Return when a silent node's absence began."""
+        """Return when an unresponsive node's absence began."""
         for since in (timers.silent_since, timers.restarting_since):
             if since is not None:
                 return since
@@ -201,8 +202,9 @@ class LivenessMonitor:
         """Return the DOWN nodes whose tasks must not be replaced yet.
 
         Nodes that fail together are marked DOWN some seconds apart, so the first ones are held
-        while the others are merely silent. Once most are DOWN, the hold lasts `HOLD_S` even if some
-        return. Nodes that failed earlier count neither as silent nor as members.
+        while the others are only overdue. Once most nodes are DOWN, the hold lasts `HOLD_S` even if
+        some return. Nodes that failed earlier are excluded from both the failure count and the
+        cluster size.
         """
         down = {node: it for node, it in self._timers.items() if it.silent_since is not None}
         latest = max((self._missed_at(it, term_s) for it in down.values()), default=-math.inf)
@@ -227,7 +229,10 @@ class LivenessMonitor:
 
 
 def _expired_delay_s(snapshot: Snapshot, node: Node, silent_s: float) -> float:
-    """Return the longest expired replacement delay of a node's tasks: one write per delay."""
+    """Return the longest replacement delay among the node's services that has expired.
+
+    Storing this value instead of the elapsed time needs only one Raft write per distinct delay.
+    """
     services = snapshot.tasks.by_node.get(node.id, NO_TASKS).derive(_live_services)
     delays = (delay_s(snapshot, it) for it in map(snapshot.services.get, services) if it)
     recorded_s = node.absence.elapsed_s if node.absence else 0.0
@@ -250,6 +255,6 @@ def _should_delete(node: Node, now: float) -> bool:
     return (
         node.state is NodeState.DOWN
         and node.message == NEVER_CONNECTED
-        and node.spec.role is Role.WORKER  # a manager may have a vote already
+        and node.spec.role is Role.WORKER  # a manager may already be a Raft voter
         and now >= node.meta.created_at + UNCONNECTED_S
     )

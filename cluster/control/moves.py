@@ -1,9 +1,9 @@
-"""Decides which tasks leave a working node, and when (pure).
+"""Decides which tasks must move off a working node, and when (pure).
 
-A task is displaced when its node is drained or no longer meets its constraints. Unlike a lost task,
-it keeps serving until its slot has its turn under the service's update settings, or until the drain
-timeout. A rebalance moves tasks in the same way, but is abandoned at its deadline. So does a
-node's shutdown, but there the node itself stops the tasks that have not moved.
+A task is *displaced* when its node is drained or no longer meets its constraints. Unlike a lost
+task, it keeps serving until the service's update settings allow it to move, or until the drain
+timeout. A rebalance moves tasks in the same way, but is abandoned at its deadline. A host shutdown
+*evacuates* tasks in the same way, and the node itself stops any that have not moved.
 
 Invariants: a replica that is bound to its node is never moved. A move does not change the service's
 update status. See `docs/decisions/0027-planned-replacements-prepare-first.md`.
@@ -29,7 +29,10 @@ from cluster.state.volumes import may_be_running, service_labels
 
 
 def is_displaced(snapshot: Snapshot, task: Task) -> bool:
-    """Return whether a task is on a node that it must leave by the drain timeout."""
+    """Return whether a task must leave its node because of a drain or an unmet constraint.
+
+    A replica that is bound to the node by a volume is never displaced.
+    """
     node = snapshot.nodes.get(task.node) if task.node else None
     return node is not None and _is_displaced_from(snapshot, task, node)
 
@@ -45,14 +48,17 @@ def _is_displaced_from(snapshot: Snapshot, task: Task, node: Node) -> bool:
 
 
 def _is_evacuated(snapshot: Snapshot, task: Task, node: Node) -> bool:
-    """Return whether a replica should leave its node because the machine is shutting down."""
+    """Return whether a replica should leave its node because the host is shutting down."""
     if not node.description.is_shutting_down or not may_be_running(task):
         return False
     return bool(task.slot) and not is_node_bound(task.spec, service_labels(snapshot, task))
 
 
 def must_leave(snapshot: Snapshot, task: Task) -> bool:
-    """Return whether a task is displaced or evacuated. Called for every slot in every pass."""
+    """Return whether a task must move because of a drain, an unmet constraint or a host shutdown.
+
+    This runs for every slot in every pass, so the cheap checks come first.
+    """
     node = snapshot.nodes.get(task.node) if task.node else None
     if node is None:
         return False
@@ -60,7 +66,10 @@ def must_leave(snapshot: Snapshot, task: Task) -> bool:
 
 
 def rebalance_target(snapshot: Snapshot, task: Task) -> NodeId | None:
-    """Return the node that a rebalance chose for a pending task, while the old task can wait."""
+    """Return the node that a rebalance chose for a pending replacement task, if any.
+
+    The choice applies only while the old task can keep running. Otherwise, the result is None.
+    """
     old = snapshot.tasks.get(task.moved_from) if task.moved_from else None
     service = snapshot.services.get(task.service)
     if old is None or service is None or service.rebalance is None:
@@ -70,7 +79,7 @@ def rebalance_target(snapshot: Snapshot, task: Task) -> NodeId | None:
 
 
 class Moves:
-    """The moves of one service, during one pass of the orchestrator."""
+    """Decides which tasks of one service move to other nodes, during one orchestrator pass."""
 
     def __init__(self, snapshot: Snapshot, service: Service, clock: DeadlineClock) -> None:
         self._snapshot = snapshot
@@ -78,20 +87,21 @@ class Moves:
         self._clock = clock
 
     def should_move(self, task: Task) -> bool:
-        """Return whether a replica is displaced, evacuated or part of a running rebalance."""
+        """Return whether a replica must leave its node or is part of an active rebalance."""
         plan = self._service.rebalance
         if plan is not None and task.id in plan.targets and not self._clock.is_past(plan.deadline):
             return True
         return bool(task.slot) and must_leave(self._snapshot, task)
 
     def is_overdue(self, task: Task) -> bool:
-        """Return whether a replica is displaced and has to stop now."""
+        """Return whether a replica that must leave its node has exceeded the drain timeout."""
         return bool(task.slot) and is_displaced(self._snapshot, task) and self._has_timed_out(task)
 
     def keeps_global_task(self, task: Task) -> bool:
-        """Return whether a global task may remain on a node that is no longer eligible.
+        """Return whether a global task may remain for now on a node that is no longer eligible.
 
-        A job may finish. Log shippers and proxies outlast the replicas of a drained node.
+        Until the drain timeout, a job may finish, and other global tasks, such as log shippers and
+        proxies, keep running until the replicas have left the drained node.
         """
         node = self._snapshot.nodes.get(task.node) if task.node else None
         if node is None or node.state is NodeState.DOWN or not is_displaced(self._snapshot, task):
@@ -106,12 +116,12 @@ class Moves:
     def next_slots(
         self, waiting: Sequence[Slot], others: Sequence[Slot], taken: int
     ) -> Sequence[Slot]:
-        """Return the slots whose move begins now.
+        """Return the slots whose move can begin now, within the service's update parallelism.
 
         Args:
             waiting: Slots whose task should move.
             others: The remaining slots that have a task or will get one.
-            taken: Number of slots that an update has taken in this pass.
+            taken: Number of slots that began a rolling update in this pass.
         """
         spec = self._service.spec
         if not waiting or spec.mode.is_job:

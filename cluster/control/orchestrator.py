@@ -1,14 +1,16 @@
-"""Keeps one live task in each slot of every service (pure).
+"""Creates and stops tasks so that each slot of every service has one live task (pure).
 
-A replicated service has as many slots as replicas, a global one has one on each eligible node; a
-job's are over once their task has completed. How
-a slot is kept up is told in `slot_updates`, how an update goes on in `rollout`; here is which slots
-there are. A task is never restarted: another one takes its place.
+A replicated service has one slot per replica, and a global service has one per eligible node. A
+job's slot is finished once its task has completed. This module decides which slots exist.
+`slot_updates` maintains each slot, and `rollout` drives rolling updates. The orchestrator never
+restarts a task; it creates a new one in the same slot.
 
-Invariants: a slot has at most one task that is meant to run, or two for a moment (`slot_updates`).
-What is no longer wanted is either history (desired SHUTDOWN: its slot goes on) or to be forgotten
-(REMOVE: its slot, or its service, is gone).
-Source: swarmkit manager/orchestrator (replicated, global, restart, constraintenforcer).
+Invariants:
+- A slot has at most one task that should run, or two during a replacement (see `slot_updates`).
+- A stopped task has the desired state SHUTDOWN if its slot still exists, and is kept as history. It
+  has the desired state REMOVE if its slot or service is gone, and is then deleted.
+
+Source: SwarmKit manager/orchestrator (replicated, global, restart, constraintenforcer).
 """
 
 from __future__ import annotations
@@ -49,13 +51,20 @@ from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 
 CHANGES_MAX = 500
-"""About the most changes of one look; services beyond wait for the next."""
+"""Approximate limit on the changes per pass. Remaining services wait for the next pass."""
 
 
 def decide(
     snapshot: Snapshot, now: float, rng: Random, services: Iterable[ServiceId] | None = None
 ) -> list[Change]:
-    """Return the tasks to make, and those to stop, of some services; None: of all."""
+    """Return the changes that create and stop tasks to bring services to their desired state.
+
+    Args:
+        snapshot: The cluster state.
+        now: Unix time in seconds.
+        rng: The source of new task IDs.
+        services: The services to reconcile, or None for all.
+    """
     context = _Context(snapshot, EligibleNodes(snapshot), DeadlineClock(now), rng)
     changes: list[Change] = []
     for service_id in all_services(snapshot) if services is None else services:
@@ -75,7 +84,13 @@ def decide(
 
 
 def due_at(snapshot: Snapshot, now: float, service_id: ServiceId) -> float | None:
-    """Return when the next restart, update or move of a service is due, or None if none waits."""
+    """Return the Unix time of a service's next restart, update or move deadline, or None.
+
+    Args:
+        snapshot: The cluster state.
+        now: Unix time in seconds.
+        service_id: The service to check.
+    """
     service = snapshot.services.get(service_id)
     tasks = _replicas(snapshot, service_id)
     if service is None:
@@ -83,9 +98,9 @@ def due_at(snapshot: Snapshot, now: float, service_id: ServiceId) -> float | Non
     is_moving = service.rebalance or any(must_leave(snapshot, task) for task in tasks)
     if not (is_moving or is_updating(service) or any(map(_has_self_terminated, tasks))):
         return None
-    rng = Random(0)  # noqa: S311  (what is decided here is thrown away)
+    rng = Random(0)  # noqa: S311 - the generated task IDs are discarded
     context = _Context(snapshot, EligibleNodes(snapshot), DeadlineClock(now), rng)
-    _decide_service(context, service, tasks)  # for the deadlines that it asks about
+    _decide_service(context, service, tasks)  # run only to record its deadlines
     return context.clock.next_at
 
 
@@ -100,7 +115,7 @@ def _has_self_terminated(task: Task) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class _Context:
-    """What all services are looked at with."""
+    """The inputs that all services share during one orchestrator pass."""
 
     snapshot: Snapshot
     eligible: EligibleNodes
@@ -110,14 +125,14 @@ class _Context:
 
 @dataclass(frozen=True, slots=True)
 class _Layout:
-    """Which slots a service should have."""
+    """The slots that a service should have, and the changes that remove the others."""
 
     active: Sequence[Slot]
-    """Those to keep up."""
+    """Existing slots to maintain."""
     vacant: Sequence[SlotKey]
-    """Those that have no task yet."""
+    """Slots that need their first task."""
     changes: Sequence[Change]
-    """What does away with the others."""
+    """Changes that stop or remove the tasks of surplus slots."""
     deferred: Sequence[Slot] = ()
     """Global slots on restarting or rebooting nodes. An update is not complete without them."""
 
@@ -144,7 +159,7 @@ def _decide_tasks(context: _Context, service: Service, stored: Sequence[Task]) -
         layout = _replicated_layout(context, service, tasks, updates)
     rollout = Rollout(service, [*layout.active, *layout.deferred], context.clock)
     step = rollout.next_step(lambda: _rollback_problem(context.snapshot, service))
-    if step is not None:  # a rollback may ask for other slots
+    if step is not None:  # a rollback may change the set of slots
         after = apply(context.snapshot, [step], context.snapshot.index + 1)
         return [
             step,
@@ -167,7 +182,7 @@ def _rollback_problem(snapshot: Snapshot, service: Service) -> str | None:
 def _decide_job(
     context: _Context, service: Service, tasks: Sequence[Task], updates: SlotUpdates
 ) -> list[Change]:
-    """Return what a job needs: each slot runs to completion once for each task spec."""
+    """Return the changes for a job, in which each slot runs to completion once per task spec."""
     now = context.clock.now
     old = [task for task in tasks if task.spec_version < service.spec_version]
     changes = [change for task in old for change in stop(task, TaskState.REMOVE, now)]
@@ -222,10 +237,10 @@ def _stateful_slot_numbers(
 
 
 def _best_first(slots: Iterable[Slot], eligible: EligibleNodes) -> list[Slot]:
-    """Return the slots, those first that a scale-down should keep.
+    """Return the slots in the order in which a scale-down should keep them.
 
-    Running ones, then spread over nodes: the first of each node, the second of each, and so on;
-    then the lowest numbers. (Swarm's order.)
+    As in Docker Swarm, running slots come first. Ties are spread over nodes (the first slot of each
+    node, then the second of each, and so on), and then ordered by slot number.
     """
     by_key = list(slots)
     running = {

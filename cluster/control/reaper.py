@@ -1,12 +1,13 @@
-"""Deletes tasks that nobody needs any more (pure).
+"""Deletes old tasks, and orphans the tasks of nodes that stay down (pure).
 
-Kept: what has not ended, the newest task of every slot (it says whether to restart), and the latest
-of the ended ones before it, as many as the cluster's history limit or the restart policy's count of
-attempts asks for. A negative limit keeps everything, as Swarm does.
+The reaper keeps all unfinished tasks and the newest task of every slot, which determines whether to
+restart. It also keeps as many recently ended tasks as the cluster's history limit or the restart
+policy's attempt count requires. As in Docker Swarm, a negative limit keeps all tasks.
 
-A task whose node has been down for a day is given up: it is ORPHANED, and its addresses are free.
-At-most-one tasks are exempt: only their node, or its removal, can end them.
-Source: swarmkit manager/orchestrator/taskreaper; dispatcher (orphans).
+A task whose node has been down for a day is marked ORPHANED, which frees its addresses. At-most-one
+tasks are exempt: only their node, or its removal, can end them.
+
+Source: SwarmKit manager/orchestrator/taskreaper and manager/dispatcher (orphans).
 """
 
 from __future__ import annotations
@@ -27,17 +28,20 @@ from cluster.state.tasks import NO_TASKS
 from cluster.state.volumes import may_be_running, needs_confirmed_stop
 
 ORPHANED_AFTER_S = 24 * 3600.0
-"""Down for so long, a node's tasks are given up (swarmkit's default)."""
+"""How long a node must be down before its tasks are orphaned, as in SwarmKit."""
 
 
 def decide(snapshot: Snapshot, now: float) -> list[Change]:
-    """Return the tasks to give up, and those to forget."""
+    """Return the changes that orphan and delete tasks, at Unix time `now`."""
     orphaned = orphan_tasks(snapshot, now)
     return orphaned + delete_tasks(apply(snapshot, orphaned, snapshot.index + 1))
 
 
 def orphan_tasks(snapshot: Snapshot, now: float) -> list[Change]:
-    """Return the orphans: tasks whose node has been down for too long, or no longer exists."""
+    """Return the changes that mark tasks ORPHANED if their node is removed or down for a day.
+
+    `now` is the Unix time in seconds.
+    """
     lost = {
         n.id
         for n in snapshot.nodes.values()
@@ -68,7 +72,12 @@ def _on_removed_nodes(snapshot: Snapshot, now: float) -> list[Change]:
 
 
 def delete_tasks(snapshot: Snapshot, services: Iterable[ServiceId] | None = None) -> list[Change]:
-    """Return the deletion of tasks of some services that nobody needs any more; None: of all."""
+    """Return the changes that delete ended tasks which are no longer needed.
+
+    Args:
+        snapshot: The cluster state.
+        services: The services to process, or None for all.
+    """
     return [
         DeleteTask(task.id)
         for service in (all_services(snapshot) if services is None else services)
@@ -77,7 +86,7 @@ def delete_tasks(snapshot: Snapshot, services: Iterable[ServiceId] | None = None
 
 
 def next_wakeup(snapshot: Snapshot, now: float) -> float | None:
-    """Return the seconds (> 0) until the next node's tasks are given up; None: no node is down."""
+    """Return the seconds from Unix time `now` until a DOWN node's tasks are orphaned, or None."""
     due = [_orphaned_at(n) - now for n in snapshot.nodes.values() if n.state is NodeState.DOWN]
     return min((delay for delay in due if delay > 0), default=None)
 
@@ -87,13 +96,13 @@ def _orphaned_at(node: Node) -> float:
 
 
 def _deletable(snapshot: Snapshot, service_id: ServiceId) -> Iterable[Task]:
-    """Return the tasks of a service that nobody needs any more."""
+    """Return the tasks of a service that can be deleted."""
     tasks = snapshot.tasks.by_service.get(service_id, NO_TASKS).values()
     container = snapshot.tasks.get(TaskId(service_id))
     if container is not None and is_standalone(container) and container.node not in snapshot.nodes:
-        return (container,)  # if it was created after its node's removal, nothing will ever end it
+        return (container,)  # if it was created after its node's removal, it would never end
     if all(should_run(t) and not is_ended(t.status.state) for t in tasks):
-        return ()  # the usual case, at little cost
+        return ()  # fast path for the common case
     cluster, service = snapshot.cluster, snapshot.services.get(service_id)
     limit = cluster.spec.task_history_limit if cluster else TASK_HISTORY_LIMIT
     found: dict[TaskId, Task] = {}
@@ -108,7 +117,7 @@ def _deletable(snapshot: Snapshot, service_id: ServiceId) -> Iterable[Task]:
 
 
 def _is_auto_removed(task: Task) -> bool:
-    """Return whether nobody can ask for an ended task without a service any more, or wants to."""
+    """Return whether a task is a standalone container that was rejected or created with `--rm`."""
     return is_standalone(task) and (
         task.is_removed_at_end or task.status.state is TaskState.REJECTED
     )
@@ -117,7 +126,7 @@ def _is_auto_removed(task: Task) -> bool:
 def _surplus_history(
     snapshot: Snapshot, slot: Slot, service: Service, limit: int
 ) -> Sequence[Task]:
-    """Return the ended tasks of `slot` that are beyond the limit, and those of deleted nodes."""
+    """Return the ended tasks of `slot` that exceed the history limit or belong to deleted nodes."""
     ended = [t for t in slot.tasks[:-1] if is_ended(t.status.state)]
     orphans = [
         t for t in ended if t.status.state is TaskState.ORPHANED and t.node not in snapshot.nodes

@@ -1,8 +1,8 @@
 """Plans the moves that spread a service evenly over its eligible nodes (pure).
 
-The order of nodes is the scheduler's: spread preferences first, then the number of replicas. A task
-is moved only if that strictly improves the spread, and at most once, so a plan is finite and a
-balanced service has an empty one. `moves` carries the plan out.
+Nodes are ranked as in the scheduler: by spread preferences first, then by number of replicas. A
+task moves only if that strictly improves the spread, and at most once. A plan is therefore finite,
+and is empty for a balanced service. The `moves` module executes the plan.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 
 MOVES_MAX = 500
-"""Most moves in one plan, which is stored with the service."""
+"""Maximum number of moves in one plan, which is stored in the service object."""
 
 _Group = tuple[str, ...]
 
 
 def is_pinned(service: Service) -> bool:
-    """Return whether local volumes decide where a service's tasks run."""
+    """Return whether local volumes determine a service's placement, so it cannot be rebalanced."""
     task, labels = service.spec.task, service.spec.labels
     return is_node_bound(task, labels) or (
         follows_volumes(service) and bool(local_mounts(task, labels))
@@ -37,10 +37,10 @@ def is_pinned(service: Service) -> bool:
 
 
 def plan(snapshot: Snapshot, service: Service, now: float) -> dict[TaskId, NodeId]:
-    """Return the tasks of a replicated service to move, and the new node of each.
+    """Plan a rebalance of a replicated service, and return the new node of each task to move.
 
     Args:
-        snapshot: The cluster's state.
+        snapshot: The cluster state.
         service: A service that is not being updated.
         now: Unix time in seconds.
     """

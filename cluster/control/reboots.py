@@ -1,8 +1,8 @@
-"""Keeps replicas from piling up on the first node that returns from a reboot (pure).
+"""Keeps replicas from concentrating on the first node that returns from a reboot (pure).
 
-While other nodes are expected back, a node that has just rebooted takes only its share of each
-service. The other replicas stay pending. No manager keeps a timer for this: the node itself clears
-`NodeDescription.has_just_rebooted`.
+While other nodes are expected to return, a node that has just rebooted receives only its share of
+each service. The other replicas stay pending. Managers need no timer for this, because the node
+itself clears `NodeDescription.has_just_rebooted`.
 
 Source: `docs/decisions/0031-shutdown-is-announced.md`.
 """

@@ -1,12 +1,13 @@
-"""Decides when the tasks of a DOWN node are replaced, and which ones stay if it returns (pure).
+"""Decides when a DOWN node's tasks are replaced, and which ones are kept if it returns (pure).
 
-A desired state never goes back, so a task that might be kept must not be told to stop. Once its
-replacement is due, it is *suspended*: the rest of the orchestrator sees a copy that is shut down,
-and fills the slot as usual, while the stored task is unchanged. The stop is committed when the
+A desired state never decreases, so a task that might be kept must not be stopped. Once its
+replacement is due, it is *suspended* instead: the rest of the orchestrator sees a copy that is shut
+down and fills the slot as usual, while the stored task is unchanged. The stop is committed when the
 replacement serves. If the node returns first, the replacement is removed instead.
 
-This module reads no timers: `liveness` records the elapsed time in `Node.absence`. The scheduler
-holds back the replacement of a bound or at-most-one task (`stateful`), so such a task is kept.
+This module reads no timers, because `liveness` records the elapsed time in `Node.absence`. The
+scheduler holds back the replacement of a bound or at-most-one task (see `stateful`), so such a task
+is kept.
 
 Source: `docs/decisions/0026-task-replacement-is-delayed.md`.
 """
@@ -43,7 +44,10 @@ from cluster.state.snapshot import Snapshot
 
 
 def delay_s(snapshot: Snapshot, service: Service) -> float:
-    """Return a service's replacement delay: its label, or else the cluster's setting."""
+    """Return how many seconds to wait before replacing a service's tasks on a DOWN node.
+
+    The service's `hivewire.replacement-delay` label overrides the cluster's setting.
+    """
     cluster = snapshot.cluster
     default_s = cluster.spec.replacement_delay_s if cluster else REPLACEMENT_DELAY_S
     try:
@@ -53,16 +57,17 @@ def delay_s(snapshot: Snapshot, service: Service) -> float:
 
 
 def down_node(snapshot: Snapshot, task: Task) -> Node | None:
-    """Return the task's node if it is DOWN."""
+    """Return the task's node if that node is DOWN, otherwise None."""
     node = snapshot.nodes.get(task.node) if task.node else None
     return node if node is not None and node.state is NodeState.DOWN else None
 
 
 class Replacements:
-    """The decisions for one service in one pass of the orchestrator.
+    """Decides whether to keep or replace one service's tasks on DOWN nodes, during one pass.
 
     Attributes:
-        tasks: The service's tasks as the rest of the orchestrator must see them.
+        tasks: The service's tasks for the rest of the orchestrator to use. Tasks whose replacement
+            is due appear as shut down.
     """
 
     def __init__(
@@ -90,7 +95,10 @@ class Replacements:
         self.tasks = [it for it in shown if not it.replaces or it.desired_state < TaskState.REMOVE]
 
     def combine(self, changes: Iterable[Change]) -> list[Change]:
-        """Return these decisions, then `changes` with new tasks linked to the suspended ones."""
+        """Return this object's changes, followed by the orchestrator's other `changes`.
+
+        Each new task in `changes` is linked to the task on a DOWN node that it replaces, if any.
+        """
         return self._changes + [
             PutTask(replace(it.task, replaces=self._suspended[slot_key(it.task)]))
             if isinstance(it, PutTask) and slot_key(it.task) in self._suspended

@@ -1,8 +1,9 @@
-"""Decides when to replace a task that ended by itself: Swarm's restart policy (pure).
+"""Applies a service's restart policy to a task that has exited, as Docker Swarm does (pure).
 
-Attempts are counted from the slot's history, so a new leader counts as the old one did (Swarm keeps
-the count in memory and starts anew); the reaper keeps enough of it. The window ends when the task
-did, not now: what was refused stays refused.
+Attempts are counted from the slot's task history, of which the reaper keeps enough. A new leader
+therefore arrives at the same count, whereas Swarm keeps the count in memory and loses it. The
+policy's window ends when the task exited, not at the current time, so a denied restart stays
+denied.
 """
 
 from __future__ import annotations
@@ -14,11 +15,17 @@ from cluster.model.service import RestartCondition, RestartPolicy
 from cluster.model.task import TaskState
 
 SELF_TERMINATED = frozenset({TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED})
-"""States of a task that nobody stopped."""
+"""The terminal states of a task that exited or was rejected, rather than stopped by a manager."""
 
 
 def restart_at(policy: RestartPolicy, slot: Slot, now: float) -> float | None:
-    """Return when to replace the newest task of `slot`, which ended by itself; None: never."""
+    """Return the Unix time at which to replace an exited task, or None if the policy forbids it.
+
+    Args:
+        policy: The service's restart policy.
+        slot: A slot whose newest task has exited or was rejected.
+        now: Unix time in seconds.
+    """
     task = slot.newest
     if policy.condition is RestartCondition.NONE:
         return None
@@ -31,12 +38,12 @@ def restart_at(policy: RestartPolicy, slot: Slot, now: float) -> float | None:
 
 
 def history_needed(policy: RestartPolicy) -> int:
-    """Return how many ended tasks of a slot the count of attempts needs."""
+    """Return how many ended tasks per slot must be kept to count the policy's restart attempts."""
     return policy.attempts_max + 1 if policy.attempts_max else 0
 
 
 def _attempts(policy: RestartPolicy, slot: Slot, ended_at: float) -> int:
-    """Count the restarts of the current spec that the policy's window sees."""
+    """Count the slot's restarts with the current spec within the policy's window."""
     spec = slot.newest.spec
     tasks = [t for t in slot.tasks if t.spec == spec and t.desired_state < TaskState.REMOVE]
     since = ended_at - policy.window_s if policy.window_s else float("-inf")
@@ -44,5 +51,5 @@ def _attempts(policy: RestartPolicy, slot: Slot, ended_at: float) -> int:
     return in_place + sum(
         previous.status.state in SELF_TERMINATED and creation_time(task) >= since
         for previous, task in pairwise(tasks)
-        if previous.serving_since or previous.moved_from is None  # a failed move is no restart
+        if previous.serving_since or previous.moved_from is None  # not after a failed move
     )

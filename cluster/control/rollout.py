@@ -1,15 +1,15 @@
-"""Decides how a rolling update of one service goes on (pure).
+"""Drives the rolling update of one service (pure).
 
-An update begins when a slot's task is out of date. It ends completed, paused, or rolled back, which
-is an update too, with settings of its own. All that it needs is in the service's status and in its
-tasks, so another leader goes on where the last one stopped.
+An update begins when a slot's task is outdated. It ends as completed, paused or rolled back. A
+rollback is itself an update, with its own settings. All progress is stored in the service's status
+and its tasks, so a new leader continues where the previous one stopped.
 
-At most `parallelism` slots are taken at one time. A slot is taken from the first change to it
-until its new task has served for `delay`. Until the first new task has served for the monitoring
-time, all have to serve for so long: a bad release stops after the first slots, and a good one waits
-for this only once. (Swarm replaces further slots while it monitors the first.)
+At most `parallelism` slots are updated at a time. A slot counts as updating from its first change
+until its new task has served for `delay`. Until one new task has passed the monitoring period, each
+must serve for that period too. A bad release therefore stops after the first slots, and a good one
+waits only once. (Docker Swarm updates further slots while it monitors the first.)
 
-Source: swarmkit manager/orchestrator/update/updater.go (states, messages, what counts as failed).
+Source: SwarmKit manager/orchestrator/update/updater.go (states, messages, failure criteria).
 """
 
 from __future__ import annotations
@@ -41,28 +41,30 @@ from cluster.model.volume import is_at_most_one, is_node_bound
 from cluster.state.changes import RollBackService, SetUpdateStatus
 
 UNPLACED_MAX_S = 60.0
-"""A new task for which no node is found for so long has failed."""
+"""A new task counts as failed if it cannot be scheduled within this time."""
 START_MAX_S = 600.0
-"""So has one that does not serve after so long, the start period of its health check not counted
-(Kubernetes' progress deadline; Swarm waits for ever)."""
+"""A new task counts as failed if it is not serving within this time plus its health start period.
+
+This corresponds to Kubernetes' progress deadline. Docker Swarm waits forever.
+"""
 PLACING_S = 1.0
-"""What the scheduler may need to place a task."""
+"""The time allowed for the scheduler to assign a task."""
 _RUNNING = (UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED)
 _PAUSED = (UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED)
 
 
 def is_updating(service: Service) -> bool:
-    """Return whether an update, or a rollback, is on its way."""
+    """Return whether a rolling update or rollback of the service is in progress."""
     return service.update_status is not None and service.update_status.state in _RUNNING
 
 
 def is_paused(service: Service) -> bool:
-    """Return whether an update stopped half way, and waits for the user."""
+    """Return whether the service's update or rollback was paused by a failure."""
     return service.update_status is not None and service.update_status.state in _PAUSED
 
 
 def config_of(service: Service) -> UpdateConfig:
-    """Return the settings of the update that is on its way."""
+    """Return the service's rollback settings during a rollback, otherwise its update settings."""
     return service.spec.rollback if _is_rollback(service) else service.spec.update
 
 
@@ -72,7 +74,7 @@ def _is_rollback(service: Service) -> bool:
 
 
 class Rollout:
-    """One look at the update of one service."""
+    """Evaluates the progress of one service's rolling update during one orchestrator pass."""
 
     def __init__(self, service: Service, slots: Sequence[Slot], clock: DeadlineClock) -> None:
         self._service = service
@@ -90,9 +92,10 @@ class Rollout:
     def next_step(
         self, rollback_problem: Callable[[], str | None]
     ) -> SetUpdateStatus | RollBackService | None:
-        """Return how the update goes on as a whole; None: as it did.
+        """Return the change that starts, completes, pauses or rolls back the update, or None.
 
-        rollback_problem: returns why the previous spec cannot be restored, or None if it can.
+        Args:
+            rollback_problem: Returns why the previous spec cannot be restored, or None if it can.
         """
         service, status = self._service, self._service.update_status
         if status is None:
@@ -111,7 +114,12 @@ class Rollout:
         return None
 
     def next_slots(self, waiting: Sequence[Slot], others: Sequence[Slot]) -> Sequence[Slot]:
-        """Return those of the `waiting` slots, which run an old spec, whose turn it is."""
+        """Return the outdated slots that the update's parallelism and delay allow to update now.
+
+        Args:
+            waiting: Slots that still run an old spec.
+            others: The service's remaining slots.
+        """
         if not waiting or not is_updating(self._service):
             return ()
         pause_s = self._config.delay_s
@@ -127,7 +135,7 @@ class Rollout:
         return is_outdated(self._service, task) or bool(slot.predecessor and not task.moved_from)
 
     def _is_proven(self, slots: Sequence[Slot]) -> bool:
-        """Return whether a task of the new spec has passed the monitoring time."""
+        """Return whether a task with the new spec has passed the monitoring period."""
         return self._config.failure_action is FailureAction.CONTINUE or any(
             is_serving(slot.newest)
             and self._clock.is_past(
@@ -137,7 +145,7 @@ class Rollout:
         )
 
     def _is_up(self, slot: Slot, served_s: float) -> bool:
-        """Return whether nobody waits for `slot`: it has served for so long, or never will."""
+        """Return whether `slot` has served for `served_s`, or is no longer worth waiting for."""
         task, now = slot.newest, self._clock.now
         if slot.key in self._failed:
             return True
@@ -149,7 +157,7 @@ class Rollout:
             is_over = task.status.state in SELF_TERMINATED and slot.predecessor is None
             return is_over and restart_at(self._service.spec.task.restart, slot, now) is None
         if task.status.state < TaskState.ASSIGNED and not task.is_update and not slot.predecessor:
-            # Nobody found a place for it before the update either, or its node is away.
+            # The slot could not be scheduled before the update either, or its node is unavailable.
             wait_s = max(served_s, START_MAX_S if self._awaits_node(slot) else PLACING_S)
             return self._clock.is_past(wait_start(creation_time(task), now) + wait_s)
         return False
@@ -162,7 +170,7 @@ class Rollout:
         return bool(earlier) and is_interruption(earlier[-1].status)
 
     def _failure(self, slot: Slot) -> Task | None:
-        """Return the first task that this update made for `slot`, and that failed."""
+        """Return the first failed task that this update created for `slot`, if any."""
         return next((task for task in slot.tasks if self._has_failed(task)), None)
 
     def _has_failed(self, task: Task) -> bool:
@@ -173,7 +181,7 @@ class Rollout:
         if state in SELF_TERMINATED:
             is_done = state is TaskState.COMPLETE
             if is_done and task.spec.restart.condition is not RestartCondition.ANY:
-                return False  # it was not meant to run for ever
+                return False  # the restart policy allows the task to complete
             served_s = task.status.timestamp - task.serving_since
             return not task.serving_since or served_s <= self._config.monitor_s
         if not task.is_update or not should_run(task) or task.serving_since or is_ended(state):

@@ -1,7 +1,7 @@
 """Passes a summary of a slot's earlier tasks to the next one, for the scheduler (pure).
 
-The summary travels with the task because the reaper prunes ended tasks. A restart prefers the
-slot's last good node, which has the image even if the registry is down, unless its disk is nearly
+The summary is stored in the task because the reaper deletes ended tasks. A restart prefers the node
+that last ran the slot, which has the image even if the registry is down, unless its disk is nearly
 full. These are preferences only: the scheduler's filters and the rules of `stateful` take
 precedence.
 """
@@ -22,14 +22,17 @@ FAILURES_MAX = 5
 FAILURES_WINDOW_S = 300.0
 AVOIDED_NODES_MAX = 100
 AVOIDED_NODES_BEFORE_COLOCATION = 2
-"""One bad node is no reason to stop spreading. Two suggest that the image cannot be pulled."""
+"""After failures on this many nodes, a slot prefers nodes that already run its image.
+
+One bad node is no reason to stop spreading. Two suggest that the image cannot be pulled.
+"""
 
 
 def history_after(before: Task | None, spec: TaskSpec, now: float) -> SlotHistory | None:
-    """Return the history for a slot's next task, or None if nothing is relevant to it.
+    """Return the `SlotHistory` for a slot's next task, or None if no earlier task is relevant.
 
     Args:
-        before: The task that it replaces, if any.
+        before: The task that the next task replaces, if any.
         spec: The spec of the next task.
         now: Unix time in seconds.
     """

@@ -1,22 +1,27 @@
-"""Replaces tasks in their slots: restarts, lost tasks, and tasks of an old spec (pure).
+"""Replaces tasks within their slots after an exit, a node loss or a spec change (pure).
 
-`SlotUpdates.action` says in one word what a slot's newest task means for it; `SlotUpdates.update`
-acts on it.
-A task is lost when its node is deleted, or is down and `replacement` has given the task up. A lost
-task is replaced at once, though it may still run where nobody sees it; any other task is replaced
-when it has ended. The scheduler holds back the replacement of an at-most-one task (`stateful`).
+`SlotUpdates.action` classifies a slot by its newest task, and `SlotUpdates.update` returns the
+resulting changes.
 
-An update or a move (`moves`) creates the new task before it stops the old one. With `start-first`,
-the old task stops when the new one serves. With `stop-first`, the new task is a standby (desired
-state READY): the old task stops when the standby is prepared, and the standby starts after that.
+A task is *lost* when its node is deleted, or is DOWN and `replacement` has decided to replace the
+task. A lost task is replaced immediately, although it may still be running on the unreachable node.
+Any other task is replaced after it terminates. The scheduler holds back the replacement of an
+at-most-one task (see `stateful`).
 
-`rollout` says when a slot with an old spec has its turn. Slots where nothing runs do not wait for
-it. While an update is paused, what ends is replaced by a task of its own spec: the new one has
-proven nothing yet.
+An update or a move (see `moves`) creates the new task before it stops the old one. With
+`start-first`, the old task stops when the new one serves. With `stop-first`, the new task is a
+*standby* with desired state READY: the old task stops when the standby is prepared, and the standby
+starts after that.
 
-Invariant: a slot has two tasks that are meant to run only from the start of a new one to the moment
-when it serves (`start-first`). An at-most-one standby starts only after all other tasks of its slot
-that were told to run have ended.
+`rollout` decides when a slot with an old spec is updated. Slots without a running task are updated
+immediately. While an update is paused, a task that ends is replaced by one with the same spec,
+because the new spec is unproven.
+
+Invariants:
+- A slot has two tasks with desired state RUNNING only during a `start-first` replacement, until the
+  new task serves.
+- An at-most-one standby starts only after all other tasks of its slot that were instructed to run
+  have ended.
 """
 
 from __future__ import annotations
@@ -64,58 +69,62 @@ from cluster.state.snapshot import Snapshot
 from cluster.state.volumes import may_be_running
 
 RETRY_S = 5.0
-"""Delay before a task that failed to take over is created again, whatever the restart policy."""
+"""Delay before a failed replacement task is created again, regardless of the restart policy."""
 
 
 class SlotAction(Enum):
-    """What is to become of a slot."""
+    """The orchestrator's next action for a slot, derived from the slot's newest task."""
 
     RUNNING = auto()
-    """Nothing: its task runs, and gets traffic."""
+    """No action: the task is running and receives traffic."""
     OUTDATED = auto()
-    """Its task has an old spec, and waits for its turn in the update."""
+    """The task has an old spec, and waits for the rolling update to reach it."""
     STARTING = auto()
-    """Its task is on its way."""
+    """The task is being scheduled or started."""
     PROMOTE = auto()
-    """Its task is a standby that may start now."""
+    """The task is a standby that can be started now."""
     STOPPING = auto()
-    """Its task was told to stop; the next one waits for that."""
+    """A task is stopping, and its replacement waits until it has stopped."""
     REPLACE = auto()
-    """The next task is due now."""
+    """A replacement task must be created now."""
     DELAYED = auto()
-    """The next task is due later."""
+    """A replacement task will be created after the restart delay."""
     FINISHED = auto()
-    """There will be no other task."""
+    """The task is no longer running and will not be replaced."""
 
 
 class EligibleNodes:
-    """Where tasks may stay."""
+    """Determines whether nodes can keep running the tasks that are assigned to them."""
 
     def __init__(self, snapshot: Snapshot) -> None:
         self.snapshot = snapshot
         self._nodes = snapshot.nodes
 
     def is_lost(self, task: Task) -> bool:
-        """Return whether `task` has a node that may not, or cannot, run it."""
+        """Return whether a task must be replaced without waiting for it to stop.
+
+        This applies if its node was deleted, if its node is DOWN and the task is no longer live, or
+        if the task reads a volume that is bound to another node.
+        """
         if task.node is None:
             return False
         node = self._nodes.get(task.node)
         if node is None or is_misplaced_reader(self.snapshot, task):
             return True
-        # `replacement` decides when to give up a task of a DOWN node.
+        # `replacement` decides when a live task on a DOWN node is stopped.
         return node.state is NodeState.DOWN and not is_live(task)
 
     def is_reachable(self, task: Task) -> bool:
-        """Return whether `task` is neither lost nor waiting for its node to return."""
+        """Return whether a task is neither lost nor on a node that is DOWN."""
         return not self.is_lost(task) and down_node(self.snapshot, task) is None
 
     def is_connected(self, task: Task) -> bool:
-        """Return whether the task's node can be given instructions now."""
+        """Return whether the task's node is READY and not shutting down."""
         node = self._nodes.get(task.node) if task.node else None
         return node is not None and can_start_tasks(node)
 
     def usable(self, placement: Placement) -> frozenset[NodeId]:
-        """Return the nodes that tasks with this placement may stay on."""
+        """Return the nodes that meet the placement constraints and are neither DOWN nor drained."""
         return frozenset(n.id for n in self._nodes.values() if _is_usable(n, placement))
 
 
@@ -129,7 +138,7 @@ def _may_keep_tasks(node: Node) -> bool:
 
 
 class SlotUpdates:
-    """One look at the slots of one service."""
+    """Computes the changes for the slots of one service during one orchestrator pass."""
 
     def __init__(
         self, service: Service, eligible: EligibleNodes, clock: DeadlineClock, rng: Random
@@ -143,7 +152,7 @@ class SlotUpdates:
         self._rng = rng
 
     def update(self, slots: Sequence[Slot], rollout: Rollout) -> list[Change]:
-        """Return what replaces lost and ended tasks, and those whose update or move is due."""
+        """Return the changes that replace lost and ended tasks, and begin due updates and moves."""
         changes: list[Change] = []
         actions: list[tuple[Slot, SlotAction]] = []
         for before in slots:
@@ -166,7 +175,7 @@ class SlotUpdates:
     def _begin_updates_and_moves(
         self, actions: Sequence[tuple[Slot, SlotAction]], rollout: Rollout
     ) -> list[Change]:
-        """Begin the updates that are due, then as many moves as the parallelism leaves."""
+        """Begin the updates that are due, then as many moves as the parallelism still allows."""
         # A restarting node can neither stop a task nor take the standby of a bound slot.
         outdated = [
             slot
@@ -188,7 +197,7 @@ class SlotUpdates:
         ]
 
     def _is_movable(self, slot: Slot) -> bool:
-        """Return whether the slot's task should move, and no replacement is under way."""
+        """Return whether the slot's task should move, and no replacement is in progress."""
         task = slot.newest
         if not self.moves.should_move(task):
             return False
@@ -197,7 +206,7 @@ class SlotUpdates:
         return is_settled and self._eligible.is_reachable(task)
 
     def action(self, slot: Slot) -> SlotAction:
-        """Return what is to become of `slot`."""
+        """Return the next action for `slot`, such as replacing or promoting its newest task."""
         task = slot.newest
         if slot.predecessor is not None:
             return self._beside_predecessor(slot)
@@ -212,7 +221,7 @@ class SlotUpdates:
         return SlotAction.REPLACE if is_old else self._after_end(slot)
 
     def _beside_predecessor(self, slot: Slot) -> SlotAction:
-        """Return what becomes of a new task while the old one is still wanted."""
+        """Return the action for a slot whose old task is still live alongside the new one."""
         task = slot.newest
         if task.status.state not in SELF_TERMINATED:
             return SlotAction.STARTING if self._can_take_over(task) else SlotAction.REPLACE
@@ -222,15 +231,14 @@ class SlotUpdates:
         return SlotAction.REPLACE if self._clock.is_past(retry_at) else SlotAction.DELAYED
 
     def _after_predecessor(self, slot: Slot) -> SlotAction:
-        """Return what becomes of a standby whose predecessor has ended or was told to stop."""
+        """Return the action for a standby whose predecessor is stopping or has stopped."""
         task = slot.newest
         old = next((it for it in slot.tasks if it.id == task.standby_for), None)
         if old is not None and may_be_running(old) and not self._eligible.is_lost(old):
             return SlotAction.STOPPING
         if self._is_at_most_one(task.spec) and is_slot_in_use(self._snapshot, task):
-            return (
-                SlotAction.REPLACE
-            )  # with a task that the scheduler holds back, and that says why
+            # The scheduler holds the replacement back, and reports the reason in its status.
+            return SlotAction.REPLACE
         lacks_addresses = bool(task.spec.networks) and not task.attachments  # see `allocator`
         is_old = not self._is_paused and is_outdated(self._service, task)
         may_stay = is_live(task) and not (
@@ -248,7 +256,7 @@ class SlotUpdates:
         return any(is_at_most_one(spec, self._service.spec.labels) for spec in specs)
 
     def _after_end(self, slot: Slot) -> SlotAction:
-        """Return what becomes of a slot whose newest task ended, or is lost."""
+        """Return the action for a slot whose newest task has terminated or is lost."""
         task, policy = slot.newest, self._service.spec.task.restart
         if self._service.spec.mode is ServiceMode.GLOBAL and not should_run(task):
             return SlotAction.REPLACE  # its node is eligible again
@@ -266,10 +274,15 @@ class SlotUpdates:
     def new_task(
         self, key: SlotKey, *, before: Task | None = None, is_update: bool = False
     ) -> PutTask:
-        """Return a new task for the slot `key`.
+        """Return the change that creates a new task in a slot.
 
-        Whatever the clocks of successive leaders say, it is made no earlier than the one `before`
-        it, and than the update that makes it.
+        Even if successive leaders' clocks disagree, the task's creation time is never earlier than
+        that of the previous task or the start of the current update.
+
+        Args:
+            key: The slot number, or the node ID for a global service.
+            before: The task that the new one replaces, if any.
+            is_update: Whether the task counts toward the success or failure of a rolling update.
         """
         service, now = self._service, self._clock.now
         spec, spec_version = service.spec.task, service.spec_version
@@ -295,25 +308,29 @@ class SlotUpdates:
         return PutTask(task)
 
     def stop(self, task: Task) -> list[Change]:
-        """Return what shuts `task` down and keeps it as history."""
+        """Return the changes that shut a task down and keep it in the task history."""
         return stop(task, TaskState.SHUTDOWN, self._clock.now)
 
     def stop_unless_ended(self, task: Task) -> list[Change]:
-        """Return what shuts `task` down; one that ended stays as it is, for the restart policy."""
+        """Return the changes that shut a task down, unless it has already ended.
+
+        An ended task is left unchanged, so that the restart policy still applies to it.
+        """
         return [] if is_ended(task.status.state) else self.stop(task)
 
     def stop_older(self, slot: Slot) -> list[Change]:
-        """Return what shuts down all tasks of `slot` but the newest."""
+        """Return the changes that shut down all tasks of `slot` except the newest."""
         return [change for task in slot.tasks[:-1] for change in self.stop(task)]
 
     def remove(self, slot: Slot) -> list[Change]:
-        """Return what does away with `slot` and its history."""
+        """Return the changes that mark all tasks of `slot` for removal."""
         return [c for task in slot.tasks for c in stop(task, TaskState.REMOVE, self._clock.now)]
 
     def _stop_superseded(self, slot: Slot) -> tuple[Slot, list[Change]]:
-        """Decide whether the newest task or the one that still runs beside it goes on.
+        """Decide whether the newest task, its predecessor or both continue, and stop the others.
 
-        Returns the slot as it is then, and what stops the others.
+        Returns:
+            The slot with the changes applied, and the changes.
         """
         if len(slot.tasks) == 1:
             return slot, []
@@ -366,7 +383,7 @@ class SlotUpdates:
             task.is_update and not task.serving_since
         )
         if is_interruption(task.status):
-            is_update = False  # waiting for a rebooting node is no failure of the update
+            is_update = False  # waiting for a rebooting node must not fail the update
         new = self.new_task(slot.key, before=task, is_update=is_update).task
         if is_interruption(task.status) and new.history and self._service.spec.replicas > 1:
             # Replicas gather on the last node to shut down, and must not all return there.
@@ -376,7 +393,7 @@ class SlotUpdates:
         return [*self.stop(task), PutTask(new)]
 
     def _begin_update(self, slot: Slot) -> list[Change]:
-        """Return the first step from the old spec to the new one."""
+        """Return the changes that begin to replace the slot's outdated task."""
         task = slot.newest
         successor = self._successor(slot, task, is_move=False)
         has_started = task.status.state >= TaskState.STARTING
@@ -402,7 +419,7 @@ class SlotUpdates:
 
 
 def _unfinished_action(task: Task) -> SlotAction:
-    """Return what a task means that has not ended."""
+    """Return the action for a slot whose newest task has not ended."""
     if not should_run(task):
         return SlotAction.STOPPING
     return SlotAction.RUNNING if is_serving(task) else SlotAction.STARTING

@@ -1,8 +1,9 @@
-"""Groups a service's tasks by slot (pure).
+"""Groups a service's tasks by slot, and classifies tasks by their state (pure).
 
-A slot of a replicated service is a number, a slot of a global service is a node. Its newest task
-speaks for it. The others are being stopped, or are history; but during an update or a move, the
-previous task keeps running until the new one can take over.
+A slot is the position of one replica. It is identified by a number in a replicated service, and by
+a node in a global service. The newest task determines the slot's state, and the older ones are
+stopping or kept as history. During an update or a move, however, the previous task keeps running
+until the new one can take over.
 """
 
 from __future__ import annotations
@@ -19,36 +20,36 @@ from cluster.state.changes import Change, PutTask, ReportStatus, SetDesiredState
 from cluster.state.snapshot import Snapshot
 
 SlotKey = int | NodeId
-"""1.. for replicated services, the node for global ones."""
+"""Identifies a slot: the replica number (from 1), or the node ID for a global service."""
 
 
 @dataclass(frozen=True, slots=True)
 class Slot:
-    """One slot's tasks."""
+    """The current and earlier tasks of one replica of a service."""
 
     key: SlotKey
     tasks: tuple[Task, ...]
-    """Oldest first; at least one."""
+    """The slot's tasks, oldest first. Never empty."""
 
     @property
     def newest(self) -> Task:
-        """The task that speaks for the slot."""
+        """The slot's most recent task, which determines its state."""
         return self.tasks[-1]
 
     @property
     def predecessor(self) -> Task | None:
-        """The task before the newest that is still meant to run; None: there is none."""
+        """The most recent live task before the newest one, or None if there is none."""
         return next(filter(is_live, self.tasks[-2::-1]), None)
 
 
 def all_services(snapshot: Snapshot) -> list[ServiceId]:
-    """Return the ids of all services, also of those that are gone and left tasks behind."""
+    """Return the IDs of all services, including deleted services that still have tasks."""
     services = snapshot.services
     return [*services, *(i for i in snapshot.tasks.by_service if i not in services)]
 
 
 def slots_of(tasks: Iterable[Task]) -> dict[SlotKey, Slot]:
-    """Return the slots of one service's tasks (given in order of creation), sorted by key."""
+    """Group one service's tasks, given in creation order, into slots that are sorted by key."""
     found: defaultdict[SlotKey, list[Task]] = defaultdict(list)
     for task in tasks:
         found[slot_key(task)].append(task)
@@ -62,7 +63,10 @@ def slots_of(tasks: Iterable[Task]) -> dict[SlotKey, Slot]:
 
 
 def with_changes(slot: Slot, changes: Sequence[Change]) -> Slot:
-    """Return `slot` with the new tasks and desired states in `changes`, which concern only it."""
+    """Return a copy of `slot` with the new tasks and desired states in `changes` applied.
+
+    All changes must refer to this slot.
+    """
     if not changes:
         return slot
     tasks = {task.id: task for task in slot.tasks}
@@ -75,59 +79,66 @@ def with_changes(slot: Slot, changes: Sequence[Change]) -> Slot:
 
 
 def slot_key(task: Task) -> SlotKey:
-    """Return the slot that `task` is an attempt at."""
+    """Return the key of a task's slot: its replica number, or its node ID for a global service."""
     return task.slot or task.node or NodeId("")
 
 
 def should_run(task: Task) -> bool:
-    """Return whether `task` is meant to run."""
+    """Return whether the task's desired state is RUNNING or earlier, so it is not being stopped."""
     return task.desired_state <= TaskState.RUNNING
 
 
 def is_live(task: Task) -> bool:
-    """Return whether `task` is meant to run and has not ended."""
+    """Return whether a task has not ended and is not being stopped."""
     return should_run(task) and not is_ended(task.status.state)
 
 
 def is_serving(task: Task) -> bool:
-    """Return whether `task` runs and gets traffic."""
+    """Return whether a task is running and ready to receive traffic."""
     return task.status.state is TaskState.RUNNING and not task.status.is_opening
 
 
 def creation_time(task: Task) -> float:
-    """Return what the leader's clock showed when it made `task`, unix seconds.
+    """Return the leader's Unix time, in seconds, at which it created the task.
 
-    `created_at` orders a slot's tasks: it stays in the future once a clock was there.
+    This differs from `meta.created_at`, which orders a slot's tasks and therefore stays in the
+    future after a clock was ahead.
     """
     return task.meta.updated_at or task.meta.created_at
 
 
 def to_leader_time(task: Task, reported_at: float, now: float) -> float:
-    """Return when something happened to `task` that its node dates `reported_at`.
+    """Correct a timestamp that a task's node reported, in case the node's clock is wrong.
 
-    The time of creation, by a manager's clock, bounds a node's clock that is behind, and takes the
-    place of one that is ahead.
+    A timestamp that is before the task's creation or in the future is replaced by the creation
+    time, which comes from a manager's clock.
+
+    Args:
+        task: The task to which the timestamp refers.
+        reported_at: The timestamp, in Unix seconds by the node's clock.
+        now: The leader's current Unix time in seconds.
     """
     earliest = wait_start(creation_time(task), now)
     return earliest if reported_at > now else max(reported_at, earliest)
 
 
 def serving_since(task: Task, now: float) -> float:
-    """Return since when `task` has served, by our clock as well as it can be told."""
+    """Return the Unix time at which a task began to serve, corrected for its node's clock error."""
     return to_leader_time(task, task.serving_since, now)
 
 
 def is_finished(task: Task) -> bool:
-    """Return whether nothing of `task` runs, nor will: it ended, or no node will be told of it."""
+    """Return whether a task is in a terminal state, or was stopped before being assigned."""
     is_assigned = task.status.state >= TaskState.ASSIGNED
     return is_ended(task.status.state) or (not should_run(task) and not is_assigned)
 
 
 def is_outdated(service: Service, task: Task) -> bool:
-    """Return whether `task` was made for another wish than the service has now.
+    """Return whether a task no longer matches its service's spec and must be replaced.
 
-    Host-mode ports are part of it: they are fixed when a task gets its node. Other ports are not:
-    they lead to whatever tasks there are. (Swarm replaces tasks for any port, see IsTaskDirty.)
+    Host-mode ports are compared too, because they are fixed for a task's lifetime. Ingress ports
+    are not, because they forward to whichever tasks exist. (Docker Swarm replaces tasks after any
+    port change; see IsTaskDirty.)
     """
     if task.spec_version < service.spec_version and not _is_equivalent(
         task.spec, service.spec.task
@@ -139,10 +150,10 @@ def is_outdated(service: Service, task: Task) -> bool:
 
 
 def _is_equivalent(old: TaskSpec, new: TaskSpec) -> bool:
-    """Return whether a task of the `old` spec does for the `new` one.
+    """Return whether a task with the `old` spec also satisfies the `new` spec.
 
-    Platforms do not count: they follow from the image, and clients that did not ask its registry
-    leave them out.
+    Platforms are ignored. They are derived from the image, and clients that do not query the
+    registry omit them.
     """
     if old.placement.platforms != new.placement.platforms:
         placement = replace(old.placement, platforms=new.placement.platforms)
@@ -151,15 +162,20 @@ def _is_equivalent(old: TaskSpec, new: TaskSpec) -> bool:
 
 
 def stop(task: Task, desired: TaskState, now: float) -> list[Change]:
-    """Return what makes `task` want `desired` (SHUTDOWN or REMOVE).
+    """Return the changes that stop a task.
 
-    A task that no node has been told of ends with it: nobody else would ever report that.
+    A task that is not assigned yet is also marked as shut down, because no node would report that.
+
+    Args:
+        task: The task to stop.
+        desired: SHUTDOWN to keep the task as history, or REMOVE to delete it after it stops.
+        now: Unix time in seconds.
     """
     changes: list[Change] = []
     if task.desired_state < desired:
         changes.append(SetDesiredState(task.id, desired))
     if task.status.state < TaskState.ASSIGNED:
-        status = TaskStatus(TaskState.SHUTDOWN, now, "shutdown before it had a node")
+        status = TaskStatus(TaskState.SHUTDOWN, now, "shut down before being scheduled")
         changes.append(ReportStatus(task.id, task.node, status))
     return changes
 
@@ -173,5 +189,5 @@ def _ports_match(requested: Sequence[PortSpec], ports: Sequence[PortSpec]) -> bo
 
 
 def _creation_order(task: Task) -> tuple[bool, float]:
-    """Sort by creation; the wanted one last whatever the clocks of successive leaders say."""
+    """Return a sort key by creation time. Tasks that should run sort last, despite clock errors."""
     return should_run(task), task.meta.created_at

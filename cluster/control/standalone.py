@@ -1,11 +1,11 @@
-"""Tasks without a service: what `docker run` makes on a node (pure).
+"""Handles a node's requests for standalone containers, as created by `docker run` (pure).
 
-Managers know them like any other task, so they have addresses, names and a place in everybody's
-plan; but nothing replaces one that has ended. Such a task is its own service to those who look for
-one (`model.task.is_standalone`).
+Managers store these containers as tasks, so they get addresses and DNS names and are reachable from
+all nodes. They are not replaced when they end. The service ID of such a task equals its task ID
+(see `model.task.is_standalone`).
 
-Invariant: a node asks for its own tasks only, in networks that their makers called attachable, and
-gets no secrets with them: whoever breaks into a worker can ask, too.
+Invariant: a node can manage only its own containers, can attach them only to attachable networks,
+and receives no secrets for them. A compromised worker can send these requests too.
 """
 
 from __future__ import annotations
@@ -32,32 +32,32 @@ from cluster.state.snapshot import Snapshot
 from cluster.state.volume_moves import locked_nodes
 
 CONTAINERS_MAX = 100
-"""Of a node, those that have ended included: each is kept in the managers' memory."""
+"""Limit on standalone containers per node, including exited ones, to bound the managers' memory."""
 _SERVICE_ONLY_FIELDS = ("secrets", "configs", "placement", "restart", "force_update")
-"""Fields of a TaskSpec that only services have."""
+"""The `TaskSpec` fields that a standalone container must not set."""
 
 
 @dataclass(frozen=True, slots=True)
 class CreateContainer:
-    """Prepare a task, which waits to be started."""
+    """A node's request to create a standalone container, without starting it."""
 
     id: TaskId
     name: str
     spec: TaskSpec
-    """Its networks are as the user calls them, by name or id."""
+    """The container's spec. Networks may be given by name or by ID."""
     is_removed_at_end: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class StartContainer:
-    """Start a task that was prepared."""
+    """A node's request to start a standalone container that it has created."""
 
     id: TaskId
 
 
 @dataclass(frozen=True, slots=True)
 class RemoveContainer:
-    """Stop a task, if it runs, and forget it."""
+    """A node's request to stop a standalone container, if it is running, and delete it."""
 
     id: TaskId
 
@@ -66,10 +66,16 @@ ContainerRequest = CreateContainer | StartContainer | RemoveContainer
 
 
 def decide(snapshot: Snapshot, node: NodeId, request: ContainerRequest, now: float) -> list[Change]:
-    """Return what fulfils a request of a node.
+    """Validate a node's request for a standalone container, and return the changes to commit.
+
+    Args:
+        snapshot: The cluster state.
+        node: The node that sent the request.
+        request: The request to create, start or remove a container.
+        now: Unix time in seconds.
 
     Raises:
-        ClusterError: it cannot be fulfilled; the text is for people, in Docker's words.
+        ClusterError: If the request is rejected. Messages match Docker's where it has one.
     """
     match request:
         case CreateContainer():
@@ -98,11 +104,14 @@ def _new_task(snapshot: Snapshot, node: NodeId, request: CreateContainer, now: f
         snapshot.networks, snapshot.files,
     )  # fmt: skip
     if not is_id(request.id) or any(request.id in table for table in tables):
-        raise InvalidArgumentError(f"{request.id!r} is no new id")
+        raise InvalidArgumentError(
+            f"invalid container ID {request.id!r}: the ID is malformed or already in use"
+        )
     own = [t for t in snapshot.tasks.values() if t.node == node and is_standalone(t)]
     if len(own) >= CONTAINERS_MAX:
         raise FailedPreconditionError(
-            f"this node has {CONTAINERS_MAX} containers: remove some (`docker container prune`)"
+            f"this node has reached the limit of {CONTAINERS_MAX} containers: remove some "
+            "with `docker container prune`"
         )
     for task in own:
         if is_same_name(task.service_name, request.name):
@@ -119,7 +128,9 @@ def _new_task(snapshot: Snapshot, node: NodeId, request: CreateContainer, now: f
         if field.name in _SERVICE_ONLY_FIELDS and getattr(request.spec, field.name) != getattr(
             default, field.name
         ):
-            raise InvalidArgumentError(f"a container has no {field.name}: services have")
+            raise InvalidArgumentError(
+                f"option {field.name} is supported only for services, not for standalone containers"
+            )
     return Task(
         id=request.id,
         service=ServiceId(request.id),

@@ -1,12 +1,14 @@
-"""Keeps tasks on the nodes of their volumes, and at-most-one tasks apart (pure).
+"""Keeps tasks on the nodes of their volumes, and keeps at-most-one tasks from overlapping (pure).
 
-The scheduler asks `StatefulPlacement` before every assignment, so the rules hold whatever created
-the task. `adopt` binds slots that were scheduled by an earlier release or before a label changed.
+The scheduler consults `StatefulPlacement` before every assignment, so the rules hold regardless of
+what created the task. `adopt` binds slots that were scheduled by an earlier release or before a
+label changed.
 
-Invariants: a binding is committed no later than the assignment that causes it, once all managers
-understand bindings. An at-most-one task is assigned only after all other tasks of its slot have
-ended, including those of a removed service with the same name. A standby is assigned earlier, and
-`slot_updates` holds back its start.
+Invariants:
+- A binding is committed no later than the assignment that causes it.
+- An at-most-one task is assigned only after all other tasks of its slot have ended, including those
+  of a removed service with the same name. A standby is assigned earlier, and `slot_updates` holds
+  back its start.
 """
 
 from __future__ import annotations
@@ -39,20 +41,25 @@ from cluster.state.volume_moves import locked_nodes
 from cluster.state.volumes import bindings_of, may_be_running, service_labels
 
 LOCATIONS_SHOWN_MAX = 4
-"""Most volume locations in the status of a pending task."""
+"""Maximum number of volume locations that the status of a pending task lists."""
 
 
 @dataclass(frozen=True, slots=True)
 class Restriction:
-    """Limits the nodes to which a pending task may be assigned now."""
+    """The nodes to which a pending task may be assigned now, and the reason for the limit."""
 
     nodes: frozenset[NodeId]
-    """Empty if the task has to wait."""
+    """The allowed nodes. Empty if the task must wait."""
     reason: str
 
 
 def adopt(snapshot: Snapshot, services: Iterable[ServiceId] | None = None) -> list[Change]:
-    """Return the missing bindings of already scheduled tasks, for `services` or else for all."""
+    """Return the changes that record missing volume bindings of tasks that are already scheduled.
+
+    Args:
+        snapshot: The cluster state.
+        services: The services to process, or None for all.
+    """
     return [
         PutVolumeBinding(binding)
         for service in (snapshot.services if services is None else services)
@@ -61,18 +68,18 @@ def adopt(snapshot: Snapshot, services: Iterable[ServiceId] | None = None) -> li
 
 
 def takes_bound_tasks(node: Node) -> bool:
-    """Return whether a paused or drained node still runs the slots that are bound to it."""
+    """Return whether a node can start tasks that are bound to its volumes, even when drained."""
     return can_start_tasks(node) and VOLUMES_MISSING_LABEL not in node.spec.labels
 
 
 def is_bound_to(snapshot: Snapshot, task: Task, node: Node) -> bool:
-    """Return whether the task's own slot is already bound to `node`."""
+    """Return whether `snapshot` has a volume binding that ties the slot of `task` to `node`."""
     recorded = (_recorded(snapshot, it) for it in _bindings_for(snapshot, task, node))
     return any(it is not None and it.node == node.id and not it.is_released for it in recorded)
 
 
 def volume_nodes(snapshot: Snapshot, task: Task) -> set[NodeId]:
-    """Return the nodes with the volumes of a task's own slot, or with volumes that it follows."""
+    """Return the nodes that store a task's own volumes, or shared volumes that it must follow."""
     follows = follows_volumes(snapshot.services.get(task.service))
     return {
         binding.node
@@ -83,19 +90,22 @@ def volume_nodes(snapshot: Snapshot, task: Task) -> set[NodeId]:
 
 
 def is_slot_in_use(snapshot: Snapshot, standby: Task) -> bool:
-    """Return whether another task of a standby's slot was told to run, and has not ended."""
+    """Return whether another task in a standby task's slot may still be running."""
     return slot_name(standby) in snapshot.tasks.by_service[standby.service].derive(_slots_in_use)
 
 
 def follows_volumes(service: Service | None) -> bool:
-    """Return whether a service must run where other slots keep the volumes that it mounts."""
+    """Return whether a service must run on the node where another service stores a shared volume.
+
+    This applies to replicated jobs and single-replica services, such as a backup of a database.
+    """
     if service is None or service.spec.mode.is_global:
         return False
     return service.spec.mode.is_job or service.spec.replicas == 1
 
 
 def volume_readers(snapshot: Snapshot) -> list[ServiceId]:
-    """Return the services that follow volumes and have a read-only mount."""
+    """Return the services that have a read-only mount and must run where that volume is stored."""
     return [
         service.id
         for service in snapshot.services.values()
@@ -120,18 +130,21 @@ def is_misplaced_reader(snapshot: Snapshot, task: Task) -> bool:
 
 
 class StatefulPlacement:
-    """Applies both rules during one pass of the scheduler, including its own assignments."""
+    """Enforces volume bindings and the at-most-one rule during one scheduler pass.
+
+    It also accounts for the assignments made earlier in the same pass.
+    """
 
     def __init__(self, snapshot: Snapshot) -> None:
         self._snapshot = snapshot
         self._added = defaultdict[str, dict[str, VolumeBinding]](dict)
-        """Bindings that the snapshot lacks, by volume and owner."""
+        """Bindings that are not in the snapshot yet, by volume name and slot name."""
         self._adopted: set[ServiceId] = set()
         self._assigned: dict[str, tuple[Task, NodeId]] = {}
         """Assignments of this pass, by slot name."""
 
     def restriction(self, task: Task) -> Restriction | None:
-        """Return the restriction on a pending task, or None if it may run anywhere now."""
+        """Return the nodes to which a pending task is limited, or None if there is no limit."""
         bound = self._binding_restriction(task)
         if not task.spec.mounts:
             return bound
@@ -157,7 +170,7 @@ class StatefulPlacement:
         }
         if not is_bound and (
             excluded  # a stale copy must not push the task onto another replica's files
-            or task.spec.placement.replicas_max_per_node == 1  # also while that one is stopped
+            or task.spec.placement.replicas_max_per_node == 1  # a stopped replica counts too
             or service_labels(self._snapshot, task).get(AT_MOST_ONE_LABEL) == "true"
         ):
             reason = "replicas of this service do not share a volume"
@@ -232,8 +245,8 @@ class StatefulPlacement:
         )
 
     def assign(self, task: Task, node: Node) -> list[Change]:
-        """Record an assignment, and return the bindings to commit before it."""
-        if is_standalone(task):  # workers create these, and must not attract services with them
+        """Record a task's assignment, and return the volume bindings to commit before it."""
+        if is_standalone(task):  # workers create these, so they must not affect placement
             return []
         self._assigned[slot_name(task)] = (task, node.id)
         changes: list[Change] = []

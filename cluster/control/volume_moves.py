@@ -1,4 +1,4 @@
-"""Plans volume moves, stops their users, and aborts abandoned moves (pure).
+"""Plans volume moves, stops the tasks that use the volumes, and aborts abandoned moves (pure).
 
 `cluster.api.admin.volume_moves` copies the data. See `docs/decisions/0024-volume-moves.md`.
 """
@@ -30,10 +30,16 @@ LEASE_S = 20.0
 
 
 def stop_users(snapshot: Snapshot, now: float, rng: Random) -> list[Change]:
-    """Replace the users of moving volumes, regardless of their restart policy.
+    """Return the changes that stop and replace the tasks which use a volume that is being moved.
 
-    The scheduler holds the replacements back. The stop is confirmed here, in the scheduler's own
-    loop, so that no assignment that was decided before the move can be committed afterwards.
+    Tasks are replaced regardless of their restart policy, and the scheduler holds the replacements
+    back. The stop is confirmed here, in the same loop as the scheduler, so that no assignment
+    decided before the move can be committed afterwards.
+
+    Args:
+        snapshot: The cluster state.
+        now: Unix time in seconds.
+        rng: The source of new task IDs.
     """
     changes: list[Change] = []
     stopping: dict[TaskId, Task] = {}
@@ -53,13 +59,13 @@ def stop_users(snapshot: Snapshot, now: float, rng: Random) -> list[Change]:
 
 
 class MoveLeases:
-    """Times the renewals of moves on one leader, so that managers' clocks need not agree."""
+    """Expires the leases of volume moves by the leader's own clock, so clock skew has no effect."""
 
     def __init__(self) -> None:
         self._seen_at: dict[VolumeMove, float] = {}
 
     def expire(self, snapshot: Snapshot, now: float) -> list[Change]:
-        """Abort the moves that have not changed for `LEASE_S`; `now` is in monotonic seconds."""
+        """Return the changes that abort moves whose lease has expired by monotonic time `now`."""
         self._seen_at = {it: self._seen_at.get(it, now) for it in snapshot.moves.values()}
         expired = (move for move, at in self._seen_at.items() if now - at >= LEASE_S)
         return [AdvanceMove(move.id, MoveStep.ABORT) for move in expired]
@@ -68,13 +74,13 @@ class MoveLeases:
 def volume_group(
     snapshot: Snapshot, volume: str, source: NodeId, missing: AbstractSet[str]
 ) -> tuple[str, ...]:
-    """Return `volume`, followed by the volumes that its users cannot run without.
+    """Return `volume`, followed by the volumes that must move with it because tasks share them.
 
     Args:
-        snapshot: The cluster's state.
+        snapshot: The cluster state.
         volume: The volume to move.
-        source: The node that has it.
-        missing: The volumes that the source has and the target lacks.
+        source: The node that stores the volume.
+        missing: The volumes that exist on the source but not on the target.
     """
     by_slot = defaultdict[str, set[str]](set)
     for binding in all_bindings(snapshot):
@@ -91,34 +97,41 @@ def volume_group(
 
 
 def check_move(snapshot: Snapshot, move: VolumeMove, now: float) -> None:
-    """Check that all users can be stopped, and can run on the target.
+    """Check that all tasks which use the moved volumes can stop and then run on the target node.
+
+    Args:
+        snapshot: The cluster state.
+        move: The planned move.
+        now: Unix time in seconds.
 
     Raises:
-        Conflict: With the reason and its remedy.
+        ConflictError: If the move is not possible. The message gives the reason and the remedy.
     """
     for task in filter(is_standalone, running_users(snapshot, move)):
         raise ConflictError(
-            f"container {task.service_name} is using it. Remove the container first"
+            f"container {task.service_name} is using the volume. Remove the container first"
         )
     for volume in move.volumes:
         for binding in bindings_of(snapshot, volume):
             if binding.node == move.target:
                 raise ConflictError(
-                    f"{binding.owner} is bound to a volume {volume} on node {move.target_name}. "
-                    "Choose another node, or see `hivewire volume release`"
+                    f"{binding.owner} is bound to another volume named {volume} on node "
+                    f"{move.target_name}. Choose another node, or see `hivewire volume "
+                    "release`"
                 )
     tasks = _next_tasks(snapshot, move.source)
     users = [it for it in tasks if not mounted_volumes(it).isdisjoint(move.volumes)]
     for task in users:
         if not task.slot:
             raise ConflictError(
-                f"global service {task.service_name} uses it on node "
+                f"global service {task.service_name} uses the volume on node "
                 f"{node_name(snapshot.nodes[move.source])}. Remove that service first"
             )
     if misfit := first_misfit(snapshot, users, move.target, now):
         task, reason = misfit
         raise ConflictError(
-            f"{slot_name(task)} cannot run there: {reason}. Update the service or the node first"
+            f"{slot_name(task)} cannot run on the target node: {reason}. Update the service "
+            "or the node first"
         )
 
 

@@ -15,7 +15,7 @@ from cluster.state.volumes import bindings_of
 
 @dataclass(frozen=True, slots=True)
 class VolumeRemoval:
-    """A node asks whether it may delete its volume, or reports that it has deleted a stale copy."""
+    """A node's request for permission to delete a volume, or its report of a deleted stale copy."""
 
     volume: str
     is_done: bool = False
@@ -23,18 +23,27 @@ class VolumeRemoval:
 
 @dataclass(frozen=True, slots=True)
 class RemovalPermit:
-    """The volume may be deleted."""
+    """The managers' permission for a node to delete a volume."""
 
     is_stale: bool = False
+    """Whether the volume is an outdated copy left by a move. The node then reports its deletion."""
 
 
 def decide_removal(
     snapshot: Snapshot, node: NodeId, removal: VolumeRemoval
 ) -> tuple[RemovalPermit, list[Change]]:
-    """Return the response to a node, and the changes to commit first.
+    """Decide whether a node may delete a volume.
+
+    Args:
+        snapshot: The cluster state.
+        node: The node that sent the request.
+        removal: The request.
+
+    Returns:
+        The permit for the node, and the changes to commit before it is sent.
 
     Raises:
-        Conflict: If the volume is being moved, or is bound and an existing service needs it.
+        ConflictError: If the volume is being moved, or holds the data of an existing service.
     """
     name = removal.volume
     if node in locked_nodes(snapshot, name):

@@ -1,4 +1,4 @@
-"""Consensus of one, in memory: for tests and the simulator."""
+"""An in-memory, single-member replacement for Raft, for tests and the simulator."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from cluster.store.replica import Replica
 
 
 class LocalConsensus:
-    """Commits every command at once."""
+    """Commits and applies every command immediately."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._index = replica.snapshot().index
 
     async def propose(self, command: bytes) -> bytes:
-        """See `store.proposer.Consensus`."""
+        """Apply the command to the replica and return its encoded result."""
         self._index += 1
         return self._replica.apply(self._index, command)

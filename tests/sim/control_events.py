@@ -45,7 +45,7 @@ from tests.sim.control_world import EXCLUSIVE, ViolationError, World
 
 NODES = 4
 PAUSES_S = (0, 0, 1, 2, 3, 5, 8, 15, 40)
-"""Times between two events. Most are short, so that events overlap."""
+"""Possible delays between two events. Most are short, so that events overlap."""
 OUTAGES_S = (2, 8, 20, 45, 100, 250)
 RECOVERY_S_MAX = 900
 BAD_IMAGES = (MISSING_IMAGE, CRASHING_IMAGE)
@@ -58,11 +58,11 @@ def _volumes(*names: str, is_read_only: bool = False) -> tuple[Mount, ...]:
 
 
 class Scenario:
-    """One seed's run.
+    """One simulation run.
 
     Args:
-        seed: Decides everything.
-        labels: Further labels for the services with volumes.
+        seed: The random seed, which determines the entire run.
+        labels: Additional labels for the services that have volumes.
     """
 
     def __init__(self, seed: int, labels: Mapping[str, str] | None = None) -> None:
@@ -91,7 +91,7 @@ class Scenario:
             self._deploy(name)
 
     def run(self, events: int) -> None:
-        """Disturb the cluster, then repair it and wait for all services.
+        """Inject `events` random faults and commands, then recover and wait for all services.
 
         Raises:
             ViolationError: If an invariant fails. Its notes list the events.
@@ -187,7 +187,7 @@ class Scenario:
             self._aim_at(service)
 
     def _aim_at(self, service: Service) -> None:
-        """Often cut off a node of the service within seconds, while its task is being replaced."""
+        """Sometimes partition one of the service's nodes soon, while its task is being replaced."""
         nodes = [
             host.id
             for host in self.world.hosts.values()
@@ -253,7 +253,7 @@ class Scenario:
     # Nodes and volumes
 
     def _pick_host(self) -> Host:
-        """Return a member, preferably one that runs a server."""
+        """Return a random cluster member, preferring those that run an exclusive task."""
         hosts = [self.world.hosts[it] for it in self.world.snapshot.nodes]
         servers = (
             sum(EXCLUSIVE in p.task.spec.labels for p in m.processes.values()) for m in hosts
@@ -295,7 +295,7 @@ class Scenario:
                 control_volumes.remove_stale_copy(self.world, volume, node)
 
     def _remove_node(self) -> None:
-        """Turn a machine off for good, remove it with `--force`, and replace it."""
+        """Power a host off permanently, remove it with `--force`, and join a new one."""
         world, host = self.world, self._pick_host()
         host.power_off()
         world.end_session(host.id)
@@ -336,7 +336,7 @@ class Scenario:
             self._activities.append(self._shut_down(host))
 
     def _shut_down(self, host: Host) -> Iterator[None]:
-        """Announce the shutdown, let tasks move, stop the rest, and halt, perhaps too early."""
+        """Announce the shutdown, let tasks move, stop the rest, and halt, possibly too early."""
         host.announces_shutdown = True
         self.world.note("shutdown", host.id)
         yield from repeat(None, self._rng.choice((0, 3, 15)))
@@ -379,7 +379,7 @@ class Scenario:
         world.note("cold start")
 
     def _restore_backup(self) -> None:
-        """Back up the managers' state, and restore it later unless the guide demands a new one."""
+        """Back up the managers' state, and restore it later if the manual allows that restore."""
         world, backup = self.world, decode_snapshot(encode_snapshot(self.world.snapshot))
         world.note("swarm backup")
 
@@ -446,7 +446,7 @@ class Scenario:
         self._recover()
 
     def _problems(self) -> list[str]:
-        """Return everything that has not converged."""
+        """Return a description of each node, service and move that has not converged."""
         snapshot = self.world.snapshot
         running = Counter(
             process.task.service
@@ -482,6 +482,6 @@ def _needs_good_image(snapshot: Snapshot, service: Service) -> bool:
 
 
 def _placement(snapshot: Snapshot) -> object:
-    """Return the facts that a restore must not undo: where the data is, and who is a member."""
+    """Return the state that a restore must not revert: volume locations and cluster membership."""
     places = {(it.volume, it.slot, it.node) for it in all_bindings(snapshot)}
     return places, snapshot.stale_copies, snapshot.moves, list(snapshot.nodes)

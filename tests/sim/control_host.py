@@ -1,7 +1,7 @@
-"""A machine for the control-loop simulator: its disk, its processes and a model of its agent.
+"""A host for the control-loop simulator: its disk, its processes and a model of its agent.
 
-The agent's decisions are the real ones (`task_machine`, `local_restart`, `overlap`). This module
-stands in for `worker` and `task_runner`, which perform them.
+The agent's pure decision functions are the real ones. This module replaces the code that executes
+their decisions.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from cluster.model.task import NODE_RESTARTED, NODE_SHUT_DOWN, Task, TaskState, 
 from cluster.runtime.base import Exit
 
 MISSING_IMAGE = "missing"
-"""Cannot be pulled."""
+"""An image that cannot be pulled."""
 CRASHING_IMAGE = "crashing"
-"""Starts, writes, and exits with an error."""
+"""An image that starts, writes to its volumes, and exits with an error."""
 KILLED = Exit(137)
 JUST_REBOOTED_S = 180.0
 
@@ -34,7 +34,7 @@ Rows = dict[int, int]
 
 @dataclass(slots=True)
 class Process:
-    """A process that really runs, whatever the agent or the managers believe."""
+    """A process that is actually running, regardless of the agent's or managers' state."""
 
     task: Task
     ends_at: float = float("inf")
@@ -58,7 +58,7 @@ class _Saved:
 
 
 class Host:
-    """One node. Processes outlive the daemon, and volumes outlive the power."""
+    """One simulated node. Processes survive a daemon restart, and volumes survive a power loss."""
 
     def __init__(self, node: NodeId, rng: Random, on_start: Callable[[Host, Task], None]) -> None:
         self.id = node
@@ -119,7 +119,7 @@ class Host:
         self._take(assignment)
 
     def tick(self, now: float) -> None:
-        """End the processes that are due, and let the agent act."""
+        """Terminate the processes that are due to exit, and run the agent."""
         self._now = now
         for process in [it for it in self.processes.values() if it.ends_at <= now]:
             self._exits[process.task.id] = self.processes.pop(process.task.id).exit
@@ -293,7 +293,7 @@ def _cause(local: LocalTask) -> ExitCause:
 
 
 def _is_idle(local: LocalTask) -> bool:
-    """Return whether the next step is certainly `Rest`. This saves most of the run time."""
+    """Return whether the next step is certainly `Wait`. Skipping these tasks saves time."""
     if local.is_deleted:
         return False
     if not local.has_process:

@@ -89,7 +89,7 @@ def _phases(
 
 
 def remove_stale_copy(world: World, volume: str, node: NodeId) -> None:
-    """Run `volume rm --node`, unless the managers or the node refuse."""
+    """Simulate `volume rm --node`, unless the managers or the node would reject it."""
     if node not in world.snapshot.nodes or not world.is_reachable(node):
         return
     host = world.hosts[node]
@@ -103,7 +103,7 @@ def remove_stale_copy(world: World, volume: str, node: NodeId) -> None:
 
 
 def release_lost_volumes(world: World) -> None:
-    """Run `volume release` for the volumes of removed nodes, which gives their rows up."""
+    """Simulate `volume release` for the volumes of removed nodes, whose rows are lost."""
     lost = {(it.volume, it.node) for it in all_bindings(world.snapshot)}
     for volume, node in sorted(it for it in lost if it[1] not in world.snapshot.nodes):
         with suppress(FailedPreconditionError):  # until the leader has orphaned a late assignment

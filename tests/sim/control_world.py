@@ -1,10 +1,10 @@
-"""The real control loops and state machine, connected to modeled machines in virtual time.
+"""The real control loops and state machine, connected to simulated hosts in virtual time.
 
-Consensus is a single snapshot. A leader's decision commits some ticks after the snapshot that it
-was based on, and assignments and statuses travel through sessions with delay.
+Consensus is modeled as a single snapshot. A leader's decision commits some ticks after the snapshot
+that it was based on, and assignments and statuses travel through sessions with a delay.
 
-`Ledger` checks the invariants against the machines' processes and disks, not against the
-managers' beliefs.
+`Ledger` checks the invariants against the hosts' processes and disks, not against the managers'
+state.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from tests.sim.control_host import Host
 START = 1_000_000.0
 """Unix time of the first tick."""
 DELAYS_S = (0, 0, 0, 0, 1, 1, 4)
-"""A message or a commit takes one of these times."""
+"""Possible latencies of a message or a commit."""
 GOSSIP_DEAD_AFTER_S = 6.0
 EXCLUSIVE = "exclusive"
 """Container label of the tasks that must not overlap. The product does not interpret it."""
@@ -47,7 +47,7 @@ class ViolationError(AssertionError):
 
 
 class Ledger:
-    """Knows every committed row, and checks each start of a process."""
+    """Records every committed database row, and checks the invariants whenever a process starts."""
 
     def __init__(self, hosts: dict[NodeId, Host]) -> None:
         self.rows = 0
@@ -84,14 +84,14 @@ class Ledger:
                     host.volumes[volume][task.slot] = self.latest[volume, task.slot] = self.rows
 
     def give_up(self, host: Host, volume: str) -> None:
-        """Forget the rows of a volume that the operator has released."""
+        """Stop expecting the rows of a volume that the operator has released."""
         for slot, row in host.volumes.get(volume, {}).items():
             if self.latest.get((volume, slot)) == row:
                 del self.latest[volume, slot]
 
 
 def _check_orders(snapshot: Snapshot) -> None:
-    """Check the managers alone, because the agent's own guard could hide their mistake."""
+    """Check the managers' state alone, because the agent's own guard could hide their mistake."""
     slots = Counter(
         slot_name(it)
         for it in snapshot.tasks.values()
@@ -101,7 +101,7 @@ def _check_orders(snapshot: Snapshot) -> None:
         and is_at_most_one(it.spec, it.service_labels)
     )
     for slot in (slot for slot, count in slots.items() if count > 1):
-        raise ViolationError(f"two orders: two tasks of {slot} were told to run and have not ended")
+        raise ViolationError(f"two orders: two unfinished tasks of {slot} were instructed to run")
 
 
 def _written(task: Task) -> set[str]:
@@ -110,7 +110,7 @@ def _written(task: Task) -> set[str]:
 
 @dataclass(slots=True)
 class _Session:
-    """Both directions are ordered. Each message has the time of its arrival."""
+    """A node's session. Both directions are ordered, and each message has an arrival time."""
 
     sources: Sources = ()
     assignments: deque[tuple[float, Assignment]] = field(
@@ -120,7 +120,7 @@ class _Session:
 
 
 class _Leader:
-    """The volatile state of one term."""
+    """The in-memory state of one leader's term."""
 
     def __init__(self, rng: Random, started_at: float) -> None:
         self.started_at = started_at
@@ -133,7 +133,7 @@ class _Leader:
 
 
 class World:
-    """A cluster. `tick` advances it, and `control_events` disturbs it."""
+    """A simulated cluster. `tick` advances its time, and `control_events` injects faults."""
 
     def __init__(self, seed: int) -> None:
         self.rng = Random(seed)
@@ -286,6 +286,6 @@ class World:
         return LivenessInputs(self._leader.started_at, samples, dead, unseen)
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Start all managers again with this state."""
+        """Restart all managers with this state."""
         self.elect(self.rng.randrange(1, 30), is_cold=True)
         self.snapshot = replace(snapshot, index=self.snapshot.index + 1)

@@ -1,4 +1,4 @@
-"""Databases under random faults and commands: no committed row is lost, and never two servers.
+"""Simulates databases under random faults: no committed row is lost, and no server runs twice.
 
 `HIVEWIRE_SEEDS` sets the number of runs. A failure names its seed and lists the events.
 """
@@ -17,11 +17,11 @@ from tests.sim.control_world import ViolationError
 SEEDS = int(os.environ.get("HIVEWIRE_SEEDS", "20"))
 EVENTS = 50
 SEARCH_SEEDS_MAX = 200
-"""Limit for the tests that run until something has happened."""
+"""Seed limit for the tests that search for a particular event."""
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_no_row_is_lost_and_never_two_servers(seed: int) -> None:
+def test_databases_lose_no_rows_and_never_overlap_under_random_faults(seed: int) -> None:
     scenario = Scenario(seed)
 
     scenario.run(EVENTS)
@@ -56,7 +56,7 @@ def test_runs_reach_the_rare_events() -> None:
     assert not missing
 
 
-def test_same_seed_gives_the_same_run() -> None:
+def test_simulation_is_deterministic_for_a_seed() -> None:
     first, second = Scenario(7), Scenario(7)
 
     first.run(EVENTS)

@@ -1,10 +1,10 @@
 """Control loops for certificates and signing keys (pure).
 
 Modules:
-    acme_certificates: Decides which certificates the cluster orders, renews, retries and forgets
+    acme_certificates: Decides which ACME certificates to order, renew, retry and delete (pure).
+    allocation_key: Generates the key pair that signs endpoint records if the cluster has none
         (pure).
-    allocation_key: Makes the key pair that signs endpoint records, where a cluster has none (pure).
-    ca_rotation: Replaces the cluster's root certificate (pure).
-    tls_nodes: Selects the nodes that terminate TLS, and therefore receive the sites' private keys
+    ca_rotation: Rotates the cluster's root CA (pure).
+    tls_nodes: Selects the nodes that terminate TLS, and therefore receive HTTPS private keys
         (pure).
 """

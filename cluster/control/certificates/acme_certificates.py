@@ -1,10 +1,10 @@
-"""Decides which certificates the cluster orders, renews, retries and forgets (pure).
+"""Decides which ACME certificates to order, renew, retry and delete (pure).
 
-A certificate belongs to its names, not to a service: who removes a service and makes it again gets
-the same one, and the authority's limits are not spent.
+A certificate belongs to its set of hostnames, not to a service. A service that is removed and
+created again reuses its certificate, and does not consume the ACME server's rate limits.
 
-Source: Let's Encrypt's integration guide (renew when a third of the life is left), and its rate
-limits: five failed validations of a name in an hour.
+Source: Let's Encrypt's integration guide (renew when a third of the lifetime remains) and its rate
+limits (five failed validations per hostname per hour).
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from cluster.state.changes import DeleteCertificate
 from cluster.state.snapshot import Snapshot
 
 RENEWAL_FRACTION = 1 / 3
-"""Of a certificate's life, when it is renewed."""
+"""A certificate is renewed when this fraction of its lifetime remains."""
 POLL_S = 1.0
-"""Between two steps of an order."""
+"""Minimum interval between two steps of an ACME order."""
 RETRY_S = 10.0
-"""After the first trouble on the way to the authority; twice as long after each further one."""
+"""Initial retry delay after a transient error. It doubles with each consecutive failure."""
 REFUSED_RETRY_S = 900.0
-"""Likewise after the authority refused or could not validate: four times in the first two hours."""
+"""Initial retry delay after a rejected order or failed validation: four attempts in two hours."""
 RETRY_S_MAX = 2 * 3600.0
 RETRY_AFTER_S_MAX = 7 * 86400.0
 """Longest `Retry-After` that is honored: the period of Let's Encrypt's rate limits."""
@@ -31,7 +31,7 @@ _DOUBLINGS_MAX = 12
 
 
 def due(snapshot: Snapshot, now: float) -> list[AcmeCertificate]:
-    """Return the certificates whose next step may be taken now."""
+    """Return the certificates that should be ordered, renewed or advanced at Unix time `now`."""
     settings = snapshot.cluster.spec.acme if snapshot.cluster else None
     if settings is None or not settings.is_usable:
         return []
@@ -41,16 +41,17 @@ def due(snapshot: Snapshot, now: float) -> list[AcmeCertificate]:
         if current.directory != settings.directory:
             current = _reset_for_directory(current, settings.directory)
         is_due = current.order is not None or current.renew_at <= now
-        # Whoever updates the service has perhaps mended what was wrong.
+        # A service update may have fixed the problem, so it ends the backoff.
         if is_due and (current.retry_at <= now or changed_at > current.meta.version):
             found.append(current)
     return found
 
 
 def obsolete(snapshot: Snapshot, now: float) -> list[DeleteCertificate]:
-    """Return what forgets the certificates that no service needs any more.
+    """Return the changes that delete certificates which no service uses, at Unix time `now`.
 
-    Those that are valid stay, and failures until the next try: a service may come back.
+    In case the service is created again, a certificate is kept until it expires, and a failed order
+    until its next retry is due.
     """
     required = _required(snapshot)
     return [
@@ -61,7 +62,7 @@ def obsolete(snapshot: Snapshot, now: float) -> list[DeleteCertificate]:
 
 
 def next_wakeup(snapshot: Snapshot, now: float) -> float | None:
-    """Return the seconds until a step is due; None: none is within sight."""
+    """Return the seconds from Unix time `now` until a renewal or retry is due, or None."""
     if snapshot.cluster is None or not snapshot.cluster.spec.acme.is_usable:
         return None
     times = [
@@ -81,11 +82,17 @@ def failed(
     retry_s: float = 0.0,
     is_invalid: bool = False,
 ) -> AcmeCertificate:
-    """Return the certificate after a step that failed.
+    """Return a copy of the certificate that records a failed step and schedules the retry.
 
-    is_refused: by the authority, so that the order is over; else the same step is tried again.
-    retry_s: how long the authority wants to be left alone. is_invalid: it could not validate a
-    name; another type of challenge is tried soon, and then the two by turns.
+    Args:
+        certificate: The certificate whose order failed.
+        error: The error message, which is truncated and sanitized.
+        now: Unix time in seconds.
+        is_refused: Whether the ACME server rejected the order, so that a new order is needed.
+            Otherwise, the same step is retried.
+        retry_s: The delay that the server requested with `Retry-After`.
+        is_invalid: Whether hostname validation failed. The other challenge type is then tried after
+            a short delay, and later attempts alternate between the two.
     """
     order, failed_challenge = certificate.order, certificate.failed_challenge
     is_first = is_invalid and failed_challenge is None
@@ -105,12 +112,12 @@ def failed(
 
 
 def renewal_time(begins_at: float, expires_at: float) -> float:
-    """Return when a certificate is to be renewed."""
+    """Return the Unix time at which to renew a certificate with the given validity period."""
     return expires_at - (expires_at - begins_at) * RENEWAL_FRACTION
 
 
 def _required(snapshot: Snapshot) -> dict[str, int]:
-    """Return the keys of the certificates that services need, with the service's version."""
+    """Return the keys of the certificates that services need, each with its service's version."""
     return {
         certificate_key(https.names): service.meta.version
         for service in snapshot.services.values()
@@ -119,7 +126,7 @@ def _required(snapshot: Snapshot) -> dict[str, int]:
 
 
 def _reset_for_directory(certificate: AcmeCertificate, directory: str) -> AcmeCertificate:
-    """Return what begins at another authority; what the last one issued is served meanwhile."""
+    """Reset the order state for a different ACME server. The existing certificate stays in use."""
     return replace(
         certificate,
         directory=directory,

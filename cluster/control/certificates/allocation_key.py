@@ -1,6 +1,6 @@
-"""Makes the key pair that signs endpoint records, where a cluster has none (pure).
+"""Generates the key pair that signs endpoint records if the cluster has none (pure).
 
-Until then its nodes believe nobody's endpoints; those of a new cluster are never without one.
+Without a key, nodes reject all endpoint records. New clusters are created with a key.
 """
 
 from __future__ import annotations
@@ -13,9 +13,11 @@ from cluster.state.snapshot import Snapshot
 
 
 def decide(snapshot: Snapshot, secret: bytes) -> list[Change]:
-    """Return what gives the cluster a key, if it has none.
+    """Return the change that adds an allocation key, or no change if the cluster already has one.
 
-    secret: `cluster.allocation.tokens.SECRET_BYTES` fresh random bytes.
+    Args:
+        snapshot: The cluster state.
+        secret: The private key to use: `cluster.allocation.tokens.SECRET_BYTES` random bytes.
     """
     cluster = snapshot.cluster
     if cluster is None or cluster.allocation_keys:

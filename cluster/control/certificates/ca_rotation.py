@@ -1,8 +1,13 @@
-"""Replaces the cluster's root certificate (pure).
+"""Rotates the cluster's root CA (pure).
 
-Three steps, each when all nodes have taken the one before: they trust both roots; the new one signs
-their certificates; they trust the new one only. Every step is in the replicated state, so whoever
-leads goes on with it. A node that is down holds it up: it would be shut out. Remove it, or wait.
+A rotation has three steps, and each begins when all nodes have completed the previous one:
+
+1. Nodes trust both the old and the new root.
+2. The new root signs the node certificates.
+3. Nodes trust only the new root.
+
+The current step is replicated, so a new leader continues the rotation. A node that is down blocks
+the rotation until it returns or is removed, because it would otherwise be locked out.
 """
 
 from __future__ import annotations
@@ -17,10 +22,12 @@ from cluster.state.snapshot import Snapshot
 
 
 def decide(snapshot: Snapshot, new_tokens: Callable[[bytes], JoinTokens]) -> list[Change]:
-    """Return the next step, if it is time for one.
+    """Return the change for the next step of a CA rotation, once all nodes have completed the last.
 
-    new_tokens: makes join tokens for a root (PEM): they name it, so they change with the second
-    step.
+    Args:
+        snapshot: The cluster state.
+        new_tokens: Generates join tokens for a PEM root certificate. Tokens identify the signing
+            root, so they change when the new root starts signing.
     """
     cluster = snapshot.cluster
     if cluster is None or cluster.next_ca is None:

@@ -1,4 +1,4 @@
-"""Selects the nodes that terminate TLS, and therefore receive the sites' private keys (pure).
+"""Selects the nodes that terminate TLS, and therefore receive HTTPS private keys (pure).
 
 Invariant: the selection depends only on attributes that managers control. A worker reports its own
 hostname, address, platform and engine labels, and could obtain the keys by changing them.
@@ -21,10 +21,11 @@ def terminates_tls(node: Node, snapshot: Snapshot) -> bool:
 
 
 def validate_tls_constraints(texts: tuple[str, ...]) -> None:
-    """Validate constraints such as `node.labels.tls == true`.
+    """Validate the placement constraints that select the nodes which terminate TLS.
 
     Raises:
-        Invalid: If there are too many, one is malformed, or managers do not control its attribute.
+        InvalidArgumentError: If there are too many constraints, or if one is malformed or uses an
+            attribute that a worker can change.
     """
     if len(texts) > CONSTRAINTS_MAX:
         raise InvalidArgumentError(f"invalid TLS constraints: expected at most {CONSTRAINTS_MAX}")

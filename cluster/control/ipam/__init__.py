@@ -1,8 +1,9 @@
 """IP address management: subnets, addresses, VNIs and published ports (pure).
 
 Modules:
-    address_usage: An index of the addresses that services and their tasks hold (pure, but for its
-        memory).
-    addresses: IPv4 subnets and the addresses in them (pure).
-    allocator: Allocates what must be unique in the cluster: VNIs, subnets, addresses, ports (pure).
+    address_usage: An index of the IP addresses in use by services and tasks (pure, except for a
+        cache).
+    addresses: Allocates IPv4 subnets from pools, and addresses from subnets (pure).
+    allocator: Allocates cluster-wide unique resources: VNIs, subnets, IP addresses and published
+        ports (pure).
 """

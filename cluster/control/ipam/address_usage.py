@@ -1,6 +1,6 @@
-"""An index of the addresses that services and their tasks hold (pure, but for its memory).
+"""An index of the IP addresses in use by services and tasks (pure, except for a cache).
 
-Invariant: its answer for a snapshot does not depend on the snapshots that it has seen before.
+Invariant: the result for a snapshot does not depend on the snapshots that were seen before it.
 """
 
 from __future__ import annotations
@@ -17,14 +17,20 @@ from cluster.state.tasks import NO_TASKS
 
 @dataclass(slots=True)
 class AddressUsage:
-    """Addresses of one network, as numbers."""
+    """The IPv4 addresses in use on one network, as integers."""
 
     held: set[int] = field(default_factory=set[int])
     recent: tuple[float, int] = (0.0, 0)
-    """When the latest holder was made that is still known, and its address."""
+    """Creation time and address of the newest task or service. Allocation continues after it."""
 
     def add(self, address: str, created_at: float, *, is_held: bool) -> None:
-        """Count an address that has a holder, or had one. made_at: unix seconds."""
+        """Record an address of a task or service.
+
+        Args:
+            address: The IPv4 address.
+            created_at: Creation time of the task or service, in Unix seconds.
+            is_held: Whether the address is still in use. False for a terminated task.
+        """
         number = address_to_int(address)
         if is_held:
             self.held.add(number)
@@ -32,7 +38,7 @@ class AddressUsage:
 
 
 class UsageIndex:
-    """Reads only the services that differ from the snapshot of its last call."""
+    """Caches address usage per network, and rescans only the services that have changed."""
 
     def __init__(self) -> None:
         self._seen = Snapshot()
@@ -40,7 +46,7 @@ class UsageIndex:
         self._networks: dict[ServiceId, tuple[NetworkId, ...]] = {}
 
     def usage(self, snapshot: Snapshot, network: NetworkId) -> AddressUsage:
-        """Return the virtual IPs and the tasks' addresses of a network; the caller owns it."""
+        """Return the VIPs and task addresses in use on a network, as a new object."""
         changed = differing(self._seen.services, snapshot.services)
         changed |= differing(self._seen.tasks.by_service, snapshot.tasks.by_service)
         for service in changed:

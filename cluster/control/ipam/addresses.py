@@ -1,4 +1,4 @@
-"""IPv4 subnets and the addresses in them (pure)."""
+"""Allocates IPv4 subnets from pools, and addresses from subnets (pure)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dataplane.addressing import Address
 
 
 def parse_subnet(text: str) -> IPv4Network | None:
-    """Return the subnet that `text` says in CIDR; None: it says none."""
+    """Parse an IPv4 subnet in CIDR notation, or return None if `text` is invalid."""
     try:
         return IPv4Network(text)
     except (AddressValueError, NetmaskValueError, ValueError):
@@ -18,9 +18,10 @@ def parse_subnet(text: str) -> IPv4Network | None:
 
 
 def address_to_int(address: str) -> int:
-    """Return an address that was allocated as a number.
+    """Convert a valid dotted IPv4 address to an integer.
 
-    IPv4Address checks it again, which takes four times as long; there are tens of thousands.
+    This skips the validation of `IPv4Address`, which is too slow for tens of thousands of
+    addresses.
     """
     a, b, c, d = map(int, address.split("."))
     return a << 24 | b << 16 | c << 8 | d
@@ -29,9 +30,12 @@ def address_to_int(address: str) -> int:
 def find_free_subnet(
     pools: Iterable[IPv4Network], prefix_length: int, taken: Iterable[IPv4Network]
 ) -> IPv4Network | None:
-    """Return the lowest subnet of `prefix_length` in `pools`, in their order, clear of `taken`.
+    """Return the lowest free subnet of the given size, or None if all pools are exhausted.
 
-    None: there is no room. `taken` networks may overlap each other.
+    Args:
+        pools: The address pools to search, in order.
+        prefix_length: Prefix length of the subnet.
+        taken: Networks that the subnet must not overlap. They may overlap each other.
     """
     blocks = sorted((int(n.network_address), int(n.broadcast_address)) for n in taken)
     for pool in pools:
@@ -43,7 +47,7 @@ def find_free_subnet(
 
 
 def _first_gap(pool: IPv4Network, size: int, blocks: Sequence[tuple[int, int]]) -> int | None:
-    """Return the lowest multiple of `size` in `pool` whose block is clear of `blocks` (sorted)."""
+    """Return the start of the lowest aligned range of `size` that avoids the sorted `blocks`."""
     start = int(pool.network_address)
     for first, last in blocks:
         if first >= start + size:
@@ -54,21 +58,28 @@ def _first_gap(pool: IPv4Network, size: int, blocks: Sequence[tuple[int, int]]) 
 
 
 def first_host(subnet: IPv4Network) -> Address:
-    """Return the address that a gateway has unless the user chose another."""
+    """Return the first host address of a subnet, which is its default gateway."""
     return subnet.network_address + 1
 
 
 class AddressPool:
-    """The addresses of one subnet that may still be given, in hand for one look.
+    """Allocates the free addresses of one subnet during one allocator pass.
 
-    Addresses are given in rising order from the one after `recent`, and around: one that has just
-    become free is not given at once, so that those who still remember it reach nobody wrong.
+    Addresses are allocated round-robin. A released address is therefore not reused immediately, so
+    peers with a stale entry for it do not reach the wrong task.
     """
 
     def __init__(
         self, subnet: IPv4Network, spec: SubnetSpec | None, held: set[int], recent: int
     ) -> None:
-        """Give addresses of `subnet` (of its `ip_range`, if `spec` has one) not in `held`."""
+        """Create the pool.
+
+        Args:
+            subnet: The network's subnet.
+            spec: The user's subnet settings, if any. Their `ip_range` restricts the pool.
+            held: The addresses in use, as integers. The pool modifies this set.
+            recent: The most recently allocated address. Allocation continues after it.
+        """
         within = parse_subnet(spec.ip_range) if spec and spec.ip_range else None
         span = within or subnet
         self._first = max(int(span.network_address), int(subnet.network_address) + 1)
@@ -78,7 +89,7 @@ class AddressPool:
         self._is_exhausted = False
 
     def take(self) -> str | None:
-        """Return an address that is held from now on; None: there is none left."""
+        """Allocate and return the next free address, or return None if the pool is exhausted."""
         if self._is_exhausted:
             return None
         start = min(max(self._next, self._first), self._last + 1)
@@ -92,6 +103,6 @@ class AddressPool:
         return None
 
     def release(self, address: str) -> None:
-        """Make an address free that `take` returned."""
+        """Return an address that `take` allocated to the pool."""
         self._held.discard(int(IPv4Address(address)))
         self._is_exhausted = False

@@ -1,14 +1,18 @@
-"""Allocates what must be unique in the cluster: VNIs, subnets, addresses, ports (pure).
+"""Allocates cluster-wide unique resources: VNIs, subnets, IP addresses and published ports (pure).
 
-One look goes down the dependencies: networks (VNI, subnet, gateway), then services (a virtual IP in
-each network, published ports), then NEW tasks (an address in each network), which are PENDING from
-then on. What cannot be had yet is asked for again at every look, and the tasks that wait for it say
-so in their status.
+One pass works in dependency order:
 
-Invariants: at any moment an address of a network has at most one holder: its gateway, a service's
-virtual IP, or a task that has not ended. What a service has been given stays when its spec changes,
-as far as the new spec still asks for it. The ingress network is routed: no task and no service has
-an address in it.
+1. Networks get a VNI, a subnet and a gateway.
+2. Services get their published ports and a VIP on each network.
+3. NEW tasks get an address on each network, and become PENDING.
+
+A failed allocation is retried in every pass, and the waiting tasks report the reason in their
+status.
+
+Invariants:
+- An address has at most one owner: the gateway, a service (as its VIP) or an unfinished task.
+- A service keeps its VIPs and ports across updates, as long as the new spec still needs them.
+- The ingress network is routed, so no task or service has an address in it.
 """
 
 from __future__ import annotations
@@ -48,12 +52,12 @@ VNI_FIRST = INGRESS_VNI + 1
 VNI_LAST = (1 << 24) - 1
 """VXLAN network identifiers have 24 bits (RFC 7348)."""
 DYNAMIC_PORTS = range(30000, 32768)
-"""Published ports that nobody chose come from here (swarmkit's range)."""
+"""The range for published ports that the user did not specify, as in SwarmKit."""
 
 
 @dataclass(frozen=True, slots=True)
 class AllocationFailure:
-    """Why something cannot be allocated now, for the user."""
+    """The user-visible reason why an address or port cannot currently be allocated."""
 
     error: str
 
@@ -65,11 +69,15 @@ def decide(
     index: UsageIndex | None = None,
     barrier: Barrier = no_barrier,
 ) -> list[Change]:
-    """Return the allocations that can be made now.
+    """Return the changes that allocate subnets, VIPs, published ports and task addresses.
 
-    services: those to look at, besides those whose tasks wait; None: all.
-    index: that of earlier calls, which saves reading every service.
-    barrier: isolates the failure of one service or task.
+    Args:
+        snapshot: The cluster state.
+        now: Unix time in seconds.
+        services: The services to process, or None for all. Services that have NEW tasks are always
+            processed.
+        index: The address usage cache from earlier calls, which avoids reading every service.
+        barrier: Keeps an exception for one service or task from affecting the others.
     """
     if snapshot.cluster is None:
         return []
@@ -109,7 +117,14 @@ def blocked_services(
     index: UsageIndex,
     barrier: Barrier = no_barrier,
 ) -> list[ServiceId]:
-    """Return those of `services` that wait for an address or a port."""
+    """Return the services that are waiting because no VIP or published port can be allocated.
+
+    Args:
+        snapshot: The cluster state.
+        services: The services to check.
+        index: The address usage cache.
+        barrier: Keeps an exception for one service from affecting the others.
+    """
     endpoints = _Endpoints(snapshot, _Addresses(snapshot, snapshot.networks, index))
     waiting: list[ServiceId] = []
     for service in _select(snapshot, services):
@@ -126,7 +141,7 @@ def _select(snapshot: Snapshot, services: Iterable[ServiceId] | None) -> Iterabl
 
 
 def _unallocated_tasks(waiting: Group) -> list[Task]:
-    """Return the tasks that are to get their addresses."""
+    """Return the NEW tasks that need addresses."""
     return [
         task
         for task in waiting.values()
@@ -135,7 +150,7 @@ def _unallocated_tasks(waiting: Group) -> list[Task]:
 
 
 def attached_networks(spec: ServiceSpec, networks: dict[NetworkId, Network]) -> list[NetworkId]:
-    """Return the networks that tasks of `spec` have an interface in."""
+    """Return the networks in which a service's tasks have an interface (never `ingress`)."""
     return [
         a.target
         for a in spec.task.networks
@@ -146,7 +161,7 @@ def attached_networks(spec: ServiceSpec, networks: dict[NetworkId, Network]) -> 
 def _allocate_task(
     task: Task, failure: AllocationFailure | None, addresses: _Addresses, now: float
 ) -> list[Change]:
-    """Return the task's addresses, or, once, why there are none."""
+    """Return the change that stores the task's addresses or reports a new allocation error."""
     got = failure or _attachments(task, addresses)
     if not isinstance(got, AllocationFailure):
         return [AllocateTask(task.id, got, now)]
@@ -157,10 +172,10 @@ def _allocate_task(
 
 
 def _attachments(task: Task, addresses: _Addresses) -> tuple[Attachment, ...] | AllocationFailure:
-    """Return a task's addresses.
+    """Allocate an address for the task on each of its networks, or on none if one is exhausted.
 
-    A standby that would have to wait for its predecessor's address gets none. It only pulls the
-    image, and is replaced by an ordinary task once the address is free.
+    A standby that would have to wait for its predecessor's address gets no addresses. It only pulls
+    the image, and is replaced by a regular task once the address is free.
     """
     made: list[Attachment] = []
     failure: AllocationFailure | None = None
@@ -184,7 +199,7 @@ def _attachments(task: Task, addresses: _Addresses) -> tuple[Attachment, ...] | 
 
 
 def _allocate_networks(snapshot: Snapshot, cluster: Cluster) -> list[Network]:
-    """Return the networks that get their VNI and subnet now, with them."""
+    """Allocate a VNI and a subnet to each new network, and return the updated networks."""
     waiting = [n for n in snapshot.networks.values() if not n.vni]
     if not waiting:
         return []
@@ -201,12 +216,13 @@ def _allocate_networks(snapshot: Snapshot, cluster: Cluster) -> list[Network]:
         subnet = _chosen_subnet(network)
         if subnet is None:
             size = cluster.subnet_size
-            # One that a machine uses is better than none: only its own tasks miss that network.
+            # As a last resort, overlap a host's network. That only hides the host's network from
+            # the tasks of this one.
             subnet = find_free_subnet(pools, size, (*avoided, *in_use)) or find_free_subnet(
                 pools, size, avoided
             )
         elif any(subnet.overlaps(s) for s in (reserved, *allocated)):
-            continue  # lost a race between two requests; waits for the other network to go
+            continue  # lost a race with another request; wait until that network is removed
         if subnet is None:
             continue
         vni = INGRESS_VNI if network.spec.ingress else _lowest_free(vnis)
@@ -224,7 +240,7 @@ def _reserved_vnis(tasks: Group) -> set[int]:
 
 
 def _chosen_subnet(network: Network) -> IPv4Network | None:
-    """Return the subnet that the user asked for."""
+    """Return the user-specified subnet of a network, if any."""
     return parse_subnet(network.spec.subnets[0].subnet) if network.spec.subnets else None
 
 
@@ -233,7 +249,7 @@ def _chosen_gateway(network: Network) -> str:
 
 
 def _node_addresses(snapshot: Snapshot) -> Iterable[IPv4Network]:
-    """Yield the nodes' own addresses: a subnet over them would cut its tasks off from the nodes."""
+    """Yield the nodes' addresses. A subnet that contains one would hide that node from tasks."""
     for node in snapshot.nodes.values():
         for text in {node.address, node.data_address}:
             address = parse_subnet(text)
@@ -242,7 +258,7 @@ def _node_addresses(snapshot: Snapshot) -> Iterable[IPv4Network]:
 
 
 def _host_networks(snapshot: Snapshot) -> list[IPv4Network]:
-    """Return the networks that the nodes' machines use: tasks could not reach them any more."""
+    """Return the networks that the hosts use. An overlapping subnet would hide them from tasks."""
     texts = {text for node in snapshot.nodes.values() for text in node.description.networks}
     return [network for text in texts if (network := parse_subnet(text))]
 
@@ -252,7 +268,7 @@ def _lowest_free(vnis: set[int]) -> int:
 
 
 class _Endpoints:
-    """What services hold already, and what they get now."""
+    """Allocates the VIPs and published ports of services during one pass."""
 
     def __init__(self, snapshot: Snapshot, addresses: _Addresses) -> None:
         self._snapshot = snapshot
@@ -260,7 +276,7 @@ class _Endpoints:
         self._ports: set[tuple[str, int]] | None = None
 
     def allocate(self, service: Service) -> Endpoint | AllocationFailure:
-        """Return the endpoint of `service` as its spec asks for it."""
+        """Return the endpoint that the service's spec requires, keeping its VIPs and ports."""
         ports = self._published(service)
         if isinstance(ports, AllocationFailure):
             return ports
@@ -299,12 +315,15 @@ class _Endpoints:
         for port in service.spec.ports:
             published = port.published_port or _kept(port, spare) or self._free_port(port)
             if not published:
-                return AllocationFailure(f"no published port is free for {port.protocol}")
+                return AllocationFailure(
+                    f"failed to allocate a published {port.protocol} port: all ports from "
+                    f"{DYNAMIC_PORTS[0]} to {DYNAMIC_PORTS[-1]} are in use"
+                )
             found.append(replace(port, published_port=published))
         return tuple(found)
 
     def _free_port(self, port: PortSpec) -> int:
-        """Return a dynamic port that is now held; 0: there is none."""
+        """Allocate and return a port from the dynamic range, or return 0 if none is free."""
         if self._ports is None:
             services = self._snapshot.services.values()
             held = [p for service in services for p in published_ports(service)]
@@ -318,7 +337,7 @@ class _Endpoints:
 
 
 def _kept(port: PortSpec, spare: list[PortSpec]) -> int:
-    """Return the number that this port had before, and take it out of `spare`; 0: none."""
+    """Remove this port's previous allocation from `spare` and return its number, or return 0."""
     for old in spare:
         same = (old.protocol, old.target_port, old.mode) == (
             port.protocol,
@@ -332,7 +351,7 @@ def _kept(port: PortSpec, spare: list[PortSpec]) -> int:
 
 
 class _Addresses:
-    """The address pools of all networks; each is made when it is first needed."""
+    """The address pools of all networks during one pass, each created on first use."""
 
     def __init__(
         self, snapshot: Snapshot, networks: dict[NetworkId, Network], index: UsageIndex
@@ -343,7 +362,7 @@ class _Addresses:
         self._index = index
 
     def is_routed(self, network_id: NetworkId) -> bool:
-        """Return whether tasks have no interface in this network."""
+        """Return whether this is the ingress network, in which tasks have no interface."""
         network = self._networks.get(network_id)
         return network is not None and network.spec.ingress
 
@@ -353,7 +372,7 @@ class _Addresses:
         return task is not None and any(it.network == network_id for it in task.attachments)
 
     def take(self, network_id: NetworkId) -> str | AllocationFailure:
-        """Return an address of the network that is held from now on."""
+        """Allocate an address on the network, or return the reason why none is available."""
         network = self._networks.get(network_id)
         if network is None:
             return AllocationFailure(f"network {network_id} not found")
@@ -367,7 +386,7 @@ class _Addresses:
         return address
 
     def release(self, network_id: NetworkId, address: str) -> None:
-        """Make an address free that `take` returned in this look."""
+        """Release an address that `take` allocated earlier in this pass."""
         self._pool(self._networks[network_id]).release(address)
 
     def _pool(self, network: Network) -> AddressPool:

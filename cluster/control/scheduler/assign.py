@@ -113,7 +113,9 @@ class _Scheduler:
     def _restriction(self, task: Task) -> Restriction | None:
         restriction = self._stateful.restriction(task)
         if restriction is None and (target := rebalance_target(self._snapshot, task)):
-            return Restriction(frozenset({target}), f"a rebalance chose node {target}")
+            return Restriction(
+                frozenset({target}), f"a rebalance assigned the task to node {target}"
+            )
         return restriction
 
     def _choose(

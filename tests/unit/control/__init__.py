@@ -1,1 +1,1 @@
-"""The control loops: scenario files, properties, and the rules that need no scenario."""
+"""Tests of the control loops: scenario files, property tests and unit tests."""

@@ -1,4 +1,4 @@
-"""What the API refuses, in words that say what to do."""
+"""Tests of the validation of network and service specs, and of its error messages."""
 
 from __future__ import annotations
 
@@ -41,40 +41,40 @@ TAKEN = apply(
         spec("192.168.0.0/16"),
     ],
 )
-def test_a_network_that_makes_sense(requested: NetworkSpec) -> None:
+def test_valid_network_is_accepted(requested: NetworkSpec) -> None:
     validate_network(requested, TAKEN)
 
 
 @pytest.mark.parametrize(
     ("requested", "complaint"),
     [
-        (spec("nonsense"), "subnet 'nonsense' is no CIDR address"),
-        (spec("10.3.0.0/33"), "is no CIDR address"),
+        (spec("nonsense"), "invalid subnet 'nonsense': expected CIDR notation"),
+        (spec("10.3.0.0/33"), "expected CIDR notation"),
         (spec("10.3.0.0"), "too small"),
         (spec("10.3.0.0/30"), "subnet 10.3.0.0/30 is too small: use /29 or larger"),
         (spec("10.3.0.5/24"), "has host bits set: did you mean 10.3.0.0/24?"),
         (spec("fd00::/64"), "IPv6 is not supported"),
-        (spec("127.0.0.0/24"), "overlaps 127.0.0.0/8, which no host can use"),
-        (spec("0.0.0.0/0"), "which no host can use"),
-        (spec("10.3.0.0/24", "10.4.0.1"), "gateway 10.4.0.1 is no host address"),
-        (spec("10.3.0.0/24", "10.3.0.0"), "is no host address"),
-        (spec("10.3.0.0/24", "10.3.0.255"), "is no host address"),
-        (spec("10.3.0.0/24", "x"), "gateway 'x' is no IPv4 address"),
+        (spec("127.0.0.0/24"), "overlaps the reserved range 127.0.0.0/8"),
+        (spec("0.0.0.0/0"), "overlaps the reserved range"),
+        (spec("10.3.0.0/24", "10.4.0.1"), "gateway '10.4.0.1': expected a host address"),
+        (spec("10.3.0.0/24", "10.3.0.0"), "expected a host address"),
+        (spec("10.3.0.0/24", "10.3.0.255"), "expected a host address"),
+        (spec("10.3.0.0/24", "x"), "gateway 'x': expected an IPv4 address"),
         (spec("10.3.0.0/24", ip_range="10.4.0.0/25"), "is not inside subnet"),
         (spec("10.3.0.0/24", ip_range="10.3.0.1/25"), "without host bits"),
-        (spec("10.3.0.0/24", ip_range="x"), "IP range 'x' is no CIDR"),
+        (spec("10.3.0.0/24", ip_range="x"), "IP range 'x': expected CIDR"),
         (spec("10.3.0.0/24", ip_range="10.3.0.1/32"), "leaves no address"),
         (spec("10.3.0.0/24", ip_range="10.3.0.255/32"), "leaves no address"),
         (NetworkSpec("app", subnets=(SubnetSpec("10.3.0.0/24"),) * 2), "at most one subnet"),
     ],
 )
-def test_a_network_that_makes_none(requested: NetworkSpec, complaint: str) -> None:
+def test_invalid_network_is_rejected(requested: NetworkSpec, complaint: str) -> None:
     with pytest.raises(InvalidArgumentError) as error:
         validate_network(requested, TAKEN)
     assert complaint in str(error.value)
 
 
-def test_a_network_over_the_gateway_pool() -> None:
+def test_network_is_rejected_when_it_overlaps_the_gateway_pool() -> None:
     cluster = Cluster(
         ClusterId("c"),
         ClusterSpec(),
@@ -92,13 +92,13 @@ def test_a_network_over_the_gateway_pool() -> None:
 
 
 @pytest.mark.parametrize("subnet", ["10.1.5.0/24", "10.0.0.0/8", "10.2.0.128/25"])
-def test_a_network_over_another(subnet: str) -> None:
+def test_network_is_rejected_when_it_overlaps_another(subnet: str) -> None:
     with pytest.raises(ConflictError, match="overlaps network"):
         validate_network(spec(subnet), TAKEN)
 
 
 @pytest.mark.parametrize("subnet", ["192.168.7.0/24", "192.168.0.0/16", "172.20.0.0/29"])
-def test_a_network_over_the_nodes_own_addresses(subnet: str) -> None:
+def test_network_is_rejected_when_it_contains_a_node_address(subnet: str) -> None:
     node = Node(
         NodeId("n"),
         NodeSpec(Role.WORKER),
@@ -131,13 +131,13 @@ HOLDER = apply(
 OTHER = ServiceId("o")
 
 
-def test_ports_that_are_free() -> None:
+def test_free_ports_are_accepted() -> None:
     check_ports(service(port(80, "udp"), port(82), port(0), port(0)), HOLDER, OTHER)
     check_ports(service(port(80)), HOLDER, ServiceId("w"))
     check_ports(service(port(81, mode=PublishMode.HOST)), HOLDER, OTHER)
 
 
-def test_ports_that_are_taken() -> None:
+def test_port_is_rejected_when_another_service_publishes_it() -> None:
     taken = r"port '80' is already in use by service 'web' \(w\) as an ingress port"
     with pytest.raises(FailedPreconditionError, match=taken):
         check_ports(service(port(80)), HOLDER, OTHER)
@@ -147,8 +147,10 @@ def test_ports_that_are_taken() -> None:
         check_ports(service(port(81)), HOLDER, OTHER)
 
 
-def test_a_port_given_twice() -> None:
-    with pytest.raises(InvalidArgumentError, match="published port 90/tcp is given twice"):
+def test_duplicate_port_is_rejected() -> None:
+    with pytest.raises(
+        InvalidArgumentError, match="published port 90/tcp is specified more than once"
+    ):
         check_ports(service(port(90), port(90, mode=PublishMode.HOST)), HOLDER, OTHER)
 
 
@@ -157,7 +159,9 @@ def test_a_port_given_twice() -> None:
     ("number", "protocol"),
     [(4789, "udp"), (7947, "udp"), (7947, "tcp"), (2378, "tcp"), (7946, "udp")],
 )
-def test_a_port_that_the_nodes_need(number: int, protocol: str, mode: PublishMode) -> None:
+def test_port_is_rejected_when_the_cluster_uses_it(
+    number: int, protocol: str, mode: PublishMode
+) -> None:
     manager = Node(
         NodeId("m"),
         NodeSpec(Role.MANAGER),
@@ -176,7 +180,7 @@ def test_a_port_that_the_nodes_need(number: int, protocol: str, mode: PublishMod
         check_ports(service(port(number, other, mode)), nodes, OTHER)
 
 
-def test_the_tunnels_port_is_the_clusters() -> None:
+def test_configured_data_path_port_is_reserved() -> None:
     cluster = Cluster(
         ClusterId("c"), ClusterSpec(), b"", b"", JoinTokens("", ""), (), data_path_port=5000
     )
@@ -186,7 +190,7 @@ def test_the_tunnels_port_is_the_clusters() -> None:
         check_ports(service(port(5000, "udp")), snapshot, OTHER)
 
 
-def test_a_port_through_an_ingress_network_that_is_not_there() -> None:
+def test_ingress_port_is_rejected_without_an_ingress_network() -> None:
     check_ingress(service(port(80, mode=PublishMode.HOST)), TAKEN)
     with pytest.raises(FailedPreconditionError, match="no ingress network is present"):
         check_ingress(service(port(80)), TAKEN)

@@ -1,4 +1,4 @@
-"""Nodes with a condition are used last, and keep the tasks that belong to them."""
+"""Tests that the scheduler avoids nodes with a condition, except for tasks that belong there."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ def test_new_replicas_avoid_a_node_with_a_condition(condition: Condition) -> Non
 
 
 @pytest.mark.parametrize("condition", Condition)
-def test_running_tasks_stay(condition: Condition) -> None:
+def test_running_tasks_stay_on_a_node_with_a_condition(condition: Condition) -> None:
     world = world_after("service web", "run", "node b", f"node a conditions={condition}")
     assert world.handle("tasks") == "web.1#1 RUNNING node=a"
 
 
-def test_full_tables_make_no_task_pending() -> None:
+def test_node_with_full_kernel_tables_still_receives_tasks() -> None:
     world = world_after("node a conditions=ConntrackPressure,NeighborPressure", "service web")
     assert nodes(world) == "a"
 
@@ -53,7 +53,7 @@ def test_global_service_starts_under_disk_pressure() -> None:
 
 
 @pytest.mark.parametrize(("condition", "node"), [("DiskPressure", "b"), ("NeighborPressure", "a")])
-def test_restart_leaves_only_a_full_disk(condition: str, node: str) -> None:
+def test_restart_changes_node_only_under_disk_pressure(condition: str, node: str) -> None:
     crash = ("node b", f"node a conditions={condition}", "report web.1#1 failed")
     assert nodes(world_after("service web delay=0", "run", *crash)) == node
 
@@ -73,7 +73,7 @@ def test_replica_is_replaced_on_the_only_node(event: str, history: int) -> None:
     assert "web.1#2 RUNNING" in world.handle("tasks")
 
 
-def test_new_slot_does_not_hide_the_node_from_a_restart() -> None:
+def test_restart_is_scheduled_under_disk_pressure_while_new_slots_wait() -> None:
     scaled = ("service web delay=0 replicas=3", "run", "report web.1#1 failed")
     assert nodes(world_after("service web delay=0", "run", FULL, *scaled)) == "a--"
 

@@ -1,4 +1,4 @@
-"""Constraints: swarmkit's grammar and matching."""
+"""Tests of the grammar and matching of placement constraints, which follow SwarmKit."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ NODE = Node(
         "node.ip!=10.0.0.1",
     ],
 )
-def test_met(text: str) -> None:
+def test_satisfied_constraint_matches(text: str) -> None:
     assert matches(parse_constraints([text]), NODE)
 
 
@@ -47,7 +47,7 @@ def test_met(text: str) -> None:
         "node.id != abc",
         "node.role==worker",
         "node.labels.zone==west",
-        "node.labels.Zone==east",  # label names have case, values have not
+        "node.labels.Zone==east",  # label names are case-sensitive, unlike values
         "node.labels.absent==x",
         "engine.labels.gpu!=yes",
         "node.ip==192.168.7.10",
@@ -57,7 +57,7 @@ def test_met(text: str) -> None:
         "labels.zone==east",
     ],
 )
-def test_not_met(text: str) -> None:
+def test_unsatisfied_constraint_does_not_match(text: str) -> None:
     assert not matches(parse_constraints([text]), NODE)
 
 
@@ -74,19 +74,19 @@ def test_not_met(text: str) -> None:
         ("node.role==a<b", "value 'a<b' is invalid"),
     ],
 )
-def test_no_constraint(text: str, complaint: str) -> None:
+def test_malformed_constraint_is_rejected(text: str, complaint: str) -> None:
     with pytest.raises(InvalidArgumentError, match="constraint") as error:
         parse_constraints([text])
     assert complaint in str(error.value)
 
 
-def test_all_must_be_met() -> None:
+def test_node_must_satisfy_all_constraints() -> None:
     assert matches(parse_constraints([]), NODE)
     both = parse_constraints(["node.role==manager", "node.labels.zone==west"])
     assert not matches(both, NODE)
 
 
-def test_labels_by_descriptor() -> None:
+def test_label_of_resolves_node_and_engine_labels() -> None:
     assert label_of(NODE, "node.labels.zone") == "East"
     assert label_of(NODE, "engine.labels.none") == ""
     assert label_of(NODE, "node.hostname") is None

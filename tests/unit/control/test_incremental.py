@@ -1,4 +1,4 @@
-"""Looking only at services that changed finds all that looking at everything does."""
+"""Tests that incremental reconciliation finds the same work as a full pass."""
 
 from __future__ import annotations
 
@@ -32,17 +32,17 @@ others = st.sampled_from(
 
 
 def settle(world: World, loops: IncrementalBatch) -> float | None:
-    """Let the loops do all that is due at once, and return when they want to look again."""
+    """Run the loops until nothing is due, and return the delay until their next wakeup."""
     for _ in range(ROUNDS_MAX):
         changes = loops.decide(world.snapshot, world.now)
         if changes:
             world.apply(changes)
         elif (wakeup := loops.next_wakeup(world.snapshot, world.now)) != SOON_S:
             return wakeup
-    raise AssertionError("it does not settle")
+    raise AssertionError("the control loops did not converge")
 
 
-def test_a_service_waits_for_an_address_that_another_one_has() -> None:
+def test_service_gets_its_vip_when_another_service_releases_an_address() -> None:
     world, loops = World(), IncrementalBatch(Random(1))
     world.handle(f"{SETUP}\nservice web replicas=4 networks=db")
     settle(world, loops)
@@ -56,17 +56,17 @@ def test_a_service_waits_for_an_address_that_another_one_has() -> None:
     assert "late db=10.9.0." in world.handle("services")
 
 
-def test_a_clock_that_was_ahead_does_not_postpone_restarts() -> None:
+def test_restart_is_not_postponed_after_the_clock_was_ahead() -> None:
     world, loops = World(), IncrementalBatch(Random(1))
     world.handle(f"{SETUP}\nat 9000\nservice web\nrun\nreport web.1#1 failed")
     assert settle(world, loops) == 5
     world.handle("at 5")
     assert settle(world, loops) is None
     world.handle("run\nreport web.1#2 failed at=5.1")
-    assert settle(world, loops) == 5  # nor does it do away with later delays
+    assert settle(world, loops) == 5  # later restart delays still apply
 
 
-def test_a_clock_that_was_ahead_does_not_hold_an_update_up() -> None:
+def test_update_is_not_blocked_after_the_clock_was_ahead() -> None:
     world = World()
     world.handle(f"{SETUP}\nservice web replicas=2\nrun")
     world.handle("at 9000\nservice web replicas=2 image=v2\nrun\nat 10\nrun\nat 15\nrun")
@@ -75,7 +75,7 @@ def test_a_clock_that_was_ahead_does_not_hold_an_update_up() -> None:
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.one_of(others, steps.map("\n".join)), max_size=8))
-def test_nothing_is_overlooked(history: list[str]) -> None:
+def test_incremental_pass_leaves_no_work_for_a_full_pass(history: list[str]) -> None:
     world, rng = World(), Random(1)
     world.handle(SETUP)
     loops, index = IncrementalBatch(rng), UsageIndex()

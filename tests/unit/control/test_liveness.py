@@ -1,4 +1,4 @@
-"""Two witnesses: a node is down at once when both miss it, after three heartbeats when one does."""
+"""Tests of how the leader derives node states from heartbeats, sessions and gossip."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from cluster.state.snapshot import Snapshot
 A = NodeId("a")
 LED_SINCE = 1000.0
 NOW = 2000.0
-"""Long after the leader began; a heartbeat period is 5 s."""
+"""A time long after the start of the leader's term. The heartbeat period is 5 s."""
 
 
 def decide(state: Snapshot, seen: LivenessInputs, now: float) -> list[Change]:
@@ -50,7 +50,7 @@ def inputs(
 
 
 def becomes(state: NodeState, seen: LivenessInputs, now: float = NOW) -> NodeState:
-    """Return what the node's state is after a look; a second look must agree."""
+    """Return the node's state after one pass, and check that a second pass changes nothing."""
     before = snapshot(state)
     changes: list[Change] = decide(before, seen, now)
     after = apply(before, changes, 2)
@@ -59,32 +59,32 @@ def becomes(state: NodeState, seen: LivenessInputs, now: float = NOW) -> NodeSta
 
 
 @pytest.mark.parametrize("state", [NodeState.UNKNOWN, NodeState.DOWN, NodeState.READY])
-def test_a_node_with_a_session_and_heartbeats_is_ready(state: NodeState) -> None:
+def test_node_is_ready_with_a_session_and_heartbeats(state: NodeState) -> None:
     assert becomes(state, inputs(NOW - 1, session=True)) is NodeState.READY
 
 
-def test_three_missed_heartbeats_bring_it_down() -> None:
+def test_node_is_down_after_three_missed_heartbeats() -> None:
     assert becomes(NodeState.READY, inputs(NOW - 14.9, session=True)) is NodeState.READY
     assert becomes(NodeState.READY, inputs(NOW - 15, session=True)) is NodeState.DOWN
     assert becomes(NodeState.READY, inputs(NOW - 15)) is NodeState.DOWN
     assert becomes(NodeState.READY, inputs()) is NodeState.DOWN
 
 
-def test_neither_witness_alone_brings_it_down_at_once() -> None:
+def test_node_stays_ready_if_only_its_session_or_only_gossip_fails() -> None:
     assert becomes(NodeState.READY, inputs(NOW - 1)) is NodeState.READY
     assert becomes(NodeState.READY, inputs(NOW - 1, session=True, dead=True)) is NodeState.READY
 
 
-def test_both_witnesses_bring_it_down_at_once() -> None:
+def test_node_is_down_immediately_if_its_session_and_gossip_fail() -> None:
     assert becomes(NodeState.READY, inputs(NOW - 1, dead=True)) is NodeState.DOWN
 
 
-def test_without_a_session_a_down_node_stays_down() -> None:
+def test_node_does_not_become_ready_without_a_session() -> None:
     assert becomes(NodeState.DOWN, inputs(NOW - 1)) is NodeState.DOWN
     assert becomes(NodeState.UNKNOWN, inputs(NOW - 1)) is NodeState.UNKNOWN
 
 
-def test_a_new_leader_gives_every_node_as_long() -> None:
+def test_new_leader_restarts_the_grace_period() -> None:
     silent = inputs(started_at=NOW - 14)
     assert becomes(NodeState.READY, silent) is NodeState.READY
     assert becomes(NodeState.UNKNOWN, silent) is NodeState.UNKNOWN
@@ -92,12 +92,12 @@ def test_a_new_leader_gives_every_node_as_long() -> None:
     assert becomes(NodeState.READY, silent, NOW + 1) is NodeState.DOWN
 
 
-def test_a_new_leader_waits_for_the_managers_reports() -> None:
+def test_new_leader_waits_for_the_managers_reports() -> None:
     assert becomes(NodeState.READY, inputs(dead=True, started_at=NOW - 0.9)) is NodeState.READY
     assert becomes(NodeState.READY, inputs(dead=True, started_at=NOW - 1)) is NodeState.DOWN
 
 
-def test_a_node_that_has_just_joined_has_as_long() -> None:
+def test_new_node_gets_a_full_grace_period() -> None:
     node = snapshot(NodeState.UNKNOWN).nodes[A]
     joined = Node(node.id, node.spec, node.description, index=1, meta=Meta(created_at=NOW - 10))
     young = apply(Snapshot(), [PutNode(joined)], 1)
@@ -105,8 +105,7 @@ def test_a_node_that_has_just_joined_has_as_long() -> None:
     assert decide(young, inputs(), NOW + 5) != []
 
 
-def test_a_worker_that_never_connected_is_forgotten() -> None:
-    """And another one is not, however long it is down."""
+def test_down_worker_is_deleted_only_if_it_never_connected() -> None:
     fresh = snapshot(NodeState.UNKNOWN).nodes[A]
     joined = replace(fresh, meta=Meta(created_at=NOW))
     before = apply(Snapshot(), [PutNode(joined)], 1)
@@ -123,12 +122,12 @@ def test_a_worker_that_never_connected_is_forgotten() -> None:
     assert decide(lost, inputs(came), came + 1e6) == []
 
 
-def test_the_message_is_swarms() -> None:
+def test_down_message_matches_swarm() -> None:
     [change] = decide(snapshot(NodeState.READY), inputs(), NOW)
     assert change == SetNodeState(A, NodeState.DOWN, "heartbeat failure", NOW, Absence())
 
 
-def test_heartbeats_sent_after_the_clock_was_set_back_do_not_keep_it_up_for_ever() -> None:
+def test_heartbeat_from_the_future_does_not_keep_a_node_ready_forever() -> None:
     seen = inputs(NOW + 3600)
     assert becomes(NodeState.READY, seen) is NodeState.READY
     assert becomes(NodeState.READY, seen, NOW + 3615) is NodeState.DOWN

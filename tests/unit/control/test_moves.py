@@ -1,4 +1,4 @@
-"""A drain, or a constraint that a node no longer meets, is a rolling move."""
+"""Tests of rolling moves, caused by a drain or by a constraint that a node no longer meets."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def on_node_a(*services: str) -> World:
 
 
 def serving(world: World, service: str = "web") -> str:
-    """Return the nodes of the tasks that run and were not told to stop."""
+    """Return the nodes of the tasks that are running and are not being stopped."""
     return "".join(
         str(it.node)
         for it in world.tasks()

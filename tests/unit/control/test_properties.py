@@ -1,4 +1,4 @@
-"""Whatever users, nodes and tasks do: nothing is given twice, and in the end all is as wished."""
+"""Property tests: no resource is allocated twice, and the cluster converges after any events."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ steps = st.lists(
 
 
 def perform(world: World, step: str) -> None:
-    """Do what one step says; `progress SEED` lets some tasks report something they may."""
+    """Execute one step. `progress SEED` makes random tasks report a valid next state."""
     verb, _, rest = step.partition(" ")
     if verb == "pass":
         world.now += float(rest)
@@ -92,7 +92,7 @@ def report(world: World, task_id: str, rng: Random) -> ReportStatus | None:
 
 
 def check_decision(snapshot: Snapshot, changes: Sequence[Change]) -> None:
-    """Check what a batch may never do."""
+    """Check that tasks are assigned only to available nodes, with a valid gateway address."""
     for change in changes:
         if isinstance(change, AssignTask):
             node = snapshot.nodes[change.node]
@@ -102,7 +102,7 @@ def check_decision(snapshot: Snapshot, changes: Sequence[Change]) -> None:
 
 
 def check_state(snapshot: Snapshot) -> None:
-    """Check what must hold at any moment."""
+    """Check the invariants that must hold after every transaction."""
     unended = [t for t in snapshot.tasks.values() if not is_ended(t.status.state)]
     holders = Counter[object]()
     for network in snapshot.networks.values():
@@ -176,7 +176,9 @@ NODE_REMOVED_DURING_DRAIN = [
 @given(steps)
 @example(REVERTED_UPDATE)
 @example(NODE_REMOVED_DURING_DRAIN)
-def test_nothing_is_given_twice_and_all_ends_as_wished(script: list[str]) -> None:
+def test_allocations_are_unique_and_services_converge_after_random_events(
+    script: list[str],
+) -> None:
     world = World()
     world.handle(SETUP)
     for step in script:
@@ -205,7 +207,7 @@ def test_any_prefix_of_a_decision_may_be_committed_alone(script: list[str], rng:
 
 @settings(max_examples=30, deadline=None)
 @given(st.lists(st.integers(0, 8), min_size=1, max_size=6))
-def test_scaling_any_way_ends_with_exactly_so_many(replicas: list[int]) -> None:
+def test_service_has_the_requested_replicas_after_any_scaling_sequence(replicas: list[int]) -> None:
     world = World()
     world.handle(SETUP)
     for number in replicas:
@@ -219,7 +221,7 @@ def test_scaling_any_way_ends_with_exactly_so_many(replicas: list[int]) -> None:
 
 
 def place_all(world: World) -> list[int]:
-    """Commit what is decided until nothing is, and return the size of each transaction."""
+    """Commit the loops' changes until there are none, and return the size of each transaction."""
     sizes: list[int] = []
     while changes := decide_all(world.snapshot, world.now, world.rng):
         world.apply(changes)
@@ -228,7 +230,7 @@ def place_all(world: World) -> list[int]:
 
 
 @pytest.mark.parametrize("replicas", [30, 600])
-def test_a_big_service_takes_few_commits(replicas: int) -> None:
+def test_large_service_needs_few_commits(replicas: int) -> None:
     world = World()
     world.handle("cluster size=16\nnetwork app\nnode a\nnode b\nnode c")
     world.handle(f"service web replicas={replicas} networks=app")
@@ -238,7 +240,7 @@ def test_a_big_service_takes_few_commits(replicas: int) -> None:
     assert len(commits) <= 1 + replicas // 200
 
 
-def test_big_specs_are_committed_in_parts() -> None:
+def test_large_specs_are_committed_in_several_transactions() -> None:
     world = World()
     world.handle("cluster size=16\nnode a\nnode b\nservice web replicas=0")
     [service] = world.snapshot.services.values()
@@ -251,7 +253,7 @@ def test_big_specs_are_committed_in_parts() -> None:
     assert len(sizes) == 7
 
 
-def test_a_node_takes_so_many_tasks_and_gives_its_gateway_hosts_around() -> None:
+def test_node_enforces_its_task_limit_with_unique_gateway_addresses() -> None:
     world = World()
     world.handle("cluster\nnode a\nservice web replicas=200")
     place_all(world)

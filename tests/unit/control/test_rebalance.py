@@ -1,4 +1,4 @@
-"""A rebalance makes the fewest moves that spread a service evenly."""
+"""Tests that a rebalance spreads a service evenly with the fewest moves."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Shutdowns and reboots, through all control loops."""
+"""Tests of host shutdowns and reboots, through all control loops."""
 
 from __future__ import annotations
 

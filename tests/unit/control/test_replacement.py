@@ -1,4 +1,4 @@
-"""Node failures in virtual time, through the liveness monitor and all control loops."""
+"""Tests of node failures in virtual time, through the liveness monitor and all control loops."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Cluster(World):
         self._heartbeats: dict[NodeId, tuple[int, bool]] = {}
 
     def wait(self, seconds: int, silent: str = "", *, dead: str = "", restarting: str = "") -> None:
-        """Let time pass. `dead` nodes are silent, without a session, and dead in gossip."""
+        """Advance time. `silent` nodes send no heartbeats; `dead` ones also fail in gossip."""
         for _ in range(seconds):
             self.now += 1
             self._term_s += 1
@@ -224,7 +224,7 @@ def test_repeated_announcements_do_not_extend_a_restart() -> None:
 @pytest.mark.parametrize(("nodes", "silent"), [("abc", "ab"), ("abcde", "abc")])
 def test_replacement_is_held_when_most_nodes_fall_silent(nodes: str, silent: str) -> None:
     cluster = Cluster("", nodes)
-    cluster.wait(5, "a")  # their heartbeats are not in step
+    cluster.wait(5, "a")  # the nodes' heartbeats are not synchronized
     cluster.wait(60, silent)
     cluster.check_replaced_after(125, "a")
 

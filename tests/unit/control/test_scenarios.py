@@ -1,4 +1,4 @@
-"""The scenario files: what the loops decide, one after the other (see `world`)."""
+"""Runs the scenario files in `testdata`, which record the loops' decisions (see `world`)."""
 
 from __future__ import annotations
 
@@ -13,5 +13,5 @@ SCENARIOS = sorted((Path(__file__).parent / "testdata").glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
-def test_scenario(path: Path) -> None:
+def test_scenario_matches_its_recorded_output(path: Path) -> None:
     run_file(path, World().handle)

@@ -1,4 +1,4 @@
-"""Restarts find a node that has the image, however little task history is kept."""
+"""Tests that restarts prefer a node that has the image, regardless of the task history limit."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ WEB = "service web delay=0"
 
 @pytest.fixture(params=[0, 5])
 def world(request: pytest.FixtureRequest) -> World:
-    """Return five nodes. `web.1` runs on `a`, which is the busiest."""
+    """Return a cluster of five nodes. `web.1` runs on `a`, which has the most tasks."""
     made = World()
     made.handle(f"cluster history={request.param}\nnode a\n{WEB}\nservice other replicas=3\nrun")
     made.handle("node b\nnode c\nnode d\nnode e")
@@ -92,7 +92,9 @@ def test_status_from_before_a_restart_is_ignored(world: World) -> None:
 @pytest.mark.parametrize(
     "option", ["label.hivewire.at-most-one=true", "volumes=data", "mode=replicated-job"]
 )
-def test_node_learns_that_a_running_task_needs_a_manager(world: World, option: str) -> None:
+def test_local_restart_is_disallowed_when_the_service_needs_a_manager(
+    world: World, option: str
+) -> None:
     task = newest(world)
 
     def may_restart() -> bool:

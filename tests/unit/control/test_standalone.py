@@ -1,4 +1,4 @@
-"""Containers that nodes ask for."""
+"""Tests of nodes' requests for standalone containers."""
 
 from __future__ import annotations
 
@@ -51,13 +51,13 @@ def after(snapshot: Snapshot, *changes: Change) -> Snapshot:
 
 
 def settled(snapshot: Snapshot) -> Snapshot:
-    """Return what the control loops make of it, to the end."""
+    """Return the snapshot after the control loops have converged."""
     while changes := decide_all(snapshot, 10.0, Random(1)):
         snapshot = apply(snapshot, changes, snapshot.index + 1)
     return snapshot
 
 
-def test_from_create_to_remove(snapshot: Snapshot) -> None:
+def test_container_is_created_started_and_removed(snapshot: Snapshot) -> None:
     request = make(1, "box", "shop")
     made = after(snapshot, *decide(snapshot, ME, request, 9.0))
     task = made.tasks[request.id]
@@ -72,7 +72,9 @@ def test_from_create_to_remove(snapshot: Snapshot) -> None:
     assert not after(ended, *decide(ended, ME, RemoveContainer(task.id), 9.0)).tasks
 
 
-def test_what_is_not_kept(snapshot: Snapshot) -> None:
+def test_container_is_deleted_after_auto_remove_rejection_or_node_removal(
+    snapshot: Snapshot,
+) -> None:
     request = replace(make(), is_removed_at_end=True)
     made = after(snapshot, *decide(snapshot, ME, request, 9.0))
     complete = TaskStatus(TaskState.COMPLETE, 11.0)
@@ -88,12 +90,16 @@ def test_what_is_not_kept(snapshot: Snapshot) -> None:
         (make(2, "BOX"), ConflictError, "already in use"),
         (make(2, "b", "inner"), ForbiddenError, "network inner not manually attachable"),
         (make(2, "b", "nowhere"), NotFoundError, "network nowhere not found"),
-        (make(1, "b"), ClusterError, "is no new id"),
-        (make(2, "b", secrets=(FileReference(FileId("s"), "s", "s"),)), ClusterError, "no secrets"),
+        (make(1, "b"), ClusterError, "ID is malformed or already in use"),
+        (
+            make(2, "b", secrets=(FileReference(FileId("s"), "s", "s"),)),
+            ClusterError,
+            "secrets is supported only for services",
+        ),
         (StartContainer(TaskId("x")), NotFoundError, "No such container"),
     ],
 )
-def test_refusals(
+def test_invalid_request_is_rejected(
     snapshot: Snapshot,
     request_: standalone.ContainerRequest,
     error: type[ClusterError],
@@ -104,7 +110,7 @@ def test_refusals(
         decide(made, ME, request_, 9.0)
 
 
-def test_a_node_has_no_say_in_others_tasks(snapshot: Snapshot) -> None:
+def test_node_cannot_remove_service_tasks_or_containers_of_other_nodes(snapshot: Snapshot) -> None:
     request = make()
     made = after(snapshot, *decide(snapshot, ME, request, 9.0))
     with pytest.raises(NotFoundError):
@@ -115,7 +121,7 @@ def test_a_node_has_no_say_in_others_tasks(snapshot: Snapshot) -> None:
         decide(of_service, ME, RemoveContainer(request.id), 9.0)
 
 
-def test_a_node_has_a_limited_number(snapshot: Snapshot) -> None:
+def test_containers_per_node_are_limited(snapshot: Snapshot) -> None:
     for number in range(standalone.CONTAINERS_MAX):
         changes = decide(snapshot, ME, make(number, f"box{number}"), 9.0)
         snapshot = apply(snapshot, changes, snapshot.index + 1)

@@ -1,4 +1,4 @@
-"""A stop-first update prepares the new task while the old one runs."""
+"""Tests that a stop-first update prepares the new task while the old one is still running."""
 
 from __future__ import annotations
 

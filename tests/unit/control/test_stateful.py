@@ -1,4 +1,4 @@
-"""Slots stay with their volumes, and never run two tasks at once."""
+"""Tests that slots stay with their volumes, and never run two tasks at once."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ PREFER_B = "service filler replicas=3 constraints=node.id==a"
 
 
 def run(world: World, *commands: str) -> dict[str, str | None]:
-    """Settle after each command; return the node, or the pending task's error, of each slot."""
+    """Converge after each command, and return each slot's node or its pending task's error."""
     for command in commands:
         assert world.handle(f"{command}\nrun") == ""
     return {
@@ -230,7 +230,7 @@ def test_restore_stops_a_starting_task_whose_volume_is_missing(
 
 
 class Simulation:
-    """Applies random operations, and tracks processes and data apart from the managers' state."""
+    """Applies random operations, and tracks processes and data independently of the managers."""
 
     SERVICES = (
         ("db", "volumes=data"),
@@ -294,7 +294,9 @@ class Simulation:
                 if not slot.startswith("backup"):
                     assert slot not in self.processes.values(), "two tasks in one slot"
                 if not slot.startswith(("backup", "cron")):
-                    assert self.data.setdefault(slot, task.node) == task.node, "data left"
+                    assert self.data.setdefault(slot, task.node) == task.node, (
+                        "the task was scheduled away from its data"
+                    )
                 self.processes[change.id] = slot
 
     def report(self, *, is_reliable: bool) -> None:

@@ -1,4 +1,4 @@
-"""Volume moves in the control loops, stale copies, and the removal of bound volumes."""
+"""Tests of volume moves in the control loops, stale copies, and the removal of bound volumes."""
 
 from __future__ import annotations
 
@@ -43,7 +43,9 @@ def advance(world: World, step: MoveStep) -> dict[str, str | None]:
 
 @pytest.mark.parametrize("policy", ["restart=any", "restart=none", "mode=replicated-job"])
 @pytest.mark.parametrize(("step", "node"), [(MoveStep.COMPLETE, B), (MoveStep.ABORT, A)])
-def test_users_stop_and_start_again(world: World, policy: str, step: MoveStep, node: str) -> None:
+def test_tasks_stop_during_a_move_and_start_again(
+    world: World, policy: str, step: MoveStep, node: str
+) -> None:
     run(world, f"{DB} {policy}", "service backup volumes=data:ro")
     assert begin(world) == {"db.1": HELD, "backup.1": HELD}
     assert advance(world, step) == {"db.1": node, "backup.1": node}
@@ -137,7 +139,9 @@ def test_volumes_of_the_same_tasks_move_together(world: World) -> None:
         ("service agent mode=global volumes=data:ro", "global service agent"),
     ],
 )
-def test_move_is_refused_if_a_user_cannot_follow(world: World, commands: str, reason: str) -> None:
+def test_move_is_rejected_if_a_task_cannot_run_on_the_target(
+    world: World, commands: str, reason: str
+) -> None:
     run(world, DB)
     check_move(world.snapshot, MOVE, world.now)
     run(world, commands)

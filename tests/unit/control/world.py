@@ -1,6 +1,6 @@
-"""A cluster in one value, driven by the commands of the scenario files.
+"""An in-memory cluster that is driven by the commands of the scenario files.
 
-Each command is a line; a word `key=value` sets something. Times are seconds since the start.
+Each line is one command, with options written as `key=value`. Times are seconds since the start.
 
     cluster [pool=CIDR,...] [size=24] [history=5]
     node NAME [role=worker] [state=ready] [availability=active] [cpus=4] [memory=8] [label.K=V]
@@ -11,17 +11,17 @@ Each command is a line; a word `key=value` sets something. Times are seconds sin
         [max=N] [platforms=s390x,...] [cpus=1] [memory=1] [restart=any] [delay=5] [attempts=0]
         [window=0] [user=] [concurrent=1] [volumes=A,B:ro] [label.K=V] [name=NAME]
         [update|rollback=KEY:VALUE,...]
-                                  as a user creates or updates it; update=parallelism:2,delay:10,
+                                  create or update a service; e.g. update=parallelism:2,delay:10,
                                   monitor:5,ratio:0.3,action:rollback,order:start-first
     delete service|node|network NAME
-    remove NAME                   as a user removes a node: it stays out
-    at T                          the time is T now
-    decide                        all loops in one batch; then once more, which must say nothing
-    orchestrate|allocate|schedule|reap      one loop alone, likewise
+    remove NAME                   remove a node as `node rm` does, so that it cannot return
+    at T                          set the current time to T
+    decide                        run all loops once; a second pass must change nothing
+    orchestrate|allocate|schedule|reap      run a single loop in the same way
     report TASK STATE [at=T] [opening=yes] [error=TEXT]
-                                  the node says so; TASK is `web.1#2`: second task made in slot 1
-    run                           decide, and every task obeys, until nothing changes
-    tasks | networks | services | wakeup    show
+                                  report a status; TASK `web.1#2` is the second task of slot 1
+    run                           run the loops and the nodes until nothing changes
+    tasks | networks | services | wakeup    print the objects, or the delay until the next wakeup
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ from cluster.state.snapshot import Snapshot
 START = 1_000_000.0
 """Unix time of a scenario's second 0."""
 ROUNDS_MAX = 200
-"""A scenario that has not settled by then never will."""
+"""Number of rounds after which a scenario is considered not to converge."""
 Options = dict[str, str]
 Decide = Callable[[Snapshot], list[c.Change]]
 
@@ -95,7 +95,7 @@ class World:
     # Commands
 
     def handle(self, text: str) -> str:
-        """Run the commands of one case and return what they print."""
+        """Run the commands of one case and return their output."""
         return "\n".join(out for line in text.splitlines() if (out := self._run_line(line)))
 
     def _run_line(self, line: str) -> str:
@@ -141,7 +141,7 @@ class World:
         assert loops.decide(self.snapshot, self.now) == []
         return loops.next_wakeup(self.snapshot, self.now)
 
-    # Doing
+    # Execution
 
     def apply(self, changes: Sequence[c.Change]) -> None:
         """Commit one transaction."""
@@ -153,7 +153,7 @@ class World:
                 self._names[task.id] = f"{slot}#{self._made[slot]}"
 
     def decide(self, loop: Decide) -> list[c.Change]:
-        """Commit what `loop` decides; it must be satisfied with that."""
+        """Commit the changes of `loop`, and check that a second pass returns none."""
         changes = loop(self.snapshot)
         if changes:
             self.apply(changes)
@@ -162,11 +162,11 @@ class World:
         return changes
 
     def run(self) -> str:
-        """Let every loop and every node do its work until nothing changes; time stands still."""
+        """Run all loops and nodes until nothing changes, without advancing the time."""
         for _ in range(ROUNDS_MAX):
             if not self.step():
                 return ""
-        raise AssertionError("it does not settle")
+        raise AssertionError("the control loops did not converge")
 
     def step(self) -> bool:
         """Decide once, let every node respond, and return whether anything changed."""
@@ -177,7 +177,7 @@ class World:
         return bool(decided or obeyed)
 
     def _obey(self, task: Task) -> c.Change | None:
-        """Return what the task's node reports when it has done what it was told."""
+        """Return the status that the task's node reports when it reaches its desired state."""
         node = self.snapshot.nodes.get(task.node) if task.node else None
         state = task.status.state
         if node is None or node.state is not NodeState.READY or is_ended(state):
@@ -190,7 +190,7 @@ class World:
         return c.ReportStatus(task.id, node.id, TaskStatus(desired, self.now))
 
     def tasks(self) -> list[Task]:
-        """Return all tasks, by name."""
+        """Return all tasks, sorted by name."""
         return sorted(self.snapshot.tasks.values(), key=lambda t: _natural(self._names[t.id]))
 
     # Objects
@@ -289,10 +289,10 @@ class World:
         self.apply([c.ReportStatus(task.id, task.node, status)])
         return ""
 
-    # Showing
+    # Output
 
     def describe(self, change: c.Change) -> str:
-        """Return one change as a line."""
+        """Format one change as a line of output."""
         match change:
             case c.PutTask(task=task):
                 image = "" if task.spec.image == "x" else f" {task.spec.image}"
@@ -327,7 +327,7 @@ class World:
         return f"{status.state.name}: {message}"
 
     def _name(self, task_id: TaskId) -> str:
-        return self._names.get(task_id, "a task not made yet")
+        return self._names.get(task_id, "a task not created yet")
 
     def _show_task(self, task: Task) -> str:
         words = [self._names[task.id], task.status.state.name]
@@ -412,7 +412,7 @@ def _update_config(text: str) -> UpdateConfig:
 
 
 def _port(text: str) -> PortSpec:
-    """Read `published:target/protocol/mode`."""
+    """Parse `published:target/protocol/mode`."""
     published, _, rest = text.partition(":")
     target, *others = rest.split("/")
     protocol, mode = [*others, *("tcp", "ingress")[len(others) :]]
@@ -420,6 +420,6 @@ def _port(text: str) -> PortSpec:
 
 
 def _natural(name: str) -> list[tuple[int, str]]:
-    """Sort `web.10#2` after `web.9#2`."""
+    """Return a sort key that orders `web.10#2` after `web.9#2`."""
     parts = name.replace("#", ".").split(".")
     return [(int(p), "") if p.isdigit() else (0, p) for p in parts]

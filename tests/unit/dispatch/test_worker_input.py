@@ -385,7 +385,7 @@ def test_message_is_rejected_or_harmless_with_random_fields(
 
 @pytest.mark.parametrize("taken", [SERVICE, WORKER, NETWORK, TASK])
 def test_container_is_rejected_with_the_id_of_another_object(taken: str) -> None:
-    with pytest.raises(InvalidArgumentError, match="no new id"):
+    with pytest.raises(InvalidArgumentError, match="ID is malformed or already in use"):
         handle(r.ContainerCall(CreateContainer(TaskId(taken), "new", SPEC)))
 
 

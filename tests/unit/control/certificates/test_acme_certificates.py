@@ -1,4 +1,4 @@
-"""Which certificates are ordered, renewed, retried and forgotten."""
+"""Tests of the decisions to order, renew, retry and delete ACME certificates."""
 
 from __future__ import annotations
 
@@ -44,21 +44,21 @@ def due_at(now: float, *certificates: AcmeCertificate) -> list[AcmeCertificate]:
     return [replace(it, meta=NEW.meta) for it in due(state(*certificates), now)]
 
 
-def test_a_certificate_is_ordered_once_there_is_somebody_to_ask() -> None:
+def test_certificate_is_ordered_only_with_a_usable_acme_server() -> None:
     assert due_at(5) == [NEW]
     for acme in (Acme(), Acme("https://ca/dir"), Acme(is_agreed=True)):
         assert due(state(acme=acme), 5) == []
         assert next_wakeup(state(ISSUED, acme=acme), 5) is None
 
 
-def test_a_certificate_is_renewed_when_a_third_of_its_life_is_left() -> None:
+def test_certificate_is_renewed_when_a_third_of_its_lifetime_remains() -> None:
     assert renewal_time(0, 300) == 200
     assert due_at(199, ISSUED) == []
     assert next_wakeup(state(ISSUED), 150) == 50
     assert due_at(200, ISSUED) == [ISSUED]
 
 
-def test_an_order_goes_on_at_once_and_after_trouble_later() -> None:
+def test_order_continues_immediately_and_backs_off_after_an_error() -> None:
     in_progress = replace(ISSUED, order=Order("url", "finalize", b"key"))
     assert due_at(5, in_progress) == [in_progress]
     late = failed(in_progress, "no route", 5, is_refused=False)
@@ -67,7 +67,7 @@ def test_an_order_goes_on_at_once_and_after_trouble_later() -> None:
     assert due_at(5 + RETRY_S, late) == [late]
 
 
-def test_what_the_authority_refuses_begins_anew_and_ever_more_seldom() -> None:
+def test_rejected_order_restarts_with_exponential_backoff() -> None:
     refused = failed(replace(NEW, order=Order("url", "finalize", b"key")), "no", 0, is_refused=True)
     assert (refused.order, refused.retry_at) == (None, REFUSED_RETRY_S)
     again = failed(refused, "no", 0, is_refused=True)
@@ -78,7 +78,7 @@ def test_what_the_authority_refuses_begins_anew_and_ever_more_seldom() -> None:
     assert failed(NEW, "rateLimited", 0, is_refused=True, retry_s=9e4).retry_at == 9e4
 
 
-def test_another_challenge_is_tried_soon_and_then_by_turns() -> None:
+def test_challenge_types_alternate_after_failed_validations() -> None:
     by_tls = Challenge("a.org", "url", FileId("f"), b"")
     by_http = replace(by_tls, type=ChallengeType.HTTP)
     certificate = NEW
@@ -91,7 +91,7 @@ def test_another_challenge_is_tried_soon_and_then_by_turns() -> None:
         assert (certificate.failed_challenge, certificate.retry_at) == (challenge.type, wait_s)
 
 
-def test_who_updates_the_service_need_not_wait() -> None:
+def test_service_update_ends_the_backoff() -> None:
     before = state(failed(NEW, "no", 0, is_refused=True))
     assert due(before, 5) == []
     (service,) = before.services.values()
@@ -100,13 +100,13 @@ def test_who_updates_the_service_need_not_wait() -> None:
     assert due(apply(before, [PutService(service), again], 2), 5) == []
 
 
-def test_another_authority_is_asked_at_once_and_the_old_certificate_serves() -> None:
+def test_new_acme_server_is_used_immediately_and_the_old_certificate_is_kept() -> None:
     old = failed(replace(ISSUED, directory="https://staging/dir"), "no", 0, is_refused=True)
     (fresh,) = due_at(5, old)
     assert fresh == replace(ISSUED, renew_at=0.0)
 
 
-def test_certificates_are_kept_for_services_that_may_come_back() -> None:
+def test_unused_certificate_is_kept_until_it_expires() -> None:
     assert obsolete(state(ISSUED), 400) == []
     assert obsolete(state(ISSUED, names=""), 299) == []
     forgotten = obsolete(state(ISSUED, names=""), 300)

@@ -1,4 +1,4 @@
-"""A cluster without an allocation key gets one, once."""
+"""Tests of the generation of a cluster's allocation key."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.unit.control.world import World
 SECRET = bytes(range(SECRET_BYTES))
 
 
-def test_a_cluster_gets_its_first_key_once() -> None:
+def test_key_is_generated_once_for_a_cluster_without_one() -> None:
     world = World()
     world.handle("cluster")
     assert world.snapshot.cluster is not None
@@ -24,5 +24,5 @@ def test_a_cluster_gets_its_first_key_once() -> None:
     assert decide(after, bytes(SECRET_BYTES)) == []
 
 
-def test_no_cluster_has_no_key() -> None:
+def test_no_key_is_generated_without_a_cluster() -> None:
     assert decide(Snapshot(), SECRET) == []

@@ -1,4 +1,4 @@
-"""Which step of replacing the root certificate is next."""
+"""Tests of the steps of a root CA rotation."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NOW = 1.7e9
 
 
 def acknowledged(snapshot: Snapshot, cluster: Cluster) -> Snapshot:
-    """Return the state after the only node has obeyed and said so."""
+    """Return the state after the only node has completed the current step and reported it."""
     (node,) = snapshot.nodes.values()
     description = replace(
         node.description,
@@ -37,7 +37,7 @@ def cluster_of(snapshot: Snapshot) -> Cluster:
     return snapshot.cluster
 
 
-def test_each_step_waits_for_all_nodes() -> None:
+def test_rotation_step_waits_for_all_nodes() -> None:
     following = next_root(b"", b"", NOW)
     begun = replace(MADE.cluster, next_ca=following)
     snapshot = apply(Snapshot(), MADE.changes, 1)
@@ -54,7 +54,7 @@ def test_each_step_waits_for_all_nodes() -> None:
     assert decide(snapshot, new_join_tokens) == []
 
 
-def test_roots_that_cannot_sign_are_refused() -> None:
+def test_unusable_root_ca_is_rejected() -> None:
     root, other = new_root_ca(NOW), new_root_ca(NOW)
     for certificate, key, now, why in (
         (root.certificate, other.key, NOW, "not the certificate's"),

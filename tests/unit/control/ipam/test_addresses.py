@@ -1,4 +1,4 @@
-"""Subnets do not overlap; addresses are given around, once each."""
+"""Tests of subnet allocation and round-robin address allocation."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SUBNETS = st.tuples(st.integers(int(POOL[0]) - 1024, int(POOL[-1]) + 1024), st.i
 
 @settings(deadline=None)
 @given(st.lists(SUBNETS, max_size=12), st.integers(23, 29))
-def test_carve_returns_the_lowest_subnet_clear_of_the_taken(
+def test_find_free_subnet_returns_the_lowest_subnet_that_does_not_overlap(
     taken: list[IPv4Network], length: int
 ) -> None:
     expected = next(
@@ -27,7 +27,7 @@ def test_carve_returns_the_lowest_subnet_clear_of_the_taken(
     assert find_free_subnet([POOL], length, taken) == expected
 
 
-def test_carve_goes_on_to_the_next_pool() -> None:
+def test_find_free_subnet_uses_the_next_pool_when_one_is_exhausted() -> None:
     pools = [IPv4Network("10.0.0.0/24"), IPv4Network("10.9.0.0/30"), IPv4Network("10.5.0.0/23")]
     first = find_free_subnet(pools, 24, [])
     assert first == pools[0]
@@ -39,7 +39,7 @@ def all_of(pool: AddressPool) -> list[str]:
     return list(iter(pool.take, None))
 
 
-def test_addresses_go_around_from_the_recent_one() -> None:
+def test_addresses_are_allocated_round_robin() -> None:
     subnet = IPv4Network("10.0.0.0/29")
     held = {int(subnet[1]), int(subnet[3])}
     pool = AddressPool(subnet, None, held, int(subnet[4]))
@@ -48,7 +48,7 @@ def test_addresses_go_around_from_the_recent_one() -> None:
     assert all_of(pool) == ["10.0.0.2"]
 
 
-def test_addresses_stay_in_the_range() -> None:
+def test_addresses_stay_within_the_ip_range() -> None:
     subnet = IPv4Network("10.0.0.0/24")
     requested = SubnetSpec("10.0.0.0/24", ip_range="10.0.0.252/30")
     assert all_of(AddressPool(subnet, requested, set(), 0)) == [
@@ -60,7 +60,9 @@ def test_addresses_stay_in_the_range() -> None:
 
 @settings(deadline=None)
 @given(st.integers(24, 29), st.sets(st.integers(0, 255)), st.integers(-5, 300))
-def test_every_host_is_given_once(length: int, held: set[int], recent: int) -> None:
+def test_every_free_address_is_allocated_exactly_once(
+    length: int, held: set[int], recent: int
+) -> None:
     subnet = IPv4Network(f"10.0.0.0/{length}")
     base = int(subnet[0])
     given_out = all_of(AddressPool(subnet, None, {base + h for h in held}, base + recent))
@@ -71,6 +73,6 @@ def test_every_host_is_given_once(length: int, held: set[int], recent: int) -> N
 
 @settings(deadline=None)
 @given(st.text(max_size=20))
-def test_any_text_is_a_subnet_or_none(text: str) -> None:
+def test_parse_subnet_returns_a_subnet_or_none_for_any_string(text: str) -> None:
     subnet = parse_subnet(text)
     assert subnet is None or IPv4Address(subnet[0]) == subnet.network_address
