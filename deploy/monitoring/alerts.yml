@@ -1,5 +1,6 @@
-# Prometheus alerting rules. Scrape all nodes of a cluster in one job whose name begins with "hivewire".
-# Figures of the whole cluster count only from managers that know a leader: the others may be stale.
+# Prometheus alerting rules. Scrape all nodes of a cluster in one job whose name starts with
+# "hivewire". Cluster-wide values are taken only from managers that know the leader, because the
+# state of the others may be stale.
 groups:
   - name: hivewire
     rules:
@@ -8,21 +9,22 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Prometheus scrapes no hivewire daemon
+          summary: Prometheus is not scraping any hivewire daemon
           description: >-
-            The other alerts cannot fire. Start the daemons as `hivewire daemon --metrics-listen
-            HOST:9323`, and scrape them in a job whose name begins with hivewire.
+            No other hivewire alert can fire. Start the daemons with `hivewire daemon
+            --metrics-listen HOST:9323`, or set metrics-listen in /etc/hivewire/config.toml, and
+            scrape them in a job whose name starts with hivewire.
 
       - alert: HivewireDaemonDown
         expr: up{job=~"hivewire.*"} == 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: The daemon at {{ $labels.instance }} does not answer
+          summary: The daemon at {{ $labels.instance }} is not responding
           description: >-
-            On that machine, read `journalctl -u hivewire`, then run `systemctl restart hivewire`; a
-            restart does not stop tasks. If the daemon runs, check the firewall and the address in
-            `hivewire daemon --metrics-listen`.
+            On that host, check `journalctl -u hivewire`, then run `systemctl restart hivewire`; a
+            restart does not stop tasks. If the daemon is running, check the firewall and the
+            address given to `hivewire daemon --metrics-listen`.
 
       - alert: HivewireDaemonRestarting
         expr: changes(process_start_time_seconds{job=~"hivewire.*"}[15m]) > 3
@@ -31,8 +33,8 @@ groups:
         annotations:
           summary: The daemon at {{ $labels.instance }} keeps restarting
           description: >-
-            On that machine, `journalctl -u hivewire` says why. Look for a full disk with `df
-            /var/lib/hivewire`, and run `hivewire doctor`.
+            On that host, check `journalctl -u hivewire` for the cause, check for a full disk with
+            `df /var/lib/hivewire`, and run `hivewire doctor`.
 
       - alert: HivewireNoLeader
         expr: max by (job) (hivewire_raft_leader_known or hivewire_build_info * 0) == 0
@@ -41,11 +43,11 @@ groups:
         annotations:
           summary: Cluster {{ $labels.job }} has no leader
           description: >-
-            Tasks keep running, but nothing is replaced or changed. Bring back more than half of the
-            managers; `hivewire doctor` on each says what is wrong, and a locked one needs `hivewire
-            swarm unlock`. Only if they are lost for good, run `hivewire swarm init
-            --force-new-cluster` on a survivor. If `hivewire node ls` shows a leader, Prometheus
-            does not scrape the managers.
+            Running tasks are unaffected, but failed tasks are not replaced and no changes can be
+            made. Restore a majority of the managers: run `hivewire doctor` on each, and `hivewire
+            swarm unlock` on any that is locked. Only if the majority is permanently lost, run
+            `hivewire swarm init --force-new-cluster` on a remaining manager. If `hivewire node ls`
+            shows a leader, Prometheus is not scraping the managers.
 
       - alert: HivewireManagerMissing
         expr: >-
@@ -54,12 +56,12 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Cluster {{ $labels.job }} lacks a manager
+          summary: A manager of {{ $labels.job }} is unavailable
           description: >-
-            The next failure may cost the majority. `hivewire node ls` shows which manager is
-            unreachable. Bring it back, or replace it with `hivewire node demote OLD` and `hivewire
-            node promote NEW`. If all are reachable, add the missing one to the targets of
-            Prometheus.
+            Another manager failure may cause a loss of quorum. Find the unreachable manager with
+            `hivewire node ls`. Restore it, or replace it with `hivewire node demote OLD` and
+            `hivewire node promote NEW`. If all managers are reachable, add the missing one to the
+            Prometheus targets.
 
       - alert: HivewireFrequentElections
         expr: sum by (job) (increase(hivewire_raft_elections_won_total[15m])) > 3
@@ -68,20 +70,20 @@ groups:
         annotations:
           summary: The leader of {{ $labels.job }} keeps changing
           description: >-
-            Check the managers' links with `hivewire gossip rtt`, and their disks and processors.
-            `hivewire node update --availability drain NODE` moves the tasks off an overloaded
-            manager.
+            Check the latency between managers with `hivewire gossip rtt`, and their disk and CPU
+            load. To move tasks off an overloaded manager, run `hivewire node update --availability
+            drain NODE`.
 
       - alert: HivewireSlowDisk
         expr: rate(hivewire_raft_sync_seconds_total[5m]) / rate(hivewire_raft_syncs_total[5m]) > 0.25
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: The manager at {{ $labels.instance }} needs over 250 ms to write its log
+          summary: Raft log writes at {{ $labels.instance }} take more than 250 ms
           description: >-
-            Changes wait for this disk. Move the tasks that use it away with `hivewire node update
-            --availability drain NODE`, or make a node with a faster disk a manager with `hivewire
-            node promote NEW` and `hivewire node demote NODE`.
+            A slow disk delays changes to the cluster. Move tasks off this manager with `hivewire
+            node update --availability drain NODE`, or replace it with a node that has a faster
+            disk: `hivewire node promote NEW`, then `hivewire node demote NODE`.
 
       - alert: HivewireNodeDown
         expr: >-
@@ -92,8 +94,8 @@ groups:
         annotations:
           summary: Nodes of {{ $labels.job }} are down
           description: >-
-            `hivewire node ls` shows which. Start the machine and run `hivewire doctor` there, or
-            remove it for good with `hivewire node rm --force NODE`.
+            Find the nodes with `hivewire node ls`. Start each host and run `hivewire doctor` on it,
+            or remove it permanently with `hivewire node rm --force NODE`.
 
       - alert: HivewireServiceDegraded
         expr: >-
@@ -102,41 +104,42 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: Services of {{ $labels.job }} lack replicas
+          summary: Services of {{ $labels.job }} have fewer replicas than desired
           description: >-
-            `hivewire service ls` shows which, `hivewire service ps --no-trunc SERVICE` why, and
-            `hivewire service logs SERVICE` their output. `hivewire service rollback SERVICE` undoes
-            a bad update.
+            Find the services with `hivewire service ls`. Check the task errors with `hivewire
+            service ps --no-trunc SERVICE` and the output with `hivewire service logs SERVICE`. To
+            undo a bad update, run `hivewire service rollback SERVICE`.
 
       - alert: HivewireSessionLost
         expr: hivewire_session_connected == 0 and on (job) hivewire_raft_leader == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The node at {{ $labels.instance }} reaches no manager
+          summary: The node at {{ $labels.instance }} cannot reach any manager
           description: >-
-            It keeps its tasks but gets no changes. `hivewire doctor` there tries the managers' port
-            (2377/tcp by default).
+            The node keeps running its tasks but receives no updates. Run `hivewire doctor` on it to
+            test the managers' control port (2377/tcp by default).
 
       - alert: HivewireGossipPathBroken
         expr: hivewire_gossip_members_relay_only > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: The node at {{ $labels.instance }} reaches some nodes only through others
+          summary: The node at {{ $labels.instance }} cannot reach some nodes directly
           description: >-
-            Traffic between their tasks probably fails. On that node, `hivewire gossip members`
-            shows which, and `hivewire doctor` tries their ports. Open the firewall between them.
+            Traffic between the tasks of these nodes is likely to fail. On that node, list the
+            affected peers with `hivewire gossip members` and test their ports with `hivewire
+            doctor`. Then open those ports in the firewall.
 
       - alert: HivewireClockSkew
         expr: increase(hivewire_gossip_clocks_ahead_total[15m]) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The clock at {{ $labels.instance }} is over ten seconds behind another node's
+          summary: The clock at {{ $labels.instance }} is more than 10 s behind another node's
           description: >-
-            Run `hivewire doctor` there, and `timedatectl set-ntp true` on the machine whose time is
-            wrong.
+            Run `hivewire doctor` on that node, and `timedatectl set-ntp true` on the host with the
+            wrong time.
 
       - alert: HivewireDataPlaneFailing
         expr: >-
@@ -145,11 +148,11 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: The node at {{ $labels.instance }} cannot set up its networks
+          summary: The node at {{ $labels.instance }} cannot configure its networks
           description: >-
-            It may send traffic to tasks that are gone. There, `journalctl -u hivewire` says what
-            the kernel refuses, and `hivewire doctor` what it lacks. Meanwhile, run `hivewire node
-            update --availability drain NODE` on a manager.
+            The node may send traffic to tasks that no longer exist. On that host, check `journalctl
+            -u hivewire` for kernel errors and `hivewire doctor` for missing features. Until it is
+            fixed, run `hivewire node update --availability drain NODE` on a manager.
 
       - alert: HivewireTunnelDown
         expr: >-
@@ -159,10 +162,10 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: >-
-            Encrypted traffic from {{ $labels.instance }} to {{ $labels.hostname }} gets no answer
+            The WireGuard tunnel from {{ $labels.instance }} to {{ $labels.hostname }} is down
           description: >-
-            Open the port of encrypted networks (7947/udp by default) in both directions. `hivewire
-            network inspect --verbose NETWORK` shows the tunnels of the node that it runs on.
+            Open the WireGuard port (7947/udp by default) in both directions. To see a node's
+            tunnels, run `hivewire network inspect --verbose NETWORK` on that node.
 
       - alert: HivewireDnsUpstreamFailing
         expr: >-
@@ -171,10 +174,10 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Resolvers for outside names fail at {{ $labels.instance }}
+          summary: Upstream DNS queries are failing at {{ $labels.instance }}
           description: >-
-            Repair the name servers in that machine's /etc/resolv.conf, or those that `hivewire
-            service inspect SERVICE` shows under DNSConfig. The names of services are not affected.
+            Check the name servers in that host's /etc/resolv.conf, and those listed under DNSConfig
+            by `hivewire service inspect SERVICE`. Resolution of service names is not affected.
 
       - alert: HivewireCertificateExpiring
         expr: >-
@@ -185,9 +188,9 @@ groups:
         annotations:
           summary: The certificate of {{ $labels.name }} expires within a week
           description: >-
-            `hivewire service inspect SERVICE` says why it was not renewed; the authority must reach
-            port 443 or 80. Replace a certificate of your own with `hivewire secret update SECRET
-            FILE`.
+            Check the renewal error with `hivewire service inspect SERVICE`; the ACME server must be
+            able to reach port 443 or 80. If you supplied the certificate, replace it with `hivewire
+            secret update SECRET FILE`.
 
       - alert: HivewireNodeCondition
         expr: hivewire_node_condition == 1
@@ -196,5 +199,5 @@ groups:
         annotations:
           summary: The node at {{ $labels.instance }} reports {{ $labels.condition }}
           description: >-
-            Its disk or a kernel table is nearly full, and new tasks avoid it. On that machine,
-            `hivewire doctor` shows the usage and the remedy.
+            The node's disk or a kernel table is nearly full, so the scheduler avoids the node. Run
+            `hivewire doctor` on it to see the usage and the remedy.

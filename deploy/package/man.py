@@ -12,6 +12,6 @@ from cluster.cli.main import main
 
 if __name__ == "__main__":
     context = click.Context(main)
-    for name in main.list_commands(context):  # click-man sees only commands that are loaded
+    for name in main.list_commands(context):  # click-man sees only loaded commands
         main.add_command(main.get_command(context, name), name)
     write_man_pages("hivewire", main, version=version("hivewire"), target_dir=sys.argv[1])

@@ -1,4 +1,4 @@
-# What the packages are called and need; `build` makes what is in them, below $ROOT.
+# Package metadata for nfpm. The `build` script prepares the contents in $ROOT.
 name: hivewire
 arch: $ARCH
 version: $VERSION+py$PYTHON
@@ -7,8 +7,8 @@ section: admin
 maintainer: The hivewire authors
 description: |
   Docker Swarm's service networks without the Docker Engine
-  Managers agree on what should run; every node starts it and gives it a name, a
-  virtual address and a port on all nodes. The docker command drives it.
+  A container orchestrator with service discovery, virtual IPs and a routing
+  mesh. It implements the Docker Engine API, so the docker CLI works with it.
 license: Apache-2.0
 contents:
   - {src: $ROOT, dst: /, type: tree, expand: true}
