@@ -115,8 +115,7 @@ def signing_request(names: tuple[str, ...], key: bytes) -> bytes:
 
 
 def validity(chain: bytes) -> tuple[float, float]:
-    """Return the start and end of validity of the first certificate in a PEM chain, in Unix
-    seconds.
+    """Return the validity period of a PEM chain's first certificate, as two Unix timestamps.
 
     Raises:
         ValueError: If the chain contains no valid certificate.

@@ -164,7 +164,7 @@ async def poll_order(
 
 
 def credential_id(credential: bytes) -> FileId:
-    """Return the ID under which a credential is sent to nodes, derived from a hash of its content."""
+    """Return the content-derived ID under which a credential is sent to nodes."""
     return FileId(f"acme-{blake2b(credential, digest_size=_DIGEST_BYTES).hexdigest()}")
 
 

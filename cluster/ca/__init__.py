@@ -4,14 +4,15 @@ A node is identified by its certificate, never by its address. CN is the node ID
 the cluster ID.
 
 Modules:
-    authority: Issues certificates to nodes: the cluster's CA, as any manager has it.
-    certificates: Making, reading and checking certificates: ECDSA P-256 throughout.
-    errors: Errors of certificates; importing this loads no cryptography.
-    files: A node's certificate, key and CA on disk: `ca.crt`, `node.crt`, `node.key`, after Swarm.
+    authority: The cluster CA, which validates join tokens and issues node certificates on any
+        manager.
+    certificates: Creates, parses and verifies X.509 certificates with ECDSA P-256 keys.
+    errors: Certificate exceptions, importable without loading `cryptography`.
+    files: Stores a node's `ca.crt`, `node.crt` and `node.key` on disk, similar to SwarmKit.
     renewal: Renews a node's certificate before it expires.
-    rotation: The root that is to replace a cluster's: made anew, or somebody's own.
-    tls: Makes TLS 1.3 contexts, and reads the peer's identity from its certificate.
-    tokens: Join tokens: `SWMTKN-1-<digest of the root CA>-<secret>`, in Swarm's format.
+    rotation: Generates or validates the new root CA for a CA rotation.
+    tls: Creates TLS 1.3 contexts, and reads a peer's identity from its certificate.
+    tokens: Join tokens in Swarm's format: `SWMTKN-1-<digest of the root CA>-<secret>`.
     unlock_keys: Unlock keys: `SWMKEY-1-<key>`, in Swarm's format.
-    users: Certificates of the API's TCP port: for its users, and for the managers that serve them.
+    users: Creates the TLS server context of the API's TCP port.
 """

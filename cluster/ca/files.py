@@ -70,8 +70,7 @@ class CertificateDirectory:
         self._finish()
 
     def load(self, now: float) -> tuple[Credentials, PeerIdentity]:
-        """Load and verify the credentials at `now` (Unix seconds), and return them with their
-        identity.
+        """Return the credentials and their identity, verified at `now` (Unix seconds).
 
         Raises:
             CertificateExpiredError: If the certificate has expired or is not yet valid.
@@ -82,8 +81,7 @@ class CertificateDirectory:
         return credentials, identity
 
     def load_at_any_time(self) -> tuple[Credentials, PeerIdentity]:
-        """Load and verify the credentials like `load`, but accept an expired certificate for
-        renewal.
+        """Return the credentials and their identity like `load`, but ignore expiry.
 
         Raises:
             CertificateError: If a file is missing or malformed, or the files do not match.
@@ -120,9 +118,7 @@ class CertificateDirectory:
             raise CertificateError(f"failed to read {path}: {error.strerror}") from error
 
     def _recover(self) -> None:
-        """Complete an interrupted `save` if both new files were written, and otherwise roll it
-        back.
-        """
+        """Complete an interrupted `save` if both new files exist, or else roll it back."""
         certificate, key = next_of(self.certificate_path), next_of(self.key_path)
         if not certificate.exists():
             key.unlink(missing_ok=True)

@@ -32,14 +32,12 @@ _NO_CHECK_TIME = ssl.VerifyFlags(0x200000)
 
 
 class PeerRejectedError(ssl.SSLCertVerificationError):
-    """The peer's certificate is signed by a trusted CA, but is not that of a manager of this
-    cluster.
-    """
+    """The peer has a trusted certificate, but is not a manager of this cluster."""
 
 
 @dataclass(frozen=True, slots=True)
 class TlsContexts:
-    """A node's TLS contexts for the control port, Raft and gossip. Call `reload` after a renewal."""
+    """A node's TLS contexts for the control port, Raft and gossip."""
 
     server: ssl.SSLContext
     http: ssl.SSLContext
@@ -196,7 +194,7 @@ def _check_manager(peer: PeerIdentity, cluster: ClusterId | None) -> None:
 
 
 def _checking(check: Callable[[PeerIdentity], None]) -> type[ssl.SSLObject]:
-    """Return an SSLObject subclass that calls `check` with the peer's identity after the handshake."""
+    """Return an SSLObject subclass that passes the peer's identity to `check`."""
 
     class CheckingObject(ssl.SSLObject):
         def do_handshake(self) -> None:

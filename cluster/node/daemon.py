@@ -46,7 +46,8 @@ LOCK_FILE = "daemon.lock"
 def run_daemon(config: NodeConfig) -> None:
     """Run a node until SIGTERM or SIGINT.
 
-    On a fatal error, logs it and exits with `EXIT_STORAGE` or `EXIT_CONFIG`.
+    Raises:
+        SystemExit: With `EXIT_STORAGE` or `EXIT_CONFIG`, after logging a fatal error.
     """
     try:
         if problems := [*preflight.missing(), *seccomp.missing()]:

@@ -88,9 +88,7 @@ class Node:
         await self._lifecycle.run()
 
     async def announce_restart(self) -> None:
-        """Announce a daemon restart, so that the cluster keeps this node's tasks and traffic
-        meanwhile.
-        """
+        """Announce a daemon restart, so that the cluster does not replace this node's tasks."""
         if self._member is not None:
             await self._member.announce_restart()
 
@@ -107,9 +105,7 @@ class Node:
         return self._engine_info
 
     async def warnings(self) -> Sequence[str]:
-        """Return the `docker info` warnings: missing programs, firewall rules and resource
-        pressure.
-        """
+        """Return warnings about missing programs, firewall rules and resource pressure."""
         node = self._config.node_namespace
         dropping = await asyncio.to_thread(run_in_namespace, node, firewalls.dropping)
         warnings = [*missing_programs(), *dropping]
@@ -118,9 +114,7 @@ class Node:
         return warnings
 
     def snapshot(self) -> Snapshot:
-        """Return this manager's possibly stale copy of the cluster state, or an empty one on a
-        worker.
-        """
+        """Return the local, possibly stale cluster state, which is empty on a worker."""
         member = self._member
         return member.manager.replica.snapshot() if member and member.manager else Snapshot()
 
@@ -226,7 +220,7 @@ class Node:
         return permit
 
     def raft_view(self) -> RaftView:
-        """Return the Raft leader and the reachability of each voter, or an empty view on a worker."""
+        """Return the Raft leader and each voter's reachability; empty on a worker."""
         member = self._member
         return member.manager.raft_view() if member and member.manager else RaftView()
 
@@ -246,9 +240,7 @@ class Node:
         return None if member is None or member.agent is None else await member.agent.tunnels()
 
     async def run_diagnostics(self) -> list[Finding]:
-        """Run the checks of `hivewire doctor` and return their findings. Takes a few seconds at
-        most.
-        """
+        """Run the checks of `hivewire doctor` and return their findings."""
         found = await asyncio.to_thread(
             check_host, self._engine_info.hostname, self._config.node_namespace
         )

@@ -41,7 +41,7 @@ def test_all_nodes_get_certificates_of_the_new_root(tmp_path: Path) -> None:
 
         def have_begun_anew() -> bool:
             """Tell whether all nodes have let go of the first root: that ends what is written."""
-            over = "an old root certificate is over"
+            over = "previous root CA is no longer trusted"
             return all(over in layout.log(node).read_text() for node in layout.nodes)
 
         def trusted() -> str:

@@ -89,7 +89,7 @@ def test_only_the_manager_stops_without_room_and_it_comes_back(layout: Layout) -
     assert {n["ManagerStatus"]["Reachability"] for n in reachable} == {"reachable"}
     lab.wait_until("all replicas run", lambda: len(m2.running("web")) == REPLICAS)
     log = layout.log(layout.node("m1")).read_text()
-    assert "the manager of this node has stopped" in log
+    assert "the manager on this node has stopped" in log
     assert "Traceback" not in log, log[log.find("Traceback") - 500 :]
 
 
@@ -97,7 +97,7 @@ def check_that_the_node_goes_on(layout: Layout, other: Api, tasks: set[str]) -> 
     """Its tasks, their names and its ports are as before, and it is ready for more."""
     status = [sys.executable, "-m", "cluster.cli.main", "local", "status", "--dir"]
     shown = subprocess.run([*status, layout.directory], check=True, capture_output=True, text=True)
-    assert "Warning: m1: the manager of this node has stopped" in shown.stderr
+    assert "Warning: m1: the manager on this node has stopped" in shown.stderr
     all_ready = dict.fromkeys((node.name for node in layout.nodes), "ready")
     lab.wait_until("all nodes are ready", lambda: lab.states(other) == all_ready)
     assert len(lab.resolve(layout, layout.node("m1"), "tasks.web")) == REPLICAS

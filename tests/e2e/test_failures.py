@@ -89,7 +89,7 @@ def test_a_worker_with_tasks_leaves_and_comes_back(layout: Layout) -> None:
         "AdvertiseAddr": layout.node("w1").address,
         "RemoteAddrs": [f"{layout.node('m1').address}:2377"],
     }
-    with pytest.raises(ClusterError, match="cut short"):
+    with pytest.raises(ClusterError, match="truncated"):
         worker.call("POST", "/swarm/join", {**join, "JoinToken": token[:40]})
     worker.call("POST", "/swarm/join", {**join, "JoinToken": token})
     wait_until("it is ready", lambda: ("w1", "ready") in states(api))

@@ -58,8 +58,8 @@ def test_one_manager_goes_on_alone(layout: Layout, tmp_path: Path) -> None:
     create_web(api, replicas=4, port=8080)
     api.call("POST", "/secrets/create", {"Name": "key", "Data": "YQ=="})
     before = what_stays(api)
-    assert "a majority of the managers answers" in docker(*FORCE, code=1)
-    assert "this node is none" in Docker(layout, 3, tmp_path)(*FORCE, code=1)
+    assert "a majority of managers is reachable" in docker(*FORCE, code=1)
+    assert "this node is not a manager" in Docker(layout, 3, tmp_path)(*FORCE, code=1)
 
     for name in ("m2", "m3"):
         send_request(layout.control_socket, ControlRequest(do="kill", node=name))

@@ -125,7 +125,7 @@ def test_it_stays_out_whatever_it_does_until_it_joins_again(layout: Layout) -> N
     tasks = layout.tasks(layout.node("w1"))
     wait_until("its tasks are stopped", lambda: not list(tasks.iterdir()))
     swarm = json.loads(worker.call("GET", "/info"))["Swarm"]
-    assert "was removed from the swarm: leave it, and join again" in swarm["Error"]
+    assert "was removed from the swarm: run `docker swarm leave --force`" in swarm["Error"]
     wait_until("it says so in gossip", lambda: members(layout, "w1")[gone] == "left")
     check_it_stays_out(layout, gone)
 

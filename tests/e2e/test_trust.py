@@ -164,7 +164,7 @@ async def test_wrong_tokens_get_clear_words(world: World, manager: Manager, tmp_
     other = World(tmp_path / "other", real_clock, seed=9).cluster.join_tokens.worker
     wrong_secret = token[:-25] + "1" * 25
     cases = {
-        token[:-3]: f"invalid join token: it is cut short, {TOKEN_LENGTH - 3} of {TOKEN_LENGTH}",
+        token[:-3]: f"invalid join token: truncated, {TOKEN_LENGTH - 3} of {TOKEN_LENGTH}",
         "docker": "invalid join token: it does not begin with SWMTKN-1-",
         wrong_secret: "^A valid join token is necessary to join this cluster$",
         other: "^remote CA does not match fingerprint. Expected: [0-9a-f]{64}, got: .*another",
@@ -281,7 +281,7 @@ async def test_another_clusters_certificate_is_not_believed(world: World, manage
     posing.certified, posing.contexts = other, other.contexts()
     async with listening(posing):
         at = ManagerAddress(other.node, posing.address)
-        with pytest.raises(PeerIdentityError, match="is of another cluster"):
+        with pytest.raises(PeerIdentityError, match="belongs to another cluster"):
             await open_session(world.certify(Role.WORKER), at)
 
 
@@ -310,7 +310,7 @@ async def test_another_manager_than_the_one_called_is_not_believed(world: World)
 # Expired certificates.
 
 
-@pytest.mark.parametrize(("days", "words"), [(-10, "expired on"), (10, "valid only from")])
+@pytest.mark.parametrize(("days", "words"), [(-10, "expired on"), (10, "not valid before")])
 async def test_a_certificate_out_of_its_time_only_renews(
     world: World, manager: Manager, days: int, words: str
 ) -> None:

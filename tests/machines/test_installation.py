@@ -88,7 +88,13 @@ def test_a_machine_is_added_serves_and_is_removed(site: Site, manager: Host) -> 
         new.run("sed -i '1i echo Welcome!' /home/deployer/.bashrc")
         add = f"hivewire machine add deployer@{new.address} --package {PACKAGES}"
         said = manager.run(add)
-        for step in (f"installed {VERSION}", "kernel", "ports", "clock agrees", "1500 bytes pass"):
+        for step in (
+            f"installed {VERSION}",
+            "kernel",
+            "ports",
+            "clocks are in sync",
+            "1500 bytes pass",
+        ):
             assert step in said
         assert nodes(manager)["new"] == "Ready Active"
         commands = new.run("cat /var/log/sudo")
@@ -130,7 +136,7 @@ def test_each_obstacle_is_named_and_its_advice_works(site: Site, manager: Host) 
         )
 
         new.run("systemd-run --unit other python3 -m http.server 7946")
-        assert "python3 has port 7946/tcp" in add()
+        assert "port 7946/tcp is in use by python3" in add()
         assert "hard" not in nodes(manager)
         new.run("systemctl stop other; hivewire swarm init")
         assert "is in another cluster" in add()

@@ -25,5 +25,5 @@ def test_a_machine_that_has_joined_misses_its_daemon(tmp_path: Path) -> None:
 
 def test_the_command_does_without_a_daemon(tmp_path: Path) -> None:
     asked = CliRunner().invoke(main, ["-H", f"unix://{tmp_path}/none", "doctor"])
-    assert "has all that a node needs" in asked.output
+    assert "all required features are available" in asked.output
     assert asked.exit_code == int("\ntrouble" in asked.output)

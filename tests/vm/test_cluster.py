@@ -48,7 +48,7 @@ def test_an_encrypted_network_uses_the_kernels_wireguard(cluster: Cluster) -> No
     assert "hivewire_tunnel_by_kernel 1" in told
     assert re.search(r"hivewire_tunnel_received_bytes_total{.*} (\d{3}|[\d.]+e\+)", told)
     found = manager.run(f"curl -s --unix-socket {SOCKET} http://localhost/hivewire/doctor")
-    assert "the kernel encrypts networks" in found
+    assert "encrypted networks use kernel WireGuard" in found
     assert "bytes pass; the encrypted tunnel is open" in found
     docker(manager, "service", "rm", "safe")
 

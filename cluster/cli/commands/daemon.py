@@ -163,7 +163,9 @@ def _interval_ns(text: str) -> int:
     "--registry-relay",
     type=click.Path(path_type=Path),
     metavar="PATH",
-    help="Unix socket of a relay that contacts registries for this node. [default: connect directly]",
+    help=(
+        "Unix socket of a relay that contacts registries for this node. [default: connect directly]"
+    ),
 )
 @click.option(
     "--backup-dir",

@@ -1,6 +1,6 @@
 """The checks of `hivewire doctor`.
 
 Modules:
-    connectivity_checks: Checks how this node gets on with the managers, and with each other node.
-    host_checks: Checks this machine: before it joins a cluster, and whenever an operator asks.
+    connectivity_checks: Checks connectivity between this node and the managers and other nodes.
+    host_checks: Checks whether this host meets the requirements of a node.
 """

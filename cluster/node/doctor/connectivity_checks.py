@@ -118,7 +118,7 @@ def diagnose_session(session: ClientStats) -> CheckResult:
 
 
 def diagnose_clock(ahead_s: float) -> CheckResult:
-    """Return the check result for a manager whose clock is `ahead_s` seconds ahead of this node's."""
+    """Return the check result for a manager's clock that is `ahead_s` seconds ahead."""
     if abs(ahead_s) < CLOCK_SKEW_WARNING_S:
         return "clock", Severity.OK, "clocks are in sync"
     verdict = Severity.WARNING if abs(ahead_s) < CLOCK_SKEW_S_MAX else Severity.ERROR
@@ -150,7 +150,7 @@ def diagnose_member(node: NodeInfo, view: MemberView | None) -> CheckResult:
 
 
 def diagnose_stream(node: NodeInfo, *, is_open: bool) -> list[CheckResult]:
-    """Return a failed check if the node's gossip port accepts no TCP connection, otherwise nothing."""
+    """Return a failed check if the node's gossip TCP port is closed, otherwise nothing."""
     if is_open:
         return []
     text = (
@@ -175,7 +175,8 @@ def diagnose_path(
         return []
     longest = paths.measured[node.index]
     if longest >= paths.required:
-        return [("data", Severity.OK, f"path MTU {longest}")]
+        # `hivewire machine add` waits for the words "bytes pass".
+        return [("data", Severity.OK, f"packets of {longest} bytes pass")]
     if longest:
         remedy = f"ip link set {device or 'DEVICE'} mtu {longest}"
         text = (
@@ -221,7 +222,7 @@ def _firewall_hint(protocol: str, port: int) -> str:
 
 
 async def _wait_for_session(agent: Agent) -> ClientStats:
-    """Wait briefly for a session and return its statistics. A node reconnects just after joining."""
+    """Wait briefly for a session, which reconnects after a join, and return its statistics."""
     for _ in range(int(SESSION_S / SESSION_POLL_S)):
         if agent.client.stats().manager is not None:
             break

@@ -1,15 +1,13 @@
 """The components that run only on managers.
 
 Modules:
-    acme_certificates: Orders the certificates that services need for their names on the web, on the
-        leader.
-    backup_schedule: Writes backups of this manager at regular times, and keeps the last ones.
-    leader: The control loops of the manager that leads: pure decisions, run by
-        `cluster.aio.reconcile`.
-    leader_health: Hands leadership over when no majority of managers reports to this leader.
-    runner: A manager's part of a node: consensus, port 2377, sessions, and the loops while it
-        leads.
-    supervisor: Keeps a manager on this node, which stops alone: agent, names and data plane go on
-        without it.
-    voter_cleanup: Takes votes back, on the leader: those of managers that were demoted or removed.
+    acme_certificates: The leader's loop that orders and renews ACME certificates for HTTPS
+        hostnames.
+    backup_schedule: Writes scheduled backups on a manager and deletes the oldest ones.
+    leader: Runs the control loops of `cluster.control` while this manager is the Raft leader.
+    leader_health: Transfers leadership when no majority of managers reports to this leader.
+    runner: Runs a manager: Raft, the control port (2377), node sessions and the leader's loops.
+    supervisor: Restarts the manager after a failure, while the agent, DNS and data plane keep
+        running.
+    voter_cleanup: The leader's loop that removes demoted and deleted managers from Raft.
 """

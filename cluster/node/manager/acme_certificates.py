@@ -121,7 +121,7 @@ class AcmeCertificates:
     async def _step(
         self, http: aiohttp.ClientSession, cluster: Cluster, certificate: AcmeCertificate
     ) -> AcmeCertificate:
-        """Run the next step of an order, and return the certificate with the result or the error."""
+        """Run an order's next step, and return the certificate with the result or error."""
         now = self._clock()
         client, self._client = self._client, None  # after an error, look up the account again
         try:

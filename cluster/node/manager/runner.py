@@ -270,9 +270,7 @@ class Manager:
         return Join({str(node): _split(address) for node, address in self._record.managers})
 
     async def _become_member(self) -> None:
-        """Wait until this manager is a voter and has caught up; commit a new cluster's first
-        objects.
-        """
+        """Join Raft as a voter and catch up, then commit a new cluster's first objects."""
         while not await self._has_vote():
             try:
                 await self._request_raft_join()
@@ -303,7 +301,7 @@ class Manager:
                 await changed.wait()
 
     async def _has_vote(self) -> bool:
-        """Return whether a majority confirms this manager as a voter; its own log may be outdated."""
+        """Return whether a majority confirms this manager as a voter; its log may be stale."""
         if not self.raft.is_member:
             return False
         try:

@@ -1,23 +1,18 @@
 """The components that run while a node is a cluster member.
 
 Modules:
-    addresses: Chooses the addresses that a node listens on and advertises.
-    agent: The agent of every node, manager or not: session, gossip, tasks and data plane.
-    cluster_member: One membership: the agent that every node has, and the manager's part where it
-        is one.
+    addresses: Chooses and validates the addresses that a node listens on and advertises.
+    agent: The agent that runs on every member: manager session, gossip, tasks and data plane.
+    cluster_member: Runs a cluster member: the agent, certificate renewal and, on a manager, the
+        manager.
     conditions: Measures this node's disk and kernel tables, and explains its conditions.
-    description: Describes the machine that a node runs on.
-    enrollment: Makes this node a member of a cluster, its own or another, and forgets that it was
-        one.
+    description: Collects the host information that a node reports to the API and the managers.
+    enrollment: Creates, joins or restores a cluster membership on disk, and deletes it.
     gossip_peer: Configures this node's gossip peer, and probes the hosts of members that gossip
         declares dead.
-    https_proxy: The edge of this node: it gets what the worker plans, and is asked what it has
-        counted.
-    lifecycle: Holds this node's membership: one `ClusterMember` after another, as long as the disk
-        has one.
+    https_proxy: Configures this node's HTTPS proxy and polls its statistics.
+    lifecycle: Starts, restarts and stops the `ClusterMember` to match the membership on disk.
     manager_connections: Finds the managers, and opens the agent's sessions and requests to them.
-    shutdown: Prepares a node for the shutdown of its machine, and tells the managers about a recent
-        reboot.
-    trust: Keeps this node's certificate, its role in it, and the roots that it trusts as managers
-        wish.
+    shutdown: Prepares a node for a host shutdown, and reports a recent reboot to the managers.
+    trust: Keeps this node's certificate, role and trusted root CAs in sync with the cluster state.
 """

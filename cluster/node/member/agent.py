@@ -226,7 +226,7 @@ class Agent:
             await self.client.hang_up()
 
     def announce(self) -> None:
-        """Schedule a re-registration, which sends the node's current description to the managers."""
+        """Schedule a re-registration to send the node's description to the managers."""
         self._needs_registration.set()
 
     async def close(self) -> None:
@@ -281,7 +281,7 @@ class Agent:
         )
 
     async def tunnels(self) -> LocalTunnels | None:
-        """Return the state of the WireGuard tunnels, or None if there are none or the query fails."""
+        """Return the WireGuard tunnels' state, or None if there are none or the query fails."""
         now = self._clock()
         try:
             found = await self.driver.tunnels(now)
@@ -301,9 +301,7 @@ class Agent:
         )
 
     def gossip(self) -> LocalGossip | None:
-        """Return the gossip peer with display names for node and network IDs, or None during
-        startup.
-        """
+        """Return the gossip peer with node and network names, or None during startup."""
         if self.peer is None:
             return None
         names = self._network_names | {node.id: node.hostname for node in self.info.nodes}
@@ -344,7 +342,7 @@ class Agent:
         self._apply_cluster_info(info)
 
     async def assigned(self, assignment: Assignment) -> None:
-        """Apply a complete assignment: the tasks that this node should run and their dependencies."""
+        """Apply a complete assignment: this node's tasks and their dependencies."""
         await self._running.wait()
         if self.worker is not None:
             self.worker.set_assignment(assignment)
@@ -405,9 +403,7 @@ class Agent:
             await self.driver.invalidate()
 
     async def _register_again(self) -> None:
-        """Reconnect whenever the description changes, because it is sent only when a session
-        starts.
-        """
+        """Reconnect when the description changes; it is sent only at the start of a session."""
         while True:
             await self._needs_registration.wait()
             self._needs_registration.clear()
@@ -418,7 +414,7 @@ class Agent:
         await self._dns.apply(plan, is_early=is_early)
 
     def _open_resolver(self, sandbox_id: str) -> Sockets:
-        """Open the DNS listening sockets in a sandbox. Its nftables rules redirect queries to them."""
+        """Open the DNS sockets in a sandbox, whose nftables rules redirect queries to them."""
         return self.driver.run_in_sandbox(
             sandbox_id, lambda: open_listening_sockets(RESOLVER_LISTENER)
         )

@@ -248,9 +248,7 @@ class ClusterMember:
                 await self.manager.raft.remove_member(self.record.node, timeout_s=LEAVE_RAFT_S)
 
     async def announce_restart(self) -> None:
-        """Announce a daemon restart, so that the cluster keeps this node's tasks and traffic
-        meanwhile.
-        """
+        """Announce a daemon restart, so that the cluster does not replace this node's tasks."""
         agent = self.agent
         if agent is None or self.error or len(agent.info.nodes) <= 1:
             return

@@ -131,8 +131,7 @@ class HttpsProxy:
 def new_failures(
     before: Iterable[RouteStats], after: Iterable[RouteStats]
 ) -> dict[tuple[str, Failure], int]:
-    """Return the number of clients that reached no replica between two polls, by hostname and
-    reason.
+    """Count the clients that reached no replica between two polls, by hostname and reason.
 
     ACME challenge routes (names with a space) and port routes (names that start with a colon) are
     skipped.
@@ -149,9 +148,11 @@ def new_failures(
 
 
 def expiries(ports: tuple[ProxyPort, ...], found: Mapping[str, Credential]) -> dict[str, float]:
-    """Return until when the certificate of each name is valid, Unix time.
+    """Return the expiry of each hostname's certificate, in Unix seconds.
 
-    found: credentials by what the routes call them. Names without a readable one are left out.
+    Args:
+        ports: The proxy's ports and their routes.
+        found: Credentials by the name that routes refer to. Unreadable certificates are skipped.
     """
     ends: dict[str, float] = {}
     for name, credential in found.items():

@@ -56,7 +56,7 @@ NewMember = Callable[[MembershipRecord, KeyStore, Callable[[], None]], ClusterMe
 
 
 class MembershipLifecycle:
-    """Runs a `ClusterMember` while this node is in a cluster, and implements init, join and leave."""
+    """Implements init, join and leave, and runs a `ClusterMember` while in a cluster."""
 
     def __init__(
         self,
@@ -301,9 +301,7 @@ class MembershipLifecycle:
             yield
 
     def _gateway_pool_conflict(self, member: ClusterMember) -> str:
-        """Return an error message if a network of this host overlaps the gateway pool, otherwise
-        "".
-        """
+        """Return an error message if a host network overlaps the gateway pool, or else ""."""
         pool = "" if member.agent is None else member.agent.gateway_pool
         try:
             if pool:

@@ -53,7 +53,7 @@ class ShutdownCoordinator:
         )
 
     async def run(self) -> None:
-        """Clear the reboot flag after `JUST_REBOOTED_S`, then wait until canceled with the agent."""
+        """Clear the reboot flag after `JUST_REBOOTED_S`, then wait until canceled."""
         try:
             if self._has_just_rebooted:
                 await self._agent.has_session.wait()
@@ -89,7 +89,7 @@ class ShutdownCoordinator:
         logger.info("ready for shutdown")
 
     async def cancel(self) -> None:
-        """Cancel the shutdown and accept tasks again. Tasks that are already stopping are replaced."""
+        """Cancel the shutdown and accept tasks again. Stopping tasks are replaced."""
         if not self.has_begun:
             return
         logger.info("shutdown canceled")
@@ -142,7 +142,7 @@ class ShutdownCoordinator:
                 logger.info("leadership handed over: to=%s", successor)
 
     async def _wait(self, condition: Callable[[], bool], timeout_s: float) -> bool:
-        """Return whether the condition became true in time. Raises UnavailableError after `cancel`."""
+        """Return whether the condition held in time. Raises UnavailableError if canceled."""
         clock = asyncio.get_running_loop().time
         deadline = clock() + timeout_s
         while self.has_begun:

@@ -92,7 +92,7 @@ class TrustManager:
             )
 
     def annotate(self, node: NodeDescription) -> NodeDescription:
-        """Return the node description with digests of this node's trusted roots and of its issuer."""
+        """Return the node description with digests of the trusted roots and the issuer."""
         trusted = sha256(self._credentials.ca).digest()
         return replace(node, trusted=trusted, issuer=self._own_issuer())
 

@@ -1,12 +1,12 @@
 """The daemon's Prometheus metrics, each read from one component's `stats()`.
 
 Modules:
-    agent: Metrics of what every node does (pure).
-    catalog: All metrics of a daemon, and their values now.
-    conditions: Metrics of a node's conditions, and of the resources behind them (pure).
+    agent: Metrics of the session, tasks, network driver and DNS on every node (pure).
+    catalog: Lists all metrics of the daemon and collects their current values.
+    conditions: Metrics of node conditions and of the resource usage that triggers them (pure).
     gossip: Metrics of the gossip layer (pure).
-    https_proxy: Metrics of names on the web, as this node's edge serves them (pure).
-    manager: Metrics of a manager (pure).
-    process: Metrics of the daemon's process, by the names that all Prometheus clients give them.
-    tunnels: Metrics of the tunnels of encrypted networks (pure).
+    https_proxy: Metrics of this node's HTTPS proxy (pure).
+    manager: Metrics of Raft, the control port, node sessions and the cluster state (pure).
+    process: Metrics of the daemon process, with the standard names of Prometheus client libraries.
+    tunnels: Metrics of the WireGuard tunnels of encrypted networks (pure).
 """

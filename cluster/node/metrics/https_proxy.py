@@ -19,7 +19,7 @@ OTHERS = "others"
 
 
 def _shown(names: Iterable[str]) -> Mapping[str, str]:
-    """Return the label value of each hostname, omitting ACME challenge routes (names with a space)."""
+    """Return each hostname's label value, omitting ACME routes (names with a space)."""
     ordered = sorted(name for name in set(names) if " " not in name)
     return {name: name if at < NAMES_MAX else OTHERS for at, name in enumerate(ordered)}
 

@@ -59,7 +59,7 @@ def is_open(node: Path) -> bool:
 
 
 def _start_pasta(node: Path) -> bool:
-    """Start pasta without access to the host's loopback services, and return whether it succeeded."""
+    """Start pasta, with no access to services on the host itself. Return True on success."""
     nothing = (word for option in ("-t", "-u", "-T", "-U") for word in (option, "none"))
     command = ["pasta", "--quiet", "--config-net", "--no-map-gw", *nothing]
     command += ["--ns-ifname", UPLINK, "--mtu", str(_uplink_mtu()), "--netns", str(node)]

@@ -149,7 +149,7 @@ def remove_stale_files(run_root: Path) -> None:
 
 
 def _hold(file: TextIO, command: Sequence[str]) -> int:
-    """Start the holder with the locked file, wait until it sleeps, and record and return its PID."""
+    """Start the holder with the locked file, and record and return its PID once it runs."""
     holder = subprocess.Popen(
         command,
         cwd="/",

@@ -70,7 +70,6 @@ class KeyStore:
 
     def lock_with(self, unlock_key: bytes) -> None:
         """Protect all secrets with the raw `unlock_key`, or decrypt them if it is empty.
-        Idempotent.
 
         Raises:
             OSError: If a write fails. The secrets remain readable.

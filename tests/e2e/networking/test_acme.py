@@ -55,7 +55,9 @@ def test_a_certificate_is_ordered_though_the_leader_dies(tmp_path: Path) -> None
 
             first = leader(apis["m1"])
             log = layout.log(layout.node(first))
-            wait_until("the order is under way", lambda: "authority validates" in log.read_text())
+            wait_until(
+                "the order is under way", lambda: "waiting for ACME validation" in log.read_text()
+            )
             send_request(layout.control_socket, ControlRequest(do="kill", node=first))
             other = next(apis[name] for name in ("m1", "m2", "m3") if name != first)
             wait_until("it is issued", lambda: certificate(other)["State"] == "issued")
@@ -81,8 +83,8 @@ def test_port_80_proves_a_name_where_port_443_cannot(tmp_path: Path) -> None:
             order_from(pebble, api)
             api.call("POST", "/services/create", SERVICE)
             wait_until("it is issued", lambda: certificate(api)["State"] == "issued")
-            assert "certificate failed, will retry" in layout.log(manager).read_text()
-            assert "going on without" not in layout.log(manager).read_text()
+            assert "failed to obtain certificate, retrying" in layout.log(manager).read_text()
+            assert "validating anyway" not in layout.log(manager).read_text()
             trusted = ssl.create_default_context(cadata=pebble.root())
             answer = wait_until("it is served", lambda: get(layout, worker, NAMES[0], trusted))
             assert b"task" in answer

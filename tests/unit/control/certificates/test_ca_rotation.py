@@ -57,9 +57,9 @@ def test_rotation_step_waits_for_all_nodes() -> None:
 def test_unusable_root_ca_is_rejected() -> None:
     root, other = new_root_ca(NOW), new_root_ca(NOW)
     for certificate, key, now, why in (
-        (root.certificate, other.key, NOW, "not the certificate's"),
-        (root.certificate, root.key, NOW + 1e9, "not for long enough"),
-        (b"x", root.key, NOW, "cannot be read"),
+        (root.certificate, other.key, NOW, "does not match the certificate"),
+        (root.certificate, root.key, NOW + 1e9, "expires within an hour"),
+        (b"x", root.key, NOW, "failed to parse the certificate"),
     ):
         with pytest.raises(InvalidArgumentError, match=why):
             next_root(certificate, key, now)

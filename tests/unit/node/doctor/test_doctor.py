@@ -79,7 +79,7 @@ def test_missing_or_expired_handshake_is_reported() -> None:
 
 @pytest.mark.parametrize(
     ("longest", "words"),
-    [(1500, "path MTU 1500"), (1420, "`ip link set eth1 mtu 1420`"), (0, "ufw allow 4789/udp")],
+    [(1500, "1500 bytes pass"), (1420, "`ip link set eth1 mtu 1420`"), (0, "ufw allow 4789/udp")],
 )
 def test_reduced_path_mtu_is_reported_with_remedy(longest: int, words: str) -> None:
     ((_, verdict, text),) = diagnose_path(NODE, PathMtus(1500, {2: longest}), 4789, "eth1")
@@ -103,9 +103,9 @@ def test_missing_session_is_reported_with_last_error() -> None:
 
 
 def test_passed_checks_are_combined_into_one_finding() -> None:
-    passed = [("gossip", Severity.OK, "alive"), ("data", Severity.OK, "path MTU 1500")]
+    passed = [("gossip", Severity.OK, "alive"), ("data", Severity.OK, "1500 bytes pass")]
     found = summarize("web2", [*passed, ("clock", Severity.WARNING, "wrong")])
     assert [(f.check, f.text) for f in found] == [
-        ("link", "alive; path MTU 1500"),
+        ("link", "alive; 1500 bytes pass"),
         ("clock", "wrong"),
     ]

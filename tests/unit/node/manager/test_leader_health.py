@@ -18,7 +18,7 @@ from tests.unit.virtual_time import virtual
 
 
 @pytest.mark.parametrize(
-    ("others", "unheard", "expected"),
+    ("others", "silent", "expected"),
     [
         (0, 0, True),
         (1, 0, True),
