@@ -1,16 +1,15 @@
-"""The `hivewire` command: docker's verbs over the daemon's API, and the daemon itself.
+"""The `hivewire` command: Docker-style commands that call the Engine API, and the daemon.
 
-Every command imports its own module only when it is called, and talks to the daemon with the
-standard library, so that `hivewire service ls` answers at once.
+To keep startup fast, a command's module is imported only when the command runs, and the API client
+uses only the standard library. The exit codes are defined in `cluster.client.errors`.
 
-Exit codes: 0 done; 1 the daemon refused, or the command failed; 2 wrong usage; 125 no daemon
-answers; 130 interrupted.
+The docstring of a click command is its help text and its page in the CLI reference.
 
 Modules:
     commands: The commands of `hivewire`, one module per command group.
     config_option: The `--config` option of `hivewire daemon`, which reads option defaults from a
         TOML file.
-    main: Entry point: groups of commands, each imported only when it is used.
+    main: Entry point of `hivewire`, which imports each command on first use.
     provision: Installs hivewire on remote hosts over SSH.
     stack: Deploys a stack and reports its progress.
     terminal: Option parsing and terminal output that several commands share.

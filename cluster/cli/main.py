@@ -1,4 +1,4 @@
-"""Entry point: groups of commands, each imported only when it is used."""
+"""Entry point of `hivewire`, which imports each command on first use."""
 
 from __future__ import annotations
 
@@ -39,38 +39,38 @@ _COMMANDS: Mapping[str, tuple[str, str]] = {
     "version": ("cluster.cli.commands.system", "version"),
     "volume": ("cluster.cli.commands.volume", "volume"),
 }
-"""Name -> module and attribute."""
+"""Module and attribute name of each top-level command."""
 
 _HELP: Mapping[str, str] = {
     "config": "Manage configs.",
-    "cp": "Copy files from or to a task on any node.",
-    "daemon": "Run a node.",
-    "doctor": "Find out what is wrong with this node.",
-    "events": "Print what happens in the cluster, as it happens.",
-    "exec": "Run a command in a task on any node.",
-    "gossip": "Show what this node knows of the others.",
+    "cp": "Copy files between a task and the local file system.",
+    "daemon": "Run a node in the foreground.",
+    "doctor": "Diagnose problems with this node and its connectivity.",
+    "events": "Stream real-time events from the cluster.",
+    "exec": "Run a command in a running task on any node.",
+    "gossip": "Inspect this node's gossip state.",
     "image": "Manage this node's images.",
-    "import": "Write a Docker Swarm's services as stack files.",
-    "info": "Show this node and its cluster.",
-    "local": "Run a cluster of several nodes on this machine.",
-    "logs": "Print what a service, or one task, wrote.",
-    "machine": "Add and remove machines over ssh.",
+    "import": "Convert a Docker Swarm's services to stack files.",
+    "info": "Display information about this node and its swarm.",
+    "local": "Run a multi-node cluster on this host.",
+    "logs": "Fetch the logs of a service or task.",
+    "machine": "Add and remove hosts over SSH.",
     "network": "Manage overlay networks.",
     "node": "Manage nodes.",
-    "port-forward": "Lead a local port to a task on any node.",
+    "port-forward": "Forward local ports to a task on any node.",
     "secret": "Manage secrets.",
     "service": "Manage services.",
     "sim": "Simulate gossip among many nodes.",
-    "stack": "Deploy what Compose files describe.",
-    "swarm": "Make, join and leave a cluster.",
-    "task": "Look at tasks.",
-    "top": "Watch nodes, services and traffic in the terminal.",
-    "ui": "Watch the cluster in a browser.",
-    "user": "Manage who may use the API over TCP.",
-    "version": "Show the versions of client and daemon.",
-    "volume": "Manage this node's volumes.",
+    "stack": "Manage stacks defined by Compose files.",
+    "swarm": "Manage the swarm.",
+    "task": "List and inspect tasks.",
+    "top": "Display a live view of nodes, services and traffic.",
+    "ui": "Serve the dashboard on a local port.",
+    "user": "Manage users of the remote API.",
+    "version": "Show the client and daemon versions.",
+    "volume": "Manage volumes.",
 }
-"""Short help, so that `hivewire --help` imports nothing."""
+"""First line of each command's help, repeated here so that `hivewire --help` imports no command."""
 
 
 class _Commands(click.Group):
@@ -98,22 +98,25 @@ class _Commands(click.Group):
 @click.group(
     cls=_Commands,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
-    epilog="Exit codes: 0 done, 1 refused or failed, 2 wrong usage, 125 no daemon answers, "
-    "130 interrupted.",
+    epilog=(
+        "Exit codes: 0 success, 1 command failed, 2 invalid usage, 125 daemon unreachable, "
+        "130 interrupted."
+    ),
 )
 @click.option(
     "-H",
     "--host",
     default="",
     metavar="URL",
-    help="unix://PATH or tcp://HOST:PORT; else HIVEWIRE_HOST, DOCKER_HOST, or this machine's.",
+    help="Daemon to connect to: unix://PATH or tcp://HOST:PORT. Defaults to "
+    "HIVEWIRE_HOST, then DOCKER_HOST, then the local socket.",
 )
 @click.option(
     "-c",
     "--context",
     default="",
     metavar="NAME",
-    help="A context of docker's; else DOCKER_CONTEXT.",
+    help="Name of the Docker context to connect with. Defaults to DOCKER_CONTEXT.",
 )
 @click.version_option(
     VERSION,
@@ -123,7 +126,7 @@ class _Commands(click.Group):
     help="Print version information and quit.",
 )
 def main(host: str, context: str) -> None:
-    """Docker Swarm's service networks for processes, without the Docker Engine."""
+    """Run services and overlay networks like Docker Swarm, without the Docker Engine."""
     del host, context  # `options.client` reads them when a command runs
 
 

@@ -203,7 +203,13 @@ def reap(cluster: LocalCluster) -> None:
 
 
 def kill(cluster: LocalCluster, node: LocalNode, *, tasks: bool) -> None:
-    """Send SIGKILL to a node's daemon and, if `tasks` is true, to its tasks."""
+    """Send SIGKILL to a node's daemon.
+
+    Args:
+        cluster: State of the running cluster.
+        node: Node to kill.
+        tasks: Also kill the node's tasks.
+    """
     victims = _task_processes(cluster.layout.data_root(node)) if tasks else []
     daemon = cluster.pids.get(node.name)
     for pid in [*([daemon] if daemon else []), *victims]:

@@ -305,11 +305,11 @@ def test_up_that_was_killed_half_way_is_told_of() -> None:
     try:
         shown = local("status", directory)
         assert "m1" in shown.stdout
-        assert "published ports do not answer" in shown.stderr
+        assert "published ports are not forwarded" in shown.stderr
         assert "hivewire local down" in shown.stderr
         again = local("up", directory)
         assert again.returncode == 1
-        assert "published ports do not answer" in again.stderr
+        assert "published ports are not forwarded" in again.stderr
     finally:
         down = local("down", directory)
     assert down.returncode == 0
@@ -362,7 +362,7 @@ def test_what_cannot_be_had_without_root_is_told(layout: Layout) -> None:
     try:
         if lowest_port() > 80:
             assert "port 80/tcp does not answer at this machine's 127.0.x.y addresses" in told
-            failed = f"nothing listens for port 80/tcp of {node.host_address}: Permission denied"
+            failed = f"failed to listen on port 80/tcp of {node.host_address}: Permission denied"
             wait_until("status says so", lambda: failed in local("status", layout.directory).stderr)
         else:
             assert "port 80/tcp" not in told
@@ -384,7 +384,7 @@ def test_a_node_that_was_started_answers(layout: Layout) -> None:
 
 
 def test_second_cluster_in_the_same_place_is_refused(layout: Layout) -> None:
-    with pytest.raises(ClusterError, match="a local cluster runs in"):
+    with pytest.raises(ClusterError, match="a local cluster is already running in"):
         start(layout.directory, managers=1, workers=0, progress=lambda _: None)
 
 

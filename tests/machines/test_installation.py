@@ -127,10 +127,10 @@ def test_each_obstacle_is_named_and_its_advice_works(site: Site, manager: Host) 
             return manager.run(command, stdin=password, status=status)
 
         assert "Connection refused" in manager.run(f"{command} -o Port=23", status=1)
-        assert "give --sudo-password-stdin" in add()
+        assert "use --sudo-password-stdin" in add()
         command += " --sudo-password-stdin"
         assert "incorrect password" in add(password="wrong")  # noqa: S106
-        assert "give --package" in add()
+        assert "specify --package" in add()
         command += (
             f" --package '{serve_packages(manager)}/hivewire_{VERSION}+py{{python}}_{{arch}}.deb'"
         )

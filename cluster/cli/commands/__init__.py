@@ -1,34 +1,34 @@
 """The commands of `hivewire`, one module per command group.
 
 Modules:
-    backup: `hivewire swarm backup` and `restore`: a whole cluster in one file.
-    copy: `hivewire cp`: files between this machine and a task on any node, by the rules of `docker
-        cp`.
+    backup: `hivewire swarm backup`, `backup-key` and `restore`.
+    copy: `hivewire cp`: copies files to or from a task, with the path rules of `docker cp`.
     daemon: `hivewire daemon`: run a node in the foreground.
-    doctor: `hivewire doctor`: what is wrong with this node, and how to mend it.
-    execute: `hivewire exec`: a command in a task on any node.
-    file_reference: `--secret` and `--config` of services -> what the API takes.
-    gossip: `hivewire gossip`: what this node believes of the others, whatever the managers say.
-    image: `hivewire image`: what tasks of this node were made of.
-    import_swarm: `hivewire import`: reads a Docker Swarm, and writes the files that create the same
-        here.
-    local: `hivewire local`: a cluster of several real daemons on this machine, with or without
-        root.
-    machine: `hivewire machine`: turns a machine with ssh into a node of this cluster, and back.
-    network: `hivewire network`: overlay networks.
-    node: `hivewire node`: members of the cluster.
-    port_forward: `hivewire port-forward`: a local port that leads to a task on any node.
-    rebalance: `hivewire service rebalance`.
-    secret_config: `hivewire secret` and `hivewire config`: what tasks read as files.
-    service: `hivewire service`: what runs in the cluster.
-    service_spec: Command line options -> service spec, in the API's JSON.
-    sim: `hivewire sim`: gossip among many nodes in virtual time.
-    stack: `hivewire stack`: services, networks, secrets and configs that one file describes.
-    swarm: `hivewire swarm`: make, join and leave a cluster.
-    system: `hivewire version`, `info`, `events`.
-    task: `hivewire task`, and the lists of tasks that `service ps` and `node ps` show.
-    top: `hivewire top`: the tables of the live page (`cluster.api.dashboard.rows`) in a terminal.
-    ui: `hivewire ui`: the daemon's live page on a loopback port, behind a one-time link.
-    user: `hivewire user`: who may use the API over TCP.
-    volume: `hivewire volume`: this node's volumes, and the cluster's volume bindings.
+    doctor: `hivewire doctor`: diagnoses problems and suggests fixes.
+    execute: `hivewire exec`: runs a command in a task on any node.
+    file_reference: Converts the `--secret` and `--config` options of services to Engine API
+        references.
+    gossip: `hivewire gossip`: shows this node's gossip state, which is independent of the managers.
+    image: `hivewire image`: manages this node's image store.
+    import_swarm: `hivewire import`: reads a Docker Swarm and writes the files that re-create it on
+        hivewire.
+    local: `hivewire local`: runs a cluster of real daemons on this host, as root or rootless.
+    machine: `hivewire machine`: adds a host to the cluster over SSH, or removes it.
+    network: `hivewire network`: manages overlay networks.
+    node: `hivewire node`: manages the nodes of the swarm.
+    port_forward: `hivewire port-forward`: forwards local TCP ports to a task on any node.
+    rebalance: `hivewire service rebalance`: spreads a service's replicas evenly across nodes.
+    secret_config: `hivewire secret` and `hivewire config`, which share their subcommands.
+    service: `hivewire service`: manages services.
+    service_spec: Builds an Engine API service spec from command-line options.
+    sim: `hivewire sim`: simulates gossip among many nodes in virtual time.
+    stack: `hivewire stack`: manages the services, networks, secrets and configs of Compose files.
+    swarm: `hivewire swarm`: creates, joins, configures and leaves a swarm.
+    system: `hivewire version`, `hivewire info` and `hivewire events`.
+    task: `hivewire task`, and the task list that the `ps` commands share.
+    top: `hivewire top`: shows the dashboard's tables (`cluster.api.dashboard.rows`) in a terminal.
+    ui: `hivewire ui`: serves the daemon's dashboard on a loopback port, protected by a one-time
+        link.
+    user: `hivewire user`: manages the users who may access the API over TCP.
+    volume: `hivewire volume`: manages this node's volumes and the cluster's volume bindings.
 """

@@ -1,4 +1,4 @@
-"""`hivewire swarm backup` and `restore`: a whole cluster in one file."""
+"""`hivewire swarm backup`, `backup-key` and `restore`."""
 
 from __future__ import annotations
 
@@ -13,14 +13,23 @@ from cluster.cli.terminal.output import echo
 from cluster.linux.atomic_file import write_private
 
 _KEY_HEADER = "Hivewire-Backup-Key"
-"""See `cluster.api.admin.backups`."""
+"""Request header that carries the backup key. See `cluster.api.admin.backups`."""
 
 
 @click.command()
-@click.argument("file", metavar="FILE|-", type=click.Path(path_type=Path, allow_dash=True))
-@click.option("-q", "--quiet", is_flag=True, help="Do not print the key.")
+@click.argument(
+    "file",
+    metavar="FILE|-",
+    type=click.Path(path_type=Path, allow_dash=True),
+    help="File to write, or - for standard output.",
+)
+@click.option("-q", "--quiet", is_flag=True, help="Do not print the backup key.")
 def backup(*, file: Path, quiet: bool) -> None:
-    """Write all of the cluster to a sealed file: state, keys, secrets, and this manager."""
+    """Write an encrypted backup of the swarm to a file.
+
+    The backup contains the cluster state, keys, secrets and this manager's identity. It does not
+    contain volume data.
+    """
     daemon = client()
     with daemon.stream("/hivewire/backup") as response:
         archive = response.read()
@@ -30,13 +39,15 @@ def backup(*, file: Path, quiet: bool) -> None:
         write_private(file.absolute(), archive)
     if not quiet:
         key = daemon.get("/hivewire/backup/key").text("Key")
-        echo(f"The backup opens with this key alone. Keep it elsewhere:\n\n{key}", err=True)
+        echo(
+            f"Restoring requires this key. Store it separately from the backup:\n\n{key}", err=True
+        )
 
 
 @click.command("backup-key")
 @click.option("--rotate", is_flag=True, help="Generate a new key for future backups.")
 def backup_key(*, rotate: bool) -> None:
-    """Print the key that this cluster's backups open with."""
+    """Display or rotate the key that encrypts the swarm's backups."""
     if rotate:
         echo(client().post("/hivewire/backup/key/rotate").text("Key"))
         echo("Save this key. Existing backups still require the previous key.", err=True)
@@ -45,13 +56,30 @@ def backup_key(*, rotate: bool) -> None:
 
 
 @click.command()
-@click.argument("file", metavar="FILE|-", type=click.File("rb"))
-@click.option("--key-file", type=click.File("r"), help="Holds the key. [it is asked for]")
-@click.option("--advertise-addr", default="", help="Address that other nodes use: IP, interface.")
+@click.argument(
+    "file",
+    metavar="FILE|-",
+    type=click.File("rb"),
+    help="Backup file to read, or - for standard input.",
+)
+@click.option(
+    "--key-file",
+    type=click.File("r"),
+    help="Read the backup key from a file instead of prompting for it.",
+)
+@click.option(
+    "--advertise-addr",
+    default="",
+    help="Address advertised to other nodes (IP address or interface name).",
+)
 def restore(*, file: BinaryIO, key_file: TextIO | None, advertise_addr: str) -> None:
-    """Make this node the manager that a backup was made of; the old one must be gone."""
-    text = key_file.read() if key_file else click.prompt("Key of the backup", hide_input=True)
-    key = (text.split() or [""])[-1]  # all that `backup` printed may be there
+    """Restore a swarm from a backup.
+
+    This node takes the identity of the manager that wrote the backup. That manager must no longer
+    be running.
+    """
+    text = key_file.read() if key_file else click.prompt("Backup key", hide_input=True)
+    key = (text.split() or [""])[-1]  # the file may hold the whole output of `backup`
     node_id = client().post(
         "/hivewire/restore",
         {"advertiseAddr": advertise_addr},

@@ -1,4 +1,4 @@
-"""`hivewire cp`: files between this machine and a task on any node, by the rules of `docker cp`."""
+"""`hivewire cp`: copies files to or from a task, with the path rules of `docker cp`."""
 
 from __future__ import annotations
 
@@ -27,17 +27,22 @@ _GO_MODE_DIRECTORY = 1 << 31
 
 
 @click.command("cp")
-@click.argument("source")
-@click.argument("destination")
+@click.argument(
+    "source", help="TASK:PATH, a local path, or - to read a tar archive from standard input."
+)
+@click.argument(
+    "destination", help="TASK:PATH, a local path, or - to write a tar archive to standard output."
+)
 def copy(*, source: str, destination: str) -> None:
-    """Copy a file or a tree from or to TASK:PATH, on any node.
+    """Copy files between a task and the local file system.
 
-    TASK is a service (its first running replica), a slot like web.2, or a task's id. DIR/. copies
-    what is in DIR; - is a tar stream. What arrives in a task belongs to that task's user.
+    TASK is a task ID, a slot such as web.2, or a service (its first running replica). The task can
+    be on any node. A source of DIR/. copies the contents of DIR. Files copied into a task are owned
+    by the task's user.
     """
     (from_task, source), (to_task, destination) = _split(source), _split(destination)
     if bool(from_task) == bool(to_task) or not source or not destination:
-        raise click.UsageError("one side is TASK:PATH, and the other a local path")
+        raise click.UsageError("expected one TASK:PATH argument and one local path")
     daemon = client()
     archive = f"{container_path(daemon, from_task or to_task)}/archive"
     try:
@@ -47,7 +52,7 @@ def copy(*, source: str, destination: str) -> None:
 
 
 def _split(argument: str) -> tuple[str, str]:
-    """Return the task, empty for this machine, and the path."""
+    """Split `TASK:PATH` into the task and the path. The task is empty for a local path."""
     task, colon, path = argument.partition(":")
     return (task, path) if colon and "/" not in task else ("", argument)
 
@@ -67,7 +72,7 @@ def _download(daemon: Client, archive: str, source: str, destination: str) -> No
         ):
             raise CliError(f"{posixpath.dirname(destination)}: no such directory")
         unpack_untrusted(response, Destination(path, top, boundary=path))
-        while response.read(PIECE_BYTES):  # fails if the node broke off between two entries
+        while response.read(PIECE_BYTES):  # detects a stream that was cut between two entries
             pass
 
 
@@ -93,7 +98,7 @@ def _upload(daemon: Client, archive: str, source: str, destination: str) -> None
         try:
             with os.fdopen(read_end, "rb") as stream:
                 _put(daemon, archive, directory, stream)
-        finally:  # a file that cannot be read says more than the daemon's "invalid archive"
+        finally:  # a local read error is more useful than the daemon's "invalid archive"
             if not isinstance(writing.exception(), BrokenPipeError):
                 writing.result()
 
@@ -105,12 +110,12 @@ def _put(daemon: Client, archive: str, directory: str, stream: IO[bytes]) -> Non
 
 
 def _stat(daemon: Client, archive: str, path: str) -> JsonObject:
-    """Return Docker's description of a path in the task; empty: there is none."""
+    """Return Docker's path-stat object for a path in the task, or an empty one if it is missing."""
     try:
         with daemon.stream(archive, {"path": path}, method="HEAD") as response:
             return _stat_in(response)
     except ApiError as error:
-        # An answer to HEAD has no text: the upload will say why it is forbidden.
+        # A HEAD response has no body, so let the upload report why access is denied.
         if error.status not in (HTTPStatus.NOT_FOUND, HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN):
             raise
         return JsonObject(None)
@@ -120,7 +125,9 @@ def _stat_in(response: HTTPResponse) -> JsonObject:
     try:
         return decode(b64decode(response.getheader("X-Docker-Container-Path-Stat", "")))
     except ValueError as error:
-        raise CliError("the daemon did not describe the path") from error
+        raise CliError(
+            "invalid response from the daemon: missing or malformed path information"
+        ) from error
 
 
 def _is_directory(stat: JsonObject) -> bool:

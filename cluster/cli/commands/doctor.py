@@ -1,7 +1,7 @@
-"""`hivewire doctor`: what is wrong with this node, and how to mend it.
+"""`hivewire doctor`: diagnoses problems and suggests fixes.
 
-The daemon examines itself and its ways to the others. Where none runs, this process looks whether
-the machine could join a cluster.
+The daemon checks its host and its connectivity to other nodes. If no daemon is running, this
+process checks whether the host meets the requirements for a node.
 """
 
 from __future__ import annotations
@@ -13,23 +13,24 @@ from cluster.cli.terminal.output import Table, echo, show
 from cluster.client.errors import EXIT_ERROR, DaemonUnreachableError
 from cluster.linux.default_paths import default_data_root
 
-_HEADERS = {"Verdict": "VERDICT", "Node": "NODE", "Check": "CHECK", "Text": "WHAT WAS FOUND"}
+_HEADERS = {"Verdict": "VERDICT", "Node": "NODE", "Check": "CHECK", "Text": "FINDING"}
 _FAILED = "trouble"
 _ORDER = ("ok", "warning", _FAILED)
-"""What matters most is next to the prompt."""
+"""Sort order of findings. The most severe are printed last, next to the prompt."""
 
 
 @click.command()
 @format_option
 def doctor(style: str) -> None:
-    """Find out what is wrong with this node, its managers and its ways to the other nodes.
+    """Diagnose problems with this node and its connectivity.
 
-    Where no daemon runs: whether this machine can join a cluster. Exit code 1: there is trouble.
+    Checks the host, the managers, and the network paths to the other nodes. If no daemon is
+    running, checks whether this host can join a swarm. Exits with code 1 if a check fails.
     """
     try:
         response = client().get("/hivewire/doctor").items()
     except DaemonUnreachableError as error:
-        echo(f"{error.format_message()}\nChecking whether one can run here.\n", err=True)
+        echo(f"{error.format_message()}\nChecking this host's requirements instead.\n", err=True)
         rows = _check_here()
     else:
         rows = [{name: item.text(name) for name in _HEADERS} for item in response]

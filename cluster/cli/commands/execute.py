@@ -1,4 +1,4 @@
-"""`hivewire exec`: a command in a task on any node."""
+"""`hivewire exec`: runs a command in a task on any node."""
 
 from __future__ import annotations
 
@@ -24,13 +24,39 @@ _READ_BYTES_MAX = 64 * 1024
 
 
 @click.command("exec", context_settings={"allow_interspersed_args": False})
-@click.argument("name", metavar="TASK")
-@click.argument("command", nargs=-1, metavar="[--] [COMMAND]...")
-@click.option("-i", "--interactive", is_flag=True, help="Pass standard input on.")
-@click.option("-t", "--tty", "has_tty", is_flag=True, help="Give the command a terminal.")
-@click.option("-e", "--env", multiple=True, metavar="KEY[=VALUE]", help="Set a variable.")
-@click.option("-u", "--user", default="", help="NAME, UID or UID:GID. [the task's]")
-@click.option("-w", "--workdir", default="", metavar="DIR", help="[the task's]")
+@click.argument(
+    "name",
+    metavar="TASK",
+    help="A task ID, a slot such as web.2, or a service (its first running replica).",
+)
+@click.argument(
+    "command",
+    nargs=-1,
+    metavar="[--] [COMMAND]...",
+    help="Command and arguments to run. Defaults to an interactive sh.",
+)
+@click.option("-i", "--interactive", is_flag=True, help="Attach standard input to the command.")
+@click.option("-t", "--tty", "has_tty", is_flag=True, help="Allocate a pseudo-TTY.")
+@click.option(
+    "-e",
+    "--env",
+    multiple=True,
+    metavar="KEY[=VALUE]",
+    help="Set an environment variable. KEY alone uses the value from your environment.",
+)
+@click.option(
+    "-u",
+    "--user",
+    default="",
+    help="User to run as: NAME, UID or UID:GID. Defaults to the task's user.",
+)
+@click.option(
+    "-w",
+    "--workdir",
+    default="",
+    metavar="DIR",
+    help="Working directory. Defaults to the task's working directory.",
+)
 def execute(
     *,
     name: str,
@@ -41,17 +67,17 @@ def execute(
     user: str,
     workdir: str,
 ) -> None:
-    """Run a command in a task on any node, and exit with its code; without one, a shell.
+    """Run a command in a running task on any node.
 
-    TASK is a service (its first running replica), a slot like web.2, or a task's id.
+    Options must come before TASK. Exits with the command's exit code.
     """
     command = command[1:] if command[:1] == ("--",) else command
     if not command:
         command, interactive, has_tty = ("sh",), True, has_tty or os.isatty(0)
     if command[0].startswith("-"):
-        raise click.UsageError(f"options like {command[0]} come before the task")
+        raise click.UsageError(f"invalid command {command[0]!r}: options must come before the task")
     if interactive and has_tty and not os.isatty(0):
-        raise CliError("the input is no terminal: leave out -t")
+        raise CliError("the input device is not a TTY: omit -t")
     variables = [f"{it}={os.environ[it]}" if it in os.environ else it for it in env]
     daemon = client()
     created = daemon.post(f"{container_path(daemon, name)}/exec", body={
@@ -69,11 +95,11 @@ def execute(
             stack.enter_context(_raw_terminal())
         if interactive:
             threading.Thread(target=_pass_input, args=(connection,), daemon=True).start()
-        with suppress(ConnectionResetError):  # it has ended with input unread
+        with suppress(ConnectionResetError):  # the command exited with unread input
             _print_output(connection, is_raw=has_tty)
     ended = daemon.get(f"{path}/json")
     if ended.get("ExitCode") is None:
-        raise DaemonUnreachableError(f"the connection to {name} broke off")
+        raise DaemonUnreachableError(f"lost the connection to {name}")
     sys.exit(ended.number("ExitCode"))
 
 
@@ -96,13 +122,13 @@ def _pass_input(connection: socket.socket) -> None:
 
 
 def _size() -> tuple[int, int]:
-    """Return rows and columns of the user's terminal; zeros: there is none."""
+    """Return the terminal's (rows, columns), or zeros if standard output is not a terminal."""
     return termios.tcgetwinsize(1) if os.isatty(1) else (0, 0)
 
 
 def _resize(daemon: Client, path: str) -> None:
     rows, columns = _size()
-    with suppress(CliError):  # the command has just ended
+    with suppress(CliError):  # the command has just exited
         daemon.post(f"{path}/resize", {"h": str(rows), "w": str(columns)})
 
 

@@ -1,4 +1,4 @@
-"""`--secret` and `--config` of services -> what the API takes."""
+"""Converts the `--secret` and `--config` options of services to Engine API references."""
 
 from __future__ import annotations
 
@@ -13,12 +13,14 @@ _MODE = 0o444
 
 
 def with_references(daemon: Client, options: Options) -> dict[str, object]:
-    """Return a service's options with its secrets and configs as the API takes them.
+    """Return a copy of `options` with secret and config names resolved to API references.
 
-    People write `NAME` or `source=NAME,target=PATH,uid=…,gid=…,mode=0400`; the API wants ids.
+    Each value is `NAME` or `source=NAME,target=PATH,uid=0,gid=0,mode=0400`. The API requires IDs,
+    which are looked up through `daemon`.
 
     Raises:
-        click.UsageError: one of them is neither.
+        click.UsageError: If a value is malformed.
+        ApiError: If a secret or config does not exist.
     """
     return {
         **options,
@@ -34,12 +36,12 @@ def _reference(daemon: Client, kind: str, text: str) -> dict[str, object]:
     options = key_values(text.split(",")) if "=" in text else {"source": text}
     name = options.get("source") or options.get("src", "")
     if not name or set(options) - _KEYS:
-        example = f"use NAME, or source=NAME,target=PATH,uid=0,gid=0,mode=0{_MODE:o}"
+        example = f"expected NAME or source=NAME,target=PATH,uid=0,gid=0,mode=0{_MODE:o}"
         raise click.UsageError(f"invalid {kind} {text!r}: {example}")
     try:
         mode = int(options.get("mode") or f"{_MODE:o}", 8)
     except ValueError:
-        raise click.UsageError(f"invalid {kind} {text!r}: the mode is no octal number") from None
+        raise click.UsageError(f"invalid {kind} {text!r}: expected an octal mode") from None
     found = daemon.get(f"/{kind}s/{segment(name)}")
     return {
         "File": {

@@ -1,4 +1,4 @@
-"""`hivewire gossip`: what this node believes of the others, whatever the managers say."""
+"""`hivewire gossip`: shows this node's gossip state, which is independent of the managers."""
 
 from __future__ import annotations
 
@@ -30,25 +30,33 @@ _RTT = {"Node": "NODE", "RoundTrip": "RTT", "Path": "PATH", "State": "STATE", "A
 
 @click.group()
 def gossip() -> None:
-    """Show what this node knows through gossip; on workers too."""
+    """Inspect this node's gossip state.
+
+    These commands also work on workers.
+    """
 
 
 @gossip.command()
 @format_option
 def members(style: str) -> None:
-    """List who is alive, since when and on whose word; `*` marks this node."""
+    """List the gossip members and their liveness state.
+
+    SINCE is the time of the last state change, and FROM is the node that reported it. An asterisk
+    marks the current node.
+    """
     found = client().get(f"{_API}/members").items()
     found.sort(key=lambda item: (not item.flag("Self"), _name(item, "Name", "ID")))
     show(Table(_MEMBERS, [_member(item) for item in found]), style)
 
 
 @gossip.command()
-@click.argument("table", default="")
+@click.argument("table", default="", help="Name or ID of a network whose records to list.")
 @format_option
 def tables(table: str, style: str) -> None:
-    """List what each node publishes in each table, or all records of one (a network's id or name).
+    """List the gossip tables, or the records of one table.
 
-    What is not visible is kept, and counts again when its owner is back.
+    Without TABLE, prints one row for each node that publishes records in each table. The records of
+    an unreachable node are hidden, and become visible again when it returns.
     """
     daemon = client()
     if table:
@@ -64,9 +72,10 @@ def tables(table: str, style: str) -> None:
 @gossip.command()
 @format_option
 def rtt(style: str) -> None:
-    """List the round trips to the others, shortest first, smoothed as the probes measure them.
+    """List the round-trip times to the other nodes, shortest first.
 
-    No path is shown to a member that does not answer or that was not probed yet.
+    The times are smoothed over the gossip probes. No path is shown for a node that is unreachable
+    or has not been probed yet.
     """
     found = [i for i in client().get(f"{_API}/members").items() if not i.flag("Self")]
     found.sort(key=lambda item: (_round_trip_s(item) is None, _round_trip_s(item) or 0.0))
@@ -85,7 +94,8 @@ def _member(item: JsonObject) -> dict[str, str]:
         "Address": item.text("Address"),
         "DataAddress": item.text("DataAddress"),
         "RoundTrip": _round_trip(item),
-        "Life": item.text("Life"),
+        "Incarnation": item.text("Life"),
+        "Life": item.text("Life"),  # deprecated alias
         "Self": str(item.flag("Self")).lower(),
         "RelayOnly": str(item.flag("RelayOnly")).lower(),
     }
@@ -121,7 +131,8 @@ def _log(item: JsonObject) -> dict[str, str]:
         "Size": f"{item.number('SizeBytes')}B",
         "Visible": "Yes" if item.flag("Visible") else "No",
         **time_fields("Written", item.text("Written") if item.number("Records") else ""),
-        "Life": item.text("Life"),
+        "Incarnation": item.text("Life"),
+        "Life": item.text("Life"),  # deprecated alias
         "Attachment": str(item.number("Attachment")),
     }
 
@@ -141,7 +152,7 @@ def _record(item: JsonObject) -> dict[str, str]:
 
 
 def _name(item: JsonObject, name: str, identifier: str) -> str:
-    """Return a node's name; its id while no manager has told the name."""
+    """Return a node's name, or its ID if no manager has provided the name yet."""
     return item.text(name) or item.text(identifier)
 
 

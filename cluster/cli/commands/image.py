@@ -1,4 +1,4 @@
-"""`hivewire image`: what tasks of this node were made of."""
+"""`hivewire image`: manages this node's image store."""
 
 from __future__ import annotations
 
@@ -36,23 +36,23 @@ _ALGORITHM = "sha256:"
 
 @click.group()
 def image() -> None:
-    """Manage the images of this node.
+    """Manage this node's images.
 
-    Nodes pull what their tasks ask for, and remove what none has used for a week.
+    Nodes pull images when tasks need them, and remove images that have been unused for a week.
     """
 
 
 @image.command("ls")
 @list_options
 def list_images(*, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool) -> None:
-    """List the images."""
+    """List images."""
     images = client().get("/images/json", {"filters": parse_filters(filters)}).items()
     rows = [row for item in images for row in _rows(item, is_full=no_trunc)]
     show(Table(_HEADERS, rows), style, quiet=quiet)
 
 
 def _rows(item: JsonObject, *, is_full: bool) -> list[dict[str, str]]:
-    """Return a row for each tag, or one of an image that has none."""
+    """Return one row for each tag of an image, or a single row if it is untagged."""
     identifier = item.text("Id")
     digests = dict(name.split("@", 1) for name in item.texts("RepoDigests"))
     names = [name.rpartition(":") for name in item.texts("RepoTags")]
@@ -72,9 +72,9 @@ def _rows(item: JsonObject, *, is_full: bool) -> list[dict[str, str]]:
 
 
 @image.command()
-@click.argument("name")
+@click.argument("name", help="Image reference: NAME, NAME:TAG or NAME@DIGEST.")
 def pull(*, name: str) -> None:
-    """Pull an image before a task needs it."""
+    """Download an image from a registry."""
     is_tagged = ":" in name.rpartition("/")[2]
     query = {"fromImage": name if is_tagged else f"{name}:latest"}
     with (
@@ -115,19 +115,22 @@ def show_pull(messages: Iterable[JsonObject], draw: DrawBars | None) -> list[str
 
 
 @image.command()
-@click.argument("names", nargs=-1, required=True, metavar="IMAGE...")
+@click.argument("names", nargs=-1, required=True, metavar="IMAGE...", help="Image names or IDs.")
 @format_option
 def inspect(*, names: tuple[str, ...], style: str) -> None:
-    """Show everything about images."""
+    """Display detailed information on one or more images."""
     daemon = client()
     show_objects([daemon.get(f"/images/{segment(name)}/json") for name in names], style)
 
 
 @image.command("rm")
-@click.argument("names", nargs=-1, required=True, metavar="IMAGE...")
-@click.option("-f", "--force", is_flag=True, help="The name goes though tasks use the image.")
+@click.argument("names", nargs=-1, required=True, metavar="IMAGE...", help="Image names or IDs.")
+@click.option("-f", "--force", is_flag=True, help="Remove the tag even if tasks use the image.")
 def remove(*, names: tuple[str, ...], force: bool) -> None:
-    """Remove names of images, and each image with its last one."""
+    """Remove one or more images.
+
+    Removes the given tags. An image is deleted when its last tag is removed.
+    """
     daemon = client()
 
     def delete(name: str) -> None:
@@ -145,11 +148,16 @@ def _print_removed(removed: list[JsonObject]) -> None:
 
 
 @image.command()
-@click.option("-a", "--all", "is_all", is_flag=True, help="Those with a tag, too.")
-@click.option("-f", "--force", is_flag=True, help="Do not ask.")
+@click.option(
+    "-a", "--all", "is_all", is_flag=True, help="Remove all unused images, not just untagged ones."
+)
+@click.option("-f", "--force", is_flag=True, help="Do not prompt for confirmation.")
 def prune(*, is_all: bool, force: bool) -> None:
-    """Remove the images that no task uses and no tag leads to."""
-    kind = "all images" if is_all else "all images without a tag"
+    """Remove unused images.
+
+    By default, only untagged images are removed.
+    """
+    kind = "all images" if is_all else "all untagged images"
     if not force:
         click.confirm(f"Delete {kind} that no task uses?", abort=True)
     query = {"filters": {"dangling": ["false" if is_all else "true"]}}

@@ -1,4 +1,4 @@
-"""`hivewire import`: reads a Docker Swarm, and writes the files that create the same here."""
+"""`hivewire import`: reads a Docker Swarm and writes the files that re-create it on hivewire."""
 
 from __future__ import annotations
 
@@ -26,44 +26,55 @@ _TIMEOUT_S = 60.0
     "host",
     default="",
     metavar="HOST",
-    help=f"Docker's API on a manager; else --host, --context, or {_DOCKER}.",
+    help="Docker API endpoint of a Swarm manager. Defaults to --host or --context, "
+    f"then {_DOCKER}.",
 )
-@click.option("--side-by-side", is_flag=True, help="The Swarm keeps running on the same machines.")
+@click.option(
+    "--side-by-side",
+    is_flag=True,
+    help="Plan for hivewire to run on the same hosts while the Swarm keeps running.",
+)
 @click.option(
     "--port-offset",
     type=click.IntRange(0, 65534),
     default=0,
     metavar="N",
-    help="Add N to every published port, to try services while the Swarm serves.",
+    help="Add N to every published port, to test services while the Swarm still serves.",
 )
-@click.argument("directory", type=click.Path(path_type=Path, file_okay=False))
+@click.argument(
+    "directory",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="New or empty directory for the generated files.",
+)
 def import_swarm(*, host: str, side_by_side: bool, port_offset: int, directory: Path) -> None:
-    """Write a Docker Swarm's services as stack files, and list what will differ.
+    """Convert a Docker Swarm's services to stack files.
 
-    DIRECTORY gets a file for each stack, the configs, a script that creates everything, and a
-    README with the steps. The Swarm is only read, and no hivewire daemon is needed.
+    Writes one Compose file per stack, the configs, a script that creates everything, and a README
+    with the migration steps. Lists the settings that will behave differently. The Swarm is not
+    modified, and no hivewire daemon is required.
     """
-    # The environment does not count: it may name the new cluster already.
+    # Ignore DOCKER_HOST and similar variables, which may already point to the new cluster.
     chosen = click.get_current_context().find_root().params
     context = "" if chosen["context"] == "default" else chosen["context"]
     host, certificates = resolve_host(
         host or chosen["host"] or ("" if context else _DOCKER), context
     )
     try:
-        # No version: an older Docker refuses ours, and without one it speaks its own.
+        # Omit the API version: an older Docker rejects ours, and defaults to its own.
         responses = _read(Client(host, certificates, timeout_s=_TIMEOUT_S, prefix=""))
         bundle = bundle_untrusted(responses, port_offset=port_offset, is_side_by_side=side_by_side)
     except DaemonUnreachableError as error:
         raise DaemonUnreachableError(
-            f"Cannot read Docker at {host} ({error.__cause__ or error}). Run this on a manager of "
-            "the Swarm, as root or in the group docker, or name a manager with --from."
+            f"Cannot connect to Docker at {host} ({error.__cause__ or error}). Run this "
+            "command on "
+            "a Swarm manager, as root or in the docker group, or specify a manager with --from."
         ) from None
     except (ClusterError, ValueError) as error:
-        raise CliError(f"{host} does not answer as a Docker Swarm does: {error}") from None
+        raise CliError(f"invalid response from {host}: expected a Docker Swarm: {error}") from None
     try:
         _write(bundle, directory)
     except OSError as error:
-        raise CliError(f"cannot write to {directory}: {error.strerror}") from None
+        raise CliError(f"failed to write to {directory}: {error.strerror}") from None
     for note in sorted(bundle.notes, key=lambda note: note.is_blocking):
         echo(f"{'REFUSED' if note.is_blocking else 'differs'}  {note.subject}: {note.text}")
     stacks = ", ".join(sorted(path.name for path in directory.glob("*.yml"))) or "no stack file"
@@ -79,19 +90,19 @@ def _read(docker: Client) -> dict[str, object]:
         for path in ("Spec.TaskTemplate.Networks", "Spec.Networks")
         for attachment in service.items(path)
     }
-    # Services know `host` and `bridge` by ids that the list of networks does not have.
+    # Services refer to `host` and `bridge` by IDs that are missing from the network list.
     for target in sorted(targets - {network.text("Id") for network in networks}):
-        with suppress(ApiError):  # the review names the service
+        with suppress(ApiError):  # the migration report flags the service
             networks.append(docker.get(f"/networks/{segment(target)}"))
     found = {kind: response.raw() for kind, response in responses.items()}
     return {**found, "networks": [network.raw() for network in networks]}
 
 
 def _write(bundle: ImportBundle, directory: Path) -> None:
-    """Write the files for their owner only: environments and configs hold passwords."""
+    """Write the files with owner-only permissions, because they may contain passwords."""
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     if any(directory.iterdir()):
-        raise CliError(f"{directory} is not empty: name a new directory")
+        raise CliError(f"{directory} is not empty: specify a new directory")
     for name in ("configs", "secrets"):
         (directory / name).mkdir(mode=0o700)
     for path in sorted(bundle.files):  # `a` before `a.next`, which is its temporary name

@@ -1,4 +1,4 @@
-"""`hivewire local`: a cluster of several real daemons on this machine, with or without root."""
+"""`hivewire local`: runs a cluster of real daemons on this host, as root or rootless."""
 
 from __future__ import annotations
 
@@ -25,39 +25,45 @@ from cluster.local.lifecycle import NOT_FORWARDED, is_forwarded, start, stop
 from cluster.model.errors import ClusterError
 
 RESPONSE_TIMEOUT_S = 2.0
-"""For a daemon that is asked how it is; one that hangs is told of."""
+"""Timeout of a status request to a daemon. A daemon that exceeds it is reported as a warning."""
 START_S_MAX = 20.0
-"""For a daemon that was started to answer."""
+"""Time to wait for a restarted daemon to respond."""
 PAUSE_S = 0.05
 directory_option = click.option(
-    "--dir", "directory", type=click.Path(path_type=Path, file_okay=False),
-    default=default_directory, show_default="/var/lib/hivewire-local or the user's state directory",
-    help="Where the cluster keeps everything.",
-)  # fmt: skip
+    "--dir",
+    "directory",
+    type=click.Path(path_type=Path, file_okay=False),
+    default=default_directory,
+    show_default="/var/lib/hivewire-local or the user's state directory",
+    help="Directory for the cluster's state, sockets and logs.",
+)
 
 
 @click.group()
 def local() -> None:
-    """Run a cluster of several nodes on this machine."""
+    """Run a multi-node cluster on this host.
+
+    Each node is a real daemon in its own network namespace. Root is not required.
+    """
 
 
 @local.command()
-@click.option("--managers", default=3, show_default=True, help="Manager nodes.")
-@click.option("--workers", default=2, show_default=True, help="Worker nodes.")
+@click.option("--managers", default=3, show_default=True, help="Number of manager nodes.")
+@click.option("--workers", default=2, show_default=True, help="Number of worker nodes.")
 @click.option(
     "--share",
     "shared",
     type=click.Path(path_type=Path, file_okay=False, exists=True, resolve_path=True),
     multiple=True,
     metavar="DIR",
-    help="Let tasks of image `host` read DIR, too. They see the current folder, if it is not the "
-    "home directory itself.",
+    help="Let tasks of the `host` image read DIR. The working directory is always "
+    "shared, unless it is or contains your home directory. Can be repeated.",
 )
 @click.option(
     "--host-writable",
     "is_host_writable",
     is_flag=True,
-    help="Let tasks of image `host` see and change all files of this machine that their user may.",
+    help="Let tasks of the `host` image read and modify all host files that their user can.",
 )
 @directory_option
 def up(
@@ -68,7 +74,7 @@ def up(
     is_host_writable: bool,
     directory: Path,
 ) -> None:
-    """Start a local cluster and wait until all its nodes are ready."""
+    """Start a local cluster and wait until all nodes are ready."""
     try:
         layout = start(
             directory,
@@ -83,30 +89,36 @@ def up(
     except OSError as error:
         raise click.ClickException(f"{directory}: {error.strerror}") from error
     first = layout.nodes[0]
-    echo(f"\nTalk to it:\n  export DOCKER_HOST=unix://{layout.socket(first)}")
+    echo(f"\nTo connect to the cluster:\n  export DOCKER_HOST=unix://{layout.socket(first)}")
     echo("  hivewire node ls     (or: docker node ls)")
-    echo(f"Published ports answer on {first.host_address} and the other nodes' addresses.")
+    echo(f"Published ports are reachable at {first.host_address} and the other nodes' addresses.")
     if not is_host_writable:
-        user = "`nobody`, or who `--user` names," if os.geteuid() == 0 else "you"
-        echo(f"Tasks run as {user} and change no file of this machine (`--host-writable`).")
+        user = "`nobody` (or the `--user` of their service)" if os.geteuid() == 0 else "you"
+        echo(f"Tasks run as {user} and cannot modify host files; see `--host-writable`.")
 
 
 @local.command()
 @directory_option
 def down(directory: Path) -> None:
-    """Stop the local cluster and delete everything it kept."""
+    """Stop the local cluster and delete all of its data."""
     try:
         stop(load(directory))
     except ClusterError as error:
         raise click.ClickException(str(error)) from error
-    echo("The local cluster is gone.")
+    echo("Removed the local cluster.")
 
 
 @local.command()
 @directory_option
-@click.option("--format", "style", type=click.Choice(["table", "json"]), default="table")
+@click.option(
+    "--format",
+    "style",
+    type=click.Choice(["table", "json"]),
+    default="table",
+    help="Output format.",
+)
 def status(directory: Path, style: str) -> None:
-    """Show the nodes of the local cluster, and the ports that answer at their host addresses."""
+    """List the local cluster's nodes, addresses and published ports."""
     try:
         layout = load(directory)
         response = send_request(layout.control_socket, ControlRequest(do="status"))
@@ -139,21 +151,21 @@ def status(directory: Path, style: str) -> None:
 
 
 def _warnings(layout: Layout, response: ControlResponse) -> list[str]:
-    found = [f"nothing listens for {failed}" for failed in response.listen_errors]
+    found = [f"failed to listen on {failed}" for failed in response.listen_errors]
     running = [layout.node(node.name) for node in response.nodes if node.pid]
     found += [f"{node.name}: {why}" for node in running if (why := _node_error(layout, node))]
     stopped = [layout.node(node.name) for node in response.nodes if not node.pid]
     found += [f"{node.name}: {why}" for node in stopped if (why := fatal_error(layout, node))]
     if not response.ready:
-        found.append("the cluster is not formed yet")
+        found.append("the cluster is still starting")
     if not is_forwarded(layout):
         down = command_for("down", layout.directory)
-        found.append(f"{NOT_FORWARDED}: {down}, then `local up` again")
+        found.append(f"{NOT_FORWARDED}: run {down}, then `local up` again")
     return found
 
 
 def _node_error(layout: Layout, node: LocalNode) -> str:
-    """Return what a running daemon says is wrong with it; empty: nothing."""
+    """Return a running daemon's swarm error or connection error, or an empty string if healthy."""
     daemon = Client(f"unix://{layout.socket(node)}", timeout_s=RESPONSE_TIMEOUT_S)
     try:
         return daemon.get("/info").text("Swarm.Error")
@@ -162,20 +174,20 @@ def _node_error(layout: Layout, node: LocalNode) -> str:
 
 
 @local.command()
-@click.argument("node")
-@click.option("--tasks", is_flag=True, help="Kill every process of its tasks too.")
+@click.argument("node", help="Node name, such as m1 or w2.")
+@click.option("--tasks", is_flag=True, help="Also kill the node's tasks.")
 @directory_option
 def kill(node: str, tasks: bool, directory: Path) -> None:
-    """Kill -9 a node's daemon."""
+    """Kill a node's daemon with SIGKILL, to simulate a failure."""
     _command(directory, ControlRequest(do="kill", node=node, tasks=tasks))
     echo(node)
 
 
 @local.command(name="start")
-@click.argument("node")
+@click.argument("node", help="Node name, such as m1 or w2.")
 @directory_option
 def start_node(node: str, directory: Path) -> None:
-    """Start the daemon of a node that was killed, and wait until it answers."""
+    """Restart a killed node's daemon and wait until it responds."""
     layout = _command(directory, ControlRequest(do="start", node=node))
     daemon = Client(f"unix://{layout.socket(layout.node(node))}", timeout_s=RESPONSE_TIMEOUT_S)
     deadline = time.monotonic() + START_S_MAX
@@ -185,7 +197,7 @@ def start_node(node: str, directory: Path) -> None:
         except CliError as failure:
             if time.monotonic() > deadline:
                 log = layout.log(layout.node(node))
-                raise click.ClickException(f"{failure} Its log: {log}") from failure
+                raise click.ClickException(f"{failure} See {log}") from failure
             time.sleep(PAUSE_S)
         else:
             break

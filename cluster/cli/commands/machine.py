@@ -1,11 +1,14 @@
-"""`hivewire machine`: turns a machine with ssh into a node of this cluster, and back.
+"""`hivewire machine`: adds a host to the cluster over SSH, or removes it.
 
-Both commands look at the machine and the cluster before each step, so they can be run again after
-any failure.
+Both commands check the state of the host and the cluster before each step, so they are safe to run
+again after a failure.
 
-Invariant: a new node gets neither tasks nor a vote before its links are checked. Only a member can
-measure them, so it joins as a paused worker; the managers' token is never sent. A machine is
-not trusted to name its own node: it must prove the ID before that node is promoted or removed.
+Invariants:
+
+- A new node receives neither tasks nor a Raft vote before its connectivity is checked. Only a
+  member can run that check, so the node joins as a paused worker. The manager token is never sent.
+- A host is not trusted to report its own node ID. It must prove the ID before the node is promoted
+  or removed.
 """
 
 from __future__ import annotations
@@ -34,15 +37,15 @@ from cluster.client.json_object import JsonObject
 from cluster.model.labels import drain_timeout_s, stop_delay_s
 
 UNCHECKED = "hivewire.unchecked"
-"""Label of a node that `add` has paused; a node that an operator has paused stays so."""
+"""Label of a node that `add` has paused. A paused node without this label is left paused."""
 WAIT_S, POLL_S = 60.0, 0.2
 DRAIN_MARGIN_S = 300.0
 """Time to replace the tasks that were stopped at their drain timeout."""
 LINK_CHECKS_MAX, LINK_PAUSE_S = 3, 1.0
-"""A new node and the others need a moment before their links can be measured."""
+"""Attempts and pause for the connectivity check, which may fail just after a node has joined."""
 UPDATES_MAX = 5
-"""Attempts to change a node whose own reports change its version meanwhile."""
-_NOT_REMOVED = "reports no membership, so no node was removed: check `hivewire node ls`"
+"""Limit on attempts to update a node, whose own status reports may change its version."""
+_NOT_REMOVED = "the host reports no membership, so no node was removed: check `hivewire node ls`"
 _TERMINAL_STATES = frozenset({"complete", "shutdown", "failed", "rejected", "remove", "orphaned"})
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
@@ -50,20 +53,37 @@ _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 def _ssh_options(function: _Function) -> _Function:
     for option in (
-        click.option("--sudo-password-stdin", is_flag=True, help="sudo's password is on stdin."),
-        click.option("-o", "--ssh-option", multiple=True, metavar="KEY=VALUE",
-                     help="An option of ssh, such as Port=2222; may be repeated."),
-        click.option("-i", "--identity", type=click.Path(exists=True, dir_okay=False),
-                     help="The private key for ssh."),
-        click.argument("destination", metavar="[USER@]HOST"),
-    ):  # fmt: skip
+        click.option(
+            "--sudo-password-stdin",
+            is_flag=True,
+            help="Read the sudo password from standard input.",
+        ),
+        click.option(
+            "-o",
+            "--ssh-option",
+            multiple=True,
+            metavar="KEY=VALUE",
+            help="Option to pass to ssh, such as Port=2222. Can be repeated.",
+        ),
+        click.option(
+            "-i",
+            "--identity",
+            type=click.Path(exists=True, dir_okay=False),
+            help="Private key file for SSH authentication.",
+        ),
+        click.argument(
+            "destination",
+            metavar="[USER@]HOST",
+            help="SSH destination. The user must be root or be able to use sudo.",
+        ),
+    ):
         function = option(function)
     return function
 
 
 @click.group()
 def machine() -> None:
-    """Add and remove machines over ssh."""
+    """Add and remove hosts over SSH."""
 
 
 @machine.command()
@@ -71,15 +91,31 @@ def machine() -> None:
     "--package",
     default="",
     metavar="FILE|DIR|URL",
-    help="The deb, a directory of them, or an https URL, in which {python} and {arch} are "
-    "replaced. Without it, hivewire must be installed there.",
+    help="Package to install: a deb file, a directory of deb files, or an HTTPS URL in "
+    "which {python} and {arch} are substituted. If omitted, hivewire must "
+    "already be installed on the host.",
 )
-@click.option("--manager", is_flag=True, help="Make it a manager.")
-@click.option("--join-addr", default="", metavar="HOST[:PORT]", help="Where it joins. [this node]")
-@click.option("--advertise-addr", default="", help="Address that other nodes use: IP, interface.")
-@click.option("--listen-addr", default="0.0.0.0:2377", help="Address to listen on.")
-@click.option("--data-path-addr", default="", help="Address for the overlay's traffic.")
-@click.option("-f", "--force", is_flag=True, help="Go on although a check finds trouble.")
+@click.option("--manager", is_flag=True, help="Promote the new node to manager.")
+@click.option(
+    "--join-addr",
+    default="",
+    metavar="HOST[:PORT]",
+    help="Address of the manager to join. Defaults to the connected manager's address.",
+)
+@click.option(
+    "--advertise-addr",
+    default="",
+    help="Address advertised to other nodes (IP address or interface name).",
+)
+@click.option(
+    "--listen-addr", default="0.0.0.0:2377", help="Listen address for cluster management traffic."
+)
+@click.option(
+    "--data-path-addr", default="", help="Address or interface to use for overlay network traffic."
+)
+@click.option(
+    "-f", "--force", is_flag=True, help="Continue even if a host or connectivity check fails."
+)
 @_ssh_options
 def add(
     *,
@@ -95,9 +131,10 @@ def add(
     ssh_option: tuple[str, ...],
     sudo_password_stdin: bool,
 ) -> None:
-    """Install hivewire on a machine, check it, and join it to this manager's cluster.
+    """Install hivewire on a host, check it, and join it to the swarm.
 
-    Run again, it does what is left to do; with a newer package, it upgrades the node.
+    Run this command against a manager. It is safe to repeat: completed steps are skipped, and a
+    newer package upgrades the node.
     """
     if package:
         packages.check_source(package)
@@ -106,7 +143,9 @@ def add(
     with _connect(destination, identity, ssh_option, from_stdin=sudo_password_stdin) as remote:
         is_installed = host.has_hivewire(remote)
         if not is_installed and not package:
-            raise remote.failure("has no hivewire: give --package; `make package` builds them")
+            raise remote.failure(
+                "hivewire is not installed: specify --package (`make package` builds the packages)"
+            )
         node = _node_of(daemon, remote) if is_installed else ""
         if package:
             host.install(remote, package)
@@ -114,7 +153,7 @@ def add(
         checked: list[JsonObject] = []
         if not node:
             checked = host.run_doctor(remote)
-            _report(remote, checked, "has not joined", force=force)
+            _report(remote, checked, "the host has not joined", force=force)
             address = join_addr or _inspect(daemon, _own_id(daemon)).text("ManagerStatus.Addr")
             members = _node_ids(daemon)
             host.join(remote, token, [
@@ -135,18 +174,18 @@ def add(
 
 
 @machine.command("rm")
-@click.option("-v", "--volumes", is_flag=True, help="Delete the machine's volumes, too.")
+@click.option("-v", "--volumes", is_flag=True, help="Also delete the host's volumes.")
 @click.option(
     "--timeout",
     type=duration_ns,
     metavar="DURATION",
-    help="How long its tasks may take to run elsewhere. Default: their drain timeout plus 5m.",
+    help="Time to wait for the node to drain. Defaults to its services' drain timeout plus 5m.",
 )
 @click.option(
     "-f",
     "--force",
     is_flag=True,
-    help="Ignore bound volumes, and do not wait until its tasks run elsewhere.",
+    help="Remove the node even if volumes are bound to it, and do not wait for it to drain.",
 )
 @_ssh_options
 def remove(
@@ -159,20 +198,23 @@ def remove(
     ssh_option: tuple[str, ...],
     sudo_password_stdin: bool,
 ) -> None:
-    """Drain a machine, take it out of the cluster, and uninstall hivewire.
+    """Drain a node, remove it from the swarm, and uninstall hivewire.
 
-    For a machine that is gone: `hivewire node rm --force`.
+    If the host is no longer reachable, use `hivewire node rm --force` instead.
     """
     daemon = client()
-    daemon.get("/swarm")  # only a manager answers
+    daemon.get("/swarm")  # fails unless the daemon is a manager
     with _connect(destination, identity, ssh_option, from_stdin=sudo_password_stdin) as remote:
         if not host.has_hivewire(remote):
-            print_step(remote, "has no hivewire: nothing to do")
+            print_step(remote, "hivewire is not installed: nothing to do")
             print_step(remote, _NOT_REMOVED)
             return
         if node := _node_of(daemon, remote):
             if node == _own_id(daemon):
-                raise remote.failure("is the manager that this command talks to: use another one")
+                raise remote.failure(
+                    "cannot remove the manager that this command is connected to: use another "
+                    "manager"
+                )
             _verify_identity(daemon, remote, node)
             if not force:
                 _check_no_bound_volumes(daemon, remote, node)
@@ -204,7 +246,7 @@ def _connect(
         if from_stdin:
             return sys.stdin.readline().rstrip("\n")
         if not sys.stdin.isatty():
-            raise CliError(f"{destination}: sudo wants a password: give --sudo-password-stdin")
+            raise CliError(f"{destination}: sudo requires a password: use --sudo-password-stdin")
         return str(click.prompt(f"[sudo] password on {destination}", hide_input=True, err=True))
 
     arguments = [word for option in options for word in ("-o", option)]
@@ -212,15 +254,19 @@ def _connect(
 
 
 def _node_of(daemon: Client, remote: RemoteShell) -> str:
-    """Return the machine's id in this cluster; empty: it is in none. Raise if it is in another."""
+    """Return the host's node ID, or an empty string if it is not in a swarm.
+
+    Raises:
+        CliError: If the host belongs to another cluster, or was removed from this one.
+    """
     swarm = host.membership(remote)
     state, node = swarm.text("LocalNodeState"), swarm.text("NodeID")
     if state == "inactive":
         return ""
     if node not in _node_ids(daemon):
         raise remote.failure(
-            "is in another cluster, or was removed from this one: "
-            "`hivewire swarm leave --force` there stops its tasks and frees it"
+            "the host is in another cluster, or was removed from this one. Run "
+            "`hivewire swarm leave --force` on it, which also stops its tasks"
         )
     return node
 
@@ -230,7 +276,11 @@ def _node_ids(daemon: Client) -> set[str]:
 
 
 def _verify_identity(daemon: Client, remote: RemoteShell, node: str) -> None:
-    """Raise Failure unless the machine holds the session of `node` (see `api.challenges`)."""
+    """Verify that the host holds the session of `node`, by sending a nonce to that node.
+
+    Raises:
+        CliError: If the nonce cannot be delivered, or the host does not report it.
+    """
     nonce = secrets.token_hex(32)
 
     def unproven(cause: str) -> str:
@@ -243,11 +293,13 @@ def _verify_identity(daemon: Client, remote: RemoteShell, node: str) -> None:
         path = f"/hivewire/nodes/{segment(node)}/hivewire/challenges"
         try:
             with daemon.stream(path, {"nonce": nonce}, method="POST"):
-                return ""  # the body is the node's, and is not read
+                return ""  # the body is untrusted and is not read
         except ApiError as error:
             if error.status == HTTPStatus.SERVICE_UNAVAILABLE:  # its daemon may just have started
                 return unproven(error.reason)
-            raise remote.failure(unproven(f"{error.reason} (is its release older?)")) from error
+            raise remote.failure(
+                unproven(f"{error.reason} (it may run an older release)")
+            ) from error
 
     _wait(remote, deliver, WAIT_S)
     if nonce not in remote.attempt("hivewire machine challenges").output.split():
@@ -257,7 +309,10 @@ def _verify_identity(daemon: Client, remote: RemoteShell, node: str) -> None:
 def _admit(
     daemon: Client, remote: RemoteShell, node: str, checked: Sequence[JsonObject], *, force: bool
 ) -> None:
-    """Check a member's links, and let a new one take tasks; checked: findings printed before."""
+    """Check a member's connectivity and, if it is new, make it available for tasks.
+
+    Findings in `checked` have already been printed and are not repeated.
+    """
     _wait(remote, lambda: _unready(daemon, remote, node), WAIT_S)
     found = _check_links(daemon, remote)
     for _ in range(LINK_CHECKS_MAX - 1):
@@ -268,22 +323,24 @@ def _admit(
     is_new = labels.pop(UNCHECKED, None) is not None
     printed = [finding.raw() for finding in checked]
     found = [finding for finding in found if finding.raw() not in printed]
-    _report(remote, found, "stays paused" if is_new else "is a node with trouble", force=force)
+    _report(
+        remote, found, "the node stays paused" if is_new else "the node failed a check", force=force
+    )
     if is_new:
         _update(daemon, node, Availability="active", Labels=labels)
 
 
 def _unready(daemon: Client, remote: RemoteShell, node: str) -> str:
-    """Return why a node does not work yet; empty: it does."""
-    # After an upgrade, the managers' word alone may be about the daemon before.
+    """Return why a node is not ready, or an empty string if it is ready."""
+    # After an upgrade, the managers' status may still describe the previous daemon.
     state = host.membership(remote).text("LocalNodeState")
     if state == "active":
         state = _inspect(daemon, node).text("Status.State")
-    return "" if state == "ready" else f"the node is {state}: run `hivewire doctor` there"
+    return "" if state == "ready" else f"the node is {state}: run `hivewire doctor` on it"
 
 
 def _check_links(daemon: Client, remote: RemoteShell) -> list[JsonObject]:
-    """Return the doctor's findings, but those about nodes that are down for everybody."""
+    """Run `hivewire doctor` on the host, and drop the findings about nodes that are down."""
     nodes = daemon.get("/nodes").items()
     ready = {n.text("Description.Hostname") for n in nodes if n.text("Status.State") == "ready"}
     down = {n.text("Description.Hostname") for n in nodes} - ready
@@ -297,12 +354,14 @@ def _has_failed_check(findings: Sequence[JsonObject]) -> bool:
 def _report(
     remote: RemoteShell, findings: Sequence[JsonObject], outcome: str, *, force: bool
 ) -> None:
-    """Print findings; raise with `outcome` if there is trouble."""
+    """Print findings. Unless `force` is true, raise `CliError` with `outcome` if a check failed."""
     for finding in findings:
         verdict, check, node, text = map(finding.text, ("Verdict", "Check", "Node", "Text"))
         print_step(remote, f"  {verdict:7} {node}, {check}: {text}")
     if _has_failed_check(findings) and not force:
-        raise remote.failure(f"{outcome}. Fix the trouble above and run this again, or add --force")
+        raise remote.failure(
+            f"{outcome}. Fix the problems above and run this command again, or add --force"
+        )
 
 
 def _summarize(remote: RemoteShell, node: JsonObject) -> None:
@@ -312,7 +371,8 @@ def _summarize(remote: RemoteShell, node: JsonObject) -> None:
     )
     if availability != "active":
         print_step(
-            remote, f"`hivewire node update --availability active {name}` lets it take tasks"
+            remote,
+            f"run `hivewire node update --availability active {name}` to let it accept tasks",
         )
 
 
@@ -320,7 +380,7 @@ def _set_role(daemon: Client, remote: RemoteShell, node: str, role: str) -> None
     def unchanged() -> str:
         votes = _inspect(daemon, node).text("ManagerStatus.Reachability")
         is_done = votes == "reachable" if role == "manager" else not votes
-        return "" if is_done else f"the node is no {role} yet: run `hivewire doctor` here and there"
+        return "" if is_done else f"the node is not a {role} yet: run `hivewire doctor` on it"
 
     if _inspect(daemon, node).text("Spec.Role") != role:
         _update(daemon, node, Role=role)
@@ -336,14 +396,15 @@ def _check_no_bound_volumes(daemon: Client, remote: RemoteShell, node: str) -> N
     )
     if volumes:
         raise remote.failure(
-            f"holds the volumes {', '.join(volumes)}. Move them to another node with "
-            "`hivewire volume move` (docs/guides/volumes.md). --force removes the machine and leaves "
-            "their tasks pending; the data is deleted only with --volumes"
+            f"the host holds the volumes {', '.join(volumes)}. Move them to another node with "
+            "`hivewire volume move`. --force removes the host and leaves their tasks "
+            "pending; the "
+            "data is deleted only with --volumes"
         )
 
 
 def _drain_wait_s(daemon: Client, node: str) -> float:
-    """Return how long the drain of a node may take, given the labels of its services."""
+    """Return the seconds to wait for a node to drain, based on its services' labels."""
     tasks = daemon.get("/tasks", {"filters": {"node": [node]}}).items()
     used = {task.text("ServiceID") for task in tasks}
     label_sets = [
@@ -356,9 +417,12 @@ def _drain_wait_s(daemon: Client, node: str) -> float:
 
 
 def _undrained(daemon: Client, node: str) -> str:
-    """Return which task still runs on a node, or has no running successor; empty: none."""
+    """Describe a task that blocks a node's drain, or return an empty string if it is drained.
+
+    A task blocks the drain while it still runs on the node or its replacement is not yet running.
+    """
     own = daemon.get("/tasks", {"filters": {"node": [node]}}).items()
-    own = [task for task in own if task.text("ServiceID")]  # a drain stops no other containers
+    own = [task for task in own if task.text("ServiceID")]  # standalone containers keep running
     waiting = [task for task in own if task.text("Status.State") not in _TERMINAL_STATES]
     slots = {(task.text("ServiceID"), task.number("Slot")) for task in own if task.number("Slot")}
     if slots:  # successors come first, because they explain why an old task still runs
@@ -374,13 +438,17 @@ def _undrained(daemon: Client, node: str) -> str:
     task = waiting[0]
     why = task.text("Status.Err") or task.text("Status.Message")
     return (
-        f"task {task.text('ID')} is still {task.text('Status.State')}: {why}. --force removes the "
-        f"machine all the same; `hivewire node update --availability active {node}` ends the drain"
+        f"task {task.text('ID')} is still {task.text('Status.State')}: {why}. Use --force to "
+        "remove the host anyway, or cancel the drain with "
+        f"`hivewire node update --availability active {node}`"
     )
 
 
 def _wait(remote: RemoteShell, obstacle: Callable[[], str], timeout_s: float) -> None:
-    """Return once `obstacle` names none; a refusal, as during an election, is one."""
+    """Poll `obstacle` until it returns an empty string, or raise `CliError` after `timeout_s`.
+
+    API errors, such as those during a leader election, are retried.
+    """
     deadline = time.monotonic() + timeout_s
     while True:
         try:
@@ -390,7 +458,7 @@ def _wait(remote: RemoteShell, obstacle: Callable[[], str], timeout_s: float) ->
         if not found:
             return
         if time.monotonic() > deadline:
-            raise remote.failure(f"after {timeout_s:g} s, {found}")
+            raise remote.failure(f"timed out after {timeout_s:g} s: {found}")
         time.sleep(POLL_S)
 
 

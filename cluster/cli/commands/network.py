@@ -1,4 +1,4 @@
-"""`hivewire network`: overlay networks."""
+"""`hivewire network`: manages overlay networks."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def network() -> None:
 @network.command("ls")
 @list_options
 def list_networks(*, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool) -> None:
-    """List the networks."""
+    """List networks."""
     networks = client().get("/networks", {"filters": parse_filters(filters)}).items()
     rows = [_row(item, full=no_trunc) for item in sorted(networks, key=lambda n: n.text("Name"))]
     show(Table(_HEADERS, rows), style, quiet=quiet)
@@ -48,16 +48,45 @@ def _row(item: JsonObject, *, full: bool) -> dict[str, str]:
 
 
 @network.command()
-@click.argument("name")
-@click.option("-d", "--driver", default="overlay", show_default=True)
-@only_one("--subnet", metavar="CIDR", help="Else one from the cluster's pool.")
-@only_one("--gateway", metavar="IP", help="Else the subnet's first address.")
-@only_one("--ip-range", metavar="CIDR", help="Give addresses from here only.")
-@click.option("--label", "labels", multiple=True, metavar="KEY=VALUE")
-@click.option("-o", "--opt", "options", multiple=True, metavar="KEY=VALUE")
-@click.option("--attachable", is_flag=True)
-@click.option("--internal", is_flag=True, help="No way out of this network.")
-@click.option("--ingress", is_flag=True, help="The network of published ports.")
+@click.argument("name", help="Name of the network.")
+@click.option(
+    "-d", "--driver", default="overlay", show_default=True, help="Driver to manage the network."
+)
+@only_one(
+    "--subnet",
+    metavar="CIDR",
+    help="Subnet in CIDR format. Defaults to one from the cluster's address pool.",
+)
+@only_one(
+    "--gateway", metavar="IP", help="Gateway address. Defaults to the first address of the subnet."
+)
+@only_one(
+    "--ip-range", metavar="CIDR", help="Allocate addresses only from this part of the subnet."
+)
+@click.option(
+    "--label", "labels", multiple=True, metavar="KEY=VALUE", help="Set metadata on the network."
+)
+@click.option(
+    "-o",
+    "--opt",
+    "options",
+    multiple=True,
+    metavar="KEY=VALUE",
+    help="Set a driver option, such as `encrypted`.",
+)
+@click.option(
+    "--attachable", is_flag=True, help="Allow standalone containers to attach to the network."
+)
+@click.option(
+    "--internal",
+    is_flag=True,
+    help="Restrict external access: the network provides no outbound route.",
+)
+@click.option(
+    "--ingress",
+    is_flag=True,
+    help="Create the routing-mesh network, which carries traffic for published ports.",
+)
 def create(
     *,
     name: str,
@@ -71,7 +100,7 @@ def create(
     internal: bool,
     ingress: bool,
 ) -> None:
-    """Create a network and print its id."""
+    """Create a network and print its ID."""
     address = {"Subnet": subnet, "Gateway": gateway, "IPRange": ip_range}
     config = (
         [{key: value for key, value in address.items() if value}] if any(address.values()) else []
@@ -90,30 +119,39 @@ def create(
 
 
 @network.command()
-@click.argument("names", nargs=-1, required=True, metavar="NETWORK...")
+@click.argument(
+    "names", nargs=-1, required=True, metavar="NETWORK...", help="Network names or IDs."
+)
 @click.option(
     "-v",
     "--verbose",
     is_flag=True,
-    help="With services and their endpoints; "
-    "of encrypted networks also how this node's tunnels to the others are.",
+    help="Include services and their endpoints and, for an encrypted network, the "
+    "state of this node's tunnels.",
 )
 @format_option
 def inspect(*, names: tuple[str, ...], verbose: bool, style: str) -> None:
-    """Show everything about networks."""
+    """Display detailed information on one or more networks."""
     daemon = client()
     query = {"verbose": "true"} if verbose else None
     show_objects([daemon.get(f"/networks/{segment(name)}", query) for name in names], style)
 
 
 @network.command("rm")
-@click.argument("names", nargs=-1, required=True, metavar="NETWORK...")
+@click.argument(
+    "names", nargs=-1, required=True, metavar="NETWORK...", help="Network names or IDs."
+)
 @click.option(
-    "-f", "--force", is_flag=True,
-    help="No question, and no error for a network that does not exist.",
-)  # fmt: skip
+    "-f",
+    "--force",
+    is_flag=True,
+    help="Do not prompt for confirmation, and ignore networks that do not exist.",
+)
 def remove(*, names: tuple[str, ...], force: bool) -> None:
-    """Delete networks that nothing uses."""
+    """Remove one or more networks.
+
+    A network that is in use cannot be removed.
+    """
     daemon = client()
 
     def delete(name: str) -> None:
@@ -131,9 +169,9 @@ def remove(*, names: tuple[str, ...], force: bool) -> None:
 
 
 @network.command()
-@click.option("-f", "--force", is_flag=True, help="Do not ask.")
+@click.option("-f", "--force", is_flag=True, help="Do not prompt for confirmation.")
 def prune(*, force: bool) -> None:
-    """Delete all networks that nothing uses."""
+    """Remove all unused networks."""
     if not force:
         click.confirm("Delete all networks that no service uses?", abort=True)
     deleted = client().post("/networks/prune").texts("NetworksDeleted")

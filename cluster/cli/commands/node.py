@@ -1,4 +1,4 @@
-"""`hivewire node`: members of the cluster."""
+"""`hivewire node`: manages the nodes of the swarm."""
 
 from __future__ import annotations
 
@@ -30,11 +30,12 @@ def node() -> None:
 @node.command("ls")
 @list_options
 def list_nodes(*, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool) -> None:
-    """List the nodes of the cluster; `*` marks this one.
+    """List the nodes in the swarm.
 
-    A CONDITIONS column appears while a node is short of disk space or room in a kernel table.
+    An asterisk marks the current node. A CONDITIONS column appears while a node is low on disk
+    space or a kernel table is nearly full.
     """
-    del no_trunc  # ids of nodes are always shown whole, as docker does
+    del no_trunc  # like Docker, never truncate node IDs
     daemon = client()
     nodes = daemon.get("/nodes", {"filters": parse_filters(filters)}).items()
     own_id = daemon.get("/info").text("Swarm.NodeID") if not quiet else ""
@@ -64,20 +65,31 @@ def _row(item: JsonObject, own_id: str) -> dict[str, str]:
 
 
 @node.command()
-@click.argument("names", nargs=-1, required=True, metavar="NODE|self...")
+@click.argument(
+    "names",
+    nargs=-1,
+    required=True,
+    metavar="NODE|self...",
+    help="Node names or IDs, or `self` for the current node.",
+)
 @format_option
 def inspect(names: tuple[str, ...], style: str) -> None:
-    """Show everything about nodes."""
+    """Display detailed information on one or more nodes."""
     daemon = client()
     show_objects([_find(daemon, name) for name in names], style)
 
 
 @node.command()
-@click.argument("name", metavar="NODE")
-@click.option("--availability", type=click.Choice(["active", "pause", "drain"]))
-@click.option("--label-add", multiple=True, metavar="KEY=VALUE")
-@click.option("--label-rm", multiple=True, metavar="KEY")
-@click.option("--role", type=click.Choice(["worker", "manager"]))
+@click.argument("name", metavar="NODE", help="Node name or ID, or `self` for the current node.")
+@click.option(
+    "--availability",
+    type=click.Choice(["active", "pause", "drain"]),
+    help="Availability of the node. `pause` accepts no new tasks; `drain` also "
+    "reschedules the existing ones.",
+)
+@click.option("--label-add", multiple=True, metavar="KEY=VALUE", help="Add or update a node label.")
+@click.option("--label-rm", multiple=True, metavar="KEY", help="Remove a node label if it exists.")
+@click.option("--role", type=click.Choice(["worker", "manager"]), help="Role of the node.")
 def update(
     *,
     name: str,
@@ -86,7 +98,7 @@ def update(
     label_rm: tuple[str, ...],
     role: str | None,
 ) -> None:
-    """Change a node's availability, labels or role."""
+    """Update a node's availability, labels or role."""
     daemon = client()
     item = _find(daemon, name)
     spec = item.fields("Spec")
@@ -103,16 +115,19 @@ def update(
 
 
 @node.command()
-@click.argument("names", nargs=-1, required=True, metavar="NODE...")
+@click.argument("names", nargs=-1, required=True, metavar="NODE...", help="Node names or IDs.")
 def promote(names: tuple[str, ...]) -> None:
-    """Make workers managers."""
+    """Promote one or more nodes to manager."""
     _set_roles(names, "manager", "Node {} promoted to a manager in the swarm.")
 
 
 @node.command()
-@click.argument("names", nargs=-1, required=True, metavar="NODE...")
+@click.argument("names", nargs=-1, required=True, metavar="NODE...", help="Node names or IDs.")
 def demote(names: tuple[str, ...]) -> None:
-    """Make managers workers; also one that is dead, if the others are a majority."""
+    """Demote one or more managers to worker.
+
+    An unreachable manager can be demoted as long as the remaining managers have a quorum.
+    """
     _set_roles(names, "worker", "Manager {} demoted in the swarm.")
 
 
@@ -137,10 +152,18 @@ def _put_spec(daemon: Client, item: JsonObject, spec: Mapping[str, object]) -> N
 
 
 @node.command("rm")
-@click.argument("names", nargs=-1, required=True, metavar="NODE...")
-@click.option("-f", "--force", is_flag=True, help="Also a worker that is up, or a dead manager.")
+@click.argument("names", nargs=-1, required=True, metavar="NODE...", help="Node names or IDs.")
+@click.option(
+    "-f",
+    "--force",
+    is_flag=True,
+    help="Remove a worker that is still up, or a manager that is down.",
+)
 def remove(*, names: tuple[str, ...], force: bool) -> None:
-    """Remove nodes that have left, or are dead for good."""
+    """Remove one or more nodes from the swarm.
+
+    Use this for nodes that have left the swarm or have failed permanently.
+    """
     daemon = client()
 
     def delete(name: str) -> None:
@@ -151,7 +174,13 @@ def remove(*, names: tuple[str, ...], force: bool) -> None:
 
 
 def remove_node(daemon: Client, name: str, *, force: bool) -> None:
-    """Remove a node, and print the manager's warnings about its keys and volumes."""
+    """Remove a node, and print any warnings about its keys and volumes.
+
+    Args:
+        daemon: Client for a manager.
+        name: Node name or ID.
+        force: Also remove a worker that is up, or a manager that is down.
+    """
     _print_warnings(daemon.delete(f"/nodes/{segment(name)}", {"force": "1"} if force else None))
 
 
@@ -166,14 +195,17 @@ def _print_warnings(result: JsonObject) -> None:
     default="30s",
     show_default=True,
     metavar="DURATION",
-    help="How long the last serving replica of a service may take to move to another node.",
+    help="Time to wait for the last serving replica of a service to move to another node.",
 )
-@click.option("--cancel", is_flag=True, help="Let this node run tasks again.")
+@click.option(
+    "--cancel", is_flag=True, help="Cancel the shutdown, so that this node runs tasks again."
+)
 def shutdown(*, move_timeout: str, cancel: bool) -> None:
-    """Stop this node's tasks before its machine shuts down.
+    """Stop this node's tasks gracefully before the host shuts down.
 
-    Withdraws their endpoints, stops them with their own signal and grace period, and hands over
-    leadership. It does not turn the machine off. The package runs it at every shutdown.
+    Withdraws the tasks' endpoints, stops each task with its stop signal and grace period, and
+    transfers Raft leadership. This command does not power off the host. The hivewire package runs
+    it at every system shutdown.
     """
     if cancel:
         client().delete("/hivewire/shutdown")
@@ -183,12 +215,17 @@ def shutdown(*, move_timeout: str, cancel: bool) -> None:
 
 
 @node.command("ps")
-@click.argument("names", nargs=-1, metavar="[NODE|self...]")
+@click.argument(
+    "names",
+    nargs=-1,
+    metavar="[NODE|self...]",
+    help="Node names or IDs. Defaults to the current node.",
+)
 @list_options
 def tasks(
     *, names: tuple[str, ...], filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool
 ) -> None:
-    """List the tasks of nodes (of this one, when none is named)."""
+    """List the tasks on one or more nodes."""
     daemon = client()
     ids = [_find(daemon, name).text("ID") for name in names or ("self",)]
     query = {**parse_filters(filters), "node": ids}

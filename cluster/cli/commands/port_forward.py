@@ -1,4 +1,4 @@
-"""`hivewire port-forward`: a local port that leads to a task on any node."""
+"""`hivewire port-forward`: forwards local TCP ports to a task on any node."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ from cluster.client.api import Client
 from cluster.client.errors import ApiError, CliError
 
 CONNECTIONS_MAX = 24
-"""At a time; more wait. Below what a manager holds to one node, which leaves room for `exec`."""
+"""Limit on concurrent connections; further ones wait.
+
+It is below a manager's limit on tunnels to one node, which leaves capacity for `exec`.
+"""
 _READ_BYTES_MAX = 64 * 1024
 _PORTS = re.compile(r"(?:([0-9]{0,5}):)?([0-9]{1,5})(?:/tcp)?")
 
@@ -28,17 +31,34 @@ def _port_pair(text: str) -> tuple[int, int]:
         local, remote = int(match[1] or 0 if ":" in text else match[2]), int(match[2])
         if remote and max(local, remote) <= PORT_MAX:
             return local, remote
-    raise click.BadParameter(f"{text!r} is no TCP port like 8080:80, 5432 or :80")
+    raise click.BadParameter(
+        f"invalid port {text!r}: expected a TCP port such as 8080:80, 5432 or :80"
+    )
 
 
 @click.command("port-forward")
-@click.argument("name", metavar="SERVICE|TASK")
-@click.argument("ports", nargs=-1, required=True, type=_port_pair, metavar="[LOCAL:]REMOTE...")
-@click.option("--address", default="127.0.0.1", show_default=True, help="Where to listen.")
+@click.argument(
+    "name",
+    metavar="SERVICE|TASK",
+    help="A task ID, a slot such as web.2, or a service (its first running replica).",
+)
+@click.argument(
+    "ports",
+    nargs=-1,
+    required=True,
+    type=_port_pair,
+    metavar="[LOCAL:]REMOTE...",
+    help="Local port and task port, such as 8080:80. A single number is used for both; "
+    ":80 picks a free local port.",
+)
+@click.option(
+    "--address", default="127.0.0.1", show_default=True, help="Local address to listen on."
+)
 def port_forward(*, name: str, ports: tuple[tuple[int, int], ...], address: str) -> None:
-    """Lead local TCP ports to a task on any node, until Ctrl-C; :80 takes a free local port.
+    """Forward local ports to a task on any node.
 
-    The port need not be published. When the task is replaced, new connections go to its successor.
+    Forwards TCP connections until you press Ctrl-C. The task's port does not need to be published.
+    If the task is replaced, new connections go to its replacement.
     """
     target = _Target(client(), name)
     remotes: dict[socket.socket, int] = {}
@@ -56,7 +76,7 @@ def port_forward(*, name: str, ports: tuple[tuple[int, int], ...], address: str)
 
 
 class _Target:
-    """The task that a name means, looked up again when it refuses."""
+    """The task that a name refers to. The name is resolved again when a connection is rejected."""
 
     def __init__(self, daemon: Client, name: str) -> None:
         self._daemon = daemon
@@ -79,7 +99,10 @@ def _listen(address: str, port: int) -> socket.socket:
     try:
         return socket.create_server((address, port), family=family)
     except OSError as error:
-        raise CliError(f"{error.strerror}: choose another local port, as in 8080:80") from error
+        raise CliError(
+            f"failed to listen on port {port}: {error.strerror}. Choose another local port, as in "
+            "8080:80"
+        ) from error
 
 
 def _forward(target: _Target, port: int, local: socket.socket, slots: threading.Semaphore) -> None:
@@ -104,4 +127,4 @@ def _copy(source: socket.socket, sink: socket.socket) -> None:
         sink.shutdown(socket.SHUT_WR)
     except OSError:
         with suppress(OSError):
-            sink.shutdown(socket.SHUT_RDWR)  # ends the other direction, too
+            sink.shutdown(socket.SHUT_RDWR)  # also stops the opposite direction

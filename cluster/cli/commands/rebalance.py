@@ -1,4 +1,4 @@
-"""`hivewire service rebalance`."""
+"""`hivewire service rebalance`: spreads a service's replicas evenly across nodes."""
 
 from __future__ import annotations
 
@@ -15,13 +15,15 @@ from cluster.client.json_object import JsonObject
 
 
 @click.command()
-@click.argument("names", nargs=-1, required=True, metavar="SERVICE...")
-@click.option("--dry-run", is_flag=True, help="Print the moves without starting them.")
+@click.argument(
+    "names", nargs=-1, required=True, metavar="SERVICE...", help="Service names or IDs."
+)
+@click.option("--dry-run", is_flag=True, help="Print the planned moves without starting them.")
 @detach_options
 def rebalance(*, names: tuple[str, ...], dry_run: bool, detach: bool, quiet: bool) -> None:
-    """Spread replicas evenly over the eligible nodes.
+    """Spread the replicas of one or more services evenly across the eligible nodes.
 
-    Only surplus replicas move, in the service's update order and parallelism.
+    Only surplus replicas are moved, using the service's update order and parallelism.
     """
     daemon = client()
 

@@ -1,7 +1,4 @@
-"""`hivewire secret` and `hivewire config`: what tasks read as files.
-
-Both groups have the same commands.
-"""
+"""`hivewire secret` and `hivewire config`, which share their subcommands."""
 
 from __future__ import annotations
 
@@ -23,7 +20,7 @@ _HEADERS = {"ID": "ID", "Name": "NAME", "Created": "CREATED", "Updated": "UPDATE
 
 
 def _path(*names: str) -> str:
-    """Return `/secrets/NAME` or `/configs/NAME`, by the group that the command was called in."""
+    """Return the API path under `/secrets` or `/configs`, depending on the invoked group."""
     group = click.get_current_context().parent
     kind = "" if group is None else group.command.name
     return "/".join([f"/{kind}s", *map(segment, names)])
@@ -32,7 +29,10 @@ def _path(*names: str) -> str:
 @click.command("ls")
 @list_options
 def list_files(*, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool) -> None:
-    """List them all; NAME@1 is an earlier version of NAME."""
+    """List secrets or configs.
+
+    An entry such as NAME@1 is an earlier version of NAME.
+    """
     found = client().get(_path(), {"filters": parse_filters(filters)}).items()
     show(Table(_HEADERS, [_row(item, full=no_trunc) for item in found]), style, quiet=quiet)
 
@@ -49,17 +49,26 @@ def _row(item: JsonObject, *, full: bool) -> dict[str, str]:
 
 
 @click.command()
-@click.option("-l", "--label", "labels", multiple=True, metavar="KEY=VALUE")
 @click.option(
-    "--template-driver", type=click.Choice(["golang"]),
-    help="Each task gets the data with {{.Node.Hostname}} and the like filled in.",
-)  # fmt: skip
-@click.argument("name")
-@click.argument("file", type=click.File("rb"))
+    "-l",
+    "--label",
+    "labels",
+    multiple=True,
+    metavar="KEY=VALUE",
+    help="Set metadata on the secret or config.",
+)
+@click.option(
+    "--template-driver",
+    type=click.Choice(["golang"]),
+    help="Treat the data as a template, and expand placeholders such as "
+    "{{.Node.Hostname}} for each task.",
+)
+@click.argument("name", help="Name of the new secret or config.")
+@click.argument("file", type=click.File("rb"), help="File with the data, or - for standard input.")
 def create(
     *, name: str, file: BinaryIO, labels: tuple[str, ...], template_driver: str | None
 ) -> None:
-    """Create one with the data of FILE; `-` is the standard input."""
+    """Create a secret or config from a file or standard input."""
     body = {"Name": name, "Labels": key_values(labels), "Data": _encoded(file)}
     templating = {"Templating": {"Name": template_driver}} if template_driver else {}
     echo(client().post(f"{_path()}/create", body={**body, **templating}).text("ID"))
@@ -70,23 +79,36 @@ def _encoded(file: BinaryIO) -> str:
 
 
 @click.command()
-@click.argument("names", nargs=-1, required=True, metavar="NAME...")
+@click.argument(
+    "names", nargs=-1, required=True, metavar="NAME...", help="Names or IDs of secrets or configs."
+)
 @format_option
 def inspect(*, names: tuple[str, ...], style: str) -> None:
-    """Show everything about them; the data of configs only."""
+    """Display detailed information on one or more secrets or configs.
+
+    The data of a secret is never displayed.
+    """
     daemon = client()
     show_objects([daemon.get(_path(name)) for name in names], style)
 
 
 @click.command()
-@click.option("--rollback", is_flag=True, help="Go back to the data before the last update.")
-@click.argument("name")
-@click.argument("file", type=click.File("rb"), required=False)
+@click.option("--rollback", is_flag=True, help="Restore the data from before the last update.")
+@click.argument("name", help="Name or ID of the secret or config.")
+@click.argument(
+    "file",
+    type=click.File("rb"),
+    required=False,
+    help="File with the new data, or - for standard input.",
+)
 @detach_options
 def update(*, name: str, file: BinaryIO | None, rollback: bool, detach: bool, quiet: bool) -> None:
-    """Give one the data of FILE, and replace the tasks of all services that use it."""
+    """Replace the data of a secret or config.
+
+    Starts a rolling update of every service that uses it.
+    """
     if (file is None) is not rollback:
-        raise click.UsageError("give either a FILE with the new data or --rollback")
+        raise click.UsageError("expected either a FILE with the new data or --rollback")
     daemon = client()
     path = f"/hivewire{_path(name)}"
     if file is None:
@@ -100,9 +122,14 @@ def update(*, name: str, file: BinaryIO | None, rollback: bool, detach: bool, qu
 
 
 @click.command("rm")
-@click.argument("names", nargs=-1, required=True, metavar="NAME...")
+@click.argument(
+    "names", nargs=-1, required=True, metavar="NAME...", help="Names or IDs of secrets or configs."
+)
 def remove(*, names: tuple[str, ...]) -> None:
-    """Delete those that no service uses."""
+    """Remove one or more secrets or configs.
+
+    A secret or config that a service uses cannot be removed.
+    """
     daemon = client()
 
     def delete(name: str) -> None:
@@ -116,10 +143,13 @@ _COMMANDS = (list_files, create, inspect, update, remove)
 secret = click.Group(
     "secret",
     {str(command.name): command for command in _COMMANDS},
-    help="Manage secrets: files that only tasks can read, and that no node keeps.",
+    help=(
+        "Manage secrets.\n\nA secret is a file that only the tasks that use it can read. "
+        "Workers never write it to disk."
+    ),
 )
 config = click.Group(
     "config",
     {str(command.name): command for command in _COMMANDS},
-    help="Manage configs: files for tasks.",
+    help="Manage configs.\n\nA config is a non-sensitive file that is mounted into tasks.",
 )

@@ -1,4 +1,4 @@
-"""`hivewire service`: what runs in the cluster."""
+"""`hivewire service`: manages services."""
 
 from __future__ import annotations
 
@@ -39,20 +39,27 @@ service.add_command(rebalance)
 @service.command("ls")
 @list_options
 def list_services(*, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool) -> None:
-    """List the services, and how many of their tasks run."""
+    """List services."""
     desired = parse_filters(filters)
     services = client().get("/services", {"filters": desired, "status": "true"}).items()
     show_services(services, style, quiet=quiet, full=no_trunc)
 
 
 def show_services(services: list[JsonObject], style: str, *, quiet: bool, full: bool) -> None:
-    """Print services, in the order of their names."""
+    """Print a list of services, sorted by name.
+
+    Args:
+        services: Service objects from the Engine API. The list is sorted in place.
+        style: Value of `--format`.
+        quiet: Print only IDs.
+        full: Do not truncate IDs, image references or hostname lists.
+    """
     services.sort(key=lambda s: s.text("Spec.Name"))
     show(Table(_HEADERS, [_row(s, full=full) for s in services]), style, quiet=quiet)
 
 
 def mode_of(item: JsonObject) -> str:
-    """Return the mode of a service, in Docker's words."""
+    """Return a service's mode as `docker service ls` displays it, such as `replicated job`."""
     names = {"Global": "global", "ReplicatedJob": "replicated job", "GlobalJob": "global job"}
     return next(
         (n for k, n in names.items() if item.get(f"Spec.Mode.{k}") is not None), "replicated"
@@ -87,35 +94,101 @@ def _row(item: JsonObject, *, full: bool) -> dict[str, str]:
 
 
 @service.command(context_settings={"ignore_unknown_options": False})
-@click.option("--name", default="", help="Name of the service; else one is made up.")
-@click.option("--mode", type=click.Choice(MODES), default="replicated",
-              show_default=True, help="Jobs run to completion.")  # fmt: skip
-@click.option("--max-concurrent", type=click.IntRange(min=1), metavar="N",
-              help="Tasks of a replicated job at one time. [all]")  # fmt: skip
-@click.option("--mount", multiple=True, metavar="MOUNT",
-              help="type=volume,source=data,target=/data and the like.")  # fmt: skip
-@click.option("--with-registry-auth", is_flag=True, help="Give the nodes your registry login.")
-@click.option("-e", "--env", multiple=True, metavar="KEY=VALUE")
-@click.option("--env-file", multiple=True, metavar="FILE")
-@click.option("-l", "--label", multiple=True, metavar="KEY=VALUE", help="Label of the service.")
-@click.option("--container-label", multiple=True, metavar="KEY=VALUE", help="Label of its tasks.")
-@click.option("--constraint", multiple=True, metavar="EXPR", help="node.role==worker and so on.")
-@click.option("--placement-pref", multiple=True, metavar="spread=LABEL")
-@click.option("--network", multiple=True, metavar="NETWORK", help="Network to join.")
+@click.option("--name", default="", help="Service name. If omitted, a name is generated.")
+@click.option(
+    "--mode",
+    type=click.Choice(MODES),
+    default="replicated",
+    show_default=True,
+    help="Service mode. Tasks of the job modes run to completion.",
+)
+@click.option(
+    "--max-concurrent",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Number of tasks of a replicated job to run concurrently. Defaults to --replicas.",
+)
+@click.option(
+    "--mount",
+    multiple=True,
+    metavar="MOUNT",
+    help="Attach a file system mount, such as type=volume,source=data,target=/data.",
+)
+@click.option(
+    "--with-registry-auth", is_flag=True, help="Send your registry credentials to the nodes."
+)
+@click.option(
+    "-e",
+    "--env",
+    multiple=True,
+    metavar="KEY=VALUE",
+    help="Set an environment variable. KEY alone uses the value from your environment.",
+)
+@click.option(
+    "--env-file", multiple=True, metavar="FILE", help="Read environment variables from a file."
+)
+@click.option("-l", "--label", multiple=True, metavar="KEY=VALUE", help="Set a service label.")
+@click.option(
+    "--container-label",
+    multiple=True,
+    metavar="KEY=VALUE",
+    help="Set a label on the service's containers.",
+)
+@click.option(
+    "--constraint",
+    multiple=True,
+    metavar="EXPR",
+    help="Add a placement constraint, such as node.role==worker.",
+)
+@click.option(
+    "--placement-pref",
+    multiple=True,
+    metavar="spread=LABEL",
+    help="Spread tasks evenly over the values of a label, such as spread=node.labels.zone.",
+)
+@click.option(
+    "--network",
+    multiple=True,
+    metavar="NETWORK",
+    help="Attach to a network: NAME, or name=NAME,alias=ALIAS.",
+)
 @click.option(
     "-p",
     "--publish",
     multiple=True,
     metavar="PORT",
-    help="8080:80, 53:53/udp, target=80,host=app.example.com, ...",
+    help="Publish a port (8080:80, 53:53/udp, published=8080,target=80,mode=host) or "
+    "an HTTPS hostname (target=80,host=app.example.com).",
 )
-@click.option("--secret", multiple=True, metavar="SECRET", help="NAME, or source=NAME,target=...")
-@click.option("--config", multiple=True, metavar="CONFIG", help="The same; its file is /NAME.")
-@click.option("--host", multiple=True, metavar="NAME:ADDRESS", help="Extra line of /etc/hosts.")
+@click.option(
+    "--secret",
+    multiple=True,
+    metavar="SECRET",
+    help="Expose a secret to the service: NAME, or source=NAME,target=PATH,uid=0,gid=0,mode=0400.",
+)
+@click.option(
+    "--config",
+    multiple=True,
+    metavar="CONFIG",
+    help="Expose a config to the service, with the same syntax as --secret. The "
+    "default target is /NAME.",
+)
+@click.option(
+    "--host", multiple=True, metavar="NAME:ADDRESS", help="Add a host-to-IP mapping to /etc/hosts."
+)
 @single_options
 @detach_options
-@click.argument("image")
-@click.argument("command", nargs=-1, type=click.UNPROCESSED)
+@click.argument(
+    "image",
+    help="Container image, `host` to run the node's own programs, or the path of a "
+    "root file system on the node.",
+)
+@click.argument(
+    "command",
+    nargs=-1,
+    type=click.UNPROCESSED,
+    help="Command and arguments to run instead of the image's default command.",
+)
 def create(
     *,
     image: str,
@@ -125,12 +198,12 @@ def create(
     quiet: bool,
     **options: object,
 ) -> None:
-    """Create a service: IMAGE, or COMMAND in it, runs in each of its tasks.
+    """Create a new service.
 
-    Image `host` stands for the programs of the machine itself, a directory's path for those in it.
-    What has no option here has a place in a Compose file: `hivewire stack deploy`.
+    Options must come before IMAGE. For settings that have no option here, use a Compose file with
+    `hivewire stack deploy`.
     """
-    from cluster.cli.stack.images import ImageResolver  # noqa: PLC0415  (the compose room)
+    from cluster.cli.stack.images import ImageResolver  # noqa: PLC0415  (slow import)
 
     daemon = client()
     images = ImageResolver(daemon, "always", has_login=with_registry_auth)
@@ -148,22 +221,26 @@ create.allow_interspersed_args = False
 
 
 @service.command()
-@click.argument("names", nargs=-1, required=True, metavar="SERVICE...")
+@click.argument(
+    "names", nargs=-1, required=True, metavar="SERVICE...", help="Service names or IDs."
+)
 @format_option
 def inspect(*, names: tuple[str, ...], style: str) -> None:
-    """Show everything about services."""
+    """Display detailed information on one or more services."""
     daemon = client()
     query = {"insertDefaults": "true"}
     show_objects([daemon.get(f"/services/{segment(name)}", query) for name in names], style)
 
 
 @service.command("ps")
-@click.argument("names", nargs=-1, required=True, metavar="SERVICE...")
+@click.argument(
+    "names", nargs=-1, required=True, metavar="SERVICE...", help="Service names or IDs."
+)
 @list_options
 def tasks(
     *, names: tuple[str, ...], filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool
 ) -> None:
-    """List the tasks of services, with those that ended before."""
+    """List the tasks of one or more services, including their history."""
     daemon = client()
     ids = [daemon.get(f"/services/{segment(name)}").text("ID") for name in names]
     query = {**parse_filters(filters), "service": ids}
@@ -171,15 +248,21 @@ def tasks(
 
 
 @service.command()
-@click.argument("scales", nargs=-1, required=True, metavar="SERVICE=REPLICAS...")
+@click.argument(
+    "scales",
+    nargs=-1,
+    required=True,
+    metavar="SERVICE=REPLICAS...",
+    help="Services and their new replica counts, such as web=3.",
+)
 @detach_options
 def scale(*, scales: tuple[str, ...], detach: bool, quiet: bool) -> None:
-    """Change the number of tasks of replicated services."""
+    """Scale one or more replicated services."""
     desired: list[tuple[str, int]] = []
     for text in scales:
         name, _, number = text.partition("=")
         if not name or not (number.isascii() and number.isdecimal()):
-            raise click.UsageError(f"invalid scale {text!r}: use SERVICE=REPLICAS")
+            raise click.UsageError(f"invalid scale {text!r}: expected SERVICE=REPLICAS")
         desired.append((name, int(number)))
     daemon = client()
     ids = [_scale(daemon, name, replicas) for name, replicas in desired]
@@ -199,31 +282,77 @@ def _scale(daemon: Client, name: str, replicas: int) -> str:
 
 
 @service.command()
-@click.argument("name", metavar="SERVICE")
-@click.option("--image", help="What the tasks run on: host, or a root directory.")
-@click.option("--args", help="New command, split at blanks as a shell does.")
-@click.option("--env-add", multiple=True, metavar="KEY=VALUE")
-@click.option("--env-rm", multiple=True, metavar="KEY")
-@click.option("--label-add", multiple=True, metavar="KEY=VALUE")
-@click.option("--label-rm", multiple=True, metavar="KEY")
-@click.option("--container-label-add", multiple=True, metavar="KEY=VALUE")
-@click.option("--container-label-rm", multiple=True, metavar="KEY")
-@click.option("--constraint-add", multiple=True, metavar="EXPR")
-@click.option("--constraint-rm", multiple=True, metavar="EXPR")
-@click.option("--secret-add", multiple=True, metavar="SECRET")
-@click.option("--secret-rm", multiple=True, metavar="NAME")
-@click.option("--config-add", multiple=True, metavar="CONFIG")
-@click.option("--config-rm", multiple=True, metavar="NAME")
-@click.option("--network-add", multiple=True, metavar="NETWORK")
-@click.option("--network-rm", multiple=True, metavar="NETWORK")
-@click.option("--publish-add", multiple=True, metavar="PORT")
-@click.option("--publish-rm", multiple=True, metavar="TARGET_PORT", help="Or host=NAME.")
-@click.option("--force", is_flag=True, help="Replace all tasks, even if nothing else changes.")
-@click.option("--rollback", is_flag=True, help="Go back to the spec before the last update.")
+@click.argument("name", metavar="SERVICE", help="Service name or ID.")
+@click.option(
+    "--image", help="New container image, `host`, or the path of a root file system on the node."
+)
+@click.option("--args", help="New command and arguments, split into words as in a shell.")
+@click.option(
+    "--env-add", multiple=True, metavar="KEY=VALUE", help="Add or update an environment variable."
+)
+@click.option("--env-rm", multiple=True, metavar="KEY", help="Remove an environment variable.")
+@click.option(
+    "--label-add", multiple=True, metavar="KEY=VALUE", help="Add or update a service label."
+)
+@click.option("--label-rm", multiple=True, metavar="KEY", help="Remove a service label.")
+@click.option(
+    "--container-label-add",
+    multiple=True,
+    metavar="KEY=VALUE",
+    help="Add or update a container label.",
+)
+@click.option(
+    "--container-label-rm", multiple=True, metavar="KEY", help="Remove a container label."
+)
+@click.option("--constraint-add", multiple=True, metavar="EXPR", help="Add a placement constraint.")
+@click.option(
+    "--constraint-rm", multiple=True, metavar="EXPR", help="Remove a placement constraint."
+)
+@click.option(
+    "--secret-add",
+    multiple=True,
+    metavar="SECRET",
+    help="Add or update a secret: NAME, or source=NAME,target=PATH,uid=0,gid=0,mode=0400.",
+)
+@click.option(
+    "--secret-rm", multiple=True, metavar="NAME", help="Remove a secret from the service."
+)
+@click.option(
+    "--config-add",
+    multiple=True,
+    metavar="CONFIG",
+    help="Add or update a config, with the same syntax as --secret-add.",
+)
+@click.option(
+    "--config-rm", multiple=True, metavar="NAME", help="Remove a config from the service."
+)
+@click.option(
+    "--network-add", multiple=True, metavar="NETWORK", help="Attach the service to a network."
+)
+@click.option(
+    "--network-rm", multiple=True, metavar="NETWORK", help="Detach the service from a network."
+)
+@click.option(
+    "--publish-add",
+    multiple=True,
+    metavar="PORT",
+    help="Add or update a published port or an HTTPS hostname.",
+)
+@click.option(
+    "--publish-rm",
+    multiple=True,
+    metavar="TARGET_PORT",
+    help="Remove a published port by its target port, or an HTTPS hostname with host=NAME.",
+)
+@click.option("--force", is_flag=True, help="Replace all tasks even if no change requires it.")
+@click.option("--rollback", is_flag=True, help="Roll back to the previous specification.")
 @single_options
 @detach_options
 def update(*, name: str, rollback: bool, detach: bool, quiet: bool, **options: object) -> None:
-    """Change a service; its tasks are replaced when they must be."""
+    """Update a service.
+
+    Tasks are replaced in a rolling update if the change requires it.
+    """
     daemon = client()
     item = daemon.get(f"/services/{segment(name)}")
     if rollback:
@@ -232,7 +361,7 @@ def update(*, name: str, rollback: bool, detach: bool, quiet: bool, **options: o
         prepared = _prepare(daemon, options)
         spec = changed_spec(item.fields("Spec"), prepared)
         if options["image"]:
-            from cluster.cli.stack.images import ImageResolver  # noqa: PLC0415  (the compose room)
+            from cluster.cli.stack.images import ImageResolver  # noqa: PLC0415  (slow import)
 
             spec, _ = ImageResolver(daemon, "always", has_login=False).pinned(spec)
         _post_update(daemon, item, spec, {})
@@ -242,7 +371,7 @@ def update(*, name: str, rollback: bool, detach: bool, quiet: bool, **options: o
 
 
 def _prepare(daemon: Client, options: dict[str, object]) -> dict[str, object]:
-    """Return the options with the command split, and networks, secrets and configs by id."""
+    """Return the options with `--args` split into words and object names resolved to IDs."""
     prepared = with_references(daemon, options)
     if options["args"] is not None:
         prepared["args"] = shlex.split(str(options["args"]))
@@ -264,10 +393,10 @@ def _post_update(
 
 
 @service.command()
-@click.argument("name", metavar="SERVICE")
+@click.argument("name", metavar="SERVICE", help="Service name or ID.")
 @detach_options
 def rollback(*, name: str, detach: bool, quiet: bool) -> None:
-    """Go back to the spec before the last update."""
+    """Revert a service to its previous specification."""
     daemon = client()
     item = daemon.get(f"/services/{segment(name)}")
     _post_update(daemon, item, item.fields("Spec"), {"rollback": "previous"})
@@ -277,9 +406,11 @@ def rollback(*, name: str, detach: bool, quiet: bool) -> None:
 
 
 @service.command("rm")
-@click.argument("names", nargs=-1, required=True, metavar="SERVICE...")
+@click.argument(
+    "names", nargs=-1, required=True, metavar="SERVICE...", help="Service names or IDs."
+)
 def remove(*, names: tuple[str, ...]) -> None:
-    """Delete services; their tasks are stopped."""
+    """Remove one or more services and stop their tasks."""
     daemon = client()
 
     def delete(name: str) -> None:
@@ -290,15 +421,24 @@ def remove(*, names: tuple[str, ...]) -> None:
 
 
 @service.command()
-@click.argument("name", metavar="SERVICE|TASK")
-@click.option("-f", "--follow", is_flag=True, help="Go on as more is written.")
-@click.option("-n", "--tail", default="all", show_default=True, metavar="N", help="Last lines.")
-@click.option("--since", default="", help="From this time on: RFC 3339, or Unix seconds.")
-@click.option("-t", "--timestamps", is_flag=True)
-@click.option("--raw", is_flag=True, help="Print no names before the lines.")
-@click.option("--no-task-ids", is_flag=True)
-@click.option("--no-trunc", is_flag=True)
-@click.option("--no-resolve", is_flag=True)
+@click.argument(
+    "name", metavar="SERVICE|TASK", help="A service name or ID, a task ID, or a slot such as web.2."
+)
+@click.option("-f", "--follow", is_flag=True, help="Follow log output.")
+@click.option(
+    "-n",
+    "--tail",
+    default="all",
+    show_default=True,
+    metavar="N",
+    help="Number of lines to show from the end of the logs.",
+)
+@click.option("--since", default="", help="Show logs since a timestamp (RFC 3339 or Unix seconds).")
+@click.option("-t", "--timestamps", is_flag=True, help="Show timestamps.")
+@click.option("--raw", is_flag=True, help="Do not prefix lines with the task and node name.")
+@click.option("--no-task-ids", is_flag=True, help="Do not include task IDs in the output.")
+@click.option("--no-trunc", is_flag=True, help="Do not truncate task IDs.")
+@click.option("--no-resolve", is_flag=True, help="Do not map IDs to names in the output.")
 def logs(
     *,
     name: str,
@@ -311,7 +451,7 @@ def logs(
     no_trunc: bool,
     no_resolve: bool,
 ) -> None:
-    """Print what the tasks of a service wrote, or one task: by its id, or its slot (web.2)."""
+    """Fetch the logs of a service or task."""
     daemon = client()
     query = {"stdout": "1", "stderr": "1", "tail": tail}
     query |= {

@@ -1,7 +1,8 @@
-"""Command line options -> service spec, in the API's JSON.
+"""Builds an Engine API service spec from command-line options.
 
-`create` and `update` share the options that set one value; `update` has `-add` and `-rm` options
-for lists. What is not given is not sent, so that the daemon's defaults stay the only ones.
+`create` and `update` share the single-valued options. For lists, `update` has `-add` and `-rm`
+options. Options that are not given are omitted from the spec, so that only the daemon defines
+defaults.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ _SINGLE: Mapping[str, str] = {
     "update_delay": "UpdateConfig.Delay",
     "update_order": "UpdateConfig.Order",
 }
-"""Option -> where its value goes."""
+"""Path in the service spec for each single-valued option."""
 
 _ENV = "TaskTemplate.ContainerSpec.Env"
 _HOSTS = "TaskTemplate.ContainerSpec.Hosts"
@@ -69,58 +70,103 @@ MODES = ("replicated", "global", "replicated-job", "global-job")
 
 
 def single_options(function: _Function) -> _Function:
-    """Add the options that set one value, for create and update."""
+    """Add the single-valued options that `service create` and `service update` share."""
     order = click.Choice(["start-first", "stop-first"])
     for option in (
-        click.option("--update-order", type=order, help="What comes first in an update."),
         click.option(
-            "--update-delay", type=duration_ns, metavar="DURATION", help="Pause between updates."
+            "--update-order",
+            type=order,
+            help="Whether an update stops the old task or starts the new one first. New "
+            "services default to stop-first.",
         ),
-        click.option("--update-parallelism", type=int, help="Tasks updated at once; 0: all."),
-        click.option("--endpoint-mode", type=click.Choice(["vip", "dnsrr"])),
-        click.option("--replicas-max-per-node", type=int, metavar="N"),
+        click.option(
+            "--update-delay",
+            type=duration_ns,
+            metavar="DURATION",
+            help="Delay between batches of an update, such as 10s.",
+        ),
+        click.option(
+            "--update-parallelism",
+            type=int,
+            help="Maximum number of tasks updated simultaneously, or 0 for all at once. New "
+            "services default to 1.",
+        ),
+        click.option(
+            "--endpoint-mode",
+            type=click.Choice(["vip", "dnsrr"]),
+            help="Resolve the service name to a virtual IP (vip) or to its tasks' addresses "
+            "(dnsrr). New services default to vip.",
+        ),
+        click.option(
+            "--replicas-max-per-node",
+            type=int,
+            metavar="N",
+            help="Maximum number of tasks per node, or 0 for no limit.",
+        ),
         click.option(
             "--restart-window",
             type=duration_ns,
             metavar="DURATION",
-            help="Count attempts within this time.",
+            help="Time window in which restart attempts are counted.",
         ),
-        click.option("--restart-max-attempts", type=int, metavar="N"),
         click.option(
-            "--restart-delay", type=duration_ns, metavar="DURATION", help="Delay before a restart."
+            "--restart-max-attempts",
+            type=int,
+            metavar="N",
+            help="Maximum number of restarts before giving up, or 0 for no limit.",
         ),
-        click.option("--restart-condition", type=click.Choice(["none", "on-failure", "any"])),
+        click.option(
+            "--restart-delay",
+            type=duration_ns,
+            metavar="DURATION",
+            help="Delay between restart attempts. New services default to 5s.",
+        ),
+        click.option(
+            "--restart-condition",
+            type=click.Choice(["none", "on-failure", "any"]),
+            help="When to restart a task that has exited. New services default to any.",
+        ),
         click.option(
             "--reserve-memory",
             type=size_bytes,
             metavar="SIZE",
-            help="Memory to keep free for a task.",
+            help="Memory to reserve for each task, such as 512M.",
         ),
         click.option(
-            "--reserve-cpu", type=nano_cpus, metavar="CPUS", help="CPUs to keep free for a task."
+            "--reserve-cpu",
+            type=nano_cpus,
+            metavar="CPUS",
+            help="CPUs to reserve for each task, such as 0.5.",
         ),
         click.option(
-            "--limit-memory", type=size_bytes, metavar="SIZE", help="Most memory a task may use."
+            "--limit-memory",
+            type=size_bytes,
+            metavar="SIZE",
+            help="Memory limit of each task, such as 512M.",
         ),
         click.option(
-            "--limit-cpu", type=nano_cpus, metavar="CPUS", help="Most CPUs a task may use."
+            "--limit-cpu",
+            type=nano_cpus,
+            metavar="CPUS",
+            help="CPU limit of each task, such as 0.5.",
         ),
         click.option(
             "--limit-pids",
             type=click.IntRange(min=0),
             metavar="N",
-            help="Most processes and threads a task may have. [2048]",
+            help="Maximum number of processes and threads per task. New services default to 2048.",
         ),
         click.option(
             "--stop-grace-period",
             type=duration_ns,
             metavar="DURATION",
-            help="Time from signal to kill.",
+            help="Time to wait after the stop signal before killing a task. New services "
+            "default to 10s.",
         ),
-        click.option("--stop-signal", help="Signal that asks a task to stop."),
-        click.option("-w", "--workdir", help="Working directory."),
-        click.option("-u", "--user", help="User the task runs as: name, uid or uid:gid."),
-        click.option("--hostname", help="Host name inside the task."),
+        click.option("--stop-signal", help="Signal that stops a task, such as SIGTERM."),
+        click.option("-w", "--workdir", help="Working directory inside the task."),
+        click.option("-u", "--user", help="User to run as: NAME, UID or UID:GID."),
+        click.option("--hostname", help="Hostname inside the task."),
         click.option("--replicas", type=click.IntRange(min=0), help="Number of tasks."),
     ):
         function = option(function)
@@ -128,7 +174,16 @@ def single_options(function: _Function) -> _Function:
 
 
 def new_spec(image: str, command: Sequence[str], options: Options) -> dict[str, object]:
-    """Return the spec that `service create` asks for."""
+    """Build the service spec for `service create`.
+
+    Args:
+        image: Image reference.
+        command: Command and arguments.
+        options: Option values by click parameter name, after `with_references`.
+
+    Raises:
+        click.UsageError: If an option is malformed or conflicts with the service mode.
+    """
     spec: dict[str, object] = {}
     _put(spec, "TaskTemplate.ContainerSpec.Image", image)
     _put(spec, "TaskTemplate.ContainerSpec.Args", list(command))
@@ -155,7 +210,7 @@ def new_spec(image: str, command: Sequence[str], options: Options) -> dict[str, 
 
 
 def _mode(name: str, replicas: object, concurrent: object) -> dict[str, object]:
-    """Return a service's Mode; replicas, concurrent: None where nobody said."""
+    """Return the `Mode` object of a spec. `replicas` and `concurrent` are None if not specified."""
     is_replicated = name.startswith("replicated")
     if replicas is not None and not is_replicated:
         raise click.UsageError("replicas can only be used with replicated mode")
@@ -175,7 +230,11 @@ def _mode(name: str, replicas: object, concurrent: object) -> dict[str, object]:
 
 
 def changed_spec(spec: dict[str, object], options: Options) -> dict[str, object]:
-    """Return the spec with what `service update` asks for. The argument is changed."""
+    """Apply the options of `service update` to `spec` in place, and return it.
+
+    Raises:
+        click.UsageError: If an option is malformed or does not apply to the service.
+    """
     _put_single(spec, options)
     document = JsonObject(spec)
     if options["force"]:
@@ -277,18 +336,18 @@ def _change_ports(
 
 
 def _check_published(gone: set[tuple[str, str]], published: Sequence[JsonObject]) -> None:
-    """Raise click.UsageError where a port is to be unpublished that the service does not have."""
+    """Raise `click.UsageError` if a port to be removed is not published by the service."""
     targets = {(str(p.number("TargetPort")), p.text("Protocol") or "tcp") for p in published}
     for number, protocol in sorted(gone - targets):
         known = ", ".join(sorted("/".join(port) for port in targets)) or "none"
         raise click.UsageError(
-            f"port {number}/{protocol} is not published: --publish-rm takes the port inside the "
-            f"task, which here is {known}"
+            f"port {number}/{protocol} is not published: --publish-rm expects a target port "
+            f"(this service has {known})"
         )
 
 
 def texts(options: Options, name: str) -> list[str]:
-    """Return the values of a repeated option."""
+    """Return the values of a repeatable option as strings, or an empty list if it was not given."""
     value = options.get(name)
     return [str(item) for item in cast("tuple[object, ...]", value or ())]
 
@@ -298,7 +357,7 @@ def _hosts(values: Sequence[str]) -> list[str]:
     for value in values:
         name, colon, address = value.partition(":")
         if not colon:
-            raise click.UsageError(f"invalid host {value!r}: use --host name:address")
+            raise click.UsageError(f"invalid host {value!r}: expected NAME:ADDRESS")
         lines.append(f"{address} {name}")
     return lines
 
@@ -308,13 +367,15 @@ def _preferences(values: Sequence[str]) -> list[dict[str, object]]:
     for value in values:
         kind, equals, descriptor = value.partition("=")
         if kind != "spread" or not equals:
-            raise click.UsageError(f"invalid preference {value!r}: use spread=node.labels.NAME")
+            raise click.UsageError(
+                f"invalid preference {value!r}: expected spread=node.labels.NAME"
+            )
         preferences.append({"Spread": {"SpreadDescriptor": descriptor}})
     return preferences
 
 
 def _environment(lines: Sequence[str]) -> list[str]:
-    """Return `NAME=VALUE` lines; a name alone takes its value from this command's environment."""
+    """Return `NAME=VALUE` entries. A bare name takes its value from this process's environment."""
     return [
         f"{line}={os.environ[line]}" if "=" not in line and line in os.environ else line
         for line in lines

@@ -1,4 +1,4 @@
-"""`hivewire sim`: gossip among many nodes in virtual time."""
+"""`hivewire sim`: simulates gossip among many nodes in virtual time."""
 
 from __future__ import annotations
 
@@ -12,20 +12,30 @@ _NODES_MAX = 2000
 
 @click.command
 @click.argument(
-    "scenario", required=False, metavar="[SCENARIO]", type=click.Choice(sorted(SCENARIOS))
+    "scenario",
+    required=False,
+    metavar="[SCENARIO]",
+    type=click.Choice(sorted(SCENARIOS)),
+    help="Scenario to run. If omitted, the scenarios are listed.",
 )
-@click.option("--list", "is_list", is_flag=True, help="Show the scenarios.")
-@click.option("--seed", default=1, show_default=True, help="The same seed gives the same run.")
+@click.option("--list", "is_list", is_flag=True, help="List the scenarios.")
+@click.option(
+    "--seed",
+    default=1,
+    show_default=True,
+    help="Random seed. The same seed reproduces the same run.",
+)
 @click.option(
     "--nodes",
     type=click.IntRange(3, _NODES_MAX),
-    help="Other than the scenario's own; 1,000 take minutes.",
+    help="Number of nodes, overriding the scenario's default. 1,000 nodes take minutes.",
 )
 def sim(scenario: str | None, *, is_list: bool, seed: int, nodes: int | None) -> None:
-    """Run gossip among many nodes in virtual time, and print what it came to.
+    """Simulate gossip among many nodes.
 
-    Without SCENARIO: list them. No daemon is needed and nothing is sent: nodes, links and clocks
-    are simulated. Exits with 1 if what was waited for did not come.
+    Runs a scenario in virtual time and prints its measurements. Nodes, links and clocks are
+    simulated, so no daemon is required and no packets are sent. Exits with code 1 if the scenario
+    times out.
     """
     if is_list or scenario is None:
         for name, entry in sorted(SCENARIOS.items()):

@@ -1,4 +1,8 @@
-"""`hivewire stack`: services, networks, secrets and configs that one file describes."""
+"""`hivewire stack`: manages the services, networks, secrets and configs of Compose files.
+
+The Compose and YAML modules are imported inside the commands that need them, because they would
+noticeably slow down `stack ls`, `ps` and `services`.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ if TYPE_CHECKING:
 STACK_LABEL = "com.docker.stack.namespace"
 _FILES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml",
           "docker-stack.yml", "docker-stack.yaml", "stack.yml", "stack.yaml")  # fmt: skip
-"""What is deployed when no file is named: the first that the directory has."""
+"""Default Compose file names. The first one that exists in the working directory is used."""
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_-]{0,39}")
 _HEADERS = {"Name": "NAME", "Services": "SERVICES"}
 _Function = TypeVar("_Function", bound=Callable[..., Any])
@@ -34,34 +38,63 @@ _Result = TypeVar("_Result")
 
 @click.group()
 def stack() -> None:
-    """Deploy what Compose files describe."""
+    """Manage stacks defined by Compose files."""
 
 
 def _file_options(function: _Function) -> _Function:
     for option in (
-        click.option("--profile", "profiles", multiple=True, metavar="NAME",
-                     help="Also the services of this profile."),
-        click.option("-c", "--compose-file", "files", multiple=True, metavar="FILE",
-                     help="Compose file; later ones add to it. Else compose.yaml and the like."),
-    ):  # fmt: skip
+        click.option(
+            "--profile",
+            "profiles",
+            multiple=True,
+            metavar="NAME",
+            help="Enable the services of a Compose profile. Can be repeated.",
+        ),
+        click.option(
+            "-c",
+            "--compose-file",
+            "files",
+            multiple=True,
+            metavar="FILE",
+            help="Path to a Compose file, or - for standard input. Later files override "
+            "earlier ones. Defaults to compose.yaml or another standard name in the "
+            "working directory.",
+        ),
+    ):
         function = option(function)
     return function
 
 
 @stack.command()
 @_file_options
-@click.option("--prune", is_flag=True, help="Remove the stack's services that no file has.")
-@click.option("--dry-run", is_flag=True, help="Check everything, say what would change, and stop.")
+@click.option(
+    "--prune",
+    is_flag=True,
+    help="Remove services of the stack that are no longer in the Compose files.",
+)
+@click.option(
+    "--dry-run",
+    is_flag=True,
+    help="Validate the stack and print the changes without applying them.",
+)
 @click.option(
     "--resolve-image",
     type=click.Choice(["always", "changed", "never"]),
     default="always",
     show_default=True,
-    help="When to ask the registry which image a tag means now.",
+    help="When to query the registry to resolve image digests and supported platforms.",
 )
-@click.option("--with-registry-auth", is_flag=True, help="Give the nodes your registry login.")
+@click.option(
+    "--with-registry-auth", is_flag=True, help="Send your registry credentials to the nodes."
+)
 @detach_options
-@click.argument("name", required=False, default="")
+@click.argument(
+    "name",
+    required=False,
+    default="",
+    help="Stack name. Defaults to `name:` in the Compose file, then to the name of the "
+    "working directory.",
+)
 def deploy(
     *,
     files: tuple[str, ...],
@@ -74,12 +107,12 @@ def deploy(
     detach: bool,
     quiet: bool,
 ) -> None:
-    """Create or update a stack, and wait until it runs.
+    """Deploy a new stack or update an existing stack.
 
-    NAME is the directory's unless it is given here, or in the file by `name:`. Whatever is refused
-    is said at once, before anything has changed.
+    Validates the whole stack first. If anything is rejected, all errors are reported and nothing is
+    changed. Then applies the changes and waits for the services to converge.
     """
-    from cluster.cli.stack.deploy import Deployment  # noqa: PLC0415  (YAML and the compose room)
+    from cluster.cli.stack.deploy import Deployment  # noqa: PLC0415
     from cluster.cli.stack.images import ImageResolver  # noqa: PLC0415
     from cluster.cli.stack.progress import past_failures, wait_until_up  # noqa: PLC0415
     from cluster.compose.stack import translate  # noqa: PLC0415
@@ -89,7 +122,9 @@ def deploy(
     for note in desired.notes if not quiet else ():
         echo(f"note: {note}", err=True)
     if not desired.services and not prune:
-        raise CliError("the file has no services, or only those of other profiles: nothing to do")
+        raise CliError(
+            "nothing to deploy: the file has no services, or only those of other profiles"
+        )
     images = ImageResolver(client(), resolve_image, has_login=with_registry_auth)
     deployment = Deployment(client(), desired, images, is_pruned=prune)
     deployment.plan()
@@ -108,7 +143,7 @@ def deploy(
 @stack.command()
 @_file_options
 def config(*, files: tuple[str, ...], profiles: tuple[str, ...]) -> None:
-    """Print what the files say together, with variables filled in."""
+    """Print the final Compose file, after merging and variable interpolation."""
     from cluster.compose.project import SECTIONS  # noqa: PLC0415
     from cluster.compose.reader import write_yaml  # noqa: PLC0415
     from cluster.compose.tree import plain  # noqa: PLC0415
@@ -127,14 +162,14 @@ def _load(files: tuple[str, ...], profiles: tuple[str, ...]) -> Project:
 
     paths = files or next(((name,) for name in _FILES if Path(name).is_file()), ())
     if not paths:
-        raise CliError(f"no Compose file here: name one with -c, or write {_FILES[0]}")
+        raise CliError(f"no Compose file found: specify one with -c, or create {_FILES[0]}")
     paths = tuple("/dev/stdin" if path == "-" else str(Path(path).absolute()) for path in paths)
     chosen = [*profiles, *filter(None, os.environ.get("COMPOSE_PROFILES", "").split(","))]
     return _checked(load, paths, dict(os.environ), _read, chosen)
 
 
 def _checked(function: Callable[..., _Result], *arguments: object) -> _Result:
-    """Call the compose room; its problems end the command, one line each."""
+    """Call a function of `cluster.compose`, and convert its errors to a `CliError`."""
     from cluster.cli.stack.deploy import relative_location  # noqa: PLC0415
     from cluster.compose.tree import ComposeError  # noqa: PLC0415
 
@@ -149,19 +184,19 @@ def _read(path: str) -> bytes:
 
 
 def _stack_name(name: str, project: Project) -> str:
-    """Return the stack's name: as given, as the file says, or after the directory."""
+    """Return the stack name from the argument, the Compose file, or the working directory."""
     if not name and not project.name:
         name = re.sub(r"[^a-z0-9_-]", "", Path.cwd().name.lower()).strip("-_")
     name = name or project.name or os.environ.get("COMPOSE_PROJECT_NAME", "")
     if not _NAME.fullmatch(name):
-        raise CliError(f"{name!r} is no name for a stack: use up to 40 letters, digits, - and _")
+        raise CliError(f"invalid stack name {name!r}: expected up to 40 letters, digits, - and _")
     return name
 
 
 @stack.command("ls")
 @format_option
 def list_stacks(*, style: str) -> None:
-    """List the stacks, and how many services they have."""
+    """List stacks."""
     counts: dict[str, int] = {}
     for service in client().get("/services", {"filters": {"label": [STACK_LABEL]}}).items():
         name = str(service.fields("Spec.Labels").get(STACK_LABEL, ""))
@@ -171,21 +206,21 @@ def list_stacks(*, style: str) -> None:
 
 
 @stack.command()
-@click.argument("name")
+@click.argument("name", help="Stack name.")
 @list_options
 def services(
     *, name: str, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool
 ) -> None:
-    """List the services of a stack, and how many of their tasks run."""
+    """List the services in a stack."""
     found = _members(client(), "/services", name, {**parse_filters(filters)}, {"status": "true"})
     show_services(_known(name, found), style, quiet=quiet, full=no_trunc)
 
 
 @stack.command("ps")
-@click.argument("name")
+@click.argument("name", help="Stack name.")
 @list_options
 def tasks(*, name: str, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool) -> None:
-    """List the tasks of a stack, with those that ended before."""
+    """List the tasks in a stack, including their history."""
     daemon = client()
     _known(name, _members(daemon, "/services", name))
     query = {**parse_filters(filters), "label": [f"{STACK_LABEL}={name}"]}
@@ -193,9 +228,12 @@ def tasks(*, name: str, filters: tuple[str, ...], style: str, quiet: bool, no_tr
 
 
 @stack.command("rm")
-@click.argument("names", nargs=-1, required=True, metavar="STACK...")
+@click.argument("names", nargs=-1, required=True, metavar="STACK...", help="Stack names.")
 def remove(*, names: tuple[str, ...]) -> None:
-    """Remove stacks: services, secrets, configs and networks. Volumes stay."""
+    """Remove one or more stacks.
+
+    Removes the services, secrets, configs and networks of each stack. Volumes are kept.
+    """
     daemon = client()
     failures: list[str] = []
     for name in names:
@@ -225,7 +263,7 @@ def _members(
     filters: Mapping[str, list[str]] | None = None,
     query: Mapping[str, str] | None = None,
 ) -> list[JsonObject]:
-    """Return a stack's objects of one kind."""
+    """Return the objects at an API list path that belong to the stack `name`."""
     labels = [*(filters or {}).get("label", []), f"{STACK_LABEL}={name}"]
     return daemon.get(
         path, {"filters": {**(filters or {}), "label": labels}, **(query or {})}

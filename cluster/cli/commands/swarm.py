@@ -1,4 +1,4 @@
-"""`hivewire swarm`: make, join and leave a cluster."""
+"""`hivewire swarm`: creates, joins, configures and leaves a swarm."""
 
 from __future__ import annotations
 
@@ -23,19 +23,25 @@ _AVAILABILITY = click.Choice(["active", "pause", "drain"])
 
 
 def _acme_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options that say who issues certificates for names on the web."""
+    """Add the options that configure the ACME server for HTTPS hostnames."""
     for option in (
         click.option(
             "--acme-ca",
             type=click.File(),
-            help="Certificate (PEM) of who vouches for the directory, if the system does not.",
+            help="CA certificate (PEM) for verifying the ACME server, if the system does not "
+            "trust it.",
         ),
-        click.option("--acme-agree", is_flag=True, help="Agree to the authority's terms."),
-        click.option("--acme-mail", metavar="MAIL", help="Where the authority may write to."),
+        click.option(
+            "--acme-agree", is_flag=True, help="Agree to the ACME server's terms of service."
+        ),
+        click.option(
+            "--acme-mail", metavar="MAIL", help="Contact email address for the ACME account."
+        ),
         click.option(
             "--acme-directory",
             metavar="URL",
-            help="ACME authority that issues certificates for services' names; '': none.",
+            help="Directory URL of the ACME server that issues certificates for HTTPS "
+            "hostnames. An empty string disables ACME.",
         ),
     ):
         command = option(command)
@@ -50,7 +56,10 @@ def _acme(
     *,
     is_agreed: bool,
 ) -> dict[str, object]:
-    """Return the settings after these options; another directory needs another agreement."""
+    """Return the ACME settings with the options applied.
+
+    Changing the directory URL resets the agreement to the terms of service.
+    """
     is_same = directory in (None, before.text("Directory"))
     settings = {
         "Directory": directory,
@@ -66,44 +75,95 @@ _POLL_S = 0.5
 
 @click.group()
 def swarm() -> None:
-    """Make, join and leave a cluster."""
+    """Manage the swarm."""
 
 
 @swarm.command()
-@click.option("--advertise-addr", default="", help="Address that other nodes use: IP, interface.")
-@click.option("--listen-addr", default=_LISTEN, show_default=True, help="Address to listen on.")
-@click.option("--data-path-addr", default="", help="Address for the overlay's traffic.")
-@click.option("--data-path-port", type=int, default=0, help="UDP port of the overlay. [4789]")
+@click.option(
+    "--advertise-addr",
+    default="",
+    help="Address advertised to other nodes (IP address or interface name).",
+)
+@click.option(
+    "--listen-addr",
+    default=_LISTEN,
+    show_default=True,
+    help="Listen address for cluster management traffic.",
+)
+@click.option(
+    "--data-path-addr", default="", help="Address or interface to use for overlay network traffic."
+)
+@click.option(
+    "--data-path-port",
+    type=int,
+    default=0,
+    help="UDP port for overlay (VXLAN) traffic. Defaults to 4789.",
+)
 @click.option(
     "--encrypted-path-port",
     type=int,
     default=0,
-    help="UDP port of encrypted networks. [7947]",
+    help="UDP port for the WireGuard traffic of encrypted networks. Defaults to 7947.",
 )
 @click.option(
-    "--encrypt", is_flag=True, help="Encrypt every network, and published ports' traffic."
+    "--encrypt", is_flag=True, help="Encrypt all overlay networks, including the ingress network."
 )
-@click.option("--default-addr-pool", multiple=True, metavar="CIDR", help="Where subnets come from.")
-@click.option("--default-addr-pool-mask-length", type=int, default=24, show_default=True)
+@click.option(
+    "--default-addr-pool",
+    multiple=True,
+    metavar="CIDR",
+    help="Address pool from which network subnets are allocated. Can be repeated.",
+)
+@click.option(
+    "--default-addr-pool-mask-length",
+    type=int,
+    default=24,
+    show_default=True,
+    help="Prefix length of the subnets allocated from the address pool.",
+)
 @click.option(
     "--gateway-addr-pool",
     default="",
     metavar="CIDR",
-    help="A /12 for the nodes' gateway subnets. [100.64.0.0/12, or one that is free here]",
-)
-@click.option("--availability", type=_AVAILABILITY, default="active", show_default=True)
-@click.option("--task-history-limit", type=int, default=5, show_default=True)
-@click.option(
-    "--dispatcher-heartbeat", type=duration_ns, metavar="DURATION", default="5s", show_default=True
+    help="The /12 from which the nodes' gateway subnets are allocated. Defaults to "
+    "100.64.0.0/12, or another range if this host uses that one.",
 )
 @click.option(
-    "--cert-expiry", type=duration_ns, metavar="DURATION", default="2160h", show_default=True
+    "--availability",
+    type=_AVAILABILITY,
+    default="active",
+    show_default=True,
+    help="Initial availability of the node.",
 )
-@click.option("--autolock", is_flag=True, help="Managers need a key after each restart.")
+@click.option(
+    "--task-history-limit",
+    type=int,
+    default=5,
+    show_default=True,
+    help="Number of tasks to retain in the history of each slot.",
+)
+@click.option(
+    "--dispatcher-heartbeat",
+    type=duration_ns,
+    metavar="DURATION",
+    default="5s",
+    show_default=True,
+    help="Interval between node heartbeats.",
+)
+@click.option(
+    "--cert-expiry",
+    type=duration_ns,
+    metavar="DURATION",
+    default="2160h",
+    show_default=True,
+    help="Validity period of node certificates.",
+)
+@click.option("--autolock", is_flag=True, help="Require an unlock key to start a stopped manager.")
 @click.option(
     "--force-new-cluster",
     is_flag=True,
-    help="Go on with this manager alone, when the majority is lost for good.",
+    help="Recover from a permanent loss of quorum: keep the current state, with this "
+    "node as the only manager.",
 )
 @_acme_options
 def init(
@@ -128,7 +188,7 @@ def init(
     acme_agree: bool,
     acme_ca: TextIO | None,
 ) -> None:
-    """Make a cluster of this node."""
+    """Initialize a swarm with this node as its first manager."""
     daemon = client()
     node_id = daemon.post("/swarm/init", body={
         "ListenAddr": listen_addr,
@@ -161,18 +221,35 @@ def init(
 
 
 @swarm.command()
-@click.argument("remote", metavar="HOST[:PORT]")
+@click.argument("remote", metavar="HOST[:PORT]", help="Address of a manager.")
 @click.option(
     "--token",
     required=True,
     envvar="HIVEWIRE_JOIN_TOKEN",
     show_envvar=True,
-    help="What `swarm join-token` prints; '-' reads it from stdin.",
+    help="Join token from `hivewire swarm join-token`, or - to read it from standard input.",
 )
-@click.option("--advertise-addr", default="", help="Address that other nodes use: IP, interface.")
-@click.option("--listen-addr", default=_LISTEN, show_default=True, help="Address to listen on.")
-@click.option("--data-path-addr", default="", help="Address for the overlay's traffic.")
-@click.option("--availability", type=_AVAILABILITY, default="active", show_default=True)
+@click.option(
+    "--advertise-addr",
+    default="",
+    help="Address advertised to other nodes (IP address or interface name).",
+)
+@click.option(
+    "--listen-addr",
+    default=_LISTEN,
+    show_default=True,
+    help="Listen address for cluster management traffic.",
+)
+@click.option(
+    "--data-path-addr", default="", help="Address or interface to use for overlay network traffic."
+)
+@click.option(
+    "--availability",
+    type=_AVAILABILITY,
+    default="active",
+    show_default=True,
+    help="Initial availability of the node.",
+)
 def join(
     *,
     remote: str,
@@ -182,7 +259,10 @@ def join(
     data_path_addr: str,
     availability: str,
 ) -> None:
-    """Join a cluster, as the role that the token is for."""
+    """Join a swarm as a worker or manager.
+
+    The token determines the role.
+    """
     daemon = client()
     secret = sys.stdin.readline().strip() if token == "-" else token  # noqa: S105
     daemon.post("/swarm/join", body={
@@ -199,11 +279,11 @@ def join(
 
 
 def _warn(daemon: Client) -> None:
-    """Say what `hivewire doctor` has against the machine that has just become a node."""
+    """Print the `hivewire doctor` warnings and errors for the node that has just joined."""
     hostname = daemon.get("/info").text("Name")
     try:
         findings = daemon.get("/hivewire/doctor").items()
-    except ApiError:  # a daemon from before there was a doctor: it has joined all the same
+    except ApiError:  # the node has joined, so a failed diagnosis is not an error
         return
     for finding in findings:
         if finding.text("Node") == hostname and finding.text("Verdict") != "ok":
@@ -211,19 +291,24 @@ def _warn(daemon: Client) -> None:
 
 
 @swarm.command()
-@click.option("-f", "--force", is_flag=True, help="Leave even if the cluster may lose its quorum.")
+@click.option(
+    "-f",
+    "--force",
+    is_flag=True,
+    help="Leave even if this node is a manager and the swarm may lose its quorum.",
+)
 def leave(*, force: bool) -> None:
-    """Leave the cluster; this node's tasks are stopped."""
+    """Leave the swarm and stop this node's tasks."""
     client().post("/swarm/leave", {"force": "1"} if force else None)
     echo("Node left the swarm.")
 
 
 @swarm.command("join-token")
-@click.argument("role", type=_ROLES)
-@click.option("-q", "--quiet", is_flag=True, help="Print the token only.")
-@click.option("--rotate", is_flag=True, help="Make a new token; the old one is worth nothing.")
+@click.argument("role", type=_ROLES, help="Role that the token grants.")
+@click.option("-q", "--quiet", is_flag=True, help="Only display the token.")
+@click.option("--rotate", is_flag=True, help="Generate a new token and invalidate the old one.")
 def join_token(role: str, *, quiet: bool, rotate: bool) -> None:
-    """Print how to join as a worker or a manager."""
+    """Display or rotate the token for joining as a worker or manager."""
     daemon = client()
     if rotate:
         cluster = daemon.get("/swarm")
@@ -241,34 +326,45 @@ def join_token(role: str, *, quiet: bool, rotate: bool) -> None:
 
 
 @swarm.command()
-@click.option("--task-history-limit", type=int, help="Ended tasks kept for each slot.")
+@click.option(
+    "--task-history-limit", type=int, help="Number of tasks to retain in the history of each slot."
+)
 @click.option(
     "--dispatcher-heartbeat",
     type=duration_ns,
     metavar="DURATION",
-    help="Period of the nodes' heartbeats.",
+    help="Interval between node heartbeats.",
 )
 @click.option(
     "--replacement-delay",
     type=duration_ns,
     metavar="DURATION",
-    help="How long to wait before replacing the tasks of a failed node (default 30s).",
+    help="Time to wait before replacing the tasks of a failed node. New swarms default to 30s.",
 )
 @click.option(
-    "--cert-expiry", type=duration_ns, metavar="DURATION", help="Validity of node certificates."
+    "--cert-expiry",
+    type=duration_ns,
+    metavar="DURATION",
+    help="Validity period of node certificates.",
 )
 @click.option(
     "--cert-renewal-grace",
     type=duration_ns,
     metavar="DURATION",
-    help="How long an expired node certificate can still be renewed; at first 8760h.",
+    help="Period after expiry during which a node certificate can still be renewed. "
+    "New swarms default to 8760h.",
 )
-@click.option("--autolock/--no-autolock", default=None, help="Lock managers when they restart.")
+@click.option(
+    "--autolock/--no-autolock",
+    default=None,
+    help="Enable or disable requiring an unlock key to start a stopped manager.",
+)
 @click.option(
     "--tls-constraint",
     multiple=True,
     metavar="CONSTRAINT",
-    help="Send the sites' private keys only to matching nodes. Replaces the list; '' clears it.",
+    help="Send the private keys of HTTPS hostnames only to nodes that match the "
+    "constraint. Replaces the current list; an empty string clears it.",
 )
 @_acme_options
 def update(
@@ -285,7 +381,7 @@ def update(
     acme_agree: bool,
     acme_ca: TextIO | None,
 ) -> None:
-    """Change the cluster's settings."""
+    """Update the swarm's settings."""
     changes = (
         ("Orchestration", "TaskHistoryRetentionLimit", task_history_limit),
         ("Orchestration", "ReplacementDelay", replacement_delay),
@@ -296,7 +392,7 @@ def update(
     )
     has_acme = acme_agree or any(it is not None for it in (acme_directory, acme_mail, acme_ca))
     if not has_acme and not tls_constraint and all(value is None for _, _, value in changes):
-        raise click.UsageError("nothing to change: see --help")
+        raise click.UsageError("nothing to change: specify at least one option")
     daemon = client()
     cluster = daemon.get("/swarm")
     spec = cluster.fields("Spec")
@@ -316,17 +412,20 @@ def update(
 
 @swarm.command()
 def unlock() -> None:
-    """Open this manager, which was locked when it started; asks for the key, or reads it."""
+    """Unlock this manager after a restart.
+
+    Prompts for the unlock key, or reads it from standard input.
+    """
     is_interactive = sys.stdin.isatty()
     key = click.prompt("Unlock key", hide_input=True) if is_interactive else sys.stdin.readline()
     client().post("/swarm/unlock", body={"UnlockKey": key.strip()})
 
 
 @swarm.command("unlock-key")
-@click.option("-q", "--quiet", is_flag=True, help="Print the key only.")
-@click.option("--rotate", is_flag=True, help="Make another key.")
+@click.option("-q", "--quiet", is_flag=True, help="Only display the key.")
+@click.option("--rotate", is_flag=True, help="Generate a new unlock key.")
 def unlock_key(*, quiet: bool, rotate: bool) -> None:
-    """Print what opens a manager after a restart."""
+    """Display or rotate the key that unlocks managers after a restart."""
     daemon = client()
     if rotate:
         cluster = daemon.get("/swarm")
@@ -341,17 +440,31 @@ def unlock_key(*, quiet: bool, rotate: bool) -> None:
 def _print_unlock_key(daemon: Client) -> None:
     key = daemon.get("/swarm/unlockkey").text("UnlockKey")
     if not key:
-        raise CliError("no unlock key is set: `hivewire swarm update --autolock` makes one")
-    echo(f"After a restart, only `hivewire swarm unlock` and this key open a manager:\n\n{key}")
+        raise CliError("no unlock key is set: create one with `hivewire swarm update --autolock`")
+    echo(
+        "To unlock a manager after it restarts, run `hivewire swarm unlock` and provide this key:"
+        f"\n\n{key}"
+    )
 
 
 @swarm.command()
-@click.option("--rotate", is_flag=True, help="Replace it, and all nodes' certificates.")
-@click.option("--ca-cert", type=click.File("r"), help="A root certificate of your own (PEM).")
-@click.option("--ca-key", type=click.File("r"), help="Its key (PEM).")
-@click.option("-d", "--detach", is_flag=True, help="Do not wait until all nodes have theirs.")
+@click.option(
+    "--rotate", is_flag=True, help="Rotate the root CA and reissue all node certificates."
+)
+@click.option("--ca-cert", type=click.File("r"), help="Rotate to this root CA certificate (PEM).")
+@click.option(
+    "--ca-key",
+    type=click.File("r"),
+    help="Private key (PEM) of the certificate given with --ca-cert.",
+)
+@click.option(
+    "-d",
+    "--detach",
+    is_flag=True,
+    help="Exit immediately instead of waiting for the rotation to finish.",
+)
 def ca(*, rotate: bool, ca_cert: TextIO | None, ca_key: TextIO | None, detach: bool) -> None:
-    """Print the certificate that the cluster trusts, or replace it."""
+    """Display or rotate the swarm's root CA certificate."""
     daemon = client()
     if rotate or ca_cert or ca_key:
         cluster = daemon.get("/swarm")
@@ -367,7 +480,7 @@ def ca(*, rotate: bool, ca_cert: TextIO | None, ca_key: TextIO | None, detach: b
             time.sleep(_POLL_S)
     certificate = daemon.get("/swarm").text("TLSInfo.TrustRoot")
     if not certificate:
-        raise CliError("the daemon did not tell the cluster's certificate")
+        raise CliError("the daemon returned no root CA certificate")
     click.echo(certificate, nl=not certificate.endswith("\n"))
 
 
@@ -397,5 +510,5 @@ def _print_join_command(daemon: Client, role: str) -> None:
     node_id = daemon.get("/info").text("Swarm.NodeID")
     address = daemon.get(f"/nodes/{segment(node_id)}").text("ManagerStatus.Addr")
     echo(f"To add a {role} to this swarm, run the following command:\n")
-    # As an argument, every user of that machine could read it (ps).
+    # Pass the token on stdin, because other users of the host can read arguments with ps(1).
     echo(f"    echo {token} | hivewire swarm join --token - {address}\n")

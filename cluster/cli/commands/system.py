@@ -1,4 +1,4 @@
-"""`hivewire version`, `info`, `events`."""
+"""`hivewire version`, `hivewire info` and `hivewire events`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from cluster.model.version import VERSION
 @click.command()
 @format_option
 def version(style: str) -> None:
-    """Show the versions of client and daemon."""
+    """Show the client and daemon versions."""
     try:
         server: JsonObject | None = client().get("/version")
         problem = None
@@ -46,7 +46,7 @@ def version(style: str) -> None:
 @click.command()
 @format_option
 def info(style: str) -> None:
-    """Show this node and its cluster."""
+    """Display information about this node and its swarm."""
     engine = client().get("/info")
     if style == "json":
         echo(json.dumps(engine.raw()))
@@ -88,12 +88,23 @@ def _lines(engine: JsonObject) -> list[tuple[str, str]]:
 
 
 @click.command()
-@click.option("--since", default="", help="Show from this time on: Unix seconds.")
-@click.option("--until", default="", help="Stop at this time: Unix seconds.")
-@click.option("-f", "--filter", "filters", multiple=True, metavar="KEY=VALUE")
+@click.option(
+    "--since", default="", help="Show events since a timestamp (RFC 3339 or Unix seconds)."
+)
+@click.option(
+    "--until", default="", help="Stream events until a timestamp (RFC 3339 or Unix seconds)."
+)
+@click.option(
+    "-f",
+    "--filter",
+    "filters",
+    multiple=True,
+    metavar="KEY=VALUE",
+    help="Filter events based on the given conditions. Can be repeated.",
+)
 @format_option
 def events(since: str, until: str, filters: tuple[str, ...], style: str) -> None:
-    """Print what happens in the cluster, as it happens."""
+    """Stream real-time events from the cluster."""
     query: dict[str, str | dict[str, list[str]]] = {}
     query |= {k: v for k, v in (("since", since), ("until", until)) if v}
     if filters:

@@ -1,4 +1,4 @@
-"""`hivewire task`, and the lists of tasks that `service ps` and `node ps` show."""
+"""`hivewire task`, and the task list that the `ps` commands share."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ _ERROR_LENGTH_MAX = 40
 
 @click.group()
 def task() -> None:
-    """Look at tasks."""
+    """List and inspect tasks."""
 
 
 @task.command("ls")
 @list_options
 def list_tasks(*, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool) -> None:
-    """List tasks of all services."""
+    """List the tasks of all services."""
     show_tasks(client(), parse_filters(filters), style, quiet=quiet, full=no_trunc)
 
 
 @task.command()
-@click.argument("names", nargs=-1, required=True, metavar="TASK...")
+@click.argument("names", nargs=-1, required=True, metavar="TASK...", help="Task IDs.")
 @format_option
 def inspect(*, names: tuple[str, ...], style: str) -> None:
-    """Show everything about tasks."""
+    """Display detailed information on one or more tasks."""
     daemon = client()
     show_objects([daemon.get(f"/tasks/{segment(name)}") for name in names], style)
 
@@ -43,7 +43,15 @@ def inspect(*, names: tuple[str, ...], style: str) -> None:
 def show_tasks(
     daemon: Client, query: Mapping[str, list[str]], style: str, *, quiet: bool, full: bool
 ) -> None:
-    """Print the tasks that the filters let through, each slot's newest first."""
+    """Print the matching tasks, sorted by service and slot, with the newest of each slot first.
+
+    Args:
+        daemon: Client for a manager.
+        query: Engine API task filters.
+        style: Value of `--format`.
+        quiet: Print only IDs.
+        full: Do not truncate IDs, image references or errors.
+    """
     tasks = daemon.get("/tasks", {"filters": query}).items()
     services = {s.text("ID"): s.text("Spec.Name") for s in daemon.get("/services").items()}
     nodes = {n.text("ID"): n.text("Description.Hostname") for n in daemon.get("/nodes").items()}

@@ -1,4 +1,4 @@
-"""`hivewire top`: the tables of the live page (`cluster.api.dashboard.rows`) in a terminal."""
+"""`hivewire top`: shows the dashboard's tables (`cluster.api.dashboard.rows`) in a terminal."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ from cluster.model.units import human_duration
 Row = dict[str, Any]
 Tables = defaultdict[str, dict[str, Row]]
 Line = tuple[str, str]
-"""Text, and its style: a level, or `header`."""
+"""One line of output as (text, style). The style is a severity level or `header`."""
 
 REDRAW_S = 0.25
 RETRY_S = 1.0
 SILENCE_S_MAX = 10.0
 MEASURE_S_MAX = 4.0
-"""How long `--once` waits for the nodes' first reports."""
+"""Time that `--once` waits for the nodes' first load reports."""
 NAME_LENGTH_MIN = 16
 _GAP = "  "
 _RANKS = {"critical": 0, "warning": 1}
@@ -45,9 +45,16 @@ _THOUSAND = 1000
 
 
 @click.command()
-@click.option("--once", is_flag=True, help="Print everything once. [without a terminal]")
+@click.option(
+    "--once",
+    is_flag=True,
+    help="Print one snapshot and exit. This is the default without a terminal.",
+)
 def top(*, once: bool) -> None:
-    """Show nodes, services, traffic and updates, live; problems first. q quits."""
+    """Display a live view of nodes, services and traffic.
+
+    Nodes and services with problems are listed first. Press q to quit.
+    """
     daemon = client()
     if not once and is_terminal() and sys.stdin.isatty():
         daemon.get("/version")
@@ -65,14 +72,21 @@ def top(*, once: bool) -> None:
 def render(
     tables: Tables, now: float, width: int = sys.maxsize, height: int = sys.maxsize
 ) -> list[Line]:
-    """Return a screen of at most `height` lines, without control characters; now: Unix time."""
+    """Lay out the node and service tables as lines without control characters.
+
+    Args:
+        tables: Dashboard rows, keyed by table name and row ID.
+        now: The daemon's current Unix time in seconds.
+        width: Number of columns to fit the tables into.
+        height: Maximum number of lines.
+    """
     source = tables["source"]["self"]
     tasks = Counter(t["node"] for t in tables["tasks"].values() if t["level"] != "ended")
     counts = f"{len(tables['nodes'])} nodes, {len(tables['services'])} services"
     head = [(f"hivewire on {source['name']}: {counts}, {tasks.total()} tasks", "ok")]
     if since := source["stale_since"]:
         age = human_duration(now - since).lower()
-        head.append((f"{source['notice']} This state is {age} old, or older.", "critical"))
+        head.append((f"{source['notice']} This state is at least {age} old.", "critical"))
     elif source["notice"]:
         head.append((source["notice"], "warning"))
     nodes = _table(
@@ -118,7 +132,7 @@ def _number(value: float) -> str:
 def _table(
     header: Sequence[str], rows: Iterable[tuple[Row, Sequence[str]]], width: int
 ) -> list[Line]:
-    """Return aligned rows; names are shortened to fit, and a long problem gets its own line."""
+    """Return aligned rows. Names are shortened to fit, and a long problem gets its own line."""
     ordered = sorted(rows, key=lambda r: (_RANKS.get(r[0]["level"], len(_RANKS)), r[0]["name"]))
     table = [(header, "header"), *((cells, row["level"]) for row, cells in ordered)]
     widths = [max(len(cells[i]) for cells, _ in table) for i in range(len(header) - 1)]
@@ -135,7 +149,7 @@ def _table(
 
 
 def _shortened(text: str, length: int) -> str:
-    """Return text without its middle: the names of a stack begin alike."""
+    """Shorten text by removing its middle, because the names in a stack share a prefix."""
     half = length // 2
     return text if len(text) <= length else f"{text[: length - half - 1]}~{text[-half:]}"
 
@@ -149,7 +163,11 @@ def _cut(lines: list[Line], available: int) -> list[Line]:
 
 
 def _follow(daemon: Client) -> Iterator[tuple[Tables, float]]:
-    """Yield new tables and the daemon's time after each event; it ends with a `CliError`."""
+    """Yield the updated tables and the daemon's Unix time after each dashboard event.
+
+    Raises:
+        CliError: When the stream ends or fails.
+    """
     tables: Tables = defaultdict(dict)
     with daemon.stream("/hivewire/ui/live") as response:
         for line in response:
@@ -162,7 +180,7 @@ def _follow(daemon: Client) -> Iterator[tuple[Tables, float]]:
 
 
 class _Feed:
-    """Follows the daemon in a thread, through its restarts, so that keys work meanwhile."""
+    """Reads the dashboard stream in a thread and reconnects, so that keys work while it waits."""
 
     def __init__(self, daemon: Client) -> None:
         self._latest: tuple[Tables, float] | None = None
@@ -172,7 +190,7 @@ class _Feed:
 
     def lines(self, width: int, height: int) -> list[Line]:
         is_silent = time.monotonic() - self._received_at > SILENCE_S_MAX
-        error = self._error or ("the daemon does not answer" if is_silent else "")
+        error = self._error or ("the daemon is not responding" if is_silent else "")
         head = [(printable(f"Not live: {error}"), "critical")] if error else []
         return head + (render(*self._latest, width, height - len(head)) if self._latest else [])
 
@@ -201,7 +219,7 @@ def _show(feed: _Feed) -> None:
 
 @contextlib.contextmanager
 def _single_keys() -> Generator[int]:
-    """Lend the descriptor of a keyboard that gives single keys."""
+    """Put the terminal in cbreak mode and yield the file descriptor of standard input."""
     keys = sys.stdin.fileno()
     settings = termios.tcgetattr(keys)
     signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(128 + number))

@@ -1,10 +1,10 @@
-"""`hivewire ui`: the daemon's live page on a loopback port, behind a one-time link.
+"""`hivewire ui`: serves the daemon's dashboard on a loopback port, protected by a one-time link.
 
-Every user of the machine, and every site open in the browser, can reach a loopback port. So only
-the page's own routes are passed on, and all but its static files need a session. The page gets one
-for the token in the link's fragment, and sends it in a header. A cookie would also go to other
-ports of the host, and with requests that other sites forge; a header does neither, and a site that
-rebinds its DNS name to this port has no session.
+Any local user, and any site open in the browser, can reach a loopback port. The proxy therefore
+forwards only the dashboard's routes, and requires a session for all but the static files. The page
+exchanges the token in the link's URL fragment for a session, which it sends in a header. Unlike a
+cookie, a header is not sent to other ports of the host or with forged cross-site requests. A site
+that uses DNS rebinding to reach this port has no session.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ SESSIONS_MAX = 64
 CONNECTIONS_MAX = 128
 BODY_BYTES_MAX = 4096
 TIMEOUT_S = 30.0
-"""For a browser that neither sends nor reads."""
+"""Socket timeout for a browser connection that has stalled."""
 _PUBLIC = re.compile(r"GET /(app\.js|app\.css|icon\.svg)?")
 _PRIVATE = re.compile(r"GET /live(/[a-z0-9]+)?|POST /actions")
 _OWN_HEADERS = frozenset({"connection", "date", "server", "transfer-encoding"})
@@ -41,33 +41,44 @@ _Request = socket | tuple[bytes, socket]
 
 
 @click.command()
-@click.option("--port", type=click.IntRange(0, 65535), default=0, help="On 127.0.0.1. [a free one]")
+@click.option(
+    "--port",
+    type=click.IntRange(0, 65535),
+    default=0,
+    help="Port to listen on at 127.0.0.1. Defaults to a free port.",
+)
 def ui(port: int) -> None:
-    """Serve a live page of the cluster on this machine, until Ctrl-C.
+    """Serve the dashboard on a local port.
 
-    Each link signs one browser in; then the next is printed. From another machine, forward the
-    port: ssh -L PORT:127.0.0.1:PORT HOST.
+    Runs until you press Ctrl-C. Each printed link signs in one browser, and a new link is printed
+    after it is used. To connect from another host, forward the port with `ssh -L
+    PORT:127.0.0.1:PORT HOST`.
     """
     daemon = client()
     daemon.get("/version")
     try:
         server = DashboardProxy(daemon, port, lambda link: click.echo(f"One-time link: {link}"))
     except OSError as error:
-        raise CliError(f"cannot listen on 127.0.0.1:{port}: {error.strerror}") from error
+        raise CliError(f"failed to listen on 127.0.0.1:{port}: {error.strerror}") from error
     with server:
         server.serve_forever()
 
 
 class DashboardProxy(ThreadingHTTPServer):
-    """Passes the page's requests on to the daemon."""
+    """HTTP server that authenticates browsers and forwards dashboard requests to the daemon."""
 
     request_queue_size = CONNECTIONS_MAX
 
     def __init__(self, daemon: Client, port: int, show_link: Callable[[str], None]) -> None:
-        """Listen, and call `show_link` with the first link.
+        """Listen on loopback and issue the first sign-in link.
+
+        Args:
+            daemon: Client for the daemon that serves the dashboard.
+            port: TCP port, or 0 for any free port.
+            show_link: Called with each new one-time link.
 
         Raises:
-            OSError: the port is taken.
+            OSError: If the port is in use.
         """
         super().__init__(("127.0.0.1", port), _Handler)
         self.daemon = daemon
@@ -78,7 +89,11 @@ class DashboardProxy(ThreadingHTTPServer):
         self._token = self._new_link()
 
     def sign_in(self, token: str) -> str | None:
-        """Return a new session for the current link's token, which expires; None for any other."""
+        """Exchange the current one-time token for a session token, and issue a new link.
+
+        Returns:
+            The session token, or None if `token` is not the current one-time token.
+        """
         with self._lock:
             if not _is_equal(token, self._token):
                 return None
@@ -87,19 +102,19 @@ class DashboardProxy(ThreadingHTTPServer):
             return self._sessions[-1]
 
     def has_session(self, token: str) -> bool:
-        """Return whether `sign_in` has returned this."""
+        """Return whether `token` is a session token issued by `sign_in`."""
         with self._lock:
             return any(_is_equal(token, session) for session in self._sessions)
 
     def verify_request(self, request: _Request, client_address: object) -> bool:
-        """Admit a connection unless `CONNECTIONS_MAX` are open."""
+        """Accept a connection unless `CONNECTIONS_MAX` connections are already open."""
         del request, client_address
         return self._slots.acquire(blocking=False)
 
     def finish_request(self, request: _Request, client_address: object) -> None:
-        """Answer one connection."""
+        """Handle one connection, and then release its connection slot."""
         try:
-            with contextlib.suppress(OSError):  # the browser has gone
+            with contextlib.suppress(OSError):  # the browser disconnected
                 super().finish_request(request, client_address)
         finally:
             self._slots.release()
@@ -123,15 +138,18 @@ class _Handler(BaseHTTPRequestHandler):
         elif _PUBLIC.fullmatch(call) or (_PRIVATE.fullmatch(call) and server.has_session(token)):
             self._forward(server.daemon, path)
         elif _PRIVATE.fullmatch(call) or call == "POST /session":
-            self._respond(HTTPStatus.UNAUTHORIZED, message="open the last link of `hivewire ui`")
+            self._respond(
+                HTTPStatus.UNAUTHORIZED,
+                message="not signed in: open the latest link printed by `hivewire ui`",
+            )
         else:
             self._respond(HTTPStatus.NOT_FOUND, message="page not found")
 
     def do_POST(self) -> None:
         self.do_GET()
 
-    def log_message(self, format: str, *args: object) -> None:  # noqa: A002  (the base's name)
-        """Log nothing: the terminal is for links."""
+    def log_message(self, format: str, *args: object) -> None:  # noqa: A002  (inherited name)
+        """Disable request logging, which would bury the sign-in links."""
 
     def _forward(self, daemon: Client, path: str) -> None:
         has_begun = False

@@ -1,4 +1,4 @@
-"""`hivewire user`: who may use the API over TCP."""
+"""`hivewire user`: manages the users who may access the API over TCP."""
 
 from __future__ import annotations
 
@@ -22,24 +22,38 @@ _HEADERS = {"Name": "NAME", "Role": "ROLE", "ExpiresAt": "EXPIRES"}
 
 @click.group()
 def user() -> None:
-    """Manage who may use the API over TCP."""
+    """Manage users of the remote API.
+
+    Users connect to a manager over TCP, and authenticate with a TLS client certificate.
+    """
 
 
 @user.command()
-@click.argument("name")
+@click.argument("name", help="Name of the new user.")
 @click.option(
     "--role",
     type=click.Choice([role.value for role in UserRole]),
     default=UserRole.READ_ONLY.value,
     show_default=True,
-    help="An admin is as good as root on every node.",
+    help="Role of the user. An admin effectively has root access to every node.",
 )
-@click.option("--expiry", type=duration_ns, metavar="DURATION", default="8760h", show_default=True)
 @click.option(
-    "-o", "--output", type=Path, metavar="DIR", help="New directory for the files. [./NAME]"
+    "--expiry",
+    type=duration_ns,
+    metavar="DURATION",
+    default="8760h",
+    show_default=True,
+    help="Validity period of the user's certificate.",
+)
+@click.option(
+    "-o",
+    "--output",
+    type=Path,
+    metavar="DIR",
+    help="New directory for the key and certificates. Defaults to ./NAME.",
 )
 def add(*, name: str, role: str, expiry: int, output: Path | None) -> None:
-    """Add a user, and write the key and certificates that Docker's clients need."""
+    """Add a user and write the TLS key and certificates for Docker-compatible clients."""
     from cluster.ca.certificates import new_request  # noqa: PLC0415  (slow to import)
 
     daemon, request, directory = client(), new_request(), (output or Path(name)).absolute()
@@ -56,7 +70,9 @@ def add(*, name: str, role: str, expiry: int, output: Path | None) -> None:
         write_private(directory / CERTIFICATE_FILE, created.text("Certificate").encode())
         write_private(directory / CA_FILE, created.text("CACertificate").encode())
     except OSError as error:
-        raise CliError(f"{directory}: {error.strerror}; --output names another place") from error
+        raise CliError(
+            f"failed to write to {directory}: {error.strerror}. Choose another with --output"
+        ) from error
     host, port = engine.text("APIListen.Host"), engine.number("APIListen.Port")
     if host in ("", "0.0.0.0", "::"):  # noqa: S104
         host = engine.text("Swarm.NodeAddr")
@@ -64,7 +80,7 @@ def add(*, name: str, role: str, expiry: int, output: Path | None) -> None:
     files = f"ca={CA_FILE},cert={CERTIFICATE_FILE},key={KEY_FILE}"
     echo(
         f"Added {name} ({role}) until {created.text('ExpiresAt')}. "
-        f"Hand over {shlex.quote(str(directory))}; in that directory, run:\n\n"
+        f"Give {shlex.quote(str(directory))} to the user. In that directory, run:\n\n"
         f'    export DOCKER_HOST={url} DOCKER_TLS_VERIFY=1 DOCKER_CERT_PATH="$PWD"\n\n'
         "or, for `docker --context hive` and `hivewire --context hive`:\n\n"
         f"    docker context create hive --docker host={url},{files}\n"
@@ -86,9 +102,12 @@ def list_users(*, style: str) -> None:
 
 
 @user.command("rm")
-@click.argument("names", nargs=-1, required=True, metavar="USER...")
+@click.argument("names", nargs=-1, required=True, metavar="USER...", help="User names.")
 def remove(*, names: tuple[str, ...]) -> None:
-    """Remove users; their certificates and open connections end at once."""
+    """Remove one or more users.
+
+    Their certificates stop working and their open connections are closed immediately.
+    """
     daemon = client()
 
     def delete(name: str) -> None:

@@ -1,4 +1,4 @@
-"""`hivewire volume`: this node's volumes, and the cluster's volume bindings."""
+"""`hivewire volume`: manages this node's volumes and the cluster's volume bindings."""
 
 from __future__ import annotations
 
@@ -33,17 +33,24 @@ _STALE = "stale copy"
 
 @click.group()
 def volume() -> None:
-    """Manage volumes. Except for ls, move and release, commands act on this node."""
+    """Manage volumes.
+
+    The ls, move and release commands act on the whole cluster. The others act on the current node.
+    """
 
 
 @volume.command("ls")
-@click.option("--local", is_flag=True, help="List only this node's volumes; implied by --quiet.")
+@click.option("--local", is_flag=True, help="List only this node's volumes. Implied by --quiet.")
 @list_options
 def list_volumes(
     *, local: bool, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool
 ) -> None:
-    """List the cluster's volumes with node and owner; on a worker, only its own."""
-    del no_trunc  # names are shown whole
+    """List volumes.
+
+    On a manager, lists the volumes of all nodes with their node and owner. On a worker, lists only
+    its own volumes.
+    """
+    del no_trunc  # names are never truncated
     daemon = client()
     volumes = daemon.get("/volumes", {"filters": parse_filters(filters)}).items("Volumes")
     # Bare names are passed to `volume rm`, which acts on this node.
@@ -101,10 +108,14 @@ def _remote_volumes(daemon: Client, node: JsonObject, filters: tuple[str, ...]) 
 
 
 @volume.command()
-@click.argument("name", metavar="VOLUME")
-@click.argument("node")
+@click.argument("name", metavar="VOLUME", help="Volume name.")
+@click.argument("node", help="Name or ID of the destination node.")
 @click.option(
-    "--from", "source", default="", metavar="NODE", help="Required if several nodes have VOLUME."
+    "--from",
+    "source",
+    default="",
+    metavar="NODE",
+    help="Source node. Required if several nodes have a volume with this name.",
 )
 def move(*, name: str, node: str, source: str) -> None:
     """Move a volume, and the tasks that use it, to another node.
@@ -135,10 +146,14 @@ def _only_holder(daemon: Client, name: str) -> str:
 
 
 def show_move(events: Iterable[JsonObject], draw: DrawBars | None) -> None:
-    """Print a move's progress: a bar on a terminal, otherwise a line for every 10 percent.
+    """Display the progress of a volume move.
+
+    Args:
+        events: Progress events from the manager.
+        draw: Function that draws progress bars. If None, a line is printed for every 10 percent.
 
     Raises:
-        Failure: If the events do not end with success.
+        CliError: If the move fails, or the events end before it completes.
     """
     previous = ("", 0)
     bars: list[Bar] = []
@@ -163,13 +178,18 @@ def show_move(events: Iterable[JsonObject], draw: DrawBars | None) -> None:
 
 
 @volume.command()
-@click.argument("name", metavar="VOLUME")
-@click.option("--node", default="", help="Name or ID of the node; required if several have VOLUME.")
-@click.option("-f", "--force", is_flag=True, help="Do not ask for confirmation.")
+@click.argument("name", metavar="VOLUME", help="Volume name.")
+@click.option(
+    "--node",
+    default="",
+    help="Name or ID of the node. Required if the volume is bound to several nodes.",
+)
+@click.option("-f", "--force", is_flag=True, help="Do not prompt for confirmation.")
 def release(*, name: str, node: str, force: bool) -> None:
-    """Let a volume's owners start on another node, without their data. Deletes no files.
+    """Unbind a volume from its node, so that its tasks can start elsewhere without their data.
 
-    If --node has a stale copy, allow tasks to use that copy again.
+    No files are deleted. If the node given with --node has a stale copy, tasks may use that copy
+    again.
     """
     daemon = client()
     bindings = [it for it in daemon.get(BINDINGS_PATH).items() if it.text("Name") == name]
@@ -212,15 +232,22 @@ def _row(item: JsonObject) -> dict[str, str]:
 
 
 @volume.command()
-@click.argument("name", default="")
-@click.option("-d", "--driver", default="local", show_default=True)
-@click.option("--label", "labels", multiple=True, metavar="KEY=VALUE")
+@click.argument("name", default="", help="Volume name. If omitted, a random name is generated.")
+@click.option("-d", "--driver", default="local", show_default=True, help="Volume driver name.")
 @click.option(
-    "-o", "--opt", "options", multiple=True, metavar="KEY=VALUE",
-    help="type, device and o, as mount(8) has them: for NFS, memory, or a folder (o=bind).",
-)  # fmt: skip
+    "--label", "labels", multiple=True, metavar="KEY=VALUE", help="Set metadata on the volume."
+)
+@click.option(
+    "-o",
+    "--opt",
+    "options",
+    multiple=True,
+    metavar="KEY=VALUE",
+    help="Set a driver option: type, device or o, as in mount(8). Use these for NFS, "
+    "tmpfs, or a host directory (o=bind).",
+)
 def create(*, name: str, driver: str, labels: tuple[str, ...], options: tuple[str, ...]) -> None:
-    """Create a volume and print its name; without NAME it gets a random one."""
+    """Create a volume and print its name."""
     response = client().post("/volumes/create", body={
         "Name": name,
         "Driver": driver,
@@ -231,21 +258,32 @@ def create(*, name: str, driver: str, labels: tuple[str, ...], options: tuple[st
 
 
 @volume.command()
-@click.argument("names", nargs=-1, required=True, metavar="VOLUME...")
+@click.argument("names", nargs=-1, required=True, metavar="VOLUME...", help="Volume names.")
 @format_option
 def inspect(*, names: tuple[str, ...], style: str) -> None:
-    """Show everything about volumes."""
+    """Display detailed information on one or more volumes."""
     daemon = client()
     show_objects([daemon.get(f"/volumes/{segment(name)}") for name in names], style)
 
 
 @volume.command("rm")
-@click.argument("names", nargs=-1, required=True, metavar="VOLUME...")
-@click.option("-f", "--force", is_flag=True, help="No error for a volume that does not exist.")
-@click.option("--node", default="", help="Delete from this node instead; needs a manager.")
-@click.option("--offline", is_flag=True, help="Do not ask the managers whether a service needs it.")
+@click.argument("names", nargs=-1, required=True, metavar="VOLUME...", help="Volume names.")
+@click.option("-f", "--force", is_flag=True, help="Ignore volumes that do not exist.")
+@click.option(
+    "--node",
+    default="",
+    help="Remove the volumes from this node instead of the current one. Requires a manager.",
+)
+@click.option(
+    "--offline",
+    is_flag=True,
+    help="Do not check with the managers whether a service needs the volume.",
+)
 def remove(*, names: tuple[str, ...], force: bool, node: str, offline: bool) -> None:
-    """Delete volumes that no task or service needs, with all their files."""
+    """Remove one or more volumes and their data.
+
+    A volume that a task or service needs cannot be removed.
+    """
     daemon = client()
     prefix = f"/hivewire/nodes/{segment(node)}" if node else ""
     query = {"force": str(force), "offline": str(offline)}
@@ -258,13 +296,22 @@ def remove(*, names: tuple[str, ...], force: bool, node: str, offline: bool) -> 
 
 
 @volume.command()
-@click.option("-a", "--all", "is_all", is_flag=True, help="Those with names, too.")
-@click.option("-f", "--force", is_flag=True, help="Do not ask.")
+@click.option(
+    "-a",
+    "--all",
+    "is_all",
+    is_flag=True,
+    help="Remove all unused volumes, not just anonymous ones.",
+)
+@click.option("-f", "--force", is_flag=True, help="Do not prompt for confirmation.")
 def prune(*, is_all: bool, force: bool) -> None:
-    """Delete the volumes that no task has and nobody named."""
-    kind = "all volumes" if is_all else "all volumes without a name"
+    """Remove unused volumes.
+
+    By default, only anonymous volumes are removed.
+    """
+    kind = "all volumes" if is_all else "all anonymous volumes"
     if not force:
-        click.confirm(f"Delete {kind} that no task has?", abort=True)
+        click.confirm(f"Delete {kind} that no task uses?", abort=True)
     query = {"filters": {"all": ["true"]}} if is_all else None
     deleted = client().post("/volumes/prune", query)
     if names := deleted.texts("VolumesDeleted"):

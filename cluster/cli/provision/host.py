@@ -1,6 +1,7 @@
-"""The steps of `hivewire machine` that run on the other machine: its package, daemon and doctor.
+"""The steps of `hivewire machine` that run on the remote host.
 
-Each step looks first and changes only what differs. All raise `Failure`.
+Each step checks the current state first and changes only what differs. Every function raises
+`CliError` if SSH or a remote command fails.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from cluster.cli.provision.ssh import RemoteShell
 from cluster.client.json_object import JsonObject, decode
 from cluster.model.text import printable
 
-# needrestart would restart the machine's other services.
+# needrestart is suspended because it would restart the host's other services.
 _APT = (
     "DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 apt-get -q -y -o DPkg::Lock::Timeout=300"
 )
@@ -24,21 +25,26 @@ _RECEIVE = 'd=$(mktemp -d); trap "rm -r $d" EXIT; chmod 755 "$d"; cat >"$d/hivew
 
 
 def print_step(remote: RemoteShell, text: str) -> None:
-    """Print one step."""
+    """Print a progress message, prefixed with the remote host's name."""
     click.echo(f"{remote.name}: {printable(text)}")
 
 
 def has_hivewire(remote: RemoteShell) -> bool:
-    """Return whether the command is there, from a package or not."""
+    """Return whether the `hivewire` command is on the remote host's PATH."""
     return remote.attempt("command -v hivewire").status == 0
 
 
 def install(remote: RemoteShell, source: str) -> None:
-    """Install the package of `source` that fits the machine, or upgrade to it."""
+    """Install or upgrade hivewire with the package from `source` that matches the remote host.
+
+    Raises:
+        CliError: If the host lacks apt or systemd, no package matches, or the installation fails.
+    """
     if remote.attempt("command -v apt-get && test -d /run/systemd/system").status:
         raise remote.failure(
-            "--package needs apt and a running systemd. Install hivewire there yourself, start its "
-            "daemon, and run this again without --package"
+            "--package requires apt and a running systemd. Install hivewire manually, start "
+            "its "
+            "daemon, and run this command again without --package"
         )
     if remote.attempt("test -x /usr/bin/python3").status:
         remote.run(_apt_install("python3"))
@@ -52,9 +58,9 @@ def install(remote: RemoteShell, source: str) -> None:
         remote.run(f"{_RECEIVE}; " + _apt_install('"$d/hivewire.deb"'), data)
     after = _installed_version(remote)
     if not after:
-        raise remote.failure(f"{package.location} has installed something else than hivewire")
+        raise remote.failure(f"invalid package {package.location}: it did not install hivewire")
     if after == before:
-        print_step(remote, f"has hivewire {after} already")
+        print_step(remote, f"hivewire {after} is already installed")
     else:
         print_step(
             remote, f"upgraded hivewire {before} to {after}" if before else f"installed {after}"
@@ -62,20 +68,27 @@ def install(remote: RemoteShell, source: str) -> None:
 
 
 def uninstall(remote: RemoteShell, *, with_volumes: bool) -> None:
-    """Remove the package, and the node's state unless that holds volumes which shall stay."""
+    """Remove the package and purge the node's state.
+
+    If the node has volumes and `with_volumes` is false, the state is kept.
+    """
     if not _installed_version(remote):
-        print_step(remote, "hivewire is from no deb package, and stays installed")
+        print_step(remote, "hivewire was not installed from a deb package, and stays installed")
     elif not with_volumes and (volumes := remote.run("hivewire volume ls -q").split()):
         remote.run(f"{_APT} remove hivewire")
         print_step(remote, f"removed hivewire, kept the volumes {', '.join(volumes)}")
-        print_step(remote, "`apt-get purge hivewire` there deletes them")
+        print_step(remote, "to delete them, run `apt-get purge hivewire` on the host")
     else:
         remote.run(f"{_APT} purge hivewire")
         print_step(remote, "removed hivewire and /var/lib/hivewire")
 
 
 def membership(remote: RemoteShell) -> JsonObject:
-    """Return `Swarm` of the daemon's `/info`; start the daemon if it is stopped."""
+    """Return the `Swarm` object of the remote daemon's `/info`, starting the daemon if necessary.
+
+    Raises:
+        CliError: If the daemon fails to start or is locked.
+    """
     script = "hivewire info --format json"
     result = remote.attempt(script)
     if result.status:
@@ -83,12 +96,20 @@ def membership(remote: RemoteShell) -> JsonObject:
         print_step(remote, "started the daemon")
     swarm = _parse(remote, remote.run(script) if result.status else result.output).at("Swarm")
     if swarm.text("LocalNodeState") == "locked":
-        raise remote.failure("is locked: run `hivewire swarm unlock` there, then this again")
+        raise remote.failure(
+            "the manager is locked: run `hivewire swarm unlock` on it, then try again"
+        )
     return swarm
 
 
 def run_doctor(remote: RemoteShell) -> list[JsonObject]:
-    """Return the findings of `hivewire doctor`: Verdict, Node, Check, Text."""
+    """Run `hivewire doctor` on the remote host and return its findings.
+
+    Each finding has the fields `Verdict`, `Node`, `Check` and `Text`.
+
+    Raises:
+        CliError: If the command prints no findings or invalid JSON.
+    """
     result = remote.attempt("hivewire doctor --format json")
     if not result.output:
         raise remote.failure(result.errors)
@@ -96,15 +117,22 @@ def run_doctor(remote: RemoteShell) -> list[JsonObject]:
 
 
 def join(remote: RemoteShell, token: str, arguments: Sequence[str]) -> None:
-    """Join a cluster; arguments: of `hivewire swarm join`."""
+    """Run `hivewire swarm join` on the remote host.
+
+    Args:
+        remote: Root shell on the host.
+        token: Join token. It is sent on standard input.
+        arguments: Additional command-line arguments, including the manager's address.
+    """
     remote.run(f"hivewire swarm join --token - {shlex.join(arguments)}", f"{token}\n".encode())
 
 
 def _apt_install(what: str) -> str:
-    """Return a script that installs; apt's lists are empty or stale on most new machines.
+    """Return a script that updates apt's package lists and installs a package.
 
-    They are updated first, or apt would silently leave out what is only recommended. A machine
-    without a mirror may have all that is needed, so the update may fail.
+    The lists are empty or stale on most new hosts, and apt would then silently skip recommended
+    packages. The update may fail, because a host without a mirror may already have all
+    dependencies.
     """
     return f"{_APT} update >/dev/null || true; {_APT} install --no-remove {what}"
 
@@ -119,4 +147,6 @@ def _parse(remote: RemoteShell, text: str) -> JsonObject:
     try:
         return decode(text.encode())
     except ValueError as error:
-        raise remote.failure(f"the answer of hivewire is no JSON: {text[:200]!r}") from error
+        raise remote.failure(
+            f"invalid output from hivewire {text[:200]!r}: expected JSON"
+        ) from error

@@ -1,4 +1,4 @@
-"""Finds the deb package that fits a machine, in a file, in a directory or at a URL."""
+"""Finds the deb package that matches a host, in a file, in a directory or at a URL."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from cluster.client.errors import CliError
 
 PACKAGE_BYTES_MAX = 256 * 1024 * 1024
 DOWNLOAD_TIMEOUT_S = 60.0
-"""For each part of the answer."""
+"""Timeout of each socket operation during a download."""
 _PYTHON_MIN = (3, 11)
 _NAME = re.compile(r"hivewire_(?P<version>[^_]+\+py(?P<python>[\d.]+))_(?P<arch>\w+)\.deb")
 _DEB_START = b"!<arch>\ndebian-binary"
@@ -22,40 +22,48 @@ _HTTPS = "https://"
 
 @dataclass(frozen=True, slots=True)
 class Package:
-    """One deb file."""
+    """Location and version of a hivewire deb package."""
 
     location: str
-    """A path or a URL."""
+    """File path or HTTPS URL."""
     version: str
-    """As dpkg has it, `0.2.0+py3.11`; empty: the file's name does not tell."""
+    """Version in dpkg's format, such as `0.2.0+py3.11`. Empty if the file name does not include it.
+    """
 
 
 def check_source(source: str) -> None:
-    """Return if packages can come from `source`.
+    """Validate the value of `--package`.
 
     Raises:
-        Failure: it is neither a path that exists nor a URL with https.
+        CliError: If `source` is neither an existing path nor an HTTPS URL.
     """
     if source.startswith(_HTTPS):
         return
     if "://" in source:
-        raise CliError(f"{source}: root installs this package; give a URL with https, or a file")
+        raise CliError(
+            f"invalid package source {source!r}: expected an https:// URL or a local path"
+        )
     if not Path(source).exists():
         raise CliError(f"{source}: no such file or directory; `make package` builds the packages")
 
 
 def choose(source: str, python: str, arch: str) -> Package:
-    """Return the newest package of `source` for a Python (`3.11`) and an architecture (`amd64`).
+    """Return the newest package that matches a Python version and an architecture.
 
-    `{python}` and `{arch}` in a URL are replaced. A file that was renamed is left to apt to judge.
+    A file whose name does not follow the usual pattern is accepted, and apt validates it later.
+
+    Args:
+        source: File, directory or HTTPS URL. `{python}` and `{arch}` in a URL are substituted.
+        python: The host's Python version, such as `3.11`.
+        arch: The host's Debian architecture, such as `amd64`.
 
     Raises:
-        Failure: none fits.
+        CliError: If the Python version is too old or no package matches.
     """
     if _numbers(python) < _PYTHON_MIN:
         raise CliError(
-            f"the machine has Python {python}, and the packages need 3.11 or newer: "
-            "use Debian 12, Ubuntu 24.04, or a later one"
+            f"the host has Python {python}, but the packages require 3.11 or newer: "
+            "use Debian 12, Ubuntu 24.04, or a later release"
         )
     if source.startswith(_HTTPS):
         url = source.replace("{python}", python).replace("{arch}", arch)
@@ -71,31 +79,34 @@ def choose(source: str, python: str, arch: str) -> Package:
     ]
     if not fitting:
         raise CliError(
-            f"the machine needs hivewire_VERSION+py{python}_{arch}.deb; --package has "
+            f"the host needs hivewire_VERSION+py{python}_{arch}.deb, but --package provides "
             f"{', '.join(sorted(names.values())) or 'no package'}. "
-            f"`make package PYTHONS={python}` on an {arch} machine builds it"
+            f"Build it with `make package PYTHONS={python}` on an {arch} host"
         )
     return max(fitting, key=lambda package: _numbers(package.version))
 
 
 def read(package: Package) -> bytes:
-    """Return the content of a package.
+    """Read or download a package and return its content.
 
     Raises:
-        Failure: it cannot be read, is too large, or is no deb.
+        CliError: If it cannot be read, exceeds `PACKAGE_BYTES_MAX`, or is not a deb file.
     """
     location = package.location
     try:
         data = _download(location) if location.startswith(_HTTPS) else Path(location).read_bytes()
     except (OSError, ValueError, http.client.HTTPException) as error:
-        raise CliError(f"cannot read {location}: {error}") from error
+        raise CliError(f"failed to read {location}: {error}") from error
     if not data.startswith(_DEB_START) or len(data) > PACKAGE_BYTES_MAX:
-        raise CliError(f"{location} is no deb package of hivewire")
+        raise CliError(
+            f"invalid package {location}: expected a deb file of at most "
+            f"{PACKAGE_BYTES_MAX >> 20} MiB"
+        )
     return data
 
 
 def _download(url: str) -> bytes:
-    # Without a handler for plain http, no redirect can lead there.
+    # There is no handler for plain HTTP, so a redirect cannot downgrade the connection.
     opener = urllib.request.OpenerDirector()
     for handler in (
         urllib.request.ProxyHandler(),

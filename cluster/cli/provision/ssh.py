@@ -1,9 +1,9 @@
-"""Runs commands as root on another machine, with the system's ssh and, where needed, sudo.
+"""Runs commands as root on a remote host, using the system's ssh and, if necessary, sudo.
 
-Keys, known hosts and jump hosts are those of the user's ssh configuration.
+Keys, known hosts and jump hosts come from the user's SSH configuration.
 
-Invariants: all commands share one connection, so ssh asks for a password once. Secrets travel on
-standard input, never as arguments.
+Invariants: all commands share one connection, so ssh prompts for a password at most once. Secrets
+are sent on standard input, never as arguments.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ _OPTIONS = (
     "ServerAliveInterval=15",
 )
 _SSH_FAILED = 255
-"""Exit status of ssh itself (ssh(1))."""
+"""Exit status that indicates a failure of ssh itself (ssh(1))."""
 _MARKER = "hivewire-output:"
-"""Separates a command's output from what the login shell's start-up files print."""
+"""Separates a command's output from any output of the login shell's startup files."""
 _PRELUDE = f"export LC_ALL=C.UTF-8; unset DOCKER_HOST HIVEWIRE_HOST; printf {_MARKER}"
 _ERROR_LINES_MAX = 20
 
 
 @dataclass(frozen=True, slots=True)
 class CommandResult:
-    """How a remote command ended."""
+    """Exit status, standard output and standard error of a remote command."""
 
     status: int
     output: str
@@ -43,20 +43,20 @@ class CommandResult:
 
 @dataclass(frozen=True, slots=True)
 class RemoteShell:
-    """A shell on another machine; `connect` makes one."""
+    """Runs shell scripts on a remote host over SSH. Use `connect` to create one."""
 
     name: str
-    """As the user gave it: `[user@]host`."""
+    """SSH destination as given by the user: `[user@]host`."""
     ssh: tuple[str, ...]
     sudo: tuple[str, ...] = ()
     password: bytes = field(default=b"", repr=False)
-    """The line that sudo reads before each command; empty: it reads none."""
+    """Password line that is sent to sudo before each command. Empty if sudo needs no password."""
 
     def run(self, script: str, stdin: bytes = b"") -> str:
-        """Return what a script for sh prints.
+        """Run a `sh` script on the remote host and return its standard output.
 
         Raises:
-            Failure: it failed, or ssh did.
+            CliError: If the script exits with a nonzero status, or ssh fails.
         """
         result = self.attempt(script, stdin)
         if result.status:
@@ -65,10 +65,10 @@ class RemoteShell:
         return result.output
 
     def attempt(self, script: str, stdin: bytes = b"") -> CommandResult:
-        """Return how a script for sh ended.
+        """Run a `sh` script on the remote host and return its result, even if it fails.
 
         Raises:
-            Failure: ssh failed.
+            CliError: If ssh itself fails.
         """
         command = shlex.join([*self.sudo, "sh", "-ec", f"{_PRELUDE}; {script}"])
         done = subprocess.run(
@@ -84,7 +84,7 @@ class RemoteShell:
         return CommandResult(done.returncode, output.strip(), errors)
 
     def failure(self, text: str) -> CliError:
-        """Return an error that names this machine."""
+        """Return a `CliError` whose message is prefixed with the remote host's name."""
         return CliError(f"{self.name}: {text}")
 
 
@@ -92,15 +92,18 @@ class RemoteShell:
 def connect(
     name: str, arguments: Sequence[str], ask_password: Callable[[], str]
 ) -> Generator[RemoteShell]:
-    """Lend root's shell on `[user@]host`.
+    """Open a shared SSH connection and yield a shell that runs commands as root.
 
-    arguments: for ssh; they override ours. ask_password: is called if sudo wants one.
+    Args:
+        name: SSH destination, `[user@]host`.
+        arguments: Additional ssh arguments. They override this module's defaults.
+        ask_password: Called once if sudo requires a password.
 
     Raises:
-        Failure: no connection, or the user cannot become root.
+        CliError: If the connection fails or the user cannot become root.
     """
     if shutil.which("ssh") is None:
-        raise CliError("this machine has no ssh: install the package openssh-client")
+        raise CliError("ssh is not on PATH: install the package openssh-client")
     # Not in TMPDIR: a socket's path has at most 107 bytes.
     with tempfile.TemporaryDirectory(prefix="hivewire-", dir="/tmp") as directory:
         options = (f"-o{option}" for option in _OPTIONS)
@@ -115,8 +118,8 @@ def _become_root(user: RemoteShell, ask_password: Callable[[], str]) -> RemoteSh
     if user.run("id -u") == "0":
         return user
     if user.attempt("command -v sudo").status:
-        raise user.failure("this user is not root, and there is no sudo: log in as root")
-    # With -k sudo asks every time or never, so a password cannot end up as a command's input.
+        raise user.failure("the user is not root and sudo is not installed: log in as root")
+    # With -k, sudo prompts either always or never, so the password cannot reach a command's input.
     root = replace(user, sudo=("sudo", "-k", "-n"))
     if root.attempt("true").status:
         password = f"{ask_password()}\n".encode()

@@ -1,8 +1,7 @@
 """Deploys a stack and reports its progress.
 
 Modules:
-    deploy: Deploying a stack: every request is rehearsed first, so that a refused one changes
-        nothing.
-    images: Images of services: which content a tag means now, and who may pull it.
-    progress: Waiting until a stack runs, and saying why something does not come up.
+    deploy: Deploys a stack. Every request is validated with a dry run before anything is changed.
+    images: Resolves the image tags of services to digests, and reads registry credentials.
+    progress: Waits for a stack's services to converge, and explains failures.
 """

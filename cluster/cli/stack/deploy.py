@@ -1,4 +1,4 @@
-"""Deploying a stack: every request is rehearsed first, so that a refused one changes nothing."""
+"""Deploys a stack. Every request is validated with a dry run before anything is changed."""
 
 from __future__ import annotations
 
@@ -28,12 +28,19 @@ class _Step:
 
 
 class Deployment:
-    """Brings the cluster to what a stack wants: `plan`, then `perform`."""
+    """The changes that bring the cluster in line with a stack. Call `plan`, then `perform`."""
 
     def __init__(
         self, daemon: Client, stack: Stack, images: ImageResolver, *, is_pruned: bool
     ) -> None:
-        """is_pruned: services that the stack no longer has are removed."""
+        """Prepare a deployment without contacting the daemon.
+
+        Args:
+            daemon: Client for a manager.
+            stack: Desired state, translated from the Compose files.
+            images: Resolver that pins the services' images.
+            is_pruned: Remove services that are no longer in the stack.
+        """
         self._daemon = daemon
         self._stack = stack
         self._images = images
@@ -41,17 +48,17 @@ class Deployment:
         self._steps: list[_Step] = []
         self._problems: list[str] = []
         self.warnings: list[str] = []
-        """What the cluster said of services that it took."""
+        """Warnings that the daemon returned for created or updated services."""
         self._ids: dict[tuple[str, str], str] = {}
-        """Kind and name -> id, of secrets and configs that exist."""
+        """IDs of existing secrets and configs, keyed by (kind, name)."""
         self._planned: set[str] = set()
-        """What does not exist yet."""
+        """Names of objects that do not exist yet, which dry runs must omit."""
 
     def plan(self) -> None:
-        """Find out what has to change, and whether the cluster takes it.
+        """Compute the required changes and validate each one with a dry run.
 
         Raises:
-            Failure: with everything that it refuses; nothing has changed.
+            CliError: If any change is rejected. It lists all problems; the cluster is unchanged.
         """
         for external in self._stack.externals:
             self._check_external(external)
@@ -68,21 +75,21 @@ class Deployment:
         removed = [s for name, s in existing.items() if self._is_pruned and name not in desired]
         for service in self._stack.services:
             self._plan_service(service, existing.get(str(service["Name"])), removed)
-        # What is removed goes first: its ports may be wanted.
+        # Remove services first, because other services may reuse their ports.
         self._steps = [*map(self._removal, removed), *self._steps]
         if self._problems:
             problems = "\n".join(dict.fromkeys(self._problems))
             raise CliError(f"{problems}\nNothing was changed.")
 
     def lines(self) -> list[str]:
-        """Return what `perform` will do, for people."""
+        """Return a human-readable description of the planned changes, as lines."""
         return render([step.change for step in self._steps])
 
     def perform(self) -> None:
-        """Make the changes.
+        """Apply the planned changes in order.
 
         Raises:
-            Failure: one was refused after all; those before it are made.
+            CliError: If a change is rejected despite the dry run. Earlier changes remain applied.
         """
         for step in self._steps:
             try:
@@ -91,7 +98,7 @@ class Deployment:
                 raise CliError(f"{step.change.kind} {step.change.name}: {error.reason}") from None
 
     def _reject(self, kind: str, name: str, reason: str) -> None:
-        """Keep a problem, with the line that it comes from."""
+        """Record a problem, prefixed with its location in the Compose file."""
         node = self._stack.definitions.get(name)
         place = (
             f"{relative_location(node.location)}: "
@@ -121,8 +128,8 @@ class Deployment:
             self._planned.add(name)  # its services are checked without it
             example = f"hivewire {kind} create {name}" + ("" if kind == "network" else " FILE")
             self._problems.append(
-                f"{relative_location(external.reference.location)}: {kind} {name} is external, but there is none: "
-                f"create it first (`{example}`), or take `external` away"
+                f"{relative_location(external.asked.place)}: external {kind} {name} does not "
+                f"exist: create it first (`{example}`), or remove `external`"
             )
         elif kind in _FILE_KINDS:
             self._ids[kind, name] = found.text("ID")
@@ -136,7 +143,7 @@ class Deployment:
             self._add(StackAction.CREATE, "network", name,
                       lambda: self._daemon.post("/networks/create", body=request))  # fmt: skip
         elif found.fields("Labels").get(STACK_LABEL) != self._stack.name:
-            self._reject("network", name, "exists, but not for this stack: add `external: true`")
+            self._reject("network", name, "exists outside this stack: add `external: true`")
         else:
             known = {key: found.get(key) for key in ("Driver", "Internal", "Attachable")}
             asked = {key: request.get(key) for key in known}
@@ -150,7 +157,7 @@ class Deployment:
                 {**known, "Options": options or None}, {**asked, "Options": request.get("Options")}
             )
             if changed:
-                reason = f"a network cannot change ({'; '.join(changed)}): give it another name"
+                reason = f"a network cannot be changed ({'; '.join(changed)}): use another name"
                 self._reject("network", name, reason)
             self._add(StackAction.UNCHANGED, "network", name, lambda: None)
 
@@ -207,19 +214,22 @@ class Deployment:
     def _dry_run(
         self, kind: str, name: str, path: str, query: Mapping[str, str], body: Json
     ) -> JsonObject | None:
-        """Rehearse a request; a refusal is kept, and None returned."""
+        """Send a dry-run request and return the response, or record the error and return None."""
         try:
             return self._daemon.post(path, query, body)
         except ApiError as error:
             reason = error.reason.removeprefix(_RPC_ERROR)
             if reason == _LABELS_ONLY:
                 reason = (f"its content cannot change: give it another `name`, such as {name}-2, "
-                          "and the services that use it are updated")  # fmt: skip
+"which also updates the services that use it")  # fmt: skip
             self._reject(kind, name, reason)
             return None
 
     def _without_planned(self, spec: Json, removed: list[JsonObject]) -> Json:
-        """Return a spec that can be rehearsed now: without what comes, or goes, before it."""
+        """Return a spec that is valid for a dry run before the other changes are applied.
+
+        It omits references to objects that do not exist yet, and ports that pruning will free.
+        """
         document = JsonObject(self._with_ids(spec))
         task = document.fields("TaskTemplate")
         container = document.fields("TaskTemplate.ContainerSpec")
@@ -238,7 +248,7 @@ class Deployment:
         }
 
     def _with_ids(self, spec: Json) -> Json:
-        """Return a spec whose references have the ids of the secrets and configs that exist."""
+        """Return a spec whose secret and config references include the IDs of existing objects."""
         document = JsonObject(spec)
         container = document.fields("TaskTemplate.ContainerSpec")
         for kind in _FILE_KINDS:
@@ -258,7 +268,7 @@ class Deployment:
         }
 
     def _changes(self, stored: JsonObject, validated: JsonObject, spec: Json) -> tuple[str, ...]:
-        """Return what differs, with what was left out of the rehearsal."""
+        """Return the differences from the stored spec, including parts that the dry run omits."""
         new = validated.fields("Spec")
         desired = JsonObject(spec)
         task = dict(cast("Json", new["TaskTemplate"]))
@@ -282,12 +292,12 @@ class Deployment:
 
 
 _VNI_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
-"""An option that the cluster sets itself."""
+"""Network option that the cluster sets itself, and that comparisons therefore ignore."""
 _ENCRYPTED_OPTION = "encrypted"
-"""Another, in a cluster that encrypts every network."""
+"""Network option that the cluster sets itself if it encrypts all networks."""
 _RPC_ERROR = "rpc error: code = InvalidArgument desc = "
 _LABELS_ONLY = "only updates to Labels are allowed"
-"""What Swarm says of a secret or config with other content."""
+"""Swarm's error message for an attempt to change the data of a secret or config."""
 
 
 def _port(port: JsonObject) -> tuple[int, str]:
@@ -295,5 +305,5 @@ def _port(port: JsonObject) -> tuple[int, str]:
 
 
 def relative_location(place: object) -> str:
-    """Return a place, or a problem with it, whose path starts from the working directory."""
+    """Format a Compose file location or error with its path relative to the working directory."""
     return str(place).removeprefix(f"{Path.cwd()}/")

@@ -1,4 +1,4 @@
-"""Images of services: which content a tag means now, and who may pull it."""
+"""Resolves the image tags of services to digests, and reads registry credentials."""
 
 from __future__ import annotations
 
@@ -18,36 +18,48 @@ from cluster.model.errors import InvalidArgumentError
 
 DOCKER_HUB = "docker.io"
 _HUB_LOGIN = "https://index.docker.io/v1/"
-"""The name under which Docker keeps the login of its own registry."""
+"""Key under which Docker's config.json stores the credentials for Docker Hub."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Pinned:
-    """An image with its digest, and the kinds of machines that it is for."""
+    """An image reference with its digest, and the platforms that the image supports."""
 
     image: str
     platforms: object = None
 
 
 class ImageResolver:
-    """Pins images to digests, so that all nodes run the same; asks for each once.
+    """Pins service images to digests, so that all nodes run the same content.
 
-    Writes both into a spec as Docker's client does: a service that one of the two deployed is
-    unchanged for the other.
+    Each image is resolved at most once. The digest and platforms are written to the spec exactly as
+    the Docker CLI writes them, so that neither client sees a change in a service deployed by the
+    other.
     """
 
     def __init__(self, daemon: Client, resolve: str, *, has_login: bool) -> None:
-        """resolve: `always`, `changed` or `never`; has_login: the nodes get the user's login."""
+        """Create a resolver with an empty cache.
+
+        Args:
+            daemon: Client that queries registries through the daemon.
+            resolve: When to query the registry: `always`, `changed` or `never`.
+            has_login: Send the user's registry credentials with requests.
+        """
         self._daemon = daemon
         self._resolve = resolve
         self._has_login = has_login
         self._known: dict[str, _Pinned | None] = {}
 
     def pinned(self, spec: Json, stored: JsonObject | None = None) -> tuple[Json, dict[str, str]]:
-        """Return a service's spec with its image pinned, and the headers that go with it.
+        """Pin the image of a service spec to a digest.
 
-        stored: the service's spec in the cluster; its image stays if the tag was not to be resolved
-        again, or could not be.
+        Args:
+            spec: Desired service spec.
+            stored: The service's current spec. Its digest is kept if the tag is unchanged and is
+                not, or cannot be, resolved again.
+
+        Returns:
+            The pinned spec, and the authentication headers for the create or update request.
         """
         document = JsonObject(spec)
         image = document.text("TaskTemplate.ContainerSpec.Image")
@@ -64,7 +76,7 @@ class ImageResolver:
         return _with_image(document, found or before or _Pinned(image)), headers
 
     def _resolved(self, image: str, headers: dict[str, str]) -> _Pinned | None:
-        """Return what its registry has now; None: no registry knows it, or none is asked."""
+        """Query the registry for an image, or return None if it is not a known container image."""
         if not is_container_image(image):
             return None
         if image not in self._known:
@@ -75,7 +87,7 @@ class ImageResolver:
                 platforms = [_platform(it) for it in response.items("Platforms")]
                 self._known[image] = _Pinned(pinned.familiar(), platforms)
             except (InvalidArgumentError, ApiError):
-                self._known[image] = None  # the nodes will say what is wrong, when they pull it
+                self._known[image] = None  # the nodes report the error when they pull the image
         return self._known[image]
 
     def _login(self, image: str) -> dict[str, str]:
@@ -92,7 +104,7 @@ def _with_image(spec: JsonObject, pinned: _Pinned) -> Json:
 
 
 def _platform(found: JsonObject) -> Json:
-    """Return a platform as a constraint; Docker takes any machine for `arm`, whatever it is."""
+    """Convert a manifest platform to a placement constraint. As in Docker, `arm` matches any."""
     architecture = found.text("architecture")
     return {
         "Architecture": "" if architecture.lower() == "arm" else architecture,
@@ -101,9 +113,9 @@ def _platform(found: JsonObject) -> Json:
 
 
 def login_header(image: str) -> dict[str, str]:
-    """Return the user's login for an image's registry as the API takes it; empty: there is none.
+    """Return the `X-Registry-Auth` header for an image's registry, or no header if not logged in.
 
-    Looks where `docker login` and `skopeo login` keep it.
+    Reads the credential files that `docker login` and `skopeo login` write.
     """
     first = image.partition("/")[0]
     is_host = "/" in image and ("." in first or ":" in first or first == "localhost")

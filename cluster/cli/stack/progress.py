@@ -1,4 +1,4 @@
-"""Waiting until a stack runs, and saying why something does not come up."""
+"""Waits for a stack's services to converge, and explains failures."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from cluster.client.json_object import JsonObject
 from cluster.compose.fields import STACK_LABEL
 
 FAILURES_MAX = 3
-"""Tasks of a service that may end before it counts as broken: the first may miss a neighbour."""
+"""Number of failed tasks at which a service fails. Early tasks may start before a dependency."""
 STUCK_S = 15.0
-"""How long a service may wait for a node before that counts as a failure."""
+"""Time that a task may remain unschedulable before its service counts as failed."""
 _TERMINAL_STATES = (*FAILED, "complete")
-_EXITS_CLEANLY = "its command ends by itself (exit code 0), and is started again and again"
+_EXITS_CLEANLY = "its command exits with code 0 and is restarted repeatedly"
 _STOPPED_UPDATES = ("paused", "rollback_started", "rollback_paused", "rollback_completed")
 _REMEDIES = {
     r"constraint": (
@@ -35,41 +35,41 @@ _REMEDIES = {
     ),
     r"insufficient resources": "lower deploy.resources.reservations, or add a node",
     r"No such image|manifest unknown|pull|registry": (
-        "check the name of the image, and whether the nodes reach its registry; a private one "
-        "needs --with-registry-auth"
+        "check the image name and that the nodes can reach its registry; a private registry "
+        "requires --with-registry-auth"
     ),
     r"bind source path|no such file or directory": (
-        "the path must exist on every node where the task may run: make it there, or use a volume"
+        "the path must exist on every node where the task may run: create it, or use a volume"
     ),
-    r"ends by itself": (
-        "give it one that goes on, or say that it runs once: deploy.restart_policy.condition: none"
+    r"restarted repeatedly": (
+        "use a long-running command, or run it once with deploy.restart_policy.condition: none"
     ),
-    r"exit(ed)? .*code|non-zero": "see what it said: `hivewire service logs {service}`",
+    r"exit(ed)? .*code|non-zero": "check its output with `hivewire service logs {service}`",
 }
-"""What a task's error tells -> what helps."""
+"""Suggested remedies, keyed by a regular expression that is matched against a task's error."""
 
 
 @dataclass(slots=True)
 class _Watch:
-    """What was seen of one service since the waiting began."""
+    """Observations of one service since the wait began."""
 
     status: ServiceProgress
     error: str = ""
-    """The last one of its tasks."""
+    """Most recent error of the service's tasks."""
     failed: set[str] = field(default_factory=set[str])
     stuck_since: float | None = None
     waits_for: str = "waiting for a node"
-    """What it does while none of its tasks is on its way."""
+    """Status to display while none of the service's tasks is starting."""
     is_one_shot_running: bool = False
-    """It runs, and no other task follows when it ends: nobody knows yet whether it will succeed."""
+    """Whether a task that will not be restarted is still running, so its result is unknown."""
     is_stopped: bool = False
-    """Its update has failed since."""
+    """Whether an update was paused or rolled back after the wait began."""
 
 
 def past_failures(daemon: Client, stack: str) -> frozenset[str]:
-    """Return which of a stack's tasks and updates ended already, so that they do not count again.
+    """Return identifiers of the stack's finished tasks and earlier updates.
 
-    To be called before anything changes.
+    Call this before deploying, and pass the result to `wait_until_up` so that it ignores them.
     """
     query = {"filters": {"label": [f"{STACK_LABEL}={stack}"]}}
     tasks = daemon.get("/tasks", query).items()
@@ -79,23 +79,33 @@ def past_failures(daemon: Client, stack: str) -> frozenset[str]:
 
 
 def _update_of(service: JsonObject) -> str:
-    """Return what tells a service's latest update from its others."""
+    """Return an identifier for a service's most recent update."""
     return f"{service.text('ID')} {service.text('UpdateStatus.StartedAt')}"
 
 
 def wait_until_up(daemon: Client, stack: str, past: frozenset[str], *, quiet: bool) -> None:
-    """Print the progress until every service runs, and has done so for a while.
+    """Display progress until all services of a stack have converged and are stable.
 
-    Ctrl-C ends the waiting, not what is waited for. past: see `past_failures`.
+    Ctrl-C stops waiting, but the deployment continues.
+
+    Args:
+        daemon: Client for a manager.
+        stack: Stack name.
+        past: Result of `past_failures` from before the deployment.
+        quiet: Print no progress.
 
     Raises:
-        Failure: a service does not come up; says why.
+        CliError: If a service fails to start. The message gives the cause and a remedy.
+        SystemExit: On Ctrl-C.
     """
     try:
         with progress_display(quiet=quiet) as draw:
             watches = _wait(daemon, stack, past, draw, is_quiet=quiet)
     except KeyboardInterrupt:
-        text = f"\nIt goes on in the background: `hivewire stack ps {stack}` shows how far it is."
+        text = (
+            f"\nOperation continuing in background.\nUse `hivewire stack ps {stack}` to check "
+            "progress."
+        )
         echo(text, err=True)
         raise SystemExit(EXIT_INTERRUPTED) from None
     for name, watch in sorted(watches.items()):
@@ -168,7 +178,7 @@ def _observe(
 
 
 def _rollback_reason(daemon: Client, service: JsonObject, past: frozenset[str]) -> str:
-    """Return what the failed tasks say of an update whose own message is gone."""
+    """Explain a completed rollback with the last task error; the update's message is lost."""
     tasks = daemon.get("/tasks", {"filters": {"service": [service.text("ID")]}}).items()
     new = (task for task in tasks if task.text("ID") not in past)
     errors = [task.text("Status.Err") for task in new if task.text("Status.State") in FAILED]
@@ -200,7 +210,7 @@ def _is_broken(watch: _Watch, now: float) -> bool:
 
 def _reason(name: str, watch: _Watch) -> str:
     status = watch.status
-    text = f"{name} does not come up ({status.running} of {status.desired} run): {watch.error}"
+    text = f"{name} failed to start ({status.running} of {status.desired} running): {watch.error}"
     for pattern, remedy in _REMEDIES.items():
         if re.search(pattern, watch.error, re.IGNORECASE):
             return f"{text}\n  {remedy.format(service=name)}"
@@ -208,7 +218,9 @@ def _reason(name: str, watch: _Watch) -> str:
 
 
 def _still_runs(name: str) -> str:
-    return f"{name} still runs, and runs once: `mode: replicated-job` would have it waited for"
+    return (
+        f"{name} is still running and will not restart: use `mode: replicated-job` to wait for it"
+    )
 
 
 def _summary(watch: _Watch) -> str:

@@ -2,14 +2,14 @@
 
 Modules:
     console: Draws tables, progress bars and full-screen views on a terminal, with rich.
-    hostnames: Names on the web in `hivewire service` (pure).
-    logs: Output of services: the API's multiplexed stream, as lines for people.
+    hostnames: Converts between HTTPS hostnames in `hivewire service` options and service labels
+        (pure).
+    logs: Decodes the Engine API's multiplexed log stream and prints it line by line.
     options: Options and the API client that several commands share.
-    output: Lists and objects on the terminal: tables, JSON, templates, ids only (pure but for
-        echo).
-    progress: Waiting until a service is as wished, with docker's words.
-    target: Finds the container that a user means: by a service, a slot (`web.2`), a task, or its
-        name.
+    output: Prints lists and objects as tables, JSON, templates or bare IDs.
+    progress: Waits for a service to converge, and reports progress with Docker's messages.
+    target: Resolves a service name, slot (`web.2`), task ID or container name to a container.
     template: The subset of Go's text/template that `--format` supports (pure).
-    values: Values as people type them: durations, sizes, ports, `key=value` (pure).
+    values: Parses option values: durations, sizes, addresses, ports, mounts and `key=value` pairs
+        (pure).
 """

@@ -1,7 +1,7 @@
-"""Names on the web in `hivewire service` (pure).
+"""Converts between HTTPS hostnames in `hivewire service` options and service labels (pure).
 
-`--publish published=443,target=8080,host=app.example.com` becomes labels of the service: the API's
-ports have no field for names.
+`--publish published=443,target=8080,host=app.example.com` is stored in labels, because the Engine
+API's port object has no hostname field.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ from cluster.cli.terminal.values import key_values
 from cluster.client.json_object import JsonObject
 
 _LABEL = "hivewire.https"
-"""As in `cluster.model.https`, which takes long to import."""
+"""Copy of `cluster.model.https.LABEL`. Importing that module would slow down `service ls`."""
 _PORT = "443"
 _AUTOMATIC = "auto"
-"""A certificate that the cluster orders: there is no label for it."""
+"""Value of `tls=` that selects an ACME certificate. It is the default, so no label is set."""
 _LABELS = {
     "target": "port",
     "speaks": "backend-protocol",  # deprecated alias
     **{key: key for key in ("tls", "client-ca", "backend-protocol", "proxy-protocol")},
 }
-"""Key of `--publish` -> label."""
+"""Label suffix for each `--publish` key."""
 
 
 def split_hostnames(texts: Iterable[str]) -> tuple[list[str], list[str]]:
-    """Return the `--publish` options that are ports, and those that are names on the web."""
+    """Split `--publish` values into (ports, HTTPS hostnames). The latter have a `host=` key."""
     ports: list[str] = []
     names: list[str] = []
     for text in texts:
@@ -36,10 +36,12 @@ def split_hostnames(texts: Iterable[str]) -> tuple[list[str], list[str]]:
 
 
 def with_hostnames(labels: Mapping[str, str], texts: Sequence[str]) -> dict[str, str]:
-    """Return a service's labels with the names that are published; what is not said stays.
+    """Return a copy of a service's labels with the hostnames of `--publish` values added.
+
+    Settings that the values do not mention are preserved.
 
     Raises:
-        click.UsageError: they cannot be had.
+        click.UsageError: If a value is malformed, or two values have conflicting settings.
     """
     changed = dict(labels)
     settings: dict[str, str] = {}
@@ -48,13 +50,14 @@ def with_hostnames(labels: Mapping[str, str], texts: Sequence[str]) -> dict[str,
         host = options.pop("host")
         if options.pop("published", _PORT) != _PORT or options.keys() - _LABELS.keys() or not host:
             raise click.UsageError(
-                f"invalid name {text!r}: use published={_PORT},target=…,host=…, and perhaps tls=…,"
-                "client-ca=…,backend-protocol=…,proxy-protocol=…"
+                f"invalid hostname {text!r}: expected published={_PORT},target=…,host=…, and "
+                "optionally tls=…,client-ca=…,backend-protocol=…,proxy-protocol=…"
             )
         for key, value in options.items():
             if settings.setdefault(_LABELS[key], value) != value:
                 raise click.UsageError(
-                    f"invalid name {text!r}: all names of a service have the same {key}"
+                    f"invalid hostname {text!r}: all hostnames of a service must have the "
+                    f"same {key}"
                 )
         known = filter(None, changed.get(_LABEL, "").split(","))
         changed[_LABEL] = ",".join(dict.fromkeys((*known, host)))
@@ -68,17 +71,19 @@ def with_hostnames(labels: Mapping[str, str], texts: Sequence[str]) -> dict[str,
 
 
 def without_hostnames(labels: Mapping[str, str], texts: Iterable[str]) -> dict[str, str]:
-    """Return a service's labels without the names in `host=NAME`; with the last one all go.
+    """Return a copy of a service's labels without the hostnames given as `host=NAME`.
+
+    Removing the last hostname removes all HTTPS labels.
 
     Raises:
-        click.UsageError: it has no such name.
+        click.UsageError: If the service has no such hostname.
     """
     left = list(filter(None, labels.get(_LABEL, "").split(",")))
     for text in texts:
         name = text.removeprefix("host=")
         if name not in left:
             known = ", ".join(left) or "none"
-            raise click.UsageError(f"{name} is no name of the service: it has {known}")
+            raise click.UsageError(f"hostname {name} is not published (this service has {known})")
         left.remove(name)
     if left:
         return {**labels, _LABEL: ",".join(left)}
@@ -86,7 +91,10 @@ def without_hostnames(labels: Mapping[str, str], texts: Iterable[str]) -> dict[s
 
 
 def format_hostnames(item: JsonObject, *, full: bool) -> list[str]:
-    """Return a service's names as `service ls` shows them, with trouble of their certificate."""
+    """Format a service's HTTPS URLs and any certificate problem for `service ls`.
+
+    Unless `full` is true, only the first URL is listed, followed by the number of others.
+    """
     labels = item.fields("Spec.Labels")
     names = list(filter(None, str(labels.get(_LABEL, "")).split(",")))
     if not names:

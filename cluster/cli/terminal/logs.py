@@ -1,4 +1,4 @@
-"""Output of services: the API's multiplexed stream, as lines for people."""
+"""Decodes the Engine API's multiplexed log stream and prints it line by line."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from cluster.client.errors import ApiError, CliError
 _HEADER_BYTES = 8
 _STDERR, _ERROR = 2, 3
 FRAME_BYTES_MAX = 1024 * 1024
-"""A line is at most 16 KiB; larger is no log stream."""
+"""Limit on the frame size. Log lines have at most 16 KiB, so a larger frame indicates corruption.
+"""
 _TASK_KEY = "com.docker.swarm.task.id"
 _NODE_KEY = "com.docker.swarm.node.id"
 
@@ -25,7 +26,7 @@ class _Readable(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class LogLine:
-    """One line of one task."""
+    """One log line of a task, with the metadata that identifies its task and node."""
 
     is_stderr: bool
     details: dict[str, str]
@@ -34,28 +35,30 @@ class LogLine:
 
 
 def read_frames(stream: _Readable) -> Generator[tuple[bool, bytes]]:
-    """Yield whether each frame of a multiplexed stream is of stderr, and its data.
+    """Yield (is_stderr, data) for each frame of Docker's multiplexed stream format.
 
     Raises:
-        Failure: it is no such stream, or the daemon reports an error in it.
+        CliError: If the stream is malformed or truncated, or contains an error frame.
     """
     while header := stream.read(_HEADER_BYTES):
         size = int.from_bytes(header[4:])
         if len(header) < _HEADER_BYTES or size > FRAME_BYTES_MAX:
-            raise CliError("the daemon sent no log stream")
+            raise CliError("invalid log stream from the daemon: malformed frame header")
         data = stream.read(size)
         if len(data) < size:
-            raise CliError("the daemon broke off in the middle of a line")
+            raise CliError("lost the connection to the daemon in the middle of a log line")
         if header[0] == _ERROR:
             raise CliError(data.decode(errors="replace").strip())
         yield header[0] == _STDERR, data
 
 
 def read_lines(stream: _Readable, *, timestamps: bool = False) -> Generator[LogLine]:
-    """Yield the lines of a stream that was asked for with details.
+    """Yield the lines of a log stream that was requested with `details=1`.
+
+    Set `timestamps` if the stream was also requested with timestamps.
 
     Raises:
-        Failure: it is no such stream.
+        CliError: If the stream is malformed or truncated, or contains an error frame.
     """
     for is_stderr, frame in read_frames(stream):
         timestamp, text = b"", frame
@@ -73,7 +76,7 @@ def read_lines(stream: _Readable, *, timestamps: bool = False) -> Generator[LogL
 
 @dataclass(frozen=True, slots=True)
 class LogStyle:
-    """How lines are printed."""
+    """Options of `hivewire service logs` that control the prefix of each line."""
 
     raw: bool = False
     task_ids: bool = True
@@ -82,7 +85,14 @@ class LogStyle:
 
 
 def print_logs(daemon: Client, path: str, query: dict[str, str], style: LogStyle) -> None:
-    """Print the log stream at `path`, each line with its task and node."""
+    """Stream logs from the daemon and print each line with its task and node name.
+
+    Args:
+        daemon: Client for a manager.
+        path: API path of a service's or task's logs.
+        query: Query parameters of the logs request.
+        style: Format of the line prefix.
+    """
     names = _Names(daemon, style)
     timestamps = "timestamps" in query
     with daemon.stream(path, {**query, "details": "1"}) as response:
@@ -94,7 +104,7 @@ def print_logs(daemon: Client, path: str, query: dict[str, str], style: LogStyle
 
 
 class _Names:
-    """`web.1.abcdef@n1` for the ids in a line's details; asks the daemon once for each."""
+    """Resolves task and node IDs to a prefix such as `web.1.abcdef@n1`, with a cache."""
 
     def __init__(self, daemon: Client, style: LogStyle) -> None:
         self._daemon = daemon

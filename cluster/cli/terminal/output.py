@@ -1,4 +1,7 @@
-"""Lists and objects on the terminal: tables, JSON, templates, ids only (pure but for echo)."""
+"""Prints lists and objects as tables, JSON, templates or bare IDs.
+
+Piped output is plain text in Docker's format. On a terminal, `console` draws the default tables.
+"""
 
 from __future__ import annotations
 
@@ -32,10 +35,10 @@ DrawBars = Callable[[Sequence[Bar]], None]
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """Rows with named fields, and which of them a plain table shows, under which header."""
+    """The rows of a list command, and the columns that its default table shows."""
 
     headers: Mapping[str, str]
-    """Field -> header, in order."""
+    """Header of each default column, keyed by field name, in display order."""
     rows: Sequence[Row]
 
 
@@ -67,7 +70,16 @@ def progress_display(*, quiet: bool = False) -> AbstractContextManager[DrawBars 
 
 
 def show(table: Table, style: str, *, quiet: bool = False) -> None:
-    """Print a list in the style that `--format` and `--quiet` ask for."""
+    """Print the rows of a list command.
+
+    Args:
+        table: Rows and default columns.
+        style: Value of `--format`: empty, `table`, `json`, `table TEMPLATE`, or a template.
+        quiet: Print only IDs, unless `style` is JSON or a template.
+
+    Raises:
+        click.UsageError: If the template is invalid.
+    """
     template.check(style)
     if quiet and style in ("", "table"):
         for row in table.rows:
@@ -99,7 +111,7 @@ def show(table: Table, style: str, *, quiet: bool = False) -> None:
 
 
 def show_objects(objects: Sequence[JsonObject], style: str) -> None:
-    """Print whole objects, as `inspect` does."""
+    """Print API objects for an `inspect` command, as JSON or with the template in `style`."""
     template.check(style)
     if style in ("", "json"):
         indent = None if style == "json" else 4
@@ -121,19 +133,24 @@ def _print_aligned(lines: Sequence[Sequence[str]]) -> None:
 
 
 def short(identifier: str, *, full: bool = False) -> str:
-    """Return an id as lists show it."""
+    """Truncate an ID to 12 characters, unless `full` is true."""
     return identifier if full else identifier[:ID_LENGTH_SHORT]
 
 
 def image_name(image: str, *, full: bool = False) -> str:
-    """Return an image as lists show it: without its digest, if it has a tag."""
+    """Return an image reference without its digest, unless it has no tag or `full` is true."""
     name = image.partition("@")[0]
     has_tag = ":" in name.rpartition("/")[2]
     return name if has_tag and not full else image
 
 
 def ago(timestamp: str, now: datetime | None = None) -> str:
-    """Return how long ago an RFC 3339 time was, in Docker's words; empty if it is none."""
+    """Format the age of an RFC 3339 UTC timestamp as Docker does, such as `3 hours ago`.
+
+    Args:
+        timestamp: Time to format. If it is invalid, the result is empty.
+        now: Current wall-clock time. Defaults to the system clock.
+    """
     try:
         then = datetime.fromisoformat(timestamp[:19]).replace(tzinfo=UTC)
     except ValueError:
@@ -142,5 +159,5 @@ def ago(timestamp: str, now: datetime | None = None) -> str:
 
 
 def time_fields(name: str, timestamp: str) -> dict[str, str]:
-    """Return the fields of an RFC 3339 time: `name` for people, `nameAt` for scripts."""
+    """Return two row fields for a timestamp: its age as `name`, and its raw value as `nameAt`."""
     return {name: ago(timestamp), f"{name}At": timestamp}

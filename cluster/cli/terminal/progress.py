@@ -1,4 +1,4 @@
-"""Waiting until a service is as wished, with docker's words."""
+"""Waits for a service to converge, and reports progress with Docker's messages."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
 
 POLL_PERIOD_S = 0.2
-"""Docker's own pace."""
+"""Interval between status requests, the same as in the Docker CLI."""
 MONITOR_S = 5.0
-"""How long all tasks must run, when the service does not say."""
+"""Time for which all tasks must be stable, if the service sets no update monitor period."""
 SLOTS_SHOWN_MAX = 20
-"""Services with more tasks show only their sum."""
+"""Limit on individually displayed tasks. Larger services show only the overall progress."""
 
 PERIOD_S_MIN = 60.0
-"""A service that starts its tasks so long after the last one's end runs now and then."""
+"""Restart delay at or above which a service is treated as a periodic job."""
 
 FAILED = ("failed", "rejected")
 _PAUSED = ("paused", "rollback_paused")
@@ -32,22 +32,22 @@ _STEPS = (*_PENDING, "running", "complete")
 
 @dataclass(frozen=True, slots=True)
 class ServiceProgress:
-    """How far a service is."""
+    """Snapshot of a service's progress toward its desired state."""
 
     running: int
-    """Tasks that do what they should: they run, or have ended as they were meant to."""
+    """Number of tasks that are running, or that have completed if completion is expected."""
     desired: int
     slots: Mapping[str, str]
-    """Slot (or node) -> what its newest task does, for people."""
+    """State or error of each slot's newest task, keyed by slot number (node ID if global)."""
 
     is_job: bool = False
-    """Then `running` counts the tasks that have completed."""
+    """Whether the service is a job, for which `running` counts only completed tasks."""
     failure: str = ""
-    """Why a task failed after which no other follows; empty: none did."""
+    """Error of a failed task that will not be restarted, or an empty string."""
 
     @property
     def is_converged(self) -> bool:
-        """Return whether everything wished for runs."""
+        """Whether the desired number of tasks is running or has completed."""
         return self.running >= self.desired
 
 
@@ -57,10 +57,14 @@ def status_of(
     nodes: Mapping[str, str],
     outdated: Iterable[JsonObject] = (),
 ) -> ServiceProgress:
-    """Return how far a service is (pure).
+    """Compute a service's progress from Engine API objects (pure).
 
-    `nodes`: id -> state. A task on a node that is down does not count.
-    `outdated`: tasks of an earlier spec. While they go on, a global service's update does, too.
+    Args:
+        service: The service.
+        tasks: Its tasks that have the current spec.
+        nodes: State of each node, keyed by ID. Tasks on nodes that are down are not counted.
+        outdated: Its tasks with an earlier spec. A global service has not converged while any of
+            them is active.
     """
     newest: dict[str, JsonObject] = {}
     failures: Counter[str] = Counter()
@@ -92,15 +96,15 @@ def status_of(
 
 
 def is_job(service: JsonObject) -> bool:
-    """Return whether a service's tasks are meant to complete."""
+    """Return whether a service is a replicated or global job."""
     return bool({"ReplicatedJob", "GlobalJob"} & service.fields("Spec.Mode").keys())
 
 
 def is_completion_expected(service: JsonObject) -> bool:
-    """Return whether a task that has ended well is no reason to wait for another one.
+    """Return whether a task that exits with code 0 counts as converged.
 
-    So it is when none follows, and when the next is due much later: such a service runs now and
-    then.
+    This applies to jobs, to services that do not restart such a task, and to periodic services
+    whose restart delay is at least `PERIOD_S_MIN`.
     """
     policy = service.at("Spec.TaskTemplate.RestartPolicy")
     is_last = policy.text("Condition") in ("none", "on-failure")
@@ -108,7 +112,7 @@ def is_completion_expected(service: JsonObject) -> bool:
 
 
 def _failures_max(service: JsonObject) -> int:
-    """Return after how many failures in a slot no other task follows; 0: one always may."""
+    """Return the number of failures after which a slot is not restarted, or 0 if unlimited."""
     policy = service.at("Spec.TaskTemplate.RestartPolicy")
     if policy.text("Condition") == "none":
         return 1
@@ -117,10 +121,10 @@ def _failures_max(service: JsonObject) -> int:
 
 
 def _desired_count(service: JsonObject, used: set[str]) -> int:
-    """Return how many tasks there should be; `used`: the slots that have some."""
+    """Return the desired number of tasks. A global service needs one for each `used` slot."""
     mode = service.at("Spec.Mode")
     if {"Global", "GlobalJob"} & mode.fields().keys():
-        return len(used) or 1  # not scheduled yet: unknown, but not nothing
+        return len(used) or 1  # before scheduling, the count is unknown but is not zero
     return mode.number(
         "ReplicatedJob.TotalCompletions" if is_job(service) else "Replicated.Replicas"
     )
@@ -133,7 +137,13 @@ def _slot(task: JsonObject) -> str:
 def outdated_tasks(
     daemon: Client, services: Iterable[JsonObject], filters: Mapping[str, list[str]]
 ) -> list[JsonObject]:
-    """Return the tasks of an earlier spec, if a global service is among those asked about."""
+    """Fetch the tasks that have an earlier spec, which only global services need.
+
+    Args:
+        daemon: Client for a manager.
+        services: Services being waited for. If none is global, the result is empty.
+        filters: Engine API task filters that select these services.
+    """
     if not any("Global" in service.fields("Spec.Mode") for service in services):
         return []
     return daemon.get("/tasks", {"filters": {**filters, "_up-to-date": ["false"]}}).items()
@@ -142,12 +152,19 @@ def outdated_tasks(
 def wait_until_converged(
     daemon: Client, service_id: str, *, quiet: bool, is_rollback: bool = False
 ) -> None:
-    """Print the progress until all tasks have run for the monitoring time.
+    """Display progress until a service has converged and been stable for its monitor period.
 
-    Ctrl-C ends the waiting, not what is waited for. is_rollback: the user asked for one.
+    Ctrl-C stops waiting, but the operation continues.
+
+    Args:
+        daemon: Client for a manager.
+        service_id: Service to wait for.
+        quiet: Print no progress.
+        is_rollback: The user requested a rollback, so a rollback is not a failure.
 
     Raises:
-        Failure: the service will not become as wished; says why.
+        CliError: If the update is paused or rolled back, or a task fails permanently.
+        SystemExit: On Ctrl-C.
     """
     stopped = _PAUSED if is_rollback else (*_PAUSED, *_ROLLED_BACK)
     try:
@@ -184,7 +201,7 @@ def _wait(
         if service.text("UpdateStatus.State") in stopped:
             raise CliError(f"service {service.text('UpdateStatus.Message')}")
         if status.failure:
-            raise CliError(f"a task failed, and no other follows: {status.failure}")
+            raise CliError(f"a task failed and will not be restarted: {status.failure}")
         monitor_s = (
             0.0 if status.is_job else service.number("Spec.UpdateConfig.Monitor") / 1e9 or MONITOR_S
         )

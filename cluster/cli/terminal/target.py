@@ -1,4 +1,4 @@
-"""Finds the container that a user means: by a service, a slot (`web.2`), a task, or its name."""
+"""Resolves a service name, slot (`web.2`), task ID or container name to a container."""
 
 from __future__ import annotations
 
@@ -12,32 +12,40 @@ from cluster.model.ids import ID_LENGTH
 
 
 def container_path(daemon: Client, name: str) -> str:
-    """Return the API's path of that container; of a service, that of its first running replica.
+    """Return the API path (`/containers/ID`) of a service, slot, task or container.
+
+    A service resolves to its first running replica.
 
     Raises:
-        Failure: there is none.
+        CliError: If `name` is unknown or its task is not running.
     """
     try:
         task = find_task(daemon, name)
-    except ApiError as error:  # a worker, or no leader: the node still knows its own containers
+    except ApiError as error:  # on a worker or without a leader, search the local containers
         if error.status != HTTPStatus.SERVICE_UNAVAILABLE:
             raise
         query = {"filters": {"label": [f"com.docker.swarm.service.name={name}"]}}
         found = daemon.get("/containers/json", query).items()
         with suppress(ApiError):
             return _path(daemon, found[0].text("Id") if found else name)
-        raise CliError(f"{name} does not run on this node. {error.reason}") from None
+        raise CliError(f"{name} is not running on this node. {error.reason}") from None
     if task is None:
         return _path(daemon, name)
     if (state := task.text("Status.State")) != "running":
-        raise CliError(f"{name} is not running, but {state}: `hivewire service ps` says why")
+        raise CliError(f"{name} is not running (state: {state}): see `hivewire service ps`")
     return f"/containers/{task.text('Status.ContainerStatus.ContainerID')}"
 
 
 def find_task(daemon: Client, name: str) -> JsonObject | None:
-    """Return the task of a service, `service.slot` or task id: one that runs, else the latest."""
+    """Return the task for a service name, `service.slot` or task ID, or None if it is unknown.
+
+    Running tasks are preferred, then the lowest slot, then the newest task.
+
+    Raises:
+        CliError: If the service exists but has no matching task.
+    """
     service, _, slot = name.rpartition(".")
-    is_slot = slot.isdecimal() or len(slot) == ID_LENGTH  # of a global service: a node's id
+    is_slot = slot.isdecimal() or len(slot) == ID_LENGTH  # a global service's slot is a node ID
     service, slot = (service, slot) if service and is_slot else (name, "")
     found = _get(daemon, f"/services/{segment(service)}")
     if found is None:
@@ -45,7 +53,7 @@ def find_task(daemon: Client, name: str) -> JsonObject | None:
     tasks = daemon.get("/tasks", {"filters": {"service": [found.text("ID")]}}).items()
     tasks = [it for it in tasks if slot in ("", str(it.number("Slot") or it.text("NodeID")))]
     if not tasks:
-        raise CliError(f"{name} has no task: `hivewire service ps {service}` lists them")
+        raise CliError(f"{name} has no task: see `hivewire service ps {service}`")
     return max(tasks, key=_rank)
 
 

@@ -1,4 +1,4 @@
-"""Values as people type them: durations, sizes, ports, `key=value` (pure)."""
+"""Parses option values: durations, sizes, addresses, ports, mounts and `key=value` pairs (pure)."""
 
 from __future__ import annotations
 
@@ -36,43 +36,49 @@ def _parse_option(parse: Callable[[str], int], text: str) -> int:
 
 
 def host_and_port(text: str) -> tuple[str, int]:
-    """Return `host:port` (`[::1]:9323`) in two. Raises click.BadParameter."""
+    """Parse `HOST:PORT` or `[IPV6]:PORT` into (host, port).
+
+    Raises:
+        click.BadParameter: If the text is malformed or the port is out of range.
+    """
     host, _, port = text.rpartition(":")
     host = host.removeprefix("[").removesuffix("]") if host.startswith("[") else host
     is_port = port.isascii() and port.isdecimal() and 0 < int(port[:6]) <= PORT_MAX
     if not host or not is_port or (":" in host) is not text.startswith("["):
-        raise click.BadParameter(f"{text!r} is no address like 127.0.0.1:9323 or [::1]:9323")
+        raise click.BadParameter(
+            f"invalid address {text!r}: expected HOST:PORT, such as 127.0.0.1:9323 or [::1]:9323"
+        )
     return host, int(port)
 
 
 def key_values(texts: Iterable[str]) -> dict[str, str]:
-    """Return `key=value` texts as a dict; a key alone has the empty value."""
+    """Parse `key=value` strings into a dict. A key without `=` gets an empty value."""
     return {key: value for key, _, value in (text.partition("=") for text in texts)}
 
 
 def filters(texts: Sequence[str]) -> dict[str, list[str]]:
-    """Return `--filter key=value` options as the API takes them.
+    """Parse `--filter key=value` options into Engine API filters, with a list of values per key.
 
     Raises:
-        click.UsageError: one of them has no value.
+        click.UsageError: If a filter has no `=`.
     """
     wanted: dict[str, list[str]] = {}
     for text in texts:
         key, equals, value = text.partition("=")
         if not equals:
-            raise click.UsageError(f"invalid filter {text!r}: use --filter key=value")
+            raise click.UsageError(f"invalid filter {text!r}: expected KEY=VALUE")
         wanted.setdefault(key.strip(), []).append(value.strip())
     return wanted
 
 
 def ports(texts: Iterable[str]) -> list[dict[str, object]]:
-    """Return `--publish` options as the API takes them.
+    """Parse `--publish` options into Engine API port objects.
 
-    `[published:]target[/protocol]`, each a port or a range of the same length, or
-    `published=8080,target=80,protocol=tcp,mode=ingress`.
+    The short syntax is `[published:]target[/protocol]`, with single ports or ranges of equal
+    length. The long syntax is `published=8080,target=80,protocol=tcp,mode=ingress`.
 
     Raises:
-        click.UsageError: one of them is neither.
+        click.UsageError: If an option is malformed.
     """
     return [port for text in texts for port in _ports(text)]
 
@@ -84,8 +90,9 @@ def _ports(text: str) -> list[dict[str, object]]:
     published, _, target = numbers.rpartition(":")
     if ":" in published:
         raise click.UsageError(
-            f"invalid port {text!r}: services are published on every address of every node, not on "
-            f"one; use {published.rpartition(':')[2]}:{target}"
+            f"invalid port {text!r}: a host address is not supported, because services are "
+            "published "
+            f"on all addresses of every node; use {published.rpartition(':')[2]}:{target}"
         )
     targets = _range(target, text)
     publisheds = _range(published, text) if published else [0] * len(targets)
@@ -96,10 +103,10 @@ def _ports(text: str) -> list[dict[str, object]]:
 
 
 def mounts(texts: Iterable[str]) -> list[dict[str, object]]:
-    """Return `--mount` options as the API takes them: `type=volume,source=data,target=/data`.
+    """Parse `--mount` options such as `type=volume,source=data,target=/data` into API objects.
 
     Raises:
-        click.UsageError: one of them says something else.
+        click.UsageError: If an option has an unknown key or an invalid size.
     """
     return [_mount(text) for text in texts]
 
@@ -125,8 +132,9 @@ def _mount(text: str) -> dict[str, object]:
                 mount["TmpfsOptions"] = {"SizeBytes": size_bytes(value)}
             case _:
                 raise click.UsageError(
-                    f"invalid mount {text!r}: {name!r} is none of type, source, target, readonly, "
-                    "volume-nocopy, bind-propagation, tmpfs-size"
+                    f"invalid mount {text!r}: unknown key {name!r}; expected type, source, "
+                    "target, "
+                    "readonly, volume-nocopy, bind-propagation or tmpfs-size"
                 )
     return mount
 
@@ -142,7 +150,9 @@ def _long_port(text: str) -> dict[str, object]:
     options = key_values(text.split(","))
     unknown = set(options) - {"published", "target", "protocol", "mode"}
     if unknown or "target" not in options:
-        raise click.UsageError(f"invalid port {text!r}: use published=…,target=…,protocol=…,mode=…")
+        raise click.UsageError(
+            f"invalid port {text!r}: expected published=…,target=…,protocol=…,mode=…"
+        )
     published = _number(options["published"], text) if options.get("published") else 0
     return _port(
         _number(options["target"], text),
@@ -164,21 +174,21 @@ def _range(text: str, whole: str) -> list[int]:
     start = _number(first, whole)
     end = _number(last, whole) if dash else start
     if end < start:
-        raise click.UsageError(f"invalid port {whole!r}: the range runs backwards")
+        raise click.UsageError(f"invalid port {whole!r}: the range ends before it starts")
     return list(range(start, end + 1))
 
 
 def _number(text: str, whole: str) -> int:
     if not (text.isascii() and text.isdecimal()) or not 0 < int(text[:6]) <= PORT_MAX:
-        raise click.UsageError(f"invalid port {whole!r}: ports are numbers from 1 to {PORT_MAX}")
+        raise click.UsageError(f"invalid port {whole!r}: expected a number from 1 to {PORT_MAX}")
     return int(text)
 
 
 def networks(texts: Iterable[str]) -> list[dict[str, object]]:
-    """Return `--network` options as the API takes them: `name` or `name=…,alias=…`.
+    """Parse `--network` options, `NAME` or `name=NAME,alias=ALIAS`, into API network attachments.
 
     Raises:
-        click.UsageError: one of them is neither.
+        click.UsageError: If an option is malformed.
     """
     attachments: list[dict[str, object]] = []
     for text in texts:
@@ -189,17 +199,27 @@ def networks(texts: Iterable[str]) -> list[dict[str, object]]:
         names = [value for key, _, value in pairs if key == "name"]
         aliases = [value for key, _, value in pairs if key == "alias"]
         if len(names) != 1 or len(names) + len(aliases) != len(pairs):
-            raise click.UsageError(f"invalid network {text!r}: use name=…,alias=…")
+            raise click.UsageError(f"invalid network {text!r}: expected NAME or name=…,alias=…")
         attachments.append({"Target": names[0], "Aliases": aliases})
     return attachments
 
 
 def only_one(name: str, *, metavar: str, help: str) -> Callable[[_F], _F]:  # noqa: A002  (click's)
-    """Return an option that docker takes a list of, and we one: a second is refused, not lost."""
+    """Declare a click option that is repeatable in Docker, but is accepted only once here.
+
+    A second value is a usage error, whereas click would silently use the last one.
+
+    Args:
+        name: Option name, such as `--subnet`.
+        metavar: Placeholder for the value in the help.
+        help: Help text.
+    """
 
     def check(_: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> str:
         if len(values) > 1:
-            raise click.BadParameter("a network has one subnet: give it once", param=parameter)
+            raise click.BadParameter(
+                "can be given only once, because a network has one subnet", param=parameter
+            )
         return "".join(values)
 
     return click.option(name, multiple=True, metavar=metavar, help=help, callback=check)

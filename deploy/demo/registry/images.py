@@ -56,7 +56,11 @@ def missing_requirement() -> str:
 
 @functools.cache
 def base() -> Layer:
-    """Return the base layer: busybox with its applets, a few users, and the `serve` script."""
+    """Return the base layer: busybox with its applets, a few users, and the `serve` script.
+
+    Raises:
+        FileNotFoundError: If busybox is not installed.
+    """
     busybox = shutil.which("busybox")
     if busybox is None:
         raise FileNotFoundError(missing_requirement())

@@ -1,1 +1,1 @@
-"""The command line over an in-memory cluster."""
+"""Tests of the CLI against an in-memory cluster."""

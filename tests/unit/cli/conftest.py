@@ -1,4 +1,4 @@
-"""A daemon over an in-memory node, and the command line that talks to it."""
+"""Fixtures that run the CLI against an API server with an in-memory backend."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from tests.fakes.backend import MemoryBackend
 
 
 class Shell:
-    """Runs commands in this process, while the daemon answers in its event loop."""
+    """Runs CLI commands in a thread, while the API server runs in the test's event loop."""
 
     def __init__(self, socket: Path, backend: MemoryBackend) -> None:
         self.socket = socket
         self.backend = backend
 
     async def run(self, *arguments: str, code: int = 0, stdin: str = "") -> str:
-        """Return what the command printed, checked for its exit code."""
+        """Run a command, assert its exit code, and return its output."""
         result = await asyncio.to_thread(
             CliRunner().invoke, main, ["-H", f"unix://{self.socket}", *arguments], stdin
         )
@@ -40,7 +40,7 @@ def terminal_settings(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 async def outside(tmp_path: Path) -> AsyncGenerator[Shell]:
-    """Return a shell on a node in no cluster."""
+    """Return a shell for a node that is not in a swarm."""
     backend = MemoryBackend()
     async with serve(backend, tmp_path / "d.sock"):
         yield Shell(tmp_path / "d.sock", backend)
@@ -48,6 +48,6 @@ async def outside(tmp_path: Path) -> AsyncGenerator[Shell]:
 
 @pytest.fixture
 async def shell(outside: Shell) -> Shell:
-    """Return a shell on the manager of a cluster of one."""
+    """Return a shell for the manager of a single-node swarm."""
     await outside.run("swarm", "init")
     return outside

@@ -1,4 +1,4 @@
-"""Commands against a daemon: what they print, what they change, how they fail."""
+"""Output, effects and errors of CLI commands against an API server."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.fakes.backend import make_node
 from tests.unit.cli.conftest import Shell
 
 
-async def test_swarm(outside: Shell) -> None:
+async def test_swarm_commands_init_update_rotate_and_leave(outside: Shell) -> None:
     text = await outside.run("service", "ls", code=1)
     assert text.startswith("Error response from daemon: This node is not a swarm manager.")
     text = await outside.run("swarm", "init", "--task-history-limit", "2", "--advertise-addr", "lo")
@@ -53,7 +53,7 @@ async def test_swarm(outside: Shell) -> None:
     assert outside.backend.membership().state is LocalState.INACTIVE
 
 
-async def test_another_authority_for_certificates_needs_another_agreement(outside: Shell) -> None:
+async def test_changing_acme_directory_resets_terms_agreement(outside: Shell) -> None:
     await outside.run("swarm", "init", "--acme-directory", "https://a/dir", "--acme-agree")
     assert acme(outside) == Acme("https://a/dir", is_agreed=True)
     await outside.run("swarm", "update", "--acme-mail", "me@example.com")
@@ -95,7 +95,7 @@ async def test_join_reads_the_token_from_stdin(outside: Shell) -> None:
     assert (request.remote_addresses, request.token) == (("10.9.0.9",), "SWMTKN-1-x")
 
 
-async def test_service_create_with_every_option(shell: Shell) -> None:
+async def test_service_create_applies_every_option(shell: Shell) -> None:
     await shell.run("network", "create", "shop")
     await shell.run(
         "service", "create", "--detach", "--name", "web", "--replicas", "3", "--network",
@@ -133,17 +133,17 @@ async def test_service_create_with_every_option(shell: Shell) -> None:
     ]  # fmt: skip
 
 
-async def test_a_variable_without_a_value_has_the_callers(
+async def test_env_without_value_is_taken_from_client_environment(
     shell: Shell, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setenv("COLOUR", "red")
-    (tmp_path / "env").write_text("COLOUR\nSIZE=5\n")
+    monkeypatch.setenv("COLOR", "red")
+    (tmp_path / "env").write_text("COLOR\nSIZE=5\n")
     create = ("service", "create", "-d", "--name", "web", "--env-file", str(tmp_path / "env"))
     await shell.run(*create, "host", "sleep")
     monkeypatch.setenv("SHAPE", "round")
     await shell.run("service", "update", "-d", "--env-add", "SHAPE", "web")
     (service,) = shell.backend.snapshot().services.values()
-    assert dict(service.spec.task.environment) == {"COLOUR": "red", "SIZE": "5", "SHAPE": "round"}
+    assert dict(service.spec.task.environment) == {"COLOR": "red", "SIZE": "5", "SHAPE": "round"}
 
 
 async def test_service_create_detached_prints_the_id(shell: Shell) -> None:
@@ -164,11 +164,11 @@ async def test_service_create_detached_prints_the_id(shell: Shell) -> None:
     assert (made.mode, made.replicas, made.concurrency_max) == (ServiceMode.REPLICATED_JOB, 3, 3)
     assert made.task.mounts == (Mount(MountKind.VOLUME, "/data", "data", is_read_only=True),)
     assert "replicated job" in await shell.run("service", "ls")
-    text = await shell.run(*job, "--mount", "colour=red", "nginx", code=2)
-    assert "'colour' is none of type, source" in text
+    text = await shell.run(*job, "--mount", "color=red", "nginx", code=2)
+    assert "unknown key 'color'; expected type, source" in text
 
 
-async def test_service_update(shell: Shell) -> None:
+async def test_service_update_rollback_and_scale_change_the_spec(shell: Shell) -> None:
     await shell.run("network", "create", "a")
     await shell.run("network", "create", "b")
     await shell.run(
@@ -190,7 +190,7 @@ async def test_service_update(shell: Shell) -> None:
     assert [p.published_port for p in spec.ports] == [9090]
     text = await shell.run("service", "update", "-d", "--publish-rm", "9090", "web", code=2)
     assert "port 9090/tcp is not published" in text
-    assert "the port inside the task, which here is 90/tcp" in " ".join(text.split())
+    assert "expects a target port (this service has 90/tcp)" in " ".join(text.split())
     assert (spec.replicas, task.force_update) == (2, 1)
     assert task.placement.constraints == ("node.id!=x",)
     await shell.run("service", "rollback", "-d", "web")
@@ -201,7 +201,7 @@ async def test_service_update(shell: Shell) -> None:
     await shell.run("service", "scale", "-d", "web=x", code=2)
 
 
-async def test_inspect_ps_rm(shell: Shell) -> None:
+async def test_service_inspect_ps_and_rm_print_expected_output(shell: Shell) -> None:
     await shell.run("service", "create", "-d", "--name", "web", "host", "sleep")
     (value,) = json.loads(await shell.run("service", "inspect", "web"))
     assert value["Spec"]["Name"] == "web"
@@ -216,7 +216,7 @@ async def test_inspect_ps_rm(shell: Shell) -> None:
     assert text.splitlines() == ["web", "Error response from daemon: service nope not found"]
 
 
-async def test_logs(shell: Shell) -> None:
+async def test_logs_are_prefixed_with_task_and_node(shell: Shell) -> None:
     await shell.run("service", "create", "-d", "--name", "web", "host", "sleep")
     (task_id,) = (await shell.run("service", "ps", "-q", "web")).split()
     text = await shell.run("service", "logs", "web")
@@ -228,7 +228,7 @@ async def test_logs(shell: Shell) -> None:
     assert text == "no such task or service: nope\n"
 
 
-async def test_nodes(shell: Shell) -> None:
+async def test_node_commands_list_update_and_protect_managers(shell: Shell) -> None:
     text = await shell.run("node", "ls")
     assert text.splitlines()[1].split()[1:] == ["*", "n1", "Ready", "Active", "Leader", "1.0.0"]
     await shell.run("node", "update", "--availability", "drain", "--label-add", "a=b", "n1")
@@ -240,7 +240,7 @@ async def test_nodes(shell: Shell) -> None:
     assert "must be demoted" in await shell.run("node", "rm", "n1", code=1)
 
 
-async def test_networks(shell: Shell) -> None:
+async def test_network_commands_create_list_remove_and_prune(shell: Shell) -> None:
     await shell.run(
         "network", "create", "--subnet", "10.5.0.0/24", "--gateway", "10.5.0.9", "--label", "a=b",
         "--internal", "shop",
@@ -264,7 +264,7 @@ async def test_networks(shell: Shell) -> None:
     assert await shell.run("network", "prune", "-f") == "Deleted Networks:\nidle\n"
 
 
-async def test_doctor(outside: Shell) -> None:
+async def test_doctor_sorts_findings_and_fails_on_error(outside: Shell) -> None:
     outside.backend.findings = [
         Finding("n1", "firewall", Severity.ERROR, "ufw drops everything"),
         Finding("n1", "kernel", Severity.OK, "fine"),
@@ -284,7 +284,7 @@ async def test_doctor(outside: Shell) -> None:
     await outside.run("doctor")
 
 
-async def test_info_and_version(shell: Shell) -> None:
+async def test_info_and_version_describe_the_daemon(shell: Shell) -> None:
     text = await shell.run("info")
     assert "1, 1 of them managers" in text
     assert await shell.run("info", "--format", "{{.Swarm.LocalNodeState}}") == "active\n"
@@ -292,18 +292,18 @@ async def test_info_and_version(shell: Shell) -> None:
     assert await shell.run("version", "--format", "{{.Server.ApiVersion}}") == "1.51\n"
 
 
-def test_no_daemon(tmp_path: Path) -> None:
+def test_command_exits_125_without_daemon(tmp_path: Path) -> None:
     result = CliRunner().invoke(main, ["-H", f"unix://{tmp_path}/none.sock", "service", "ls"])
     assert result.exit_code == EXIT_UNREACHABLE
     assert "Is the daemon running?" in result.output
 
 
 @pytest.mark.parametrize("arguments", [["-H", "ssh://x:1", "info"], ["-H", "nonsense", "info"]])
-async def test_other_hosts_are_refused(outside: Shell, arguments: list[str]) -> None:
-    assert "only unix:" in await outside.run(*arguments, code=1)
+async def test_unsupported_host_scheme_is_rejected(outside: Shell, arguments: list[str]) -> None:
+    assert "expected unix:" in await outside.run(*arguments, code=1)
 
 
-async def test_volumes(outside: Shell, tmp_path: Path) -> None:
+async def test_volume_commands_create_list_prune_and_remove(outside: Shell, tmp_path: Path) -> None:
     store = outside.backend.volumes = VolumeStore(tmp_path, outside.backend.now)
     assert await outside.run("volume", "create", "db", "--label", "a=b") == "db\n"
     assert '"rexray" is not supported' in await outside.run(
@@ -320,7 +320,9 @@ async def test_volumes(outside: Shell, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["secret", "config"])
-async def test_secrets_and_configs(shell: Shell, tmp_path: Path, kind: str) -> None:
+async def test_secret_and_config_commands_create_update_and_remove(
+    shell: Shell, tmp_path: Path, kind: str
+) -> None:
     file = tmp_path / "file"
     file.write_bytes(b"hush\xff")
     first = await shell.run(kind, "create", "key", str(file), "-l", "a=b")
@@ -360,13 +362,13 @@ async def test_secrets_and_configs(shell: Shell, tmp_path: Path, kind: str) -> N
 
 
 async def targets(shell: Shell, kind: str) -> dict[str, str]:
-    """Return the ids of what the service `web` has, by target."""
+    """Return the IDs of the secrets or configs of the service `web`, keyed by target path."""
     (view,) = json.loads(await shell.run("service", "inspect", "web"))
     files = view["Spec"]["TaskTemplate"]["ContainerSpec"].get(f"{kind.title()}s", [])
     return {file["File"]["Name"]: file[f"{kind.title()}ID"] for file in files}
 
 
-async def test_no_grace_for_expired_certificates_outlasts_other_updates(shell: Shell) -> None:
+async def test_zero_renewal_grace_survives_other_updates(shell: Shell) -> None:
     await shell.run("swarm", "update", "--cert-renewal-grace", "0")
     await shell.run("swarm", "update", "--cert-expiry", "2h")
     cluster = shell.backend.snapshot().cluster

@@ -1,4 +1,4 @@
-"""Commands start fast because they import little, and every group is documented."""
+"""Commands avoid slow imports, and every command, argument and option has help."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SLOW = ("aiohttp", "asyncio", "msgspec", "cryptography", "rich", "pyroute2", "cl
         ("cluster.cli.commands.stack", (*SLOW, "yaml", "cluster.compose")),
     ],
 )
-def test_start_imports_only_what_is_needed_at_once(module: str, unneeded: tuple[str, ...]) -> None:
+def test_command_module_avoids_slow_imports(module: str, unneeded: tuple[str, ...]) -> None:
     program = (
         f"import sys; from cluster.cli.main import main; import {module};"
         f"print([m for m in {unneeded!r} if m in sys.modules])"
@@ -34,20 +34,21 @@ def test_start_imports_only_what_is_needed_at_once(module: str, unneeded: tuple[
     assert result.stdout.strip() == "[]"
 
 
-@pytest.mark.parametrize("name", ["config", "daemon", "events", "info", "network", "node",
-                                  "secret", "service", "stack", "swarm", "task",
-                                  "version"])  # fmt: skip
+@pytest.mark.parametrize("name", main.list_commands(click.Context(main)))
 def test_every_command_has_help(name: str) -> None:
     result = CliRunner().invoke(main, [name, "--help"])
     assert result.exit_code == 0
     command = main.get_command(click.Context(main), name)
     assert command is not None
+    assert command.help
+    assert command.help.splitlines()[0] in CliRunner().invoke(main, ["--help"]).output
     subcommands = command.commands.values() if isinstance(command, click.Group) else [command]
     for subcommand in subcommands:
         assert subcommand.help
+        assert [it.name for it in subcommand.params if not getattr(it, "help", "")] == []
 
 
-def test_help_and_usage_errors() -> None:
+def test_help_lists_exit_codes_and_usage_errors_exit_2() -> None:
     assert "Exit codes" in CliRunner().invoke(main, ["--help"]).output
     assert CliRunner().invoke(main, ["nonsense"]).exit_code == 2
     assert CliRunner().invoke(main, ["service", "create"]).exit_code == 2

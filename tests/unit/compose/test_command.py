@@ -101,7 +101,7 @@ networks:
     assert [line.partition(": ")[0] for line in lines[:-1]] == [
         "stack.yml:8", "stack.yml:7", "stack.yml:4", "stack.yml:5",
     ]  # fmt: skip
-    assert "network theirs is external, but there is none: create it first" in lines[0]
+    assert "external network theirs does not exist: create it first" in lines[0]
     assert lines[-1] == "Nothing was changed."
     assert "ours" not in await shell.run("network", "ls", "--format", "{{.Name}}")
 
@@ -132,7 +132,7 @@ async def test_why_a_stack_does_not_come_up(shell: Shell, here: Path) -> None:
     (here / "stack.yml").write_text("services: {a: {image: host, command: gone}}")
     shell.backend.rejection = "no such command: gone"
     output = await shell.run("stack", "deploy", "x", code=1)
-    assert "x_a does not come up (0 of 1 run): no such command: gone" in output
+    assert "x_a failed to start (0 of 1 running): no such command: gone" in output
 
 
 async def test_a_release_that_was_rolled_back_is_no_success(shell: Shell, here: Path) -> None:
@@ -143,7 +143,7 @@ async def test_a_release_that_was_rolled_back_is_no_success(shell: Shell, here: 
     await shell.backend.commit([PutService(replace(service, update_status=rolled_back))])
 
     daemon = Client(f"unix://{shell.socket}")
-    with pytest.raises(CliError, match=r"x_a does not come up.*the update was rolled back"):
+    with pytest.raises(CliError, match=r"x_a failed to start.*the update was rolled back"):
         await asyncio.to_thread(progress.wait_until_up, daemon, "x", frozenset[str](), quiet=True)
     assert "running" in await shell.run("stack", "deploy", "x")  # that was an earlier deployment
 

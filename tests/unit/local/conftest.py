@@ -1,4 +1,4 @@
-"""Directories of local clusters."""
+"""Fixtures for the directories of local clusters."""
 
 from __future__ import annotations
 
@@ -9,5 +9,5 @@ import pytest
 
 @pytest.fixture
 def tmp_path(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a path short enough for unix sockets, however long the test's and the user's name."""
+    """Return a directory whose path is short enough for Unix sockets."""
     return tmp_path_factory.mktemp("t")

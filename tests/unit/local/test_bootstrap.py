@@ -1,4 +1,4 @@
-"""The supervisor of a local cluster follows its published ports."""
+"""Tracking of published ports by the supervisor of a local cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where the nodes of local clusters answer."""
+"""Addresses, files and network reservations of local clusters."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ from cluster.local.layout import (
 from cluster.model.errors import InvalidArgumentError, UnavailableError
 
 
-def test_a_layout_is_read_back(tmp_path: Path) -> None:
+def test_layout_round_trips_through_its_file(tmp_path: Path) -> None:
     layout = replace(make_layout(tmp_path / "x", 1, 1), host_network=3, is_host_writable=True)
     save(layout)
     assert load(tmp_path / "x") == layout
     assert [n.host_address for n in layout.nodes] == ["127.0.3.101", "127.0.3.102"]
 
 
-def test_a_layout_of_an_older_version(tmp_path: Path) -> None:
+def test_layout_without_optional_fields_uses_defaults(tmp_path: Path) -> None:
     (tmp_path / "local.json").write_text('{"managers":1,"workers":0}')
     assert load(tmp_path).nodes[0].host_address == "127.0.0.101"
 
 
-def test_why_a_daemon_gave_up_is_read_from_its_log(tmp_path: Path) -> None:
+def test_fatal_error_is_read_from_last_log_line(tmp_path: Path) -> None:
     layout = make_layout(tmp_path, 1, 0)
     (node,) = layout.nodes
     assert fatal_error(layout, node) == ""
@@ -47,23 +47,23 @@ def test_why_a_daemon_gave_up_is_read_from_its_log(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"managers":"x"}'])
-def test_a_broken_layout_is_none(tmp_path: Path, text: str) -> None:
+def test_corrupt_layout_is_reported_as_no_cluster(tmp_path: Path, text: str) -> None:
     (tmp_path / "local.json").write_text(text)
     with pytest.raises(InvalidArgumentError, match="no local cluster"):
         load(tmp_path)
 
 
-def test_advice_names_the_cluster_that_it_is_about(tmp_path: Path) -> None:
+def test_suggested_commands_include_the_cluster_directory(tmp_path: Path) -> None:
     other = tmp_path / "it's another"
     with pytest.raises(InvalidArgumentError) as none:
         load(other)
     assert shlex.split(str(none.value).split("`")[-2])[-2:] == ["--dir", str(other)]
-    with pytest.raises(UnavailableError, match=f"`hivewire local down --dir {tmp_path}` clears"):
+    with pytest.raises(UnavailableError, match=f"`hivewire local down --dir {tmp_path}` to clean"):
         send_request(make_layout(tmp_path, 1, 0).control_socket, ControlRequest(do="status"))
     assert command_for("down", default_directory()) == "`hivewire local down`"
 
 
-def test_a_network_has_one_holder() -> None:
+def test_host_network_reservation_is_exclusive() -> None:
     first, holder = reserve_network()
     with holder:
         second, other = reserve_network()
@@ -71,5 +71,5 @@ def test_a_network_has_one_holder() -> None:
         assert second > first
 
 
-def test_many_nodes_on_few_cores_are_patient() -> None:
+def test_profile_is_lan_with_many_nodes_per_core() -> None:
     assert [profile(nodes, cores=2) for nodes in (5, 16, 17)] == ["local", "local", "lan"]

@@ -1,4 +1,4 @@
-"""What a local cluster refuses before anything is started."""
+"""Directory validation and cleanup when a local cluster starts and stops."""
 
 from __future__ import annotations
 
@@ -20,23 +20,23 @@ from tests.prerequisites import LOCAL_CLUSTER, OTHER_USERS, requires
 pytestmark = requires(LOCAL_CLUSTER)
 
 
-def test_a_directory_with_others_files_is_refused(tmp_path: Path) -> None:
+def test_start_rejects_directory_with_unrelated_files(tmp_path: Path) -> None:
     (tmp_path / "mine.txt").touch()
     with pytest.raises(
-        InvalidArgumentError, match="is not empty, and `hivewire local down` deletes all"
+        InvalidArgumentError, match="is not empty, and `hivewire local down` would delete"
     ):
         start(tmp_path, 1, 0, progress=lambda _: None)
     assert [path.name for path in tmp_path.iterdir()] == ["mine.txt"]
 
 
-def test_a_directory_that_others_may_write_to_is_refused(tmp_path: Path) -> None:
+def test_start_rejects_world_writable_directory(tmp_path: Path) -> None:
     tmp_path.chmod(0o777)
-    with pytest.raises(InvalidArgumentError, match="all users may write to"):
+    with pytest.raises(InvalidArgumentError, match="is writable by all users"):
         start(tmp_path, 1, 0, progress=lambda _: None)
 
 
 @requires(OTHER_USERS)
-def test_links_of_another_user_lead_nowhere(tmp_path: Path) -> None:
+def test_start_rejects_symlinks_of_another_user(tmp_path: Path) -> None:
     directory, target = tmp_path / "hive", tmp_path / "target"
     directory.mkdir()
     for name in ("supervisor.log", "m1.log"):
@@ -47,7 +47,7 @@ def test_links_of_another_user_lead_nowhere(tmp_path: Path) -> None:
     assert not target.exists()
 
 
-def test_up_says_that_it_deletes_what_ended(
+def test_start_reports_deletion_of_stopped_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory, programs = tmp_path / "hive", tmp_path / "bin"
@@ -60,13 +60,13 @@ def test_up_says_that_it_deletes_what_ended(
     steps: list[str] = []
     with pytest.raises(FileNotFoundError):
         start(directory, 1, 0, progress=steps.append)
-    assert steps == [f"deleting the cluster that ended in {directory}, and its services"]
+    assert steps == [f"deleting the stopped cluster in {directory}, including its services"]
     assert not (directory / "m1").exists()
 
 
 @pytest.fixture
-def ordinary_users_directory() -> Iterator[Path]:
-    """Make a directory outside of root's own, and be an ordinary user meanwhile."""
+def unprivileged_directory() -> Iterator[Path]:
+    """Yield a temporary directory, and run the test as an unprivileged user."""
     directory = Path(tempfile.mkdtemp(prefix="hw-"))
     if OTHER_USERS.is_met:
         os.chown(directory, 65534, 65534)
@@ -76,23 +76,23 @@ def ordinary_users_directory() -> Iterator[Path]:
     shutil.rmtree(directory, ignore_errors=True)
 
 
-def test_down_deletes_what_tasks_closed(ordinary_users_directory: Path) -> None:
-    layout = make_layout(ordinary_users_directory / "hive", 1, 0)
+def test_stop_deletes_directories_without_permissions(unprivileged_directory: Path) -> None:
+    layout = make_layout(unprivileged_directory / "hive", 1, 0)
     save(layout)
     work = layout.tasks(layout.nodes[0]) / "task/layer/work/work"
     (work / "incompat/volatile").mkdir(parents=True)
     (work / "incompat").chmod(0o500)
-    work.chmod(0)  # as the kernel makes it
+    work.chmod(0)  # overlayfs creates it with this mode
     stop(layout)
     assert not layout.directory.exists()
 
 
-def test_a_path_with_blanks_is_refused() -> None:
-    with pytest.raises(InvalidArgumentError, match="must not contain blanks"):
+def test_start_rejects_path_with_whitespace() -> None:
+    with pytest.raises(InvalidArgumentError, match="must not contain whitespace"):
         start(Path("/no where"), 1, 0, progress=lambda _: None)
 
 
-def test_a_directory_that_cannot_be_made_is_one_line() -> None:
+def test_up_prints_one_line_when_directory_cannot_be_created() -> None:
     result = CliRunner().invoke(main, ["local", "up", "--dir", "/proc/none"])
     assert result.exit_code == 1
     assert result.output == "Error: /proc/none: No such file or directory\n"

@@ -1,4 +1,4 @@
-"""`local up` on a machine that cannot run a cluster."""
+"""`hivewire local up` on a host that cannot run a cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A local cluster that cannot run a task says so before it is called ready."""
+"""The smoke test fails if a local cluster cannot run a task."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from cluster.model.errors import ClusterError
 from tests.fakes.backend import MemoryBackend
 
 
-async def test_the_tasks_own_words_are_the_reason(tmp_path: Path) -> None:
+async def test_smoke_test_error_includes_the_task_error(tmp_path: Path) -> None:
     layout = make_layout(tmp_path, 1, 0)
     (manager,) = layout.nodes
     layout.data_root(manager).mkdir()
@@ -23,5 +23,7 @@ async def test_the_tasks_own_words_are_the_reason(tmp_path: Path) -> None:
     await backend.swarm_init(InitRequest())
     backend.rejection = "mount /proc: Operation not permitted"
     async with serve(backend, layout.socket(manager)):
-        with pytest.raises(ClusterError, match=r"no task can run here: mount /proc: Operation"):
+        with pytest.raises(
+            ClusterError, match=r"failed to run a test task: mount /proc: Operation"
+        ):
             await run_smoke_test(LocalCluster(layout), manager)

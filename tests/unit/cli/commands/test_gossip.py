@@ -1,4 +1,4 @@
-"""`hivewire gossip`: tables that people can read, templates, JSON."""
+"""Table, template and JSON output of `hivewire gossip`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.unit.cli.conftest import Shell
 
 @pytest.fixture
 def node(outside: Shell) -> Shell:
-    """Return a shell on a node that gossips; no manager answers."""
+    """Return a shell for a node that has gossip state but no manager."""
     outside.backend.local_gossip = LOCAL
     return outside
 
@@ -22,7 +22,7 @@ def table(text: str) -> list[list[str]]:
     return [re.split(r" {2,}", line) for line in text.splitlines()]
 
 
-async def test_members(node: Shell) -> None:
+async def test_members_lists_state_source_and_rtt(node: Shell) -> None:
     lines = table(await node.run("gossip", "members"))
     assert lines[0] == ["NODE", "STATE", "SINCE", "FROM", "ADDRESS", "RTT"]
     assert [line[0] for line in lines[1:]] == ["m1 *", "c", "d", "e", "w1"]
@@ -34,7 +34,7 @@ async def test_members(node: Shell) -> None:
     assert [line[5] for line in lines[1:]] == ["-", "-", "0.40ms", "-", "1.23ms"]
 
 
-async def test_round_trips_shortest_first(node: Shell) -> None:
+async def test_rtt_sorts_shortest_first(node: Shell) -> None:
     lines = table(await node.run("gossip", "rtt"))
     assert lines[0] == ["NODE", "RTT", "PATH", "STATE", "ADDRESS"]
     assert [line[:3] for line in lines[1:]] == [
@@ -42,7 +42,7 @@ async def test_round_trips_shortest_first(node: Shell) -> None:
     ]  # fmt: skip
 
 
-async def test_tables(node: Shell) -> None:
+async def test_tables_lists_one_row_per_owner(node: Shell) -> None:
     lines = table(await node.run("gossip", "tables"))
     assert lines[0] == [
         "TABLE",
@@ -58,7 +58,7 @@ async def test_tables(node: Shell) -> None:
     assert lines[3][:7] == ["shop", "w1", "4", "2", "1", "321B", "Yes"]
 
 
-async def test_records_of_a_table(node: Shell) -> None:
+async def test_tables_lists_records_when_given_a_table(node: Shell) -> None:
     lines = table(await node.run("gossip", "tables", "shop"))
     assert lines[0] == ["OWNER", "KEY", "VERSION", "STATE", "SIZE", "WRITTEN"]
     assert [line[:4] for line in lines[1:]] == [
@@ -67,7 +67,7 @@ async def test_records_of_a_table(node: Shell) -> None:
     assert "gossip table 'nope' not found" in await node.run("gossip", "tables", "nope", code=1)
 
 
-async def test_templates_and_json(node: Shell) -> None:
+async def test_gossip_commands_support_templates_and_json(node: Shell) -> None:
     assert await node.run("gossip", "members", "--format", "{{.Node}} {{.State}}") == (
         "m1 * Alive\nc Suspect (dead in less than a second)\nd Alive (relay only)\ne Left\n"
         "w1 Alive\n"
@@ -84,7 +84,7 @@ async def test_templates_and_json(node: Shell) -> None:
     await node.run("gossip", "rtt", "--format", "{{.Nope}}", code=2)
 
 
-async def test_in_no_cluster(outside: Shell) -> None:
+async def test_gossip_commands_fail_outside_a_swarm(outside: Shell) -> None:
     for command in ("members", "tables", "rtt"):
         text = await outside.run("gossip", command, code=1)
         assert "This node is not part of a swarm" in text

@@ -1,4 +1,4 @@
-"""`hivewire image`, over a registry on loopback."""
+"""`hivewire image` against a registry on loopback."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from tests.unit.cli.conftest import Shell
 pytestmark = requires(IMAGES)
 
 
-async def test_images(outside: Shell, image_store: ImageStore) -> None:
+async def test_image_commands_pull_list_inspect_and_remove(
+    outside: Shell, image_store: ImageStore
+) -> None:
     outside.backend.images = image_store
     pulled = await outside.run("image", "pull", "nginx:1.27")
     assert pulled.startswith("1.27: Pulling from library/nginx\n")

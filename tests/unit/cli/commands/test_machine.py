@@ -1,4 +1,4 @@
-"""`hivewire machine` against a machine that lies about its node ID."""
+"""`hivewire machine` against a host that reports a false node ID."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ OWN, VICTIM = NodeId("a" * 25), NodeId("b" * 25)
 async def claims(
     shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncGenerator[list[str]]:
-    """Lead SSH to the worker OWN. Yield the IDs that it claims in turn; the last one stays."""
+    """Route SSH to the worker OWN. Yield the IDs that it reports in turn; the last one repeats."""
     claimed: list[str] = []
 
     def attempt(_remote: RemoteShell, script: str, _stdin: bytes = b"") -> CommandResult:

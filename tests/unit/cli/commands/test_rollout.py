@@ -1,4 +1,4 @@
-"""`service rebalance`, and the labels that concern drains and updates."""
+"""`hivewire service rebalance`, and the labels that control drains and updates."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def test_invalid_duration_label_is_rejected(shell: Shell, label: str) -> N
         ("--mount src=data,dst=/d", "volume move", 1),
     ],
 )
-async def test_rebalance_says_why_nothing_moves(
+async def test_rebalance_explains_why_nothing_moves(
     shell: Shell, options: str, message: str, code: int
 ) -> None:
     await create(shell, options)

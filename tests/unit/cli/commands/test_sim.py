@@ -1,4 +1,4 @@
-"""`hivewire sim` plays every scenario, and says with which seed."""
+"""`hivewire sim` runs every scenario reproducibly."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ def _run(*arguments: str) -> str:
 
 
 @pytest.mark.parametrize("name", sorted(SCENARIOS))
-def test_every_scenario_is_played(name: str) -> None:
+def test_sim_runs_every_scenario(name: str) -> None:
     assert "seed 3, 5 nodes, trace " in _run(name, "--seed", "3", "--nodes", "5")
 
 
-def test_a_seed_gives_the_same_output() -> None:
+def test_sim_output_is_reproducible_with_same_seed() -> None:
     output = _run("death", "--nodes", "5")
 
     assert output == _run("death", "--nodes", "5")
@@ -40,7 +40,7 @@ def test_scenarios_are_listed() -> None:
         assert scenario.summary in listed
 
 
-def test_what_does_not_come_is_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sim_fails_when_scenario_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     never = Scenario("Waits in vain.", lambda net: [("comes", until(net, lambda: False))])
     monkeypatch.setitem(SCENARIOS, "death", never)
 
@@ -52,7 +52,7 @@ def test_what_does_not_come_is_a_failure(monkeypatch: pytest.MonkeyPatch) -> Non
 
 def test_interrupted_run_exits_with_130() -> None:
     command = [sys.executable, "-m", "cluster.cli.main", "sim", "update", "--nodes", "2000"]
-    # Whoever runs the tests in the background ignores Ctrl-C, and a child would inherit that.
+    # A background test run ignores SIGINT, and the child process would inherit that.
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
@@ -60,7 +60,7 @@ def test_interrupted_run_exits_with_130() -> None:
         signal.signal(signal.SIGINT, before)
     with process:
         assert process.stdout is not None
-        process.stdout.readline()  # it says what it will do, then it does it
+        process.stdout.readline()  # the summary is printed before the simulation starts
         process.send_signal(signal.SIGINT)
         _, errors = process.communicate(timeout=60)
 
@@ -68,7 +68,7 @@ def test_interrupted_run_exits_with_130() -> None:
     assert not errors
 
 
-def test_an_unknown_scenario_is_refused_with_the_known_ones() -> None:
+def test_unknown_scenario_is_rejected_with_valid_choices() -> None:
     result = CliRunner().invoke(main, ["sim", "nonsense"])
 
     assert result.exit_code == 2

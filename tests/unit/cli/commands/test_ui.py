@@ -1,4 +1,4 @@
-"""`hivewire ui` admits only its own page; `hivewire top` prints the same tables."""
+"""Authentication of `hivewire ui`, and the terminal handling of `hivewire top`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def links(shell: Shell) -> AsyncGenerator[list[str]]:
         server.shutdown()
 
 
-async def test_a_link_works_once_and_opens_only_the_page(links: list[str]) -> None:
+async def test_link_works_once_and_grants_only_dashboard_routes(links: list[str]) -> None:
     base, token = links[0].split("/#token=")
 
     async def status(call: str, token: str, body: bytes | None = None) -> int:
@@ -52,11 +52,11 @@ async def test_a_link_works_once_and_opens_only_the_page(links: list[str]) -> No
             assert await status("POST /actions", session, junk) == 400
 
 
-async def test_a_taken_port_is_named(shell: Shell, links: list[str]) -> None:
-    assert "cannot listen" in await shell.run("ui", "--port", str(URL(links[0]).port), code=1)
+async def test_ui_fails_when_port_is_in_use(shell: Shell, links: list[str]) -> None:
+    assert "failed to listen" in await shell.run("ui", "--port", str(URL(links[0]).port), code=1)
 
 
-async def test_top_outside_of_a_cluster_says_so(outside: Shell) -> None:
+async def test_top_shows_notice_outside_a_swarm(outside: Shell) -> None:
     assert "not in a cluster" in await outside.run("top")
 
 

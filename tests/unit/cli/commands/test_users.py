@@ -1,4 +1,4 @@
-"""The API over TCP: who gets in, and what each role may do."""
+"""Authentication and role-based authorization of the API over TCP."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.unit.free_port import free_port
 
 
 class Today(MemoryBackend):
-    """OpenSSL looks at the real clock."""
+    """Backend that follows the system clock, which OpenSSL uses to validate certificates."""
 
     ahead_s = 0.0
 
@@ -68,7 +68,7 @@ async def test_users_are_listed_and_their_files_private(site: Site) -> None:
     assert not (site.home / "2").exists()
 
 
-async def test_a_reader_sees_no_passwords(site: Site) -> None:
+async def test_read_only_user_sees_no_credentials(site: Site) -> None:
     await site.shell.run("service", "create", "-d", "-e", "KEY=hunter2", "host", "true")
     assert "hunter2" in await site.get("ann", "/services")
     assert "hunter2" not in await site.get("rob", "/services")
@@ -76,7 +76,7 @@ async def test_a_reader_sees_no_passwords(site: Site) -> None:
     assert "SWMTKN" not in await site.get("rob", "/info")
 
 
-async def test_a_reader_follows_the_live_page(site: Site) -> None:
+async def test_read_only_user_can_stream_dashboard(site: Site) -> None:
     def first_event() -> bytes:
         with site.client("rob").stream("/hivewire/ui/live") as response:
             return response.readline()
@@ -84,7 +84,7 @@ async def test_a_reader_follows_the_live_page(site: Site) -> None:
     assert b'"name":"n1"' in await asyncio.to_thread(first_event)
 
 
-async def test_a_reader_is_refused_every_other_call_whatever_role_he_claims(site: Site) -> None:
+async def test_read_only_user_is_denied_other_routes_despite_role_header(site: Site) -> None:
     routes = make_app(site.backend, EventRoutes(site.backend), RequestStats()).router.routes()
     calls = {
         (it.method.replace("*", "POST"), it.resource.canonical) for it in routes if it.resource
@@ -104,7 +104,7 @@ async def test_a_reader_is_refused_every_other_call_whatever_role_he_claims(site
             assert await asyncio.to_thread(attempt, method, re.sub(r"{\w+}", "x", path)) == 403
 
 
-async def test_removal_ends_open_connections(site: Site) -> None:
+async def test_user_removal_closes_open_connections(site: Site) -> None:
     def follow() -> None:
         with site.client("rob").stream("/events") as events:
             site.client("ann").delete("/hivewire/users/rob")
@@ -117,14 +117,14 @@ async def test_removal_ends_open_connections(site: Site) -> None:
         await site.get("rob", "/info")
 
 
-async def test_a_certificate_expires(site: Site) -> None:
+async def test_expired_user_certificate_is_rejected(site: Site) -> None:
     await site.get("rob", "/info")
     site.backend.ahead_s = 3601
     with pytest.raises(ApiError, match="revoked or has expired"):
         await site.get("rob", "/info")
 
 
-async def test_strangers_get_no_answer(site: Site) -> None:
+async def test_unauthenticated_client_gets_no_response(site: Site) -> None:
     now, request = site.backend.now(), new_request()
     forged = issue_for_api(new_root_ca(now), request.csr, name="ann", now=now, validity_s=3600)
     (site.home / "rob/cert.pem").write_bytes(forged)
@@ -138,7 +138,7 @@ async def test_strangers_get_no_answer(site: Site) -> None:
     await site.get("ann", "/info")
 
 
-async def test_docker_learns_the_version_whatever_bytes_its_headers_hold(site: Site) -> None:
+async def test_ping_returns_api_version_with_non_ascii_headers(site: Site) -> None:
     def ping() -> str | None:
         with site.client("rob").stream("/_ping", headers={"User-Agent": "\xff"}) as response:
             return response.getheader("Api-Version")
@@ -146,7 +146,7 @@ async def test_docker_learns_the_version_whatever_bytes_its_headers_hold(site: S
     assert await asyncio.to_thread(ping) == API_VERSION
 
 
-async def test_readers_leave_connections_to_administrators(site: Site) -> None:
+async def test_read_only_users_cannot_exhaust_admin_connections(site: Site) -> None:
     def crowd() -> None:
         rob, passed_on = site.client("rob"), {"Hivewire-Proxied": "1.1 hivewire"}
         with ExitStack() as stack:

@@ -1,4 +1,4 @@
-"""The commands, warnings and refusals that concern volume bindings."""
+"""Commands, warnings and errors related to volume bindings."""
 
 from __future__ import annotations
 

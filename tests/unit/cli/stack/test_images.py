@@ -1,4 +1,4 @@
-"""Images of services are written as Docker's client writes them."""
+"""Service images are pinned in the same way as by the Docker CLI."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ AMD64 = {"Architecture": "amd64", "OS": "linux"}
 
 
 class Registry(Client):
-    """A daemon that knows every image but `gone`."""
+    """Fake client that resolves every image except `gone`."""
 
     def get(
         self,
@@ -48,7 +48,7 @@ def spec(image: str, platforms: object = None) -> Json:
         (f"redis@{DIGEST}", f"redis@{DIGEST}"),
     ],
 )
-def test_an_image_is_pinned_with_its_platforms(image: str, pinned: str) -> None:
+def test_image_is_pinned_with_its_platforms(image: str, pinned: str) -> None:
     found, _ = ImageResolver(Registry("unix:///none"), "always", has_login=False).pinned(
         spec(image)
     )
@@ -56,7 +56,7 @@ def test_an_image_is_pinned_with_its_platforms(image: str, pinned: str) -> None:
 
 
 @pytest.mark.parametrize(("image", "resolve"), [("gone", "always"), ("redis", "changed")])
-def test_what_is_stored_stays_with_its_platforms(image: str, resolve: str) -> None:
+def test_stored_digest_and_platforms_are_kept_when_not_resolved(image: str, resolve: str) -> None:
     stored = spec(f"{image}@{DIGEST}", [AMD64])
     found, _ = ImageResolver(Registry("unix:///none"), resolve, has_login=False).pinned(
         spec(image), JsonObject(stored)
@@ -65,7 +65,7 @@ def test_what_is_stored_stays_with_its_platforms(image: str, resolve: str) -> No
 
 
 @pytest.mark.parametrize("image", ["host", "/srv/root", "gone", "No Image"])
-def test_what_no_registry_knows_is_for_any_machine(image: str) -> None:
+def test_unresolvable_image_has_no_platform_constraint(image: str) -> None:
     found, _ = ImageResolver(Registry("unix:///none"), "always", has_login=False).pinned(
         spec(image, [AMD64])
     )

@@ -1,4 +1,4 @@
-"""Names on the web, as `hivewire service` publishes and shows them."""
+"""Publishing and listing HTTPS hostnames with `hivewire service`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from cluster.state.changes import PutCertificate
 from tests.unit.cli.conftest import Shell
 
 
-async def test_names_on_the_web_are_published_like_ports(shell: Shell) -> None:
+async def test_publish_options_add_and_remove_https_hostnames(shell: Shell) -> None:
     site = "published=443,target=8080,host=a.org,tls=passthrough"
     await shell.run("service", "create", "-d", "--name", "web", "-p", "8080:80", "-p", site, "-p",
                     "host=b.org,proxy-protocol=2", "-l", "x=y", "host", "sleep")  # fmt: skip
@@ -34,9 +34,9 @@ async def test_names_on_the_web_are_published_like_ports(shell: Shell) -> None:
         await shell.run("service", "update", "-d", f"--publish-{option}", value, "web")
         assert _labels(shell)[f"hivewire.https{label}"] == changed
     for option, value, why in (
-        ("add", "host=c.org,published=80", "use published=443"),
-        ("add", "host=c.org,tsl=auto", "use published=443"),
-        ("rm", "host=a.org", "a.org is no name of the service: it has b.org, c.org"),
+        ("add", "host=c.org,published=80", "expected published=443"),
+        ("add", "host=c.org,tsl=auto", "expected published=443"),
+        ("rm", "host=a.org", "hostname a.org is not published (this service has b.org, c.org)"),
     ):
         text = await shell.run("service", "update", f"--publish-{option}", value, "web", code=2)
         assert why in " ".join(text.split())
@@ -45,16 +45,16 @@ async def test_names_on_the_web_are_published_like_ports(shell: Shell) -> None:
     assert _labels(shell) == {"x": "y"}
 
 
-async def test_a_name_with_a_certificate_that_the_cluster_orders(shell: Shell) -> None:
+async def test_hostname_is_rejected_without_acme_or_with_conflicting_targets(shell: Shell) -> None:
     one, two = "target=80,host=a.org,tls=auto", "target=81,host=b.org"
     create = "service", "create", "-d", "--name", "web", "-p", one
     text = await shell.run(*create, "host", "sleep", code=1)
     assert "needs an automatic certificate" in text
     text = await shell.run(*create, "-p", two, "host", "sleep", code=2)
-    assert "all names of a service have the same target" in " ".join(text.split())
+    assert "all hostnames of a service must have the same target" in " ".join(text.split())
 
 
-async def test_why_there_is_no_certificate_is_shown(shell: Shell) -> None:
+async def test_certificate_state_and_error_are_reported(shell: Shell) -> None:
     await shell.run("swarm", "update", "--acme-directory", "https://ca.test/dir", "--acme-agree")
     names = "-p", "target=80,host=b.org", "-p", "host=a.org"
     await shell.run("service", "create", "-d", "--name", "web", *names, "host", "sleep")
@@ -67,8 +67,8 @@ async def test_why_there_is_no_certificate_is_shown(shell: Shell) -> None:
     assert "Last failure: a.org: no such name" in text
     after = shell.backend.snapshot()
     events = [event.attributes for event in events_between(before, after, 0.0)]
-    told = {"name": "web", "certificate": "failed", "certificate.error": "a.org: no such name"}
-    assert told in events
+    expected = {"name": "web", "certificate": "failed", "certificate.error": "a.org: no such name"}
+    assert expected in events
     issued = AcmeCertificate(
         ("a.org", "b.org"), file=FileId("f"), credential=b"pem", expires_at=9.0
     )

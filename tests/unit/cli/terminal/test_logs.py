@@ -1,4 +1,4 @@
-"""The log stream as a client reads it."""
+"""Client-side decoding of the multiplexed log stream."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def line(stream: LogStream, text: bytes) -> TaskLogLine:
 
 
 @given(st.lists(st.tuples(st.sampled_from(LogStream), st.binary(max_size=50)), max_size=5))
-def test_what_the_api_sends_is_read(lines: list[tuple[LogStream, bytes]]) -> None:
+def test_api_frames_round_trip(lines: list[tuple[LogStream, bytes]]) -> None:
     sent = b"".join(frame(line(s, t), ServiceId("s"), details=True) for s, t in lines)
     read = list(read_lines(io.BytesIO(sent)))
     assert [(r.is_stderr, r.text) for r in read] == [
@@ -37,20 +37,22 @@ def test_what_the_api_sends_is_read(lines: list[tuple[LogStream, bytes]]) -> Non
         assert item.details["com.docker.swarm.task.id"] == "t"
 
 
-def test_with_timestamps() -> None:
+def test_timestamp_is_split_from_log_text() -> None:
     sent = frame(line(LogStream.STDOUT, b"hi\n"), ServiceId("s"), details=True, timestamps=True)
     (read,) = read_lines(io.BytesIO(sent), timestamps=True)
     assert (read.timestamp, read.text) == ("1970-01-01T00:00:01.000000000Z", b"hi\n")
 
 
 @given(st.binary(max_size=64))
-def test_anything_else_is_refused_or_read(data: bytes) -> None:
+def test_arbitrary_bytes_raise_only_cli_error(data: bytes) -> None:
     with contextlib.suppress(CliError):
         list(read_lines(io.BytesIO(data)))
 
 
 @pytest.mark.parametrize("command", ["events", "service logs -f web"])
-async def test_a_daemon_that_ends_in_the_middle_of_a_stream(tmp_path: Path, command: str) -> None:
+async def test_command_exits_125_when_daemon_disconnects_mid_stream(
+    tmp_path: Path, command: str
+) -> None:
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n9\r\n")
@@ -59,13 +61,13 @@ async def test_a_daemon_that_ends_in_the_middle_of_a_stream(tmp_path: Path, comm
     async with await asyncio.start_unix_server(answer, tmp_path / "d.sock"):
         host = f"unix://{tmp_path}/d.sock"
         result = await asyncio.to_thread(CliRunner().invoke, main, ["-H", host, *command.split()])
-    assert "broke off" in result.output
+    assert "lost the connection" in result.output
     assert result.exit_code == 125
 
 
 @pytest.mark.parametrize(
     "data", [b"\x01\0\0", b"\x01\0\0\0\xff\xff\xff\xff", b"\x01\0\0\0\0\0\0\x05a"]
 )
-def test_broken_streams(data: bytes) -> None:
+def test_truncated_or_oversized_frame_is_rejected(data: bytes) -> None:
     with pytest.raises(CliError):
         list(read_lines(io.BytesIO(data)))

@@ -1,4 +1,4 @@
-"""Tables, templates, times."""
+"""Plain tables, templates and timestamps in command output."""
 
 from __future__ import annotations
 
@@ -27,23 +27,25 @@ TABLE = Table(
                   '{"ID": "20", "Name": "database", "Extra": "y"}\n')),
     ],
 )  # fmt: skip
-def test_lists(capsys: pytest.CaptureFixture[str], style: str, text: str) -> None:
+def test_list_is_printed_in_requested_format(
+    capsys: pytest.CaptureFixture[str], style: str, text: str
+) -> None:
     show(TABLE, style)
     assert capsys.readouterr().out == text
 
 
 @pytest.mark.parametrize("style", ["{{", "{{.ID", "table {{.ID}} {{", "{{range .}}"])
-def test_bad_templates_are_refused_though_there_is_nothing_to_print(style: str) -> None:
+def test_invalid_template_is_rejected_for_empty_list(style: str) -> None:
     with pytest.raises(click.UsageError):
         show(Table({"ID": "ID"}, []), style)
 
 
-def test_ids_only(capsys: pytest.CaptureFixture[str]) -> None:
+def test_quiet_prints_only_ids(capsys: pytest.CaptureFixture[str]) -> None:
     show(TABLE, "", quiet=True)
     assert capsys.readouterr().out == "1\n20\n"
 
 
-def test_objects(capsys: pytest.CaptureFixture[str]) -> None:
+def test_objects_are_printed_as_json_or_template(capsys: pytest.CaptureFixture[str]) -> None:
     show_objects([JsonObject({"A": {"B": [1, 2]}})], "{{.A.B}} {{json .A}} {{len .A.B}} {{.A.C}}")
     assert capsys.readouterr().out == '[1 2] {"B":[1,2]} 2 <no value>\n'
     show_objects([JsonObject({"A": 1})], "")
@@ -53,12 +55,12 @@ def test_objects(capsys: pytest.CaptureFixture[str]) -> None:
 @pytest.mark.parametrize(
     "text", ["{{range .A}}{{end}}", "{{.A | json}}", "{{nofunction .A}}", "{{.Nope}}", "{{}}"]
 )
-def test_templates_that_are_not_offered(text: str) -> None:
+def test_unsupported_template_is_rejected(text: str) -> None:
     with pytest.raises(click.UsageError):
         template.render(text, {"A": 1})
 
 
-def test_values_in_templates() -> None:
+def test_template_formats_values_like_go() -> None:
     value = {"M": {"b": True, "a": None}, "S": "x"}
     assert template.render("{{.M}}", value) == "map[a:<no value> b:true]"
     assert template.render("{{ title .S }}", value) == "X"
@@ -95,13 +97,13 @@ def test_malformed_template_is_a_usage_error(text: str) -> None:
         template.render(text, {"A": [1]})
 
 
-def test_ago() -> None:
+def test_ago_formats_age_like_docker() -> None:
     now = datetime(2026, 1, 1, 0, 1, 5, tzinfo=UTC)
     assert ago("2026-01-01T00:00:00.123456Z", now) == "About a minute ago"
     assert ago("", now) == ""
 
 
-def test_documents_never_fail_on_what_is_absent() -> None:
+def test_json_object_returns_empty_values_for_missing_paths() -> None:
     document = JsonObject({"a": {"b": 5, "c": [{"d": "x"}]}})
     assert document.number("a.b") == 5
     assert document.text("a.b.c") == ""
@@ -119,13 +121,11 @@ def test_documents_never_fail_on_what_is_absent() -> None:
         ("host", "host"),
     ],
 )
-def test_images_are_shown_without_digest_unless_they_have_nothing_else(
-    image: str, shown: str
-) -> None:
+def test_image_name_omits_digest_when_tagged(image: str, shown: str) -> None:
     assert image_name(image) == shown
     assert image_name(image, full=True) == image
 
 
-def test_a_cell_cannot_drive_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+def test_table_cell_control_characters_are_replaced(capsys: pytest.CaptureFixture[str]) -> None:
     show(Table({"Error": "ERROR"}, [{"Error": "a\x1b]0;title\x07\nb"}]), "")
     assert capsys.readouterr().out == "ERROR\na ]0;title  b\n"

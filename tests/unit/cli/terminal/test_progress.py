@@ -1,4 +1,4 @@
-"""How far a service is."""
+"""Computation of a service's convergence from its tasks."""
 
 from __future__ import annotations
 
@@ -21,29 +21,29 @@ def task(
     })  # fmt: skip
 
 
-def test_counts_running_tasks() -> None:
+def test_progress_counts_running_tasks() -> None:
     status = status_of(WEB, [task(1, "running"), task(2, "preparing")], UP)
     assert (status.running, status.desired, status.is_converged) == (1, 2, False)
     assert status.slots == {"1": "running", "2": "preparing"}
     assert status_of(WEB, [task(1, "running"), task(2, "running")], UP).is_converged
 
 
-def test_history_does_not_count() -> None:
+def test_progress_ignores_task_history() -> None:
     tasks = [task(1, "running", desired="shutdown"), task(1, "starting", at=5), task(2, "running")]
     assert not status_of(WEB, tasks, UP).is_converged
 
 
-def test_tasks_on_dead_nodes_do_not_count() -> None:
+def test_progress_ignores_tasks_on_down_nodes() -> None:
     tasks = [task(1, "running"), task(2, "running", node="n2")]
     assert not status_of(WEB, tasks, {"n1": "ready", "n2": "down"}).is_converged
 
 
-def test_errors_are_shown() -> None:
+def test_slot_shows_task_error() -> None:
     status = status_of(WEB, [task(1, "rejected", desired="shutdown", err="no such command")], UP)
     assert status.slots == {"1": "no such command"}
 
 
-def test_global_services_want_what_was_scheduled() -> None:
+def test_global_service_desired_count_is_scheduled_tasks() -> None:
     assert not status_of(GLOBAL, [], UP).is_converged
     tasks = [task(0, "running"), task(0, "starting", node="n2")]
     status = status_of(GLOBAL, tasks, UP)
@@ -51,7 +51,7 @@ def test_global_services_want_what_was_scheduled() -> None:
     assert status.slots == {"n1": "running", "n2": "starting"}
 
 
-def test_no_replicas_is_converged() -> None:
+def test_service_with_zero_replicas_is_converged() -> None:
     none = JsonObject({"Spec": {"Mode": {"Replicated": {"Replicas": 0}}}})
     assert status_of(none, [], UP).is_converged
 
@@ -77,16 +77,14 @@ HOUR_NS = 3600 * 10**9
         (restarting("any", Delay=HOUR_NS), True),  # runs once an hour
     ],
 )
-def test_what_runs_once_is_done_when_it_has_completed(
-    service: JsonObject, *, is_done: bool
-) -> None:
+def test_completed_task_converges_when_not_restarted(service: JsonObject, *, is_done: bool) -> None:
     status = status_of(service, DONE, UP)
     assert status.is_converged is is_done
     assert status.slots == {"1": "complete"}
     assert not status.failure
 
 
-def test_a_failed_task_that_no_other_follows_is_a_failure() -> None:
+def test_failed_task_is_a_failure_when_not_restarted() -> None:
     failed = [task(1, "failed", at=n, desired="shutdown", err="exit code 3") for n in range(2)]
     assert status_of(restarting("none"), failed[:1], UP).failure == "exit code 3"
     assert not status_of(restarting("on-failure"), failed, UP).failure
@@ -96,7 +94,7 @@ def test_a_failed_task_that_no_other_follows_is_a_failure() -> None:
     assert not status_of(restarting("on-failure", MaxAttempts=1), [*failed, follower], UP).failure
 
 
-def test_a_global_service_is_updated_on_every_node_that_runs_it() -> None:
+def test_global_update_waits_for_every_node_with_an_old_task() -> None:
     old = [
         task(0, "shutdown", desired="shutdown", node="n1"),
         task(0, "running", node="n2"),

@@ -1,4 +1,4 @@
-"""Durations, sizes, ports, filters as people type them."""
+"""Parsing of durations, sizes, addresses, ports and filters in options."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from cluster.cli.terminal import values
     [("10s", 10**10), ("1h30m", 5400 * 10**9), ("500ms", 5 * 10**8), ("1.5s", 15 * 10**8),
      ("0", 0), ("0s", 0), ("7ns", 7)],
 )  # fmt: skip
-def test_durations(text: str, ns: int) -> None:
+def test_valid_duration_is_parsed(text: str, ns: int) -> None:
     assert values.duration_ns(text) == ns
 
 
 @pytest.mark.parametrize("text", ["", "10", "s", "-1s", "1y", "1 s", "1h-5m", "1.s"])
-def test_no_durations(text: str) -> None:
+def test_invalid_duration_is_rejected(text: str) -> None:
     with pytest.raises(click.BadParameter):
         values.duration_ns(text)
 
@@ -27,7 +27,7 @@ def test_no_durations(text: str) -> None:
     ("text", "size"),
     [("64M", 64 << 20), ("1g", 1 << 30), ("512", 512), ("1.5k", 1536), ("4MiB", 4 << 20)],
 )  # fmt: skip
-def test_sizes(text: str, size: int) -> None:
+def test_valid_size_is_parsed(text: str, size: int) -> None:
     assert values.size_bytes(text) == size
 
 
@@ -35,17 +35,17 @@ def test_sizes(text: str, size: int) -> None:
     ("text", "address"),
     [("127.0.0.1:9323", ("127.0.0.1", 9323)), ("[::1]:1", ("::1", 1)), ("m1:65535", ("m1", 65535))],
 )
-def test_addresses(text: str, address: tuple[str, int]) -> None:
+def test_valid_address_is_parsed(text: str, address: tuple[str, int]) -> None:
     assert values.host_and_port(text) == address
 
 
 @pytest.mark.parametrize("text", ["", "9323", ":9323", "m1:", "m1:0", "m1:65536", "::1:80", "a:b"])
-def test_no_addresses(text: str) -> None:
+def test_invalid_address_is_rejected(text: str) -> None:
     with pytest.raises(click.BadParameter):
         values.host_and_port(text)
 
 
-def test_no_sizes_and_no_cpus() -> None:
+def test_invalid_size_or_cpu_count_is_rejected() -> None:
     for text in ("", "M", "-1", "1x"):
         with pytest.raises(click.BadParameter):
             values.size_bytes(text)
@@ -66,7 +66,7 @@ def test_no_sizes_and_no_cpus() -> None:
         ("target=53,protocol=udp", [("udp", 53, None, "ingress")]),
     ],
 )
-def test_ports(text: str, ports: list[tuple[str, int, int | None, str]]) -> None:
+def test_valid_port_is_parsed(text: str, ports: list[tuple[str, int, int | None, str]]) -> None:
     keys = ("Protocol", "TargetPort", "PublishedPort", "PublishMode")
     assert [tuple(port.get(key) for key in keys) for port in values.ports([text])] == ports
 
@@ -76,17 +76,17 @@ def test_ports(text: str, ports: list[tuple[str, int, int | None, str]]) -> None
     ["", "0", "x", "70000", "8080:", "1-3:1-2", "9-8:9-8", "published=80", "target=80,color=red",
      "99999999999999999999", "٣"],
 )  # fmt: skip
-def test_no_ports(text: str) -> None:
+def test_invalid_port_is_rejected(text: str) -> None:
     with pytest.raises(click.UsageError):
         values.ports([text])
 
 
-def test_publishing_at_one_address_is_refused_by_name() -> None:
-    with pytest.raises(click.UsageError, match=r"not on one; use 8098:80$"):
+def test_port_with_host_address_is_rejected_with_remedy() -> None:
+    with pytest.raises(click.UsageError, match=r"of every node; use 8098:80$"):
         values.ports(["127.0.0.1:8098:80"])
 
 
-def test_networks_and_filters() -> None:
+def test_networks_and_filters_are_parsed_and_validated() -> None:
     assert values.networks(["shop", "name=db,alias=a,alias=b"]) == [
         {"Target": "shop"},
         {"Target": "db", "Aliases": ["a", "b"]},
