@@ -316,7 +316,7 @@ def _admit(
     _wait(remote, lambda: _unready(daemon, remote, node), WAIT_S)
     found = _check_links(daemon, remote)
     for _ in range(LINK_CHECKS_MAX - 1):
-        if _has_failed_check(found) or not any("bytes pass" in each.text("Text") for each in found):
+        if _has_failed_check(found) or not has_path_mtu(found):
             time.sleep(LINK_PAUSE_S)
             found = _check_links(daemon, remote)
     labels = _inspect(daemon, node).fields("Spec.Labels")
@@ -345,6 +345,12 @@ def _check_links(daemon: Client, remote: RemoteShell) -> list[JsonObject]:
     ready = {n.text("Description.Hostname") for n in nodes if n.text("Status.State") == "ready"}
     down = {n.text("Description.Hostname") for n in nodes} - ready
     return [finding for finding in host.run_doctor(remote) if finding.text("Node") not in down]
+
+
+def has_path_mtu(findings: Sequence[JsonObject]) -> bool:
+    """Return whether the findings of `hivewire doctor` include a path MTU measurement."""
+    phrases = ("path MTU", "bytes pass")  # the second is the wording of release 0.2.0
+    return any(phrase in finding.text("Text") for finding in findings for phrase in phrases)
 
 
 def _has_failed_check(findings: Sequence[JsonObject]) -> bool:

@@ -12,14 +12,19 @@ import pytest
 from click.testing import CliRunner
 
 from cluster.api.server import serve
+from cluster.cli.commands.machine import has_path_mtu
 from cluster.cli.main import main
 from cluster.cli.provision.ssh import CommandResult, RemoteShell
+from cluster.client.json_object import JsonObject
 from cluster.model.ids import NodeId
 from cluster.model.node import Role
 from cluster.model.volume import VolumeBinding
+from cluster.node.doctor.connectivity_checks import diagnose_path
 from cluster.state.changes import PutNode, PutVolumeBinding
+from dataplane.driver import PathMtus
 from tests.fakes.backend import MemoryBackend, make_node
 from tests.unit.cli.conftest import Shell
+from tests.unit.node.doctor.test_doctor import NODE
 
 OWN, VICTIM = NodeId("a" * 25), NodeId("b" * 25)
 
@@ -95,3 +100,9 @@ async def test_machine_rm_changes_nothing_when_volumes_are_bound(
     before = shell.backend.snapshot()
     assert "data (db.1)" in await shell.run("machine", "rm", *options, "host", code=1)
     assert shell.backend.snapshot() is before
+
+
+def test_path_mtu_is_recognized_in_the_doctors_wording() -> None:
+    ((_, _, text),) = diagnose_path(NODE, PathMtus(1500, {NODE.index: 1500}), 4789, "eth0")
+    assert has_path_mtu([JsonObject({"Text": text})])
+    assert not has_path_mtu([JsonObject({"Text": "reachable"})])
