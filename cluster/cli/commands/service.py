@@ -353,6 +353,8 @@ def update(*, name: str, rollback: bool, detach: bool, quiet: bool, **options: o
 
     Tasks are replaced in a rolling update if the change requires it.
     """
+    if rollback and any(it is not False and it not in (None, ()) for it in options.values()):
+        raise click.UsageError("other flags may not be combined with --rollback")
     daemon = client()
     item = daemon.get(f"/services/{segment(name)}")
     if rollback:

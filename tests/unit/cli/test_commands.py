@@ -201,6 +201,15 @@ async def test_service_update_rollback_and_scale_change_the_spec(shell: Shell) -
     await shell.run("service", "scale", "-d", "web=x", code=2)
 
 
+async def test_service_update_rejects_other_options_with_rollback(shell: Shell) -> None:
+    await shell.run("service", "create", "-d", "--name", "web", "host", "sleep")
+    await shell.run("service", "scale", "-d", "web=2")
+    rollback = ("service", "update", "-d", "--rollback")
+    for option in ("--replicas=0", "--env-add=A=1", "--force"):
+        assert "may not be combined" in await shell.run(*rollback, option, "web", code=2)
+    await shell.run(*rollback, "web")
+
+
 async def test_service_inspect_ps_and_rm_print_expected_output(shell: Shell) -> None:
     await shell.run("service", "create", "-d", "--name", "web", "host", "sleep")
     (value,) = json.loads(await shell.run("service", "inspect", "web"))
