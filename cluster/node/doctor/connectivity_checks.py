@@ -180,7 +180,7 @@ def diagnose_path(
     if longest:
         remedy = f"ip link set {device or 'DEVICE'} mtu {longest}"
         text = (
-            f"path MTU is {longest} instead of {paths.wanted}, so large packets are "
+            f"path MTU is {longest} instead of {paths.required}, so large packets are "
             f"fragmented or lost. On both hosts, lower the interface's MTU as root: `{remedy}`"
         )
     else:
