@@ -1,14 +1,15 @@
-"""The DNS server of every sandbox: names of services and tasks, and everything else upstream.
+"""The embedded DNS server: resolves service and task names, and forwards all other queries.
 
 Modules:
-    codec: DNS messages as far as the resolver of a sandbox needs them: one question, A and PTR
-        answers.
-    forwarder: Asks the upstream resolvers, by turns, from the network namespace of its process.
-    listener: The sockets of one sandbox's resolver.
-    names: Derives names, and which sandbox sees them, from a plan (pure).
-    resolv_conf: Reads the machine's own resolvers from resolv.conf, and follows its changes.
-    server: DNS in every sandbox: one listener for each, all of them answering from the same names.
-    sidecar: The companion: a small process on each node that holds what tasks need at every moment.
-    upstreams: Chooses the upstream resolvers that are worth waiting for (pure).
-    zone: The names that one sandbox can resolve: those of its own networks (pure).
+    codec: Parses DNS queries with one question, and encodes responses with A or PTR records (pure).
+    forwarder: Forwards DNS queries to the upstream resolvers from the process's own network
+        namespace.
+    listener: Serves DNS on the UDP and the TCP socket of one sandbox.
+    names: Builds the DNS records and each sandbox's view of them from a plan (pure).
+    resolv_conf: Reads the host's DNS resolvers from resolv.conf and detects changes to the file.
+    server: The DNS server of a node: one listener per sandbox, all answering from the same records.
+    sidecar: The DNS sidecar: a small process on each node that keeps DNS working without the
+        daemon.
+    upstreams: Tracks which upstream resolvers are down, and orders them for each query (pure).
+    zone: Resolves the names that one sandbox can see, which are those of its own networks (pure).
 """

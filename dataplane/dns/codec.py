@@ -1,11 +1,11 @@
-"""DNS messages as far as the resolver of a sandbox needs them: one question, A and PTR answers.
+"""Parses DNS queries with one question, and encodes responses with A or PTR records (pure).
 
-Pure. A query that we forward is passed on as the bytes it came in, so everything that is not
-understood here (DNSSEC, unknown types, options) still works.
+Forwarded queries are passed on as raw bytes, so features that this module does not parse (DNSSEC,
+other record types, EDNS options) still work.
 
-Invariants: `decode_query_untrusted` raises nothing but `MalformedQueryError`; an encoded response never
-exceeds the size it was given, and repeats the question byte for byte (letter case included, which
-resolvers use as a nonce).
+Invariants: `decode_query_untrusted` raises only `MalformedQueryError`. An encoded response never
+exceeds the given size. It repeats the question byte for byte, including the letter case, which some
+resolvers use as a nonce.
 
 Source: RFC 1035 section 4, RFC 6891 (EDNS), RFC 9619 (one question per query).
 """
@@ -23,9 +23,9 @@ from dataplane.addressing import Address
 HEADER = struct.Struct(">HHHHHH")
 HEADER_BYTES = 12
 UDP_BYTES_MAX = 512
-"""Of a response to a query without EDNS (RFC 1035, 4.2.1)."""
+"""Maximum size of a UDP response to a query without EDNS (RFC 1035, 4.2.1)."""
 EDNS_BYTES_MAX = 65_507
-"""The largest UDP payload of IPv4; the interface is the loopback, nothing is fragmented."""
+"""The largest UDP payload in IPv4. Responses use the loopback interface, so none is fragmented."""
 TCP_BYTES_MAX = 65_535
 
 QR = 0x8000
@@ -40,16 +40,16 @@ _POINTER = 0xC0
 _QUESTION_TAIL = struct.Struct(">HH")
 _RECORD_TAIL = struct.Struct(">HHIH")
 _ANSWER_TO_QUESTION = b"\xc0\x0c"
-"""Compressed name: the one of the question, right after the header."""
+"""Compression pointer to the question's name, which directly follows the header."""
 _OPT_BYTES = 11
 
 
 class MalformedQueryError(Exception):
-    """These bytes are no query."""
+    """The data is not a valid DNS query with exactly one question."""
 
 
 class Type(IntEnum):
-    """The record types that mean something here."""
+    """The DNS record types that this server handles itself."""
 
     A = 1
     PTR = 12
@@ -57,7 +57,7 @@ class Type(IntEnum):
 
 
 class Rcode(IntEnum):
-    """Response codes."""
+    """DNS response codes (RFC 1035, 4.1.1 and RFC 6891, 9)."""
 
     NOERROR = 0
     FORMERR = 1
@@ -73,29 +73,31 @@ CLASS_IN = 1
 
 @dataclass(frozen=True, slots=True)
 class Query:
-    """One question."""
+    """A parsed DNS query with one question."""
 
     id: int
     flags: int
     name: str
-    """Lower case, without the final dot; a dot or backslash inside a label is escaped by a
-    backslash, bytes beyond ASCII are Latin-1. Empty: the root."""
+    """The queried name in lowercase, without the trailing dot; empty for the root. A dot or
+    backslash inside a label is escaped with a backslash, and non-ASCII bytes are decoded as
+    Latin-1.
+    """
     type: int
     class_: int
     question: bytes
-    """The question section as it came."""
+    """The raw question section, as received."""
     edns_bytes_max: int | None = None
-    """UDP payload size that the client offers; None: the query has no OPT record."""
+    """UDP payload size that the client advertises, or None if the query has no OPT record."""
     edns_version: int = 0
 
     @property
     def is_standard(self) -> bool:
-        """Whether this is an ordinary lookup (opcode 0)."""
+        """Whether this is a standard query (opcode 0)."""
         return not self.flags & _OPCODE
 
     @property
     def udp_bytes_max(self) -> int:
-        """The largest response that the client takes in one datagram."""
+        """Size of the largest UDP response that the client accepts."""
         if self.edns_bytes_max is None:
             return UDP_BYTES_MAX
         return min(max(self.edns_bytes_max, UDP_BYTES_MAX), EDNS_BYTES_MAX)
@@ -103,28 +105,29 @@ class Query:
 
 @dataclass(frozen=True, slots=True)
 class AnswerRecords:
-    """Records for the name of the question, all with one TTL."""
+    """The answer section of a response: records for the question's name, with one TTL."""
 
     data: tuple[Address | str, ...] = ()
-    """Addresses become A records, names (dotted, without the final dot) PTR records."""
+    """Addresses are encoded as A records, and names (without the trailing dot) as PTR records."""
     ttl_s: int = 0
 
 
 def decode_query_untrusted(data: bytes) -> Query:
-    """Return the query that `data` is.
+    """Parse a DNS query received from a task.
 
     Raises:
-        MalformedQuery: it is a response, has no or several questions, or is cut short.
+        MalformedQueryError: If the message is a response, is truncated, or does not have exactly
+            one question.
     """
     if len(data) < HEADER_BYTES:
-        raise MalformedQueryError("shorter than a header")
+        raise MalformedQueryError("DNS message is shorter than its header")
     id_, flags, questions, answers, authorities, additional = HEADER.unpack_from(data)
     if flags & QR or questions != 1:
-        raise MalformedQueryError("not a query with one question")
+        raise MalformedQueryError("DNS message is not a query with exactly one question")
     labels, at = _read_question_name(data)
     end = at + _QUESTION_TAIL.size
     if end > len(data):
-        raise MalformedQueryError("question is cut short")
+        raise MalformedQueryError("DNS question is truncated")
     type_, class_ = _QUESTION_TAIL.unpack_from(data, at)
     edns = _find_edns(data, end, answers + authorities + additional)
     return Query(
@@ -142,7 +145,14 @@ def decode_query_untrusted(data: bytes) -> Query:
 def encode_response(
     query: Query, rcode: Rcode, answer: AnswerRecords | None = None, *, bytes_max: int
 ) -> bytes:
-    """Return the response to `query`; with TC and as many records as fit when not all do."""
+    """Encode the response to a query.
+
+    Args:
+        query: The query to respond to.
+        rcode: The response code.
+        answer: Records for the answer section, if any.
+        bytes_max: Size limit. Records that do not fit are omitted and the TC flag is set.
+    """
     free_bytes = bytes_max - HEADER_BYTES - len(query.question)
     if query.edns_bytes_max is not None:
         free_bytes -= _OPT_BYTES
@@ -163,14 +173,14 @@ def encode_response(
 
 
 def rcode_of_untrusted(response: bytes) -> int | None:
-    """Return the response code of an upstream's answer; None: it is not a DNS response."""
+    """Return the response code of an upstream's response, or None if it is not a DNS response."""
     if len(response) < HEADER_BYTES or not response[2] & 0x80:
         return None
     return response[3] & _RCODE
 
 
 def reverse_address(name: str) -> Address | None:
-    """Return the address that `name` (`4.3.2.1.in-addr.arpa`) asks the name of; None: no such."""
+    """Return the IPv4 address in a name like `4.3.2.1.in-addr.arpa`, or None for other names."""
     digits, dot, suffix = name.partition(".in-addr.arpa")
     parts = digits.split(".")
     if not dot or suffix or len(parts) != 4:  # noqa: PLR2004  (bytes of an IPv4 address)
@@ -182,20 +192,20 @@ def reverse_address(name: str) -> Address | None:
 
 
 def _read_question_name(data: bytes) -> tuple[list[bytes], int]:
-    """Return the labels of the question's name and where it ends."""
+    """Return the labels of the question's name and the offset after it."""
     labels: list[bytes] = []
     at = HEADER_BYTES
     while at < len(data):
         length = data[at]
         if length == 0:
             return labels, at + 1
-        if length > _LABEL_BYTES_MAX:  # a pointer has nothing to point at yet
-            raise MalformedQueryError("label is longer than 63 bytes")
+        if length > _LABEL_BYTES_MAX:  # the first name cannot be compressed
+            raise MalformedQueryError("DNS label is longer than 63 bytes")
         labels.append(data[at + 1 : at + 1 + length].lower())
         at += 1 + length
         if at - HEADER_BYTES >= _NAME_BYTES_MAX:
-            raise MalformedQueryError("name is longer than 255 bytes")
-    raise MalformedQueryError("name is cut short")
+            raise MalformedQueryError("DNS name is longer than 255 bytes")
+    raise MalformedQueryError("DNS name is truncated")
 
 
 def _label_text(label: bytes) -> str:
@@ -206,22 +216,22 @@ def _label_text(label: bytes) -> str:
 
 
 def _find_edns(data: bytes, at: int, records: int) -> tuple[int, int] | None:
-    """Return payload size and version of the OPT record among the next `records`, if any."""
+    """Return the payload size and version of the OPT record among the next records, if any."""
     for _ in range(records):
         at = _skip_name(data, at)
         if at + _RECORD_TAIL.size > len(data):
-            raise MalformedQueryError("record is cut short")
+            raise MalformedQueryError("DNS record is truncated")
         type_, class_, ttl, length = _RECORD_TAIL.unpack_from(data, at)
         at += _RECORD_TAIL.size + length
         if at > len(data):
-            raise MalformedQueryError("record is cut short")
+            raise MalformedQueryError("DNS record is truncated")
         if type_ == Type.OPT:
             return class_, ttl >> 16 & 0xFF
     return None
 
 
 def _skip_name(data: bytes, at: int) -> int:
-    """Return where the name at `at` ends, without following its pointer."""
+    """Return the offset after the name that starts at `at`, without following pointers."""
     while at < len(data):
         length = data[at]
         if length >= _POINTER:
@@ -229,7 +239,7 @@ def _skip_name(data: bytes, at: int) -> int:
         if length == 0:
             return at + 1
         at += 1 + length
-    raise MalformedQueryError("name is cut short")
+    raise MalformedQueryError("DNS name is truncated")
 
 
 def _encode_records(answer: AnswerRecords) -> list[bytes]:
@@ -250,7 +260,7 @@ def _encode_name(name: str) -> bytes:
 
 
 def _encode_opt(rcode: Rcode) -> bytes:
-    # The upper bits of the response code are the first byte of what is the TTL elsewhere.
+    # The first byte of the TTL field holds the upper bits of the response code.
     return b"\0" + _RECORD_TAIL.pack(Type.OPT, EDNS_BYTES_MAX, rcode >> 4 << 24, 0)
 
 

@@ -1,19 +1,20 @@
-"""Asks the upstream resolvers, by turns, from the network namespace of its process.
+"""Forwards DNS queries to the upstream resolvers from the process's own network namespace.
 
-Driven by `forward`, which returns at once and calls back; there is no task per query. Each
-question to an upstream has its own connected socket, so the kernel picks a random port and drops
-what does not come from that upstream; the query's id is replaced by a random one.
+`forward` returns immediately and reports the result through a callback, so there is no asyncio task
+per query. Each upstream query uses a random ID and its own connected socket. The kernel therefore
+picks a random source port and drops datagrams from other senders.
 
-The first upstream has `STAGGER_S` to itself, then the next is asked as well, and the first useful
-answer is taken. One that cannot be reached, or refuses, passes its turn on at once. Swarm asks one
-after the other, 4 s each, which is longer than its clients wait; we answer SERVFAIL after
-`TIMEOUT_S`, or as soon as nobody is left who might answer.
+The first upstream is queried alone for `STAGGER_S`. After that the next one is queried too, and the
+first usable response wins. An upstream that is unreachable, or returns SERVFAIL or REFUSED, is
+skipped immediately. The query fails after `TIMEOUT_S`, or as soon as no upstream is left. (Swarm
+tries upstreams sequentially for 4 s each, which is longer than clients wait.)
 
-Invariants: `reply` is called exactly once per `forward` (unless `close` comes first); at most
-`EXCHANGES_MAX` questions are under way, and for the next one the oldest is given up: a task that
-asks what nobody answers keeps no other from an answer.
+Invariants: `reply` is called exactly once per `forward`, unless `close` is called first. At most
+`EXCHANGES_MAX` queries are in flight. A new one evicts the oldest, so a task whose queries go
+unanswered cannot block other tasks.
 
-Source: moby daemon/libnetwork/resolver.go for order, number and what counts as no answer.
+Source: moby daemon/libnetwork/resolver.go, for the order and number of upstreams and for the
+responses that count as failures.
 """
 
 from __future__ import annotations
@@ -28,35 +29,36 @@ from dataplane.dns.codec import HEADER_BYTES, Rcode, rcode_of_untrusted
 from dataplane.dns.upstreams import Upstream, UpstreamOrder, Upstreams
 
 TIMEOUT_S = 2.0
-"""From a question to SERVFAIL, however many upstreams there are: below the 5 s of the C library,
-which then asks all over again."""
+"""Total time until a query fails with SERVFAIL. It is below the C library's 5 s retry timeout."""
 STAGGER_S = 0.5
-"""How long an upstream is the only one that was asked: well above a slow, useful answer."""
+"""Delay before the next upstream is queried too. It is well above the latency of a slow resolver.
+"""
 DOWN_TIMEOUT_S = 0.3
-"""The same as `TIMEOUT_S` where all upstreams are down (see `upstreams`)."""
+"""Replaces `TIMEOUT_S` while all upstreams are marked down (see `upstreams`)."""
 EXCHANGES_MAX = 256
-"""Each has a socket for every upstream that was asked, three at most. Swarm has 1024."""
+"""Maximum number of in-flight queries, each with up to three sockets. Swarm's limit is 1024."""
 _RESPONSE_BYTES_MAX = 65_535
 _REFUSALS = (Rcode.SERVFAIL, Rcode.REFUSED)
 _IP_RECVERR, _IPV6_RECVERR = 11, 25
-"""Of linux/in.h and linux/in6.h: without it the kernel keeps "unreachable" to itself (udp(7))."""
+"""From linux/in.h and linux/in6.h. Without it, the kernel does not report all ICMP errors (udp(7)).
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Timeouts:
-    """How long to wait for upstreams, seconds."""
+    """Timeouts for upstream DNS queries, in seconds."""
 
     timeout_s: float = TIMEOUT_S
     stagger_s: float = STAGGER_S
     down_timeout_s: float = DOWN_TIMEOUT_S
 
-    def total_s(self, turns: UpstreamOrder) -> float:
-        """Return how long one question may take."""
-        return self.timeout_s if turns.up else self.down_timeout_s
+    def total_s(self, query_order: UpstreamOrder) -> float:
+        """Return the overall timeout of one query, which is shorter if all upstreams are down."""
+        return self.timeout_s if query_order.up else self.down_timeout_s
 
 
 class Forwarder:
-    """The upstream resolvers of this machine."""
+    """Forwards queries to one list of upstream resolvers."""
 
     def __init__(
         self,
@@ -66,29 +68,36 @@ class Forwarder:
         timeouts: Timeouts | None = None,
         exchanges_max: int = EXCHANGES_MAX,
     ) -> None:
-        """Ask whom `read_upstreams` returns, in this order; it is called for each question."""
+        """Initialize the forwarder.
+
+        Args:
+            read_upstreams: Returns the resolvers in order of preference. Called for every query.
+            rng: Source of query IDs.
+            timeouts: Overrides the default timeouts.
+            exchanges_max: Maximum number of UDP queries in flight.
+        """
         self._read_upstreams = read_upstreams
         self._upstreams = Upstreams()
         self._rng = rng
         self._timeouts = timeouts or Timeouts()
         self._exchanges_max = exchanges_max
         self._exchanges: dict[_Exchange, None] = {}
-        """Oldest first."""
+        """In-flight queries, oldest first."""
         self.failures = 0
-        """Questions that an upstream did not answer usefully."""
+        """Number of upstream queries that timed out, failed or were refused."""
 
     @property
     def has_upstream(self) -> bool:
-        """Whether there is anyone to ask now."""
+        """Whether at least one upstream resolver is currently configured."""
         return bool(self._read_upstreams())
 
     @property
     def in_flight(self) -> int:
-        """Questions under way."""
+        """Number of UDP queries that are waiting for an upstream's response."""
         return len(self._exchanges)
 
     def forward(self, query: bytes, reply: Callable[[bytes | Rcode], None]) -> None:
-        """Ask about `query` and call `reply` with the response, or with the code of the failure."""
+        """Forward a query over UDP, and call `reply` with the response or with an error code."""
         if len(self._exchanges) >= self._exchanges_max:
             next(iter(self._exchanges)).give_up()
 
@@ -103,13 +112,18 @@ class Forwarder:
         exchange.begin()
 
     async def forward_stream(self, query: bytes) -> bytes | Rcode:
-        """Ask about a `query` that came over TCP, over TCP: one after the other."""
+        """Forward a query over TCP, trying each upstream in order.
+
+        Returns:
+            The first usable response, otherwise the last error response, or SERVFAIL if there was
+            none.
+        """
         result: bytes | Rcode = Rcode.SERVFAIL
         self._upstreams.configure(self._read_upstreams())
         clock = asyncio.get_running_loop().time
-        turns = self._upstreams.turns(clock())
-        deadline = clock() + self._timeouts.total_s(turns)
-        order = [*turns.up, *turns.down]
+        query_order = self._upstreams.query_order(clock())
+        deadline = clock() + self._timeouts.total_s(query_order)
+        order = [*query_order.up, *query_order.down]
         for number, upstream in enumerate(order):
             share_s = max(0.0, deadline - clock()) / (len(order) - number)
             try:
@@ -127,7 +141,7 @@ class Forwarder:
         return result
 
     def close(self) -> None:
-        """Drop all questions under way."""
+        """Abandon all in-flight UDP queries without calling their callbacks."""
         for exchange in self._exchanges:
             exchange.close()
         self._exchanges.clear()
@@ -135,7 +149,7 @@ class Forwarder:
 
 @dataclass(frozen=True, slots=True)
 class _PendingQuery:
-    """A question that an upstream has been sent, and not answered."""
+    """A query that was sent to one upstream and is not answered yet."""
 
     upstream: Upstream
     socket: socket.socket
@@ -144,7 +158,7 @@ class _PendingQuery:
 
 
 class _Exchange:
-    """One question on its way from upstream to upstream."""
+    """The state of one forwarded query across all upstreams."""
 
     def __init__(
         self,
@@ -160,10 +174,10 @@ class _Exchange:
         self._timeouts = timeouts
         self._finish = finish
         self._loop = asyncio.get_running_loop()
-        turns = upstreams.turns(self._loop.time())
-        self._timeout_s = timeouts.total_s(turns)
-        self._up = list(reversed(turns.up))
-        self._down = turns.down
+        query_order = upstreams.query_order(self._loop.time())
+        self._timeout_s = timeouts.total_s(query_order)
+        self._up = list(reversed(query_order.up))
+        self._down = query_order.down
         self._pending: dict[Upstream, _PendingQuery] = {}
         self._stagger: asyncio.TimerHandle | None = None
         self._timeout: asyncio.TimerHandle | None = None
@@ -171,12 +185,12 @@ class _Exchange:
         self.failures = 0
 
     def begin(self) -> None:
-        """Ask the first upstream that can be asked."""
+        """Start the timeout and send the query to the first reachable upstream."""
         self._timeout = self._loop.call_later(self._timeout_s, self.give_up)
         self._send_next()
 
     def close(self) -> None:
-        """Stop waiting."""
+        """Cancel the timers and close the sockets."""
         for timer in (self._stagger, self._timeout):
             if timer is not None:
                 timer.cancel()
@@ -185,7 +199,7 @@ class _Exchange:
             self._drop(pending)
 
     def _send_next(self) -> None:
-        """Ask the next upstream that can be asked; end when nobody is left who might answer."""
+        """Send the query to the next reachable upstream, or finish if no response can arrive."""
         if self._stagger is not None:
             self._stagger.cancel()
             self._stagger = None
@@ -200,13 +214,13 @@ class _Exchange:
             self._end(self._last)
 
     def _send(self, upstream: Upstream) -> bool:
-        """Send the question to `upstream`; return whether it is on its way."""
+        """Send the query to `upstream` and return whether that succeeded."""
         is_v6 = ":" in upstream[0]
         family = socket.AF_INET6 if is_v6 else socket.AF_INET
         id_ = self._rng.randbytes(2)
         made: socket.socket | None = None
         try:
-            # The descriptor limit and unreachable networks are ordinary here.
+            # Running out of descriptors and unreachable networks are expected errors here.
             made = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
             if is_v6:
                 made.setsockopt(socket.IPPROTO_IPV6, _IPV6_RECVERR, 1)
@@ -229,14 +243,14 @@ class _Exchange:
             response = pending.socket.recv(_RESPONSE_BYTES_MAX)
         except BlockingIOError:
             return
-        except OSError:  # nobody listens there, or no way leads there (ICMP)
+        except OSError:  # ICMP port or host unreachable
             self._drop(pending)
             self._fail(pending.upstream)
             self._send_next()
             return
         rcode = rcode_of_untrusted(response)
         if rcode is None or response[:2] != pending.id:
-            return  # not the answer; it may still come
+            return  # unrelated datagram; the response may still arrive
         self._drop(pending)
         self._upstreams.answered(pending.upstream)
         response = self._query[:2] + response[2:]
@@ -248,7 +262,7 @@ class _Exchange:
         self._end(response)
 
     def give_up(self) -> None:
-        """Wait no longer."""
+        """Finish now with the last error response, or with SERVFAIL if there was none."""
         self._end(self._last)
 
     def _end(self, result: bytes | Rcode) -> None:
@@ -280,5 +294,5 @@ async def _query_over_tcp(upstream: Upstream, query: bytes) -> bytes:
     finally:
         writer.close()
     if len(response) < HEADER_BYTES or response[:2] != query[:2]:
-        raise OSError("answer to another question")
+        raise OSError("upstream DNS response does not match the query ID")
     return response

@@ -1,11 +1,11 @@
-"""The sockets of one sandbox's resolver.
+"""Serves DNS on the UDP and the TCP socket of one sandbox.
 
-The sockets were opened in the sandbox's network namespace; asyncio serves them from outside. They
-may be shared with a listener of another process: each question is read by one of the two. UDP is
-read without a protocol object: one callback takes all datagrams that wait.
+The sockets were opened in the sandbox's network namespace and are served from outside it. During an
+upgrade two processes share them, and each query is read by one of the two. UDP is read in batches
+by a plain callback instead of an asyncio protocol.
 
-Invariants: a query never raises out of here; junk is counted and dropped. At most
-`TCP_CLIENTS_MAX` clients of a sandbox are connected, each idle for at most `TCP_IDLE_S`.
+Invariants: no query raises an exception out of this module; malformed ones are counted and dropped.
+A sandbox has at most `TCP_CLIENTS_MAX` TCP connections, each idle for at most `TCP_IDLE_S`.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from dataplane.dns.zone import Reply, Zone, reply_without_upstream
 TCP_CLIENTS_MAX = 32
 TCP_IDLE_S = 10.0
 _BATCH_MAX = 64
-"""Datagrams taken per callback, so that one sandbox does not starve the others."""
+"""Maximum number of datagrams read per callback, so that one sandbox cannot starve the others."""
 
 Address = tuple[str, int]
 
 
 class Counters:
-    """What all listeners of a server count together."""
+    """Query counters that all listeners of a server share."""
 
     __slots__ = ("answered", "forwarded", "malformed", "queries")
 
@@ -47,7 +47,7 @@ class Counters:
 
 
 class Listener:
-    """Answers the queries of one sandbox."""
+    """Answers the DNS queries of one sandbox."""
 
     def __init__(self, zone: Zone, forwarder: Forwarder, rng: Random, counters: Counters) -> None:
         self.zone = zone
@@ -59,7 +59,7 @@ class Listener:
         self._writers: set[asyncio.StreamWriter] = set()
 
     async def open(self, udp: socket.socket, tcp: socket.socket) -> None:
-        """Serve these sockets, which belong to the listener from now on."""
+        """Take ownership of the sockets and start serving them."""
         udp.setblocking(False)
         tcp.setblocking(False)
         self._udp = udp
@@ -68,17 +68,21 @@ class Listener:
 
     @property
     def is_idle(self) -> bool:
-        """Whether no client is connected."""
+        """Whether no TCP client is connected."""
         return not self._writers
 
     def sockets(self) -> tuple[int, int]:
-        """Return the descriptors of the UDP and the TCP socket; they stay the listener's."""
+        """Return the descriptors of the UDP and the TCP socket. The listener still owns them.
+
+        Raises:
+            ValueError: If the listener is retired or closed.
+        """
         if self._udp is None or self._server is None:
-            raise ValueError("the listener is closed")
+            raise ValueError("DNS listener is closed")
         return self._udp.fileno(), self._server.sockets[0].fileno()
 
     def retire(self) -> None:
-        """Take no more questions and clients; answer what is under way."""
+        """Stop accepting queries and connections, but keep answering the queries in flight."""
         if self._udp is not None:
             asyncio.get_running_loop().remove_reader(self._udp)
         if self._server is not None:
@@ -86,7 +90,7 @@ class Listener:
             self._server = None
 
     def close(self) -> None:
-        """Close the sockets and drop the clients."""
+        """Close the sockets and disconnect all TCP clients."""
         self.retire()
         if self._udp is not None:
             self._udp.close()
@@ -95,7 +99,7 @@ class Listener:
             writer.close()
 
     def _read_datagrams(self, udp: socket.socket) -> None:
-        with contextlib.suppress(OSError):  # nothing more, or an error of an earlier answer
+        with contextlib.suppress(OSError):  # no more data, or an error from an earlier reply
             for _ in range(_BATCH_MAX):
                 data, client = udp.recvfrom(TCP_BYTES_MAX)
                 self._answer_datagram(data, client)
@@ -117,7 +121,7 @@ class Listener:
             send(encode_response(query, reply.rcode, reply.answer, bytes_max=query.udp_bytes_max))
 
     def _decide(self, data: bytes) -> tuple[Query, Reply | None] | None:
-        """Return the query and our reply (None: ask upstream); None: it is junk."""
+        """Return the query and its local reply (None to forward it), or None if it is malformed."""
         counters = self._counters
         counters.queries += 1
         try:

@@ -1,4 +1,4 @@
-"""Derives names, and which sandbox sees them, from a plan (pure)."""
+"""Builds the DNS records and each sandbox's view of them from a plan (pure)."""
 
 from __future__ import annotations
 
@@ -11,11 +11,12 @@ _PORT = 53
 
 
 def names_of(plan: NodePlan, previous: Mapping[str, NetworkNames]) -> Names:
-    """Return the names of `plan`.
+    """Return the DNS records of all networks in a plan, and the view of each sandbox.
 
     Args:
-        plan: what this node forwards.
-        previous: names of each network, by its id, from the last call; equal ones are kept.
+        plan: The node's plan.
+        previous: Records by network ID from the previous call. Unchanged ones are returned as the
+            same objects, so that they need not be sent to the sidecar again.
     """
     names = {network.id: names_in(network) for network in plan.networks}
     for id_, old in previous.items():
@@ -24,7 +25,7 @@ def names_of(plan: NodePlan, previous: Mapping[str, NetworkNames]) -> Names:
     views = {
         sandbox.id: View(
             tuple(interface.network for interface in sandbox.interfaces),
-            # Where no way leads out, DNS would be one.
+            # For a sandbox without egress, forwarded queries would be an egress channel.
             has_upstream=sandbox.gateway_address is not None,
             upstreams=tuple((str(address), _PORT) for address in sandbox.resolvers),
             addresses=frozenset(interface.address for interface in sandbox.interfaces),
@@ -35,7 +36,7 @@ def names_of(plan: NodePlan, previous: Mapping[str, NetworkNames]) -> Names:
 
 
 def names_in(network: Network) -> NetworkNames:
-    """Return the names of `network`."""
+    """Return the forward and reverse DNS records of one network."""
     return NetworkNames(
         network=network.name.lower(),
         addresses={name.name: name.addresses for name in network.names},

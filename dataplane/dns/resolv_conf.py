@@ -1,4 +1,4 @@
-"""Reads the machine's own resolvers from resolv.conf, and follows its changes."""
+"""Reads the host's DNS resolvers from resolv.conf and detects changes to the file."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from dataplane.dns.upstreams import Upstream
 PATH = Path("/etc/resolv.conf")
 PORT = 53
 UPSTREAMS_MAX = 3
-"""MAXNS of resolv.conf(5), and Swarm's limit."""
+"""Maximum number of resolvers: MAXNS in resolv.conf(5), which is also Swarm's limit."""
 
 
 class ResolvConf:
-    """The resolvers that a file names now: DHCP and VPNs rewrite it at any time."""
+    """A cached reader of resolv.conf, which DHCP and VPN clients may rewrite at any time."""
 
     def __init__(self, path: Path = PATH) -> None:
         self._path = path
@@ -22,9 +22,9 @@ class ResolvConf:
         self._upstreams: tuple[Upstream, ...] = ()
 
     def read(self) -> tuple[Upstream, ...]:
-        """Return address and port of each; none where the file cannot be read.
+        """Return each resolver's address and port, or nothing if the file is unreadable.
 
-        Costs one system call as long as the file stays the same.
+        While the file is unchanged, this costs one system call.
         """
         try:
             found = self._path.stat()
@@ -39,9 +39,9 @@ class ResolvConf:
 
 
 def parse_upstreams(text: str) -> tuple[str, ...]:
-    """Return the addresses of the `nameserver` lines of a resolv.conf, at most `UPSTREAMS_MAX`.
+    """Return the first `UPSTREAMS_MAX` distinct `nameserver` addresses in a resolv.conf.
 
-    What is no address is passed over, as the C library does.
+    Invalid addresses are skipped, as in the C library.
     """
     found: list[str] = []
     for line in text.splitlines():

@@ -1,10 +1,10 @@
-"""DNS in every sandbox: one listener for each, all of them answering from the same names.
+"""The DNS server of a node: one listener per sandbox, all answering from the same records.
 
-Driven by `set_names`, with everything at once, and by `serve`, with the sockets of one sandbox:
-entering a network namespace is another module's business.
+`set_names` replaces all records at once, and `serve` adds the sockets of one sandbox. The caller
+opens those in the sandbox's network namespace.
 
-To replace a process that answers, its successor gets the same sockets (`sockets`) and serves them
-as well; then the old one retires. No question is lost: the kernel keeps what nobody has read.
+To replace a running process, its successor serves copies of the same sockets (see `sockets`), and
+the old process then retires. No query is lost, because unread ones stay in the kernel's queues.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ Sockets = tuple[socket.socket, socket.socket]
 
 @dataclass(frozen=True, slots=True)
 class DnsStats:
-    """Counts since the start, and what is under way."""
+    """Counters of the DNS server since it started, and its current load."""
 
     sandboxes: int = 0
     queries: int = 0
     answered: int = 0
-    """By ourselves, from the plan."""
+    """Number of queries that were answered locally instead of being forwarded."""
     forwarded: int = 0
     malformed: int = 0
     upstream_failures: int = 0
@@ -39,30 +39,30 @@ class DnsStats:
 
 
 class DnsServer:
-    """The resolvers of all sandboxes of this node."""
+    """Serves DNS for all sandboxes of this node."""
 
     def __init__(self, read_upstreams: Callable[[], Sequence[Upstream]], rng: Random) -> None:
-        """Serve nothing yet.
+        """Initialize a server without records or sandboxes.
 
         Args:
-            read_upstreams: returns (address, port) of the resolvers to ask, in this order; called
-                for every question that is not ours.
-            rng: shuffles answers and picks query ids.
+            read_upstreams: Returns the address and port of the host's resolvers, in order of
+                preference. Called for every forwarded query.
+            rng: Shuffles answers and generates query IDs.
         """
         self._rng = rng
         self._forwarders: dict[tuple[Upstream, ...], Forwarder] = {
             (): Forwarder(read_upstreams, rng)
         }
-        """By whom they ask; empty: the machine's resolvers."""
+        """Forwarders by their list of upstreams. The empty list means the host's resolvers."""
         self._failures = 0
-        """Of forwarders that are closed."""
+        """Upstream failures counted by forwarders that have since been closed."""
         self._counters = Counters()
         self._listeners: dict[str, Listener] = {}
         self.names = Names({}, {})
-        """What is answered; see `set_names`."""
+        """The records being served; see `set_names`."""
 
     def set_names(self, names: Names) -> None:
-        """Answer from `names`, and no more in sandboxes that have no view of them."""
+        """Replace all DNS records, and stop serving the sandboxes that have no view in them."""
         self.names = names
         for sandbox_id in self._listeners.keys() - names.views.keys():
             self._listeners.pop(sandbox_id).close()
@@ -76,7 +76,13 @@ class DnsServer:
             forwarder.close()
 
     async def serve(self, sandbox_id: str, udp: socket.socket, tcp: socket.socket) -> None:
-        """Answer in one more sandbox, on sockets that belong to the server from now on."""
+        """Start answering a sandbox's queries. The server takes ownership of the sockets.
+
+        Args:
+            sandbox_id: The sandbox. Its previous sockets, if any, are closed.
+            udp: Bound UDP socket in the sandbox's network namespace.
+            tcp: Listening TCP socket in the same namespace.
+        """
         if (former := self._listeners.pop(sandbox_id, None)) is not None:
             former.close()
         zone, forwarder = self.names.zone(sandbox_id), self._forwarder(sandbox_id)
@@ -86,31 +92,31 @@ class DnsServer:
 
     @property
     def sandboxes(self) -> tuple[str, ...]:
-        """The sandboxes that are served."""
+        """IDs of the sandboxes that are being served."""
         return tuple(self._listeners)
 
     def sockets(self, sandbox_id: str) -> tuple[int, int]:
-        """Return the descriptors that a sandbox is served on; they stay the server's.
+        """Return the descriptors of a sandbox's UDP and TCP socket. The server still owns them.
 
         Raises:
-            KeyError: it is not served.
+            KeyError: If the sandbox is not served.
         """
         return self._listeners[sandbox_id].sockets()
 
     def retire(self) -> None:
-        """Take no more questions; answer those under way."""
+        """Stop accepting queries, but keep answering those in flight."""
         for listener in self._listeners.values():
             listener.retire()
 
     @property
     def is_idle(self) -> bool:
-        """Whether no question is under way and no client connected."""
+        """Whether no query is in flight and no TCP client is connected."""
         return not self._in_flight and all(
             listener.is_idle for listener in self._listeners.values()
         )
 
     def close(self) -> None:
-        """Stop answering."""
+        """Close all sockets and abandon the queries in flight."""
         for listener in self._listeners.values():
             listener.close()
         self._listeners.clear()
@@ -118,7 +124,7 @@ class DnsServer:
             forwarder.close()
 
     def stats(self) -> DnsStats:
-        """Return counts."""
+        """Return a snapshot of the server's counters."""
         counters = self._counters
         return DnsStats(
             sandboxes=len(self._listeners),
@@ -135,7 +141,7 @@ class DnsServer:
         return sum(forwarder.in_flight for forwarder in self._forwarders.values())
 
     def _forwarder(self, sandbox_id: str) -> Forwarder:
-        """Return who asks for a sandbox; those that ask the same resolvers share one."""
+        """Return a sandbox's forwarder. Sandboxes with the same upstreams share one."""
         view = self.names.views.get(sandbox_id)
         upstreams = () if view is None else view.upstreams
         if upstreams not in self._forwarders:
@@ -144,10 +150,12 @@ class DnsServer:
 
 
 def open_listening_sockets(address: tuple[str, int]) -> Sockets:
-    """Return a UDP and a TCP socket bound to `address` (port 0: any) in this thread's namespace.
+    """Return a UDP and a listening TCP socket, bound to `address` in this thread's namespace.
+
+    If the port is 0, both are bound to the same ephemeral port.
 
     Raises:
-        OSError: the address cannot be had.
+        OSError: If the address cannot be bound.
     """
     tcp = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
     udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)

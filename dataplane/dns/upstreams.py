@@ -1,8 +1,8 @@
-"""Chooses the upstream resolvers that are worth waiting for (pure).
+"""Tracks which upstream resolvers are down, and orders them for each query (pure).
 
-An upstream that could not be reached, or was silent while its turn lasted, is down for `DOWN_S`.
-It is still asked, last and with all others that are down at once, but hardly waited for: so one
-that is back is noticed by the next question, and until then no question takes long.
+An upstream that is unreachable or does not respond in time is marked down for `DOWN_S`. Such
+upstreams are still queried, last and in parallel, but with a short timeout. The next query
+therefore detects a recovery, and no query is slow in the meantime.
 """
 
 from __future__ import annotations
@@ -11,37 +11,41 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 DOWN_S = 5.0
-"""How long a silent upstream is not waited for: as long as the C library waits for an answer."""
+"""Time for which a failed upstream stays marked down. It equals the C library's query timeout."""
 
 Upstream = tuple[str, int]
-"""Address and port."""
+"""IP address and port of an upstream resolver."""
 
 
 @dataclass(frozen=True, slots=True)
 class UpstreamOrder:
-    """In which order one question is asked."""
+    """The order in which one query is sent to the upstream resolvers."""
 
     up: tuple[Upstream, ...]
-    """One after the other."""
+    """Healthy upstreams, which are tried one after another."""
     down: tuple[Upstream, ...]
-    """After those, all at once."""
+    """Upstreams that failed recently, which are tried last and in parallel."""
 
 
 class Upstreams:
-    """The upstream resolvers of a machine, as configured, and how they are."""
+    """The configured upstream resolvers and the health of each."""
 
     def __init__(self) -> None:
         self._addresses: tuple[Upstream, ...] = ()
         self._down_until: dict[Upstream, float] = {}
 
     def configure(self, addresses: Sequence[Upstream]) -> None:
-        """Ask these from now on, in this order; what is known of each is kept."""
+        """Set the resolvers, in order of preference. Those that remain keep their health state."""
         if addresses != self._addresses:
             self._addresses = tuple(dict.fromkeys(addresses))
             self._down_until = {u: t for u, t in self._down_until.items() if u in self._addresses}
 
-    def turns(self, now: float) -> UpstreamOrder:
-        """Return the order in which to ask; both parts as configured."""
+    def query_order(self, now: float) -> UpstreamOrder:
+        """Return the upstreams split into healthy and down, each in configured order.
+
+        Args:
+            now: Current time in monotonic seconds.
+        """
         down = {u for u, until in self._down_until.items() if now < until}
         return UpstreamOrder(
             tuple(u for u in self._addresses if u not in down),
@@ -49,9 +53,9 @@ class Upstreams:
         )
 
     def failed(self, upstream: Upstream, now: float) -> None:
-        """Take note that an upstream was silent, or cannot be reached."""
+        """Mark an upstream as down for `DOWN_S`, starting at `now` (monotonic seconds)."""
         self._down_until[upstream] = now + DOWN_S
 
     def answered(self, upstream: Upstream) -> None:
-        """Take note that an upstream has answered, whatever it said."""
+        """Mark an upstream as healthy because it responded, with any response code."""
         self._down_until.pop(upstream, None)

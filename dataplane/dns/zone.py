@@ -1,30 +1,30 @@
-"""The names that one sandbox can resolve: those of its own networks (pure).
+"""Resolves the names that one sandbox can see, which are those of its own networks (pure).
 
-`Zone` is asked once per query. What it does not know goes upstream; that a name does not exist is
-only said where nobody upstream could be asked. `names` makes all of this from a plan; this module
-does not know plans, for the process that answers does not need them.
+`Zone.answer` is called once per query. Unknown names are forwarded upstream if there is an
+upstream. `dataplane.dns.names` builds these structures from a plan, so that the DNS sidecar does
+not have to import the plan's types.
 
-Names of a network are those of the plan (`web`, `tasks.web`, `web.1.<task id>`, aliases). A name
-is first looked for as it is in each network, in the order of the sandbox's interfaces, then as
-`name.network` at every dot, as Swarm does (moby daemon/libnetwork/sandbox.go, ResolveName).
+A network's names include `web`, `tasks.web`, `web.1.TASK_ID` and aliases. As in Swarm, a name is
+first looked up unchanged in each network, in the order of the sandbox's interfaces, and then split
+at each dot into `name.network` (moby daemon/libnetwork/sandbox.go, ResolveName).
 
-Differences from Swarm, on purpose:
-    - A standalone container answers to a name only if no service in any of the networks does.
-    - Swarm gives every answer 600 s. We do so for virtual IPs, which stay. Addresses of tasks
-      (`tasks.X`, dnsrr) get `TASK_TTL_S`: clients that cache would go on asking dead tasks.
-    - Swarm knows no name of a virtual IP and asks the machine's resolvers, which cannot know it
-      either. We call it `service.network`.
-    - A service's names exist without tasks. If one has no address, the answer is empty. Negative
-      answers carry no SOA record, so resolvers do not cache them (RFC 2308, section 5).
-    - A task that does not serve yet finds itself and its starting peers under their shared names.
-    - Reverse lookups within the sandbox's own subnets are never forwarded.
-    - A sandbox that is on internal networks only asks nobody upstream: DNS would be its way out.
+Deliberate differences from Swarm:
 
-As in Swarm, an unknown name of one label goes upstream too: the machine's resolvers may know it
-(a search domain of theirs, a host on the same LAN). That costs little where they cannot be reached:
-see `forwarder`.
+- A standalone container's name resolves only if no service in any of the networks has that name.
+- Swarm uses a TTL of 600 s for every answer. Here only VIPs do, because they are stable. Task
+  addresses (`tasks.X`, dnsrr) get `TASK_TTL_S`, so that caching clients stop using dead tasks.
+- A reverse lookup of a VIP returns `service.network`. Swarm forwards it to the host's resolvers,
+  which cannot resolve it.
+- A service's names exist even without tasks. A name without addresses gets an empty answer.
+  Negative answers carry no SOA record, so resolvers do not cache them (RFC 2308, section 5).
+- A task that is not serving yet finds itself and its starting peers under their shared names.
+- Reverse lookups within the sandbox's own subnets are never forwarded.
+- A sandbox with only internal networks has no upstream, because DNS would be an egress channel.
 
-Invariant: a sandbox gets no answer about a network that it is not in.
+As in Swarm, unknown single-label names are forwarded too, because the host's resolvers may know
+them through a search domain or the LAN. `forwarder` keeps this fast when they are unreachable.
+
+Invariant: a sandbox never receives records of a network that it is not attached to.
 """
 
 from __future__ import annotations
@@ -38,19 +38,21 @@ from dataplane.addressing import Address
 from dataplane.dns.codec import CLASS_IN, AnswerRecords, Query, Rcode, Type, reverse_address
 
 VIP_TTL_S = 600
-"""Swarm's."""
+"""TTL of records for VIPs, the same as in Swarm."""
 TASK_TTL_S = 5
-"""As long as a restart delay: a name may answer with a dead task for about one replacement."""
+"""TTL of records for task addresses. It equals the default restart delay, so a client caches a dead
+task for about as long as its replacement takes.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Forward:
-    """Ask the upstream resolvers."""
+    """The decision to forward a query to the upstream resolvers."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """Answer by ourselves."""
+    """The decision to answer a query locally, with this response code and these records."""
 
     rcode: Rcode
     answer: AnswerRecords = AnswerRecords()
@@ -58,10 +60,10 @@ class Reply:
 
 @dataclass(frozen=True, slots=True)
 class NetworkNames:
-    """The names of one network, indexed; shared by all zones that it is part of."""
+    """The DNS records of one overlay network, shared by the zones of all attached sandboxes."""
 
     network: str
-    """Lower case."""
+    """The network's name in lowercase."""
     addresses: Mapping[str, tuple[Address, ...]]
     pointers: Mapping[Address, str]
     vips: frozenset[Address]
@@ -76,29 +78,29 @@ class NetworkNames:
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """What one sandbox sees of the names (BIND's word)."""
+    """The networks and upstream resolvers that are visible to one sandbox, like a view in BIND."""
 
     networks: tuple[str, ...]
-    """Ids, in the order of the sandbox's interfaces."""
+    """Network IDs, in the order of the sandbox's interfaces."""
     has_upstream: bool
-    """Whether others may be asked about what is unknown here."""
+    """Whether queries for unknown names may be forwarded."""
     upstreams: tuple[tuple[str, int], ...] = ()
-    """Whom to ask, by address and port; empty: the machine's resolvers."""
+    """Address and port of each custom resolver. If empty, the host's resolvers are used."""
     addresses: frozenset[Address] = frozenset()
     """The sandbox's own addresses."""
 
 
 @dataclass(frozen=True, slots=True)
 class Names:
-    """Everything that the sandboxes of a node can ask about."""
+    """The DNS records of all networks on a node, and each sandbox's view of them."""
 
     networks: Mapping[str, NetworkNames]
-    """By the network's id."""
+    """Records by network ID."""
     views: Mapping[str, View]
-    """By the sandbox's id."""
+    """Views by sandbox ID."""
 
     def zone(self, sandbox_id: str) -> Zone:
-        """Return what a sandbox can ask about; nothing at all where it has no view."""
+        """Return the zone that a sandbox resolves names in. It is empty for an unknown sandbox."""
         view = self.views.get(sandbox_id)
         if view is None:
             return Zone(has_upstream=False)
@@ -108,16 +110,16 @@ class Names:
 
 @dataclass(frozen=True, slots=True)
 class Zone:
-    """Everything one sandbox can ask about."""
+    """All DNS records that one sandbox can resolve."""
 
     networks: tuple[NetworkNames, ...] = ()
-    """In the order of the sandbox's interfaces."""
+    """The records of each attached network, in the order of the sandbox's interfaces."""
     has_upstream: bool = True
-    """Whether others may be asked about what is unknown here."""
+    """Whether queries for unknown names may be forwarded."""
     own_addresses: frozenset[Address] = frozenset()
 
     def answer(self, query: Query, rng: Random) -> Reply | Forward:
-        """Return what to do about `query`; addresses come in random order."""
+        """Return the local reply to a query, or `Forward`. Addresses are shuffled with `rng`."""
         refusal = _refusal(query)
         if refusal is not None:
             return Reply(refusal)
@@ -128,7 +130,8 @@ class Zone:
             return self._unknown(query)
         names, addresses = found
         if query.type != Type.A or not addresses:
-            # The name exists, without records of this type: nobody upstream may say NXDOMAIN.
+            # The name exists but has no records of this type. An upstream would wrongly return
+            # NXDOMAIN.
             return Reply(Rcode.NOERROR)
         ttl_s = VIP_TTL_S if names.vips.issuperset(addresses) else TASK_TTL_S
         shuffled = tuple(rng.sample(addresses, len(addresses)))
@@ -171,13 +174,13 @@ class Zone:
 
 
 def reply_without_upstream(query: Query) -> Reply:
-    """Return the answer about a name that is not ours where nobody else can be asked."""
-    # A single label can only be one of ours, so it does not exist; of others we know nothing.
+    """Return the reply for an unknown name when the query cannot be forwarded."""
+    # A single-label name could only be local, so it does not exist. Other names might.
     return Reply(Rcode.SERVFAIL if "." in query.name else Rcode.NXDOMAIN)
 
 
 def _refusal(query: Query) -> Rcode | None:
-    """Return why a query is not even looked at; None: it is."""
+    """Return the error code for an unsupported query, or None if it is supported."""
     if not query.is_standard:
         return Rcode.NOTIMP
     if query.edns_version:
@@ -188,7 +191,7 @@ def _refusal(query: Query) -> Rcode | None:
 
 
 def _splits(name: str) -> Iterator[tuple[str, str]]:
-    """Yield what stands before and after each dot, from the left."""
+    """Yield the parts before and after each dot, from left to right."""
     at = name.find(".")
     while at >= 0:
         yield name[:at], name[at + 1 :]

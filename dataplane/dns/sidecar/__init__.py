@@ -1,22 +1,21 @@
-"""The companion: a small process on each node that holds what tasks need at every moment.
+"""The DNS sidecar: a small process on each node that keeps DNS working without the daemon.
 
-The daemon starts it, tells it what to do and leaves it running when it ends itself, be it for an
-upgrade or by kill -9; the next daemon finds it by its socket. It answers DNS in every sandbox. It
-enters no namespace and needs no privilege: sockets come from the daemon, opened.
+The daemon starts and configures it, and leaves it running across restarts, upgrades and crashes
+(see `dataplane.sidecar`). It answers queries for every sandbox on sockets that the daemon has
+opened, so it enters no namespace and needs no privileges.
 
-    daemon: keeper ── client ──► unix socket, one per version ──► process: dns.server
+An upgrade loses no query. The new sidecar receives copies of the old one's sockets and starts
+serving them. The old one then stops reading, finishes its in-flight queries and exits. Each version
+therefore has its own control socket.
 
-A companion of another version is replaced without losing a question: the new one gets copies of its
-sockets and serves them too, then the old one stops reading, answers what is under way and ends.
-
-Invariants: what the process imports is small (the standard library and `dataplane.dns`), for it is
-paid for on each node; it holds nothing of the daemon's but its log, `companion.log` in the run
-directory, by which `hivewire local kill --tasks` finds it.
+Invariants: the process imports only the standard library and a few modules of `dataplane`, because
+it runs on every node. It keeps `companion.log` in the run directory open, which is how `hivewire
+local kill --tasks` finds it.
 
 Modules:
     client: The daemon's connection to a DNS sidecar.
     controller: Keeps the node's DNS sidecar running, on the current code and with the current
         records.
-    messages: Requests of a daemon to its companion, and the answers: JSON, one packet each (pure).
+    messages: JSON requests and replies between the daemon and the DNS sidecar (pure).
     process: Main loop of the DNS sidecar: serves queries and the daemon's requests.
 """

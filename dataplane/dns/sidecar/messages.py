@@ -1,10 +1,9 @@
-"""Requests of a daemon to its companion, and the answers: JSON, one packet each (pure).
+"""JSON requests and replies between the daemon and the DNS sidecar (pure).
 
-Every request is answered by the companion's `DnsStatus`. A daemon and a companion of one version speak
-the whole language. Of another version, which it is about to replace, a daemon asks STATUS, SOCKETS
-and STOP only, and reads of the answer which sandboxes are served: that must stay as it is.
+The sidecar replies to every request with a `DnsStatus`. JSON keeps it free of third-party packages.
 
-JSON, for it is in the standard library: the companion needs no other package.
+Compatibility: to replace a sidecar of another version, the daemon sends only STATUS, SOCKETS and
+STOP, and uses only the reply's list of sandboxes. These must not change between releases.
 """
 
 from __future__ import annotations
@@ -21,22 +20,22 @@ from dataplane.sidecar import replies
 
 
 class Command(StrEnum):
-    """What is asked for."""
+    """The operation that the daemon requests from the DNS sidecar."""
 
     STATUS = "status"
     SOCKETS = "sockets"
-    """Copies of the UDP and the TCP socket of a sandbox, with the answer; none: not served."""
+    """Attach copies of a sandbox's UDP and TCP socket to the reply, if the sandbox is served."""
     STOP = "stop"
-    """Take no more questions, answer those under way, then end."""
+    """Stop accepting queries, finish those in flight, and exit."""
     NAMES = "names"
-    """Answer from the names in the file that comes along; end what it has no view for."""
+    """Replace the DNS records, and stop serving the sandboxes that have no view in them."""
     SERVE = "serve"
-    """Answer in a sandbox on the UDP and the TCP socket that come along."""
+    """Serve a sandbox on the attached UDP and TCP socket."""
 
 
 @dataclass(frozen=True, slots=True)
 class DnsRequest:
-    """One request."""
+    """A request from the daemon to the DNS sidecar."""
 
     command: Command
     sandbox: str = ""
@@ -44,55 +43,63 @@ class DnsRequest:
     """Address and port of the host's resolvers. Every request carries them, because the confined
     process cannot read resolv.conf."""
     names: bytes = b""
-    """For NAMES, the result of `encode_names`."""
+    """For NAMES, the DNS records as encoded by `encode_names`."""
 
 
 @dataclass(frozen=True, slots=True)
 class DnsStatus:
-    """How a companion is."""
+    """The DNS sidecar's reply to every request."""
 
     sandboxes: frozenset[str] = frozenset()
-    """Served ones."""
+    """IDs of the sandboxes that the sidecar serves."""
     dns: Mapping[str, int] = field(default_factory=dict[str, int])
-    """The fields of its `DnsStats`."""
+    """The sidecar's counters, keyed by the field names of `DnsStats`."""
 
 
 def encode_request(request: DnsRequest) -> bytes:
-    """Return a request as a packet."""
+    """Encode a request as one line of JSON, followed by its DNS records if it has any."""
     optional = {"upstreams": request.upstreams} if request.upstreams else {}
     header = json.dumps({"do": request.command, "sandbox": request.sandbox, **optional}).encode()
     return header + b"\n" + request.names if request.names else header
 
 
 def decode_request(packet: bytes) -> DnsRequest:
-    """Return the request in a packet. Raises ValueError: it is none of this version."""
+    """Decode a request from the daemon.
+
+    Raises:
+        ValueError: If the request is malformed or has an unknown command.
+    """
     header, _, names = packet.partition(b"\n")
     try:
         read = json.loads(header)
         upstreams = tuple((host, port) for host, port in read.get("upstreams", ()))
         return DnsRequest(Command(read["do"]), read["sandbox"], upstreams, names)
     except replies.DECODE_ERRORS as error:
-        raise ValueError(f"no request: {error!r}") from error
+        raise ValueError(f"invalid request: {error!r}") from error
 
 
 def encode_status(status: DnsStatus) -> bytes:
-    """Return a status as a packet."""
+    """Encode the sidecar's status as JSON."""
     return json.dumps({"sandboxes": sorted(status.sandboxes), "dns": dict(status.dns)}).encode()
 
 
 def decode_status(packet: bytes) -> DnsStatus:
-    """Return the status in a packet. Raises ValueError if it is invalid."""
+    """Decode and validate a reply from the sidecar.
+
+    Raises:
+        ValueError: If the reply is malformed.
+    """
     try:
         read = json.loads(packet)
         return DnsStatus(
             frozenset(map(replies.text, read["sandboxes"])), replies.counters(read["dns"])
         )
     except replies.DECODE_ERRORS as error:
-        raise ValueError(f"no status: {error!r:.200}") from error
+        raise ValueError(f"invalid status: {error!r:.200}") from error
 
 
 def encode_names(names: Names, known: Mapping[str, NetworkNames]) -> bytes:
-    """Return names as a file's content; of networks that are the same in `known` only the id."""
+    """Encode DNS records as JSON. Networks that are unchanged from `known` are sent by ID only."""
     networks = {
         id_: None if known.get(id_) is network else _plain(network)
         for id_, network in names.networks.items()
@@ -105,7 +112,11 @@ def encode_names(names: Names, known: Mapping[str, NetworkNames]) -> bytes:
 
 
 def decode_names(content: bytes, known: Mapping[str, NetworkNames]) -> Names:
-    """Return the names that `encode_names` was given."""
+    """Decode the result of `encode_names`, taking the unchanged networks from `known`.
+
+    Raises:
+        ValueError: If the content is malformed or refers to a network that is not in `known`.
+    """
     try:
         return _names(json.loads(content), known)
     except replies.DECODE_ERRORS as error:
@@ -141,7 +152,7 @@ def _plain(names: NetworkNames) -> dict[str, object]:
     }
 
 
-def _network(plain: Any) -> NetworkNames:  # noqa: ANN401  (of json; written by `_plain`)
+def _network(plain: Any) -> NetworkNames:  # noqa: ANN401  (JSON from `_plain`)
     return NetworkNames(
         network=plain["network"],
         addresses={name: tuple(map(ip_address, a)) for name, a in plain["addresses"].items()},

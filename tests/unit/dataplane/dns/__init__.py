@@ -1,1 +1,1 @@
-"""Tests of the sandboxes' resolver."""
+"""Tests of `dataplane.dns`."""

@@ -1,4 +1,4 @@
-"""The DNS codec, with dnspython as the oracle, and junk."""
+"""The DNS codec agrees with dnspython and rejects malformed input."""
 
 from __future__ import annotations
 
@@ -51,9 +51,7 @@ def decoded(name: str, type_: str = "A", *, edns: int | None = None) -> Query:
 
 
 @given(names, types, st.none() | st.integers(0, 65535))
-def test_queries_are_read_as_dnspython_wrote_them(
-    name: dns.name.Name, type_: str, edns: int | None
-) -> None:
+def test_query_from_dnspython_is_decoded(name: dns.name.Name, type_: str, edns: int | None) -> None:
     message, data = query_bytes(name, type_, edns=edns)
     query = decode_query_untrusted(data)
     assert query.id == message.id
@@ -65,7 +63,7 @@ def test_queries_are_read_as_dnspython_wrote_them(
 
 
 @given(names, addresses, st.none() | st.integers(0, 4096))
-def test_responses_are_read_by_dnspython(
+def test_response_is_decoded_by_dnspython(
     name: dns.name.Name, values: tuple[IPv4Address, ...], edns: int | None
 ) -> None:
     message, data = query_bytes(name, edns=edns)
@@ -85,7 +83,7 @@ def test_responses_are_read_by_dnspython(
     assert response.flags & dns.flags.RA
 
 
-def test_truncation_keeps_what_fits() -> None:
+def test_truncated_response_keeps_the_records_that_fit() -> None:
     query = decoded("tasks.web")
     answer = AnswerRecords(tuple(IPv4Address(number) for number in range(100)), 5)
     wire = encode_response(query, Rcode.NOERROR, answer, bytes_max=512)
@@ -100,7 +98,7 @@ def test_letter_case_of_the_question_is_kept() -> None:
     assert b"\x03wEb\x05MyNet\0" in encode_response(query, Rcode.NOERROR, bytes_max=512)
 
 
-def test_pointer_answers_and_codes() -> None:
+def test_ptr_records_and_response_codes_are_encoded() -> None:
     query = decoded("4.3.2.10.in-addr.arpa", "PTR")
     wire = encode_response(
         query, Rcode.NOERROR, AnswerRecords(("web.1.abc.net",), 5), bytes_max=512
@@ -120,7 +118,7 @@ def test_cookies_and_padding_do_not_hide_the_payload_size() -> None:
     assert decode_query_untrusted(data).edns_bytes_max == 1232
 
 
-def test_reverse_names() -> None:
+def test_reverse_address_accepts_only_complete_ipv4_names() -> None:
     assert reverse_address("4.3.2.10.in-addr.arpa") == IPv4Address("10.2.3.4")
     for name in ("3.2.10.in-addr.arpa", "x.3.2.10.in-addr.arpa", "web", "4.3.2.10.in-addr.arpa.x"):
         assert reverse_address(name) is None
@@ -133,7 +131,7 @@ def test_reverse_names() -> None:
         b"\0" * 11,
         b"\0\1\x80\0\0\1\0\0\0\0\0\0\0\0\1\0\1",  # a response
         b"\0\1\0\0\0\0\0\0\0\0\0\0",  # no question
-        b"\0\1\0\0\0\2\0\0\0\0\0\0\0\0\1\0\1\0\0\1\0\1",  # two
+        b"\0\1\0\0\0\2\0\0\0\0\0\0\0\0\1\0\1\0\0\1\0\1",  # two questions
         b"\0\1\0\0\0\1\0\0\0\0\0\0\xc0\x0c\0\1\0\1",  # a name that points to itself
         b"\0\1\0\0\0\1\0\0\0\0\0\0\x03web",
         b"\0\1\0\0\0\1\0\0\0\0\0\0\x03web\0\0\1",
@@ -141,13 +139,13 @@ def test_reverse_names() -> None:
         b"\0\1\0\0\0\1\0\0\0\0\0\0" + LABEL * 4 + b"\0\0\1\0\1",
     ],
 )
-def test_malformed_queries(data: bytes) -> None:
+def test_malformed_query_is_rejected(data: bytes) -> None:
     with pytest.raises(MalformedQueryError):
         decode_query_untrusted(data)
 
 
 @given(st.binary(max_size=300))
-def test_junk_raises_only_malformed(data: bytes) -> None:
+def test_random_bytes_raise_only_malformed_query_error(data: bytes) -> None:
     rcode_of_untrusted(data)
     with contextlib.suppress(MalformedQueryError):
         query = decode_query_untrusted(data)
@@ -155,7 +153,7 @@ def test_junk_raises_only_malformed(data: bytes) -> None:
 
 
 @given(names, st.integers(0, 255), st.integers(0, 60), st.integers(0, 60))
-def test_mutated_queries_raise_only_malformed(
+def test_mutated_query_raises_only_malformed_query_error(
     name: dns.name.Name, value: int, at: int, cut: int
 ) -> None:
     data = bytearray(query_bytes(name, edns=1232)[1])

@@ -1,4 +1,4 @@
-"""The machine's own resolvers."""
+"""Reading the host's resolvers from resolv.conf."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ nameserver 10.0.0.3
     assert parse_upstreams("") == ()
 
 
-def test_the_file_is_followed(tmp_path: Path) -> None:
+def test_changes_to_the_file_are_detected(tmp_path: Path) -> None:
     path = tmp_path / "resolv.conf"
     machine = ResolvConf(path)
     assert machine.read() == ()

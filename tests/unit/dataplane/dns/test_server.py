@@ -1,4 +1,4 @@
-"""The server over loopback sockets: plans, UDP, TCP, upstreams."""
+"""The DNS server on loopback sockets: local records, UDP, TCP and forwarding."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def fixed(*upstreams: tuple[str, int]) -> Callable[[], Sequence[tuple[str, int]]
 
 
 class Upstream(asyncio.DatagramProtocol):
-    """A resolver that answers what it is told to."""
+    """A fake resolver whose responses come from a callback."""
 
     def __init__(self, answer: Callable[[dns.message.Message], bytes | None]) -> None:
         self.answer = answer
@@ -70,7 +70,7 @@ def silence(_: dns.message.Message) -> None:
 
 
 class Upstreams:
-    """Starts resolvers on the loopback."""
+    """Starts fake resolvers on the loopback interface."""
 
     def __init__(self) -> None:
         self._started: list[Upstream] = []
@@ -94,7 +94,7 @@ async def upstreams() -> AsyncIterator[Upstreams]:
     upstreams = Upstreams()
     yield upstreams
     upstreams.close()
-    await asyncio.sleep(0)  # a transport closes its socket in the next turn
+    await asyncio.sleep(0)  # a transport closes its socket in the next loop iteration
 
 
 @pytest.fixture
@@ -140,7 +140,7 @@ async def test_sandboxes_are_answered_from_the_plan(server: DnsServer) -> None:
     assert server.stats().answered == 3
 
 
-async def test_names_are_swapped_and_sandboxes_without_any_are_closed(server: DnsServer) -> None:
+async def test_set_names_replaces_records_and_closes_removed_sandboxes(server: DnsServer) -> None:
     ports = await serve(server, PLAN)
     fewer = replace(MANY, sandboxes=(PLAN.sandboxes[0], PLAN.sandboxes[2]))
     server.set_names(names_of(fewer, server.names.networks))
@@ -150,7 +150,9 @@ async def test_names_are_swapped_and_sandboxes_without_any_are_closed(server: Dn
         await tcp(ports["in-both"], "web")
 
 
-async def test_what_does_not_fit_is_asked_again_over_tcp(server: DnsServer) -> None:
+async def test_large_response_is_truncated_over_udp_and_complete_over_tcp(
+    server: DnsServer,
+) -> None:
     ports = await serve(server, MANY)
     cut = await udp(ports["in-red"], "tasks.web")
     assert cut.flags & dns.flags.TC
@@ -158,7 +160,7 @@ async def test_what_does_not_fit_is_asked_again_over_tcp(server: DnsServer) -> N
     assert count(await tcp(ports["in-red"], "tasks.web")) == 100
 
 
-async def test_junk_is_counted_and_ends_a_stream(server: DnsServer) -> None:
+async def test_malformed_query_is_counted_and_closes_tcp_connection(server: DnsServer) -> None:
     ports = await serve(server, PLAN)
     port = ports["in-red"]
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
@@ -171,7 +173,7 @@ async def test_junk_is_counted_and_ends_a_stream(server: DnsServer) -> None:
     assert server.stats().malformed == 2
 
 
-async def test_unknown_names_go_to_the_first_useful_upstream(upstreams: Upstreams) -> None:
+async def test_unknown_name_gets_first_usable_upstream_response(upstreams: Upstreams) -> None:
     refusing, first = await upstreams.start(with_rcode(dns.rcode.REFUSED))
     knowing, second = await upstreams.start(with_rcode(dns.rcode.NXDOMAIN))
     idle, third = await upstreams.start(silence)
@@ -185,7 +187,7 @@ async def test_unknown_names_go_to_the_first_useful_upstream(upstreams: Upstream
     server.close()
 
 
-async def test_a_sandbox_may_ask_resolvers_of_its_own(upstreams: Upstreams) -> None:
+async def test_sandbox_uses_its_custom_resolvers(upstreams: Upstreams) -> None:
     machines, first = await upstreams.start(with_rcode(dns.rcode.NXDOMAIN))
     own, second = await upstreams.start(with_rcode(dns.rcode.NOERROR))
     server = DnsServer(fixed(first), Random(1))
@@ -201,7 +203,7 @@ async def test_a_sandbox_may_ask_resolvers_of_its_own(upstreams: Upstreams) -> N
     server.close()
 
 
-async def test_when_every_upstream_refuses_the_last_refusal_is_passed_on(
+async def test_last_error_is_returned_when_every_upstream_refuses(
     upstreams: Upstreams,
 ) -> None:
     _, refusing = await upstreams.start(with_rcode(dns.rcode.REFUSED))
@@ -212,7 +214,7 @@ async def test_when_every_upstream_refuses_the_last_refusal_is_passed_on(
     server.close()
 
 
-async def test_upstreams_that_are_silent_or_not_there_are_passed_over(upstreams: Upstreams) -> None:
+async def test_unresponsive_and_unreachable_upstreams_are_skipped(upstreams: Upstreams) -> None:
     mute, silent = await upstreams.start(silence)
     _, knowing = await upstreams.start(with_rcode(dns.rcode.NOERROR))
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as unused:
@@ -229,7 +231,7 @@ async def test_upstreams_that_are_silent_or_not_there_are_passed_over(upstreams:
     assert forwarder.failures == 2
     assert forwarder.in_flight == 0
     asked = len(mute.questions)
-    for _ in range(3):  # who was silent is not waited for any more
+    for _ in range(3):  # the unresponsive upstream is now skipped
         forwarder.forward(query, answers.put_nowait)
         assert isinstance(await answers.get(), bytes)
     assert len(mute.questions) == asked == 1
@@ -239,14 +241,14 @@ async def test_upstreams_that_are_silent_or_not_there_are_passed_over(upstreams:
 
 
 @virtual
-async def test_a_question_takes_only_so_long_and_the_next_one_less() -> None:
+async def test_timeout_is_shorter_once_all_upstreams_are_down() -> None:
     clock = asyncio.get_running_loop().time
     answers: asyncio.Queue[object] = asyncio.Queue()
     query = dns.message.make_query("example.com", "A").to_wire()
     timeouts = Timeouts(timeout_s=0.5, stagger_s=0.1, down_timeout_s=0.02)
     with contextlib.ExitStack() as stack:
         silent = [stack.enter_context(socket.create_server(LOOPBACK)) for _ in range(3)]
-        for listener in silent:  # takes questions over UDP as well, and never answers
+        for listener in silent:  # also accepts UDP queries, and never responds
             udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
             stack.enter_context(udp).bind(listener.getsockname())
         forwarder = Forwarder(
@@ -263,7 +265,7 @@ async def test_a_question_takes_only_so_long_and_the_next_one_less() -> None:
     assert forwarder.in_flight == 0
 
 
-async def test_an_upstream_that_is_back_is_used_at_once(upstreams: Upstreams) -> None:
+async def test_recovered_upstream_is_used_immediately(upstreams: Upstreams) -> None:
     first, where = await upstreams.start(silence)
     answers: asyncio.Queue[object] = asyncio.Queue()
     query = dns.message.make_query("example.com", "A").to_wire()
@@ -276,7 +278,7 @@ async def test_an_upstream_that_is_back_is_used_at_once(upstreams: Upstreams) ->
     assert isinstance(await answers.get(), bytes)
 
 
-async def test_the_oldest_of_too_many_questions_is_given_up(upstreams: Upstreams) -> None:
+async def test_oldest_query_fails_when_too_many_are_in_flight(upstreams: Upstreams) -> None:
     _, silent = await upstreams.start(silence)
     answers: list[tuple[int, object]] = []
 
@@ -293,7 +295,7 @@ async def test_the_oldest_of_too_many_questions_is_given_up(upstreams: Upstreams
     assert forwarder.in_flight == 0
 
 
-async def test_streams_are_forwarded_as_streams() -> None:
+async def test_tcp_query_is_forwarded_over_tcp() -> None:
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         data = await reader.readexactly(int.from_bytes(await reader.readexactly(2)))
         response = with_rcode(dns.rcode.NXDOMAIN)(dns.message.from_wire(data))

@@ -1,4 +1,4 @@
-"""Who gets which answer: names, networks, order, what goes upstream."""
+"""Name resolution per sandbox: visibility, precedence of networks, and forwarding."""
 
 from __future__ import annotations
 
@@ -84,26 +84,26 @@ def found(sandbox: str, name: str) -> set[object]:
     return set(reply.answer.data)
 
 
-def test_a_service_has_its_virtual_ip_and_its_tasks() -> None:
+def test_service_name_resolves_to_vip_and_task_names_to_tasks() -> None:
     assert ask("in-red", "web") == Reply(Rcode.NOERROR, AnswerRecords((address(2),), VIP_TTL_S))
     assert found("in-red", "tasks.web") == {address(3), address(4), address(5)}
     reply = ask("in-red", "web.1.abc")
     assert reply == Reply(Rcode.NOERROR, AnswerRecords((address(3),), TASK_TTL_S))
 
 
-def test_the_network_may_be_named() -> None:
+def test_name_resolves_with_network_suffix() -> None:
     assert found("in-both", "web.rednet") == {address(2)}
     assert found("in-both", "web.bluenet") == {address(102)}
     assert found("in-both", "tasks.web.rednet") == {address(3), address(4), address(5)}
     assert found("in-red", "a.b.rednet") == found("in-red", "a.b") == {address(9)}
 
 
-def test_interfaces_order_decides_between_networks() -> None:
+def test_first_interface_wins_when_name_is_in_two_networks() -> None:
     assert found("in-both", "web") == {address(102)}
     assert found("in-red", "web") == {address(2)}
 
 
-def test_other_networks_stay_unknown() -> None:
+def test_names_of_other_networks_are_not_resolved() -> None:
     assert ask("in-red", "db") == Forward()
     assert ask("in-red", "db.bluenet") == Forward()
     assert ask("alone", "web") == Forward()
@@ -111,16 +111,16 @@ def test_other_networks_stay_unknown() -> None:
 
 
 @pytest.mark.parametrize("type_", [AAAA, MX])
-def test_a_known_name_has_no_other_records(type_: int) -> None:
+def test_known_name_gets_empty_answer_for_other_record_types(type_: int) -> None:
     assert ask("in-red", "web", type_) == Reply(Rcode.NOERROR)
     assert ask("in-red", "nope", type_) == Forward()
 
 
-def test_a_name_without_addresses_exists() -> None:
+def test_name_without_addresses_gets_empty_answer() -> None:
     assert found("in-red", "empty") == set()
 
 
-def test_pointers() -> None:
+def test_reverse_lookup_is_answered_locally_within_own_subnets() -> None:
     answer = AnswerRecords(("web.1.abc.redNet",), TASK_TTL_S)
     assert ask("in-red", "3.0.0.10.in-addr.arpa", PTR) == Reply(Rcode.NOERROR, answer)
     virtual = AnswerRecords(("web.redNet",), VIP_TTL_S)
@@ -130,13 +130,13 @@ def test_pointers() -> None:
     assert ask("in-red", "web", PTR) == Reply(Rcode.NOERROR)
 
 
-def test_without_upstream_only_single_labels_do_not_exist() -> None:
+def test_only_single_labels_get_nxdomain_without_upstream() -> None:
     assert ask("in-red", "nope", has_upstream=False) == Reply(Rcode.NXDOMAIN)
     assert ask("in-red", "example.com", has_upstream=False) == Reply(Rcode.SERVFAIL)
     assert ask("in-red", "web", has_upstream=False) != Forward()
 
 
-def test_where_no_way_leads_out_there_is_no_upstream() -> None:
+def test_sandbox_without_gateway_has_no_upstream() -> None:
     in_red, *others = PLAN.sandboxes
     plan = replace(PLAN, sandboxes=(replace(in_red, gateway_address=None), *others))
     assert not zone("in-red", plan).has_upstream
@@ -144,21 +144,21 @@ def test_where_no_way_leads_out_there_is_no_upstream() -> None:
     assert zone("alone", plan).has_upstream
 
 
-def test_a_sandbox_may_have_resolvers_of_its_own() -> None:
+def test_view_lists_custom_resolvers_of_sandbox() -> None:
     alone = replace(PLAN.sandboxes[2], resolvers=(address(9), address(8)))
     views = names_of(replace(PLAN, sandboxes=(PLAN.sandboxes[0], alone)), {}).views
     assert views["alone"].upstreams == (("10.0.0.9", 53), ("10.0.0.8", 53))
     assert views["in-red"].upstreams == ()
 
 
-def test_answers_come_in_random_order() -> None:
+def test_addresses_are_shuffled() -> None:
     rng = Random(1)
     replies = [zone("in-red").answer(question("tasks.web"), rng) for _ in range(50)]
     firsts = {reply.answer.data[0] for reply in replies if isinstance(reply, Reply)}
     assert firsts == {address(3), address(4), address(5)}
 
 
-def test_what_is_no_lookup_is_refused() -> None:
+def test_unsupported_opcode_class_or_edns_version_is_rejected() -> None:
     base = question("web")
     for query, rcode in (
         (replace(base, flags=0x2800), Rcode.NOTIMP),
@@ -168,7 +168,7 @@ def test_what_is_no_lookup_is_refused() -> None:
         assert zone("in-red").answer(query, Random(1)) == Reply(rcode)
 
 
-def test_unchanged_networks_are_kept() -> None:
+def test_unchanged_network_records_are_reused() -> None:
     names = names_of(PLAN, {}).networks
     changed = replace(PLAN, networks=(RED, replace(BLUE, names=())))
     again = names_of(changed, names).networks

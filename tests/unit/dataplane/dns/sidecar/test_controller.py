@@ -1,4 +1,4 @@
-"""Real companions on the loopback: they outlive their daemon, and are replaced without a gap."""
+"""Real DNS sidecars on loopback: they outlive the daemon and are replaced without downtime."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ LOG = DnsClient.log_name
 
 
 class Node:
-    """Where a daemon keeps its companion; each sandbox has a port of its own on the loopback."""
+    """A run directory for DNS sidecars. Each sandbox is simulated by its own loopback port."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -44,7 +44,7 @@ class Node:
 
     @asynccontextmanager
     async def daemon(self, version: str = "one") -> AsyncGenerator[DnsController]:
-        """Run the daemon's part; in the end it goes as if killed, without a word."""
+        """Run a controller, and cancel it on exit as if the daemon were killed."""
         controller = DnsController(self.directory, self.open, version=version)
         async with asyncio.TaskGroup() as group:
             running = group.create_task(controller.run())
@@ -52,12 +52,12 @@ class Node:
             running.cancel()
 
     def pids(self) -> set[int]:
-        """Return the running companions; the fixture puts the log's path in their arguments."""
+        """Return the sidecars' PIDs. The fixture puts the log path in their arguments."""
         log = bytes(self.directory / LOG)
         return {int(entry.name) for entry in Path("/proc").glob("[0-9]*") if log in argv(entry)}
 
     async def ask(self, sandbox: str, name: str = "web") -> str:
-        """Return the address of a name."""
+        """Resolve a name in a sandbox and return the address."""
         query = dns.message.make_query(name, "A")
         port = self.ports[sandbox]
         answer = await dns.asyncquery.udp(query, "127.0.0.1", port=port, timeout=WAIT_S)
@@ -100,7 +100,7 @@ async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         os.kill(pid, signal.SIGKILL)
 
 
-async def test_names_outlive_the_daemon_and_the_next_one_goes_on(node: Node) -> None:
+async def test_sidecar_outlives_daemon_and_is_adopted_by_the_next(node: Node) -> None:
     async with node.daemon() as controller:
         await apply(controller, PLAN)
         (first,) = node.pids()
@@ -119,7 +119,7 @@ async def test_names_outlive_the_daemon_and_the_next_one_goes_on(node: Node) -> 
     assert [path.name for path in node.directory.iterdir()] == [LOG]
 
 
-async def test_a_companion_of_another_version_is_replaced_without_losing_a_question(
+async def test_sidecar_of_another_version_is_replaced_without_losing_a_query(
     node: Node,
 ) -> None:
     async with node.daemon("one") as controller:
@@ -131,7 +131,7 @@ async def test_a_companion_of_another_version_is_replaced_without_losing_a_quest
     async def ask_on() -> None:
         nonlocal asked
         while not enough:
-            # One datagram each: what is lost is not asked again.
+            # Each query is a single datagram, so a lost one is not retried.
             assert await node.ask("in-red") == "10.0.0.2"
             asked += 1
 
@@ -148,11 +148,11 @@ async def test_a_companion_of_another_version_is_replaced_without_losing_a_quest
         enough = True
 
 
-async def test_what_a_restarted_daemon_remembers_replaces_no_names(node: Node) -> None:
+async def test_restored_plan_does_not_replace_records_of_running_sidecar(node: Node) -> None:
     remembered = replace(PLAN, networks=tuple(replace(n, names=()) for n in PLAN.networks))
     async with node.daemon("one") as controller:
         await controller.apply(remembered, is_early=True)
-        assert controller.stats().sandboxes == 3, "nobody answers yet: it is better than nothing"
+        assert controller.stats().sandboxes == 3, "restored records are used if no sidecar runs"
         await apply(controller, PLAN)
     for version in ("one", "two"):
         async with node.daemon(version) as controller:
@@ -160,21 +160,21 @@ async def test_what_a_restarted_daemon_remembers_replaces_no_names(node: Node) -
             assert await node.ask("in-red") == "10.0.0.2"
 
 
-async def test_one_that_was_killed_is_back_at_once(node: Node) -> None:
+async def test_killed_sidecar_is_restarted(node: Node) -> None:
     async with node.daemon() as controller:
         node.gone = {"alone"}
         await apply(controller, PLAN)
-        assert node.ports.keys() == {"in-red", "in-both"}, "one cannot be served, the others are"
+        assert node.ports.keys() == {"in-red", "in-both"}, "one missing sandbox blocks no other"
         (first,) = node.pids()
         node.gone = set()
         os.kill(first, signal.SIGKILL)
         await wait_until(lambda: bool(node.pids() - {first}))
-        await apply(controller, PLAN)  # returns when the round that has begun is over
+        await apply(controller, PLAN)  # waits for the restart that is in progress
         assert await node.ask("in-red") == "10.0.0.2"
         assert "alone" in node.ports
 
 
-async def test_one_that_hangs_is_killed(node: Node) -> None:
+async def test_hung_sidecar_is_killed(node: Node) -> None:
     async with node.daemon() as controller:
         await apply(controller, PLAN)
     (hanging,) = node.pids()
@@ -187,7 +187,7 @@ async def test_one_that_hangs_is_killed(node: Node) -> None:
     await wait_until(lambda: not node.pids())
 
 
-async def test_junk_on_its_socket_ends_only_the_connection(node: Node) -> None:
+async def test_malformed_request_closes_only_its_connection(node: Node) -> None:
     async with node.daemon() as controller:
         await apply(controller, PLAN)
     (path,) = node.directory.glob("*.sock")

@@ -1,4 +1,4 @@
-"""What daemon and companion say to each other, and what must stay as it is for other versions."""
+"""Messages between the daemon and the DNS sidecar, including those shared across versions."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from dataplane.dns.sidecar.messages import (
 from tests.unit.dataplane.dns.test_zone import BLUE, PLAN, RED, address
 
 
-def test_everything_comes_back_as_it_was() -> None:
+def test_requests_and_status_round_trip() -> None:
     status = DnsStatus(frozenset({"a", "b"}), {"queries": 7})
     assert decode_status(encode_status(status)) == status
     for command in Command:
@@ -30,7 +30,7 @@ def test_everything_comes_back_as_it_was() -> None:
         decode_request(b'{"do": "dance", "sandbox": ""}')
 
 
-def test_networks_that_are_known_are_not_sent_again() -> None:
+def test_unchanged_networks_are_not_sent_again() -> None:
     alone = replace(PLAN.sandboxes[2], resolvers=(address(9),))
     first = names_of(replace(PLAN, sandboxes=(PLAN.sandboxes[0], alone)), {})
     whole = encode_names(first, {})
@@ -41,7 +41,7 @@ def test_networks_that_are_known_are_not_sent_again() -> None:
     assert decode_names(change, decode_names(whole, {}).networks) == second
 
 
-def test_how_a_companion_of_another_version_is_replaced() -> None:
+def test_takeover_messages_keep_their_format() -> None:
     assert encode_request(DnsRequest(Command.SOCKETS, "a")) == b'{"do": "sockets", "sandbox": "a"}'
     assert encode_request(DnsRequest(Command.STATUS)) == b'{"do": "status", "sandbox": ""}'
     assert encode_request(DnsRequest(Command.STOP)) == b'{"do": "stop", "sandbox": ""}'
